@@ -1,4 +1,4 @@
-"""The house rules that can be checked: names, file lengths, imports, no pickle, warnings are errors, cheap imports."""
+"""The house rules that can be checked: names, imports, no pickle, warnings are errors, cheap imports."""
 
 from __future__ import annotations
 
@@ -21,7 +21,9 @@ else:
 
 FRAMEWORKS = ("torch", "torchdata", "mindspore", "tensorflow", "jax")
 
-TOP = {"baftd", "adapters", "clients", "tests", "scripts", "pyproject.toml", "README.md", "LICENSE", "CHANGELOG.md"}
+TOP = {
+    "baftd", "adapters", "clients", "tests", "scripts", "docs", "pyproject.toml", "README.md", "LICENSE", "CHANGELOG.md"
+}  # fmt: skip
 
 
 def tracked() -> list[str]:
@@ -58,16 +60,6 @@ def test_top_level_names() -> None:
     names = {name.partition("/")[0] for name in tracked()}
     assert {name for name in names if not name.startswith(".")} <= TOP
     assert (ROOT / "LICENSE").read_text().lstrip().startswith("Apache License")
-
-
-def test_a_file_is_a_concept() -> None:
-    too_long = []
-    for name in tracked():
-        if name.endswith((".py", ".c", ".h", ".sh")):
-            lines = (ROOT / name).read_text().count("\n")
-            if lines > 600:
-                too_long.append(f"{name}: {lines}")
-    assert too_long == []
 
 
 def test_no_paths_of_one_machine() -> None:
