@@ -79,6 +79,8 @@ class RestoreRequest(Message, tag="restore_request"):
     dry_run: bool = False
     force: bool = False
     """Also fence processes of the job that are still alive."""
+    epoch: Epoch | None = None
+    """With `step`: the epoch that saved it, where several did."""
 
 
 class GcRequest(Message, tag="gc_request"):
@@ -86,6 +88,8 @@ class GcRequest(Message, tag="gc_request"):
 
     dry_run: bool = False
     job: Job | None = None
+    force: bool = False
+    """Also remove a checkpoint that exists only in memory."""
 
 
 class StopRequest(Message, tag="stop_request"):
@@ -178,6 +182,8 @@ class JobStatus(Struct):
     """Ranks of other nodes of which this one holds copies."""
     copies_bytes: Count = 0
     """Memory that these take."""
+    problems: list[Text] = []
+    """Why the job is not protected. `baftd status` exits with 5 if there is any."""
 
 
 class NodeStatus(Struct):
@@ -255,6 +261,8 @@ class CheckpointRow(Struct):
     reason: Text = ""
     places: list[ShardPlaces] = []
     """In memory, for each group of ranks that lie alike."""
+    pins: list[Text] = []
+    """Labels of the user's pins on this checkpoint."""
 
 
 class ListReply(Message, tag="list_reply"):
