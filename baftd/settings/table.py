@@ -471,6 +471,14 @@ class Settings:
         _steps_or_off, "off", "keep also every durable checkpoint whose step this number divides",
         kind="steps or off", show=lambda steps: str(Every(steps=steps)) if steps else "off",
     )  # fmt: skip
+    abandoned_retention: float = _setting(
+        parse_duration, "7 days", "how long durable checkpoints of an abandoned branch are kept",
+        kind="duration", show=format_duration,
+    )  # fmt: skip
+    divergence_check: bool = _setting(
+        _flag, "true", "mark checkpoints whose tensors have turned NaN or infinite, and keep the newest finite one",
+        kind="true or false", show=_show_flag,
+    )  # fmt: skip
     durable_readback: bool = _setting(
         _flag, "false", "read each durable shard again before it counts", kind="true or false", show=_show_flag
     )
