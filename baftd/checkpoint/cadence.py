@@ -10,6 +10,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from baftd.errors import UsageError
+
 __all__ = ["Cadence", "CadenceProposal", "is_probe"]
 
 
@@ -81,3 +83,14 @@ class CadenceProposal:
     """Newest boundary that a rank of the node has reached, as far as the node knows; 0: it does not."""
     step_seconds: float = 0.0
     """How long a step takes; 0: unknown. A change is published for a step that is some seconds away."""
+
+    def validate(self) -> None:
+        """Raise `UsageError` if the interval or the probe rate is out of range.
+
+        Every coordinator calls this before it checks the token or the node, so that all report the same error.
+        """
+        if self.every < 1 or self.probe < 0 or self.probe == 1:
+            raise UsageError(
+                f"node {self.node} proposes a cadence of {self.every} steps with a probe in {self.probe}: "
+                "expected an interval of at least 1 step and a probe rate of 0 (no probes) or at least 2."
+            )
