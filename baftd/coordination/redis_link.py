@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import hashlib
 import os
+import re
 import ssl
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass
@@ -47,7 +48,14 @@ _AWAY_CODES = ("MISCONF", "BUSY", "NOREPLICAS")
 no class for them."""
 _LOOK = "See whether it runs, and whether this node can reach it; `baftd doctor` looks closer."
 _REPLICA = "it is a replica and takes no writes"
+_UNSUPPORTED_MODES = {
+    "cluster": "it runs in Redis Cluster mode",
+    "sentinel": "it is a Redis Sentinel, which stores no data",
+}
 _ADVICE = {
+    _UNSUPPORTED_MODES["cluster"]: "Set `redis` to a standalone Redis or Valkey server (`cluster-enabled no`).",
+    _UNSUPPORTED_MODES["sentinel"]: "Set `redis` to the primary (`SENTINEL GET-MASTER-ADDR-BY-NAME <name>` prints its "
+    "address), or to a DNS name or proxy that follows failovers.",
     _REPLICA: "Set `redis` to the server that it follows, or to an address that moves with the role.",
     "its memory is full": "Raise its `maxmemory`, or empty it of what is not baftd's.",
     "it cannot write to its disk": "Make room there; its log says more.",
@@ -137,6 +145,11 @@ class RedisLink:
         self._pause = _FIRST_PAUSE
         self._try_at = 0.0
 
+    @property
+    def unsupported(self) -> bool:
+        """Return True if the last connection attempt reached a Redis Cluster node or a Sentinel."""
+        return self._why in _UNSUPPORTED_MODES.values()
+
     def health(self) -> Health:
         """Whether the last call was answered."""
         if self._away_since is None:
@@ -220,11 +233,14 @@ class RedisLink:
             self.refused = isinstance(error, AuthenticationError | NoPermissionError)
             if self.refused:
                 raise ConnectionError(f"it refuses user or password ({error})") from None
+            if mode := _mode_from_select_error(error):
+                raise ConnectionError(_UNSUPPORTED_MODES[mode]) from None
             raise
-        if found.get("role") != "master":
-            await connection.disconnect(nowait=True)
-            raise ConnectionError(_REPLICA)
         self.refused = False
+        mode = found.get("redis_mode") or found.get("server_mode", "")  # Valkey 8 renamed the field
+        if mode in _UNSUPPORTED_MODES or found.get("role") != "master":
+            await connection.disconnect(nowait=True)
+            raise ConnectionError(_UNSUPPORTED_MODES.get(mode, _REPLICA))
         self.server = f"{found.get('run_id', '')} {found.get('master_replid', '')}"
         return connection
 
@@ -241,6 +257,8 @@ class RedisLink:
     def _unreachable(self) -> Unreachable:
         advice = _ADVICE.get(self._why)
         fails = "does not answer" if advice is None else "decides nothing now"
+        if self.unsupported:
+            fails = "is not supported"
         return Unreachable(f"the coordinator {self.address} {fails}: {self._why}.", hint=advice or _LOOK)
 
     async def _drop(self) -> None:
@@ -248,6 +266,16 @@ class RedisLink:
         self._proven = False
         if connection is not None:
             await connection.disconnect(nowait=True)
+
+
+def _mode_from_select_error(error: BaseException) -> str:
+    """Return the server mode that a failed SELECT reveals, or "" for any other error.
+
+    If the URL has a database number, the client sends SELECT while it connects, before INFO can report the mode.
+    """
+    if "SELECT is not allowed in cluster mode" in str(error):
+        return "cluster"
+    return "sentinel" if re.match(r"unknown command .SELECT\b", str(error)) else ""
 
 
 def _refusal(error: ResponseError) -> str:
