@@ -1,0 +1,77 @@
+"""Write a job's newest in-memory checkpoint to the durable tier on demand."""
+
+from __future__ import annotations
+
+import asyncio
+
+from baftd.checkpoint.identity import CheckpointId
+from baftd.daemon.context import Context
+from baftd.daemon.draining import ASK_WITHIN, LOOK_AGAIN, can_become_durable, newest_whole
+from baftd.daemon.job import JobOnNode
+from baftd.errors import BaftError, Degraded
+from baftd.wire.messages.nodes import HoldingsRequest
+
+__all__ = ["persist_newest"]
+
+POLL_INTERVAL = 0.05
+
+
+async def persist_newest(
+    context: Context, job: JobOnNode, *, timeout: float = 600.0, hold: bool = False
+) -> CheckpointId | None:
+    """Make the newest checkpoint committed in memory durable, and wait for the write.
+
+    Args:
+        timeout: Seconds to wait.
+        hold: Keep renewing the hold that a restore in progress has placed on other nodes' slots.
+
+    Returns:
+        The newest durable checkpoint, which can be a later step if the job is training. None if there is no durable
+        tier, or if the current attempt has neither committed nor loaded a checkpoint.
+
+    Raises:
+        Degraded: The write failed or timed out.
+        Fenced: Another attempt has started.
+        Unreachable: The coordinator does not respond.
+    """
+    await job.caught_up()
+    token, newest = job.token, newest_whole(job)
+    if context.tier is None or token is None or newest is None:
+        return None
+    await context.coordinator.want_durable(job.name, token, newest.step)
+    next_check = context.clock()
+    deadline = next_check + timeout
+    while True:
+        view = await context.coordinator.view(job.name)
+        if view.durable is not None and view.durable >= newest:
+            return view.durable
+        if view.token != token or not view.persist:
+            cause = "the write failed"
+            break
+        if context.clock() >= deadline:
+            cause = f"the write did not finish within {timeout:g} s"
+            break
+        if context.clock() >= next_check:
+            next_check = context.clock() + LOOK_AGAIN
+            await _expedite_writes(context, job, hold)
+            if not await can_become_durable(context, job) and job.view == view:
+                cause = "a node that held part of it is gone"
+                break
+        await asyncio.sleep(POLL_INTERVAL)
+    raise Degraded(
+        f"step {newest.step} of job {job.name} could not be made durable: {cause}.",
+        hint=f"Run `baftd status --job {job.name}` for details.",
+    )
+
+
+async def _expedite_writes(context: Context, job: JobOnNode, hold: bool) -> None:
+    """Ask every node to stop throttling the job's durable writes."""
+    request = HoldingsRequest(node=context.node, job=job.name, shards=hold, hold=hold, rescue=True, ends=True)
+
+    async def notify(node: str) -> None:
+        try:
+            await context.ask(node, request, timeout=ASK_WITHIN)
+        except BaftError as error:
+            job.log.warning("node_does_not_answer", node=node, why=str(error))
+
+    await asyncio.gather(*(notify(lease.facts.name) for lease in await context.coordinator.nodes() if lease.alive))
