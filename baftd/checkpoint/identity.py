@@ -14,6 +14,7 @@ __all__ = [
     "Token",
     "check_incarnation",
     "check_job_name",
+    "check_pin_label",
     "is_job_name",
     "step_directory",
 ]
@@ -39,6 +40,17 @@ def check_job_name(name: str) -> str:
             hint="Use 1 to 64 letters, digits, '.', '_' or '-', beginning with a letter or digit, without '..'.",
         )
     return name
+
+
+def check_pin_label(label: str) -> str:
+    """Return `label` if it can name a pin, else raise `UsageError`."""
+    if not isinstance(label, str) or not is_job_name(label) or _STEP_DIRECTORY.fullmatch(label):
+        raise UsageError(
+            f"{label!r} is not a valid pin label.",
+            hint="Use a name such as 'best': 1 to 64 letters, digits, '.', '_' or '-', beginning with a letter or "
+            "digit, without '..', and not a checkpoint name such as 'step-5.e1'.",
+        )
+    return label
 
 
 def check_incarnation(value: str) -> str:

@@ -39,6 +39,8 @@ from baftd.storage.place import LATE, Place
 from baftd.storage.problems import explained
 from baftd.storage.reader import BulkReader
 from baftd.storage.removal import Removal
+from baftd.storage.tag_files import TagFiles
+from baftd.storage.tags import Tag
 from baftd.storage.verify import verify_shard
 from baftd.storage.writer import BLOCK, PAGE, THREADS, Bounds, BulkWriter
 
@@ -363,6 +365,33 @@ class DirectoryTier:
             finally:
                 self._ops.close(fd)
 
+    # ------------------------------------------------------------------------------------------ tags
+
+    def tags(self, job: str) -> Sequence[Tag]:
+        """See `Tier.tags`."""
+        self.identity()
+        path = self._job_path(job)
+        with explained(f"reading the tags of job {job}", path):
+            try:
+                return TagFiles(self._ops, self._writer, path).read()
+            except FileNotFoundError:
+                return []
+
+    def put_tag(self, job: str, tag: Tag) -> None:
+        """See `Tier.put_tag`."""
+        self.identity()
+        path = self._job_path(job)
+        with explained(f"writing {tag.kind} tag {tag.name} of job {job}", path):
+            make_job(self._ops, self.root, job)
+            TagFiles(self._ops, self._writer, path).put(tag)
+
+    def delete_tag(self, job: str, kind: str, name: str) -> None:
+        """See `Tier.delete_tag`."""
+        self.identity()
+        path = self._job_path(job)
+        with explained(f"deleting {kind} tag {name} of job {job}", path):
+            TagFiles(self._ops, self._writer, path).delete(kind, name)
+
     # ------------------------------------------------------------------------------------------ removing
 
     def delete(self, job: str, checkpoint: CheckpointId, *, token: Token | None = None) -> int:
@@ -372,7 +401,7 @@ class DirectoryTier:
             try:
                 if token is not None:
                     place.fence.check(token)
-                return Removal(self._ops, self._writer, place.job_path).delete(checkpoint)
+                return Removal(self._ops, self._writer, place.job_path).delete(checkpoint, keep_pinned=token is not None)
             except FileNotFoundError:
                 return 0
 

@@ -19,6 +19,7 @@ from baftd.checkpoint.shard import CHUNK, root_digest
 from baftd.errors import FormatError, UsageError
 from baftd.limits import LARGEST
 from baftd.storage.interface import ChunkTable, ShardRecord
+from baftd.storage.tags import Tag
 
 __all__ = [
     "CheckpointManifest",
@@ -27,6 +28,8 @@ __all__ = [
     "ShardManifest",
     "StoreCard",
     "check_chunks",
+    "decode_tag",
+    "encode_tag",
     "manifest_digest",
 ]
 
@@ -270,6 +273,29 @@ class CheckpointManifest(Struct, frozen=True, kw_only=True):
         if sum(part.nbytes for part in found.parts) != found.nbytes:
             raise FormatError(f"{where} is damaged: its parts do not add up to {found.nbytes} bytes.")
         return found
+
+
+class _TagRecord(Struct, frozen=True):
+    kind: Text
+    name: Text
+    epoch: Epoch
+    step: Count
+    created: float
+    detail: Text
+
+
+def encode_tag(tag: Tag) -> bytes:
+    """Return the contents of a tag's file."""
+    epoch, step = tag.checkpoint.epoch, tag.checkpoint.step
+    record = _TagRecord(tag.kind, tag.name, epoch, step, float(tag.created), tag.detail[:4096])
+    return encode_record(_fields(record, "baftd.tag"))
+
+
+def decode_tag(data: bytes, where: str) -> Tag:
+    """Parse the contents of a tag's file. Raise `FormatError` naming `where` if they are invalid."""
+    (fields,) = read_manifest(data, where)
+    record = _typed(fields, "baftd.tag", _TagRecord, where)
+    return Tag(record.kind, record.name, CheckpointId(record.epoch, record.step), record.created, record.detail)
 
 
 def manifest_digest(data: bytes) -> bytes:

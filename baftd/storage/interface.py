@@ -17,6 +17,7 @@ from typing import Any, Literal, Protocol
 
 from baftd.checkpoint.identity import CheckpointId, Token
 from baftd.errors import FormatError, NoRoom, UsageError
+from baftd.storage.tags import Tag
 
 __all__ = [
     "BufferSink",
@@ -138,6 +139,8 @@ class DurableCheckpoint:
     """(rank, node) of shards that lie in the durable directories of other nodes. A complete one lacks nothing else."""
     in_use: bool = False
     """Somebody writes to it, or reads from it: a live process of this node, or one of another node that may live."""
+    deleting: bool = False
+    """Retention has started to delete it, so a pin written now may come too late."""
 
 
 @dataclass(frozen=True)
@@ -375,7 +378,28 @@ class Tier(Protocol):
         (0 when it was not there, or another node is deleting it).
 
         Raises `TryAgain` while somebody fetches from it, on any node; with a `token`, `Fenced` when that is not the
-        newest."""
+        newest.
+
+        The checkpoint's tags are removed with it. With a `token` (retention), a pinned checkpoint is kept and
+        `TryAgain` is raised. This holds for a concurrent pin too, provided that `describe` shows the checkpoint
+        complete and not `deleting` after `put_tag` has returned.
+        """
+        ...
+
+    def tags(self, job: str) -> Sequence[Tag]:
+        """Return the job's tags. Raise `Degraded` if the storage cannot be read.
+
+        A record that cannot be decoded fails safe: it is returned with `error` set and the current time as `created`,
+        for the checkpoint that its name spells, or otherwise once for every checkpoint of the job.
+        """
+        ...
+
+    def put_tag(self, job: str, tag: Tag) -> None:
+        """Store a tag atomically, replacing one of the same kind and name. Its checkpoint need not exist yet."""
+        ...
+
+    def delete_tag(self, job: str, kind: str, name: str) -> None:
+        """Remove a tag if it exists."""
         ...
 
     def sweep(self, job: str, *, dry_run: bool = False) -> Sweep:

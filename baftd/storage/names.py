@@ -1,6 +1,7 @@
 """Names of files in a durable directory, and of those on their way there.
 
     <root>/<job>/EPOCH-<n>                              the fence: token of the newest epoch
+    <root>/<job>/TAG-<kind>-<name>                      a tag, such as a pin
     <root>/<job>/step-<k>.e<epoch>/rank-00000.safetensors, rank-00000.manifest, MANIFEST
                               ...BY-<n>                a later start, which began from this, writes it: that of epoch n
     .tmp~<owner>~<machine>~<pid>~<start>~<n>~<name>     being written, by that process

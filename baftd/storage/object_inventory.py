@@ -16,6 +16,7 @@ from baftd.storage.interface import DurableCheckpoint, ShardRecord
 from baftd.storage.inventory import CHECKPOINT_LIMIT, MANIFEST_LIMIT, some_of
 from baftd.storage.names import (
     CHECKPOINT_MANIFEST,
+    DELETING,
     checkpoint_of,
     rank_of_manifest,
     shard_manifest_name,
@@ -70,6 +71,7 @@ class ObjectInventory:
                 state="incomplete",
                 path=f"{self.store.url}/{self.place(checkpoint)}",
                 nbytes=sum(one.nbytes for one in objects.values()),
+                deleting=any(name.startswith(DELETING) for name in objects),
             )
             data = read.get(manifests.get(checkpoint, ""))
             if data is None or isinstance(data, FileNotFoundError):  # never written, or deleted meanwhile

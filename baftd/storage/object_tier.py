@@ -15,9 +15,10 @@ What is different from a directory:
 
 from __future__ import annotations
 
+import secrets
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 
 import xxhash
@@ -25,7 +26,14 @@ import xxhash
 from baftd.checkpoint.identity import CheckpointId, Token, check_job_name
 from baftd.checkpoint.image import header_length
 from baftd.errors import BaftError, Degraded, FormatError, JobNameError, NoRoom, UsageError, VerificationFailed
-from baftd.storage.formats import CheckpointManifest, PartOfCheckpoint, ShardManifest, manifest_digest
+from baftd.storage.formats import (
+    CheckpointManifest,
+    PartOfCheckpoint,
+    ShardManifest,
+    decode_tag,
+    encode_tag,
+    manifest_digest,
+)
 from baftd.storage.interface import (
     Cancel,
     ChunkTable,
@@ -40,6 +48,7 @@ from baftd.storage.interface import (
 )
 from baftd.storage.names import (
     CHECKPOINT_MANIFEST,
+    DELETING,
     checkpoint_of,
     fence_epoch,
     shard_manifest_name,
@@ -53,6 +62,7 @@ from baftd.storage.object_inventory import ObjectInventory, Objects
 from baftd.storage.object_leftovers import S3Uploads
 from baftd.storage.object_requests import PATIENCE, ObjectStoreAt
 from baftd.storage.object_upload import STALL, Upload
+from baftd.storage.tags import MAX_TAG_BYTES, Tag, check_not_pinned, collect_tags, tag_file_name, tags_of
 from baftd.storage.verify import outcome, tensors_hit
 from baftd.storage.writer import Bounds
 
@@ -444,6 +454,33 @@ class ObjectTier:
         )
         yield
 
+    # ------------------------------------------------------------------------------------------ tags
+
+    def tags(self, job: str) -> Sequence[Tag]:
+        """See `Tier.tags`."""
+        store = self._inventory(job, "reading the tags").store
+
+        def read(names: Sequence[str]) -> dict[str, Tag | FormatError | FileNotFoundError]:
+            results: dict[str, Tag | FormatError | FileNotFoundError] = {}
+            for path, data in store.read_all([f"{job}/{name}" for name in names], MAX_TAG_BYTES).items():
+                name = path.removeprefix(f"{job}/")
+                try:
+                    results[name] = decode_tag(data, f"{self.url}/{path}") if isinstance(data, bytes) else data
+                except FormatError as error:
+                    results[name] = error
+            return results
+
+        return collect_tags(lambda: [name for names in store.children(f"{job}/") for name in names], read)
+
+    def put_tag(self, job: str, tag: Tag) -> None:
+        """See `Tier.put_tag`."""
+        store = self._inventory(job, f"writing {tag.kind} tag {tag.name}").store
+        store.put(f"{job}/{tag_file_name(tag.kind, tag.name)}", encode_tag(tag))
+
+    def delete_tag(self, job: str, kind: str, name: str) -> None:
+        """See `Tier.delete_tag`."""
+        self._inventory(job, f"deleting {kind} tag {name}").store.remove([f"{job}/{tag_file_name(kind, name)}"])
+
     # ------------------------------------------------------------------------------------------ removing
 
     def delete(self, job: str, checkpoint: CheckpointId, *, token: Token | None = None) -> int:
@@ -451,7 +488,19 @@ class ObjectTier:
         inventory = self._inventory(job, f"deleting {checkpoint}")
         if token is not None:
             ObjectFence(inventory.store, job).check(token)
-        return _remove(inventory.store, inventory.place(checkpoint), inventory.of(checkpoint))
+            self._announce_deletion(inventory, checkpoint)
+        freed = _remove(inventory.store, inventory.place(checkpoint), inventory.of(checkpoint))
+        for tag in tags_of(self.tags(job), checkpoint):
+            self.delete_tag(job, tag.kind, tag.name)
+        return freed
+
+    def _announce_deletion(self, inventory: ObjectInventory, checkpoint: CheckpointId) -> None:
+        """Write a deletion marker, then check for pins. Pinning does the reverse, so one side sees the other."""
+        marker = f"{inventory.place(checkpoint)}/{DELETING}-{secrets.token_hex(8)}"
+        with suppress(NoRoom):  # A full store accepts no new pin either, and retention must be able to free space.
+            inventory.store.put(marker, b"")
+        with _taken_back(inventory.store, marker):
+            check_not_pinned(self.tags(inventory.job), checkpoint)
 
     def sweep(self, job: str, *, dry_run: bool = False) -> Sweep:
         """See `Tier.sweep`. What is complete stays, and all that the newest epoch may be writing."""

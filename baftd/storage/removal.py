@@ -10,14 +10,16 @@ so that no interruption leaves a manifest whose bytes are missing. (Where a rena
 alone would do; mounted object stores rename a directory file by file.) `sweep` finishes what stopped in between.
 
 A reader on any node first leaves a file in the directory, then looks for MANIFEST; a deletion first takes MANIFEST
-away, then looks for readers, and gives it back if there is one. So one of the two sees the other.
+away, then looks for readers, and gives it back if there is one. So one of the two sees the other. Pins use the same
+protocol. If the deleting process dies before it gives MANIFEST back to a pinned checkpoint, `sweep` does.
 """
 
 from __future__ import annotations
 
 import contextlib
 import errno
-from collections.abc import Iterator
+import os
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
 from baftd.checkpoint.identity import CheckpointId, step_directory
@@ -33,10 +35,13 @@ from baftd.storage.names import (
     fence_epoch,
     is_temporary,
     is_trash,
+    meant_for,
     trash_target,
     writing_epoch,
 )
 from baftd.storage.presence import Presence
+from baftd.storage.tag_files import TagFiles
+from baftd.storage.tags import PIN, check_not_pinned, tags_of
 
 __all__ = ["Removal"]
 
@@ -49,25 +54,38 @@ class Removal:
     writer: Writer
     path: str
 
-    def delete(self, checkpoint: CheckpointId) -> int:
+    @property
+    def _tags(self) -> TagFiles:
+        return TagFiles(self.ops, self.writer, self.path)
+
+    def delete(self, checkpoint: CheckpointId, *, keep_pinned: bool = False) -> int:
         """Remove a checkpoint; bytes freed, 0 when there is no such directory, or another node is deleting it.
 
-        Raises `TryAgain` while somebody reads it.
+        Raises `TryAgain` while somebody reads it, and with `keep_pinned` if it is pinned.
         """
         name = step_directory(checkpoint)
         directory = f"{self.path}/{name}"
         try:
             names = self.ops.listdir(directory)
         except FileNotFoundError:
+            if not keep_pinned:
+                self._delete_tags(checkpoint)
             return 0
         except NotADirectoryError:
             names = []  # a file of that name goes too
         presence = Presence(self.ops, self.writer, self.path)
         if presence.somebody(directory, names, DELETING):
             return 0
-        self._refuse_readers(presence, directory, names)
-        if CHECKPOINT_MANIFEST in names and not self._uncommit(presence, directory):
+
+        def check_unused(names: list[str]) -> None:
+            self._refuse_readers(presence, directory, names)
+            if keep_pinned:
+                check_not_pinned(self._tags.read(), checkpoint)
+
+        check_unused(names)
+        if CHECKPOINT_MANIFEST in names and not self._uncommit(directory, check_unused):
             return 0
+        self._delete_tags(checkpoint)
         trash = f"{self.path}/{self.writer.trash(name)}"
         try:
             self.ops.rename(directory, trash)
@@ -78,15 +96,22 @@ class Removal:
         self.ops.fsync_directory(self.path)
         return freed
 
-    def _uncommit(self, presence: Presence, directory: str) -> bool:
+    def _delete_tags(self, checkpoint: CheckpointId) -> None:
+        for tag in tags_of(self._tags.read(), checkpoint):
+            self._tags.delete(tag.kind, tag.name)
+
+    def _uncommit(self, directory: str, check_unused: Callable[[list[str]], None]) -> bool:
         """Take the manifest away, for good; False where another node was faster."""
         manifest, aside = (f"{directory}/{name}" for name in (CHECKPOINT_MANIFEST, self.writer.temporary(DELETING)))
         try:
             self.ops.rename(manifest, aside)
-            self._refuse_readers(presence, directory, self.ops.listdir(directory))
         except FileNotFoundError:
             return False
-        except TryAgain:
+        try:
+            check_unused(self.ops.listdir(directory))
+        except FileNotFoundError:
+            return False
+        except (TryAgain, OSError):
             self.ops.rename(aside, manifest)
             self.ops.fsync_directory(directory)
             raise
@@ -114,6 +139,11 @@ class Removal:
         total = 0
         for kind, path in self._leftovers():
             try:
+                if kind == "pinned":
+                    if not dry_run:
+                        self.ops.rename(path, f"{os.path.dirname(path)}/{CHECKPOINT_MANIFEST}")
+                        self.ops.fsync_directory(os.path.dirname(path))
+                    continue
                 size = self._size(path)
                 if not dry_run:
                     size = self._empty(path) if kind == "trash" else self._unlink(path)
@@ -147,7 +177,11 @@ class Removal:
                     for inner in inners:
                         inside = f"{path}/{inner}"
                         if is_temporary(inner) and presence.is_dead(inside, fenced=fenced):
-                            yield "temporary", inside
+                            pinned = meant_for(inner) == DELETING and self._is_pinned(checkpoint)
+                            yield "pinned" if pinned else "temporary", inside
+
+    def _is_pinned(self, checkpoint: CheckpointId) -> bool:
+        return any(tag.kind == PIN and tag.checkpoint == checkpoint for tag in self._tags.read())
 
     def _empty(self, directory: str) -> int:
         """Remove a directory that has lost its name, and all in it; bytes freed."""

@@ -1,0 +1,91 @@
+"""Tags in the directory and object tiers, and how pins interact with deletion."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from baftd.checkpoint.identity import CheckpointId
+from baftd.errors import TryAgain, UsageError
+from baftd.storage.directory import DirectoryTier
+from baftd.storage.files import OsFiles
+from baftd.storage.formats import decode_tag, encode_tag
+from baftd.storage.interface import Tier
+from baftd.storage.object_tier import ObjectTier
+from baftd.storage.tags import PIN, Tag
+from tests.support.images import make_slot, save, token
+
+
+@pytest.fixture(params=["directory", "objects"])
+def tier(request: pytest.FixtureRequest, disk: Path) -> Tier:
+    return DirectoryTier(disk, node="n0") if request.param == "directory" else ObjectTier(f"file://{disk}", node="n0")
+
+
+def save_step(tier: Tier, shm: Path, step: int) -> CheckpointId:
+    return save(tier, [make_slot(shm, step=step, world=1)]).checkpoint
+
+
+def test_format_matches_the_golden_file() -> None:
+    golden = (Path(__file__).parents[1] / "data/tags/v1.bin").read_bytes()
+    tag = Tag("pin", "best", CheckpointId(2, 1500), 1700000000.5, "loss 0.25")
+    assert decode_tag(golden, "v1.bin") == tag
+    assert encode_tag(tag) == golden
+
+
+def test_put_replaces_the_same_kind_and_name(tier: Tier) -> None:
+    assert tier.tags("gpt") == []
+    first = Tag(PIN, "best", CheckpointId(1, 2), 1.0)
+    other_kind, moved = replace(first, kind="note"), replace(first, checkpoint=CheckpointId(1, 4), detail="x")
+    for tag in (first, other_kind, moved):
+        tier.put_tag("gpt", tag)
+    assert tier.tags("gpt") == [other_kind, moved]
+    for _ in range(2):
+        tier.delete_tag("gpt", PIN, "best")
+        assert tier.tags("gpt") == [other_kind]
+    with pytest.raises(UsageError, match="invalid tag"):
+        tier.put_tag("gpt", replace(first, name="a/b"))
+
+
+def test_only_explicit_deletion_removes_a_pinned_checkpoint(tier: Tier, shm: Path) -> None:
+    old, new = save_step(tier, shm, 2), save_step(tier, shm, 4)
+    tier.put_tag("gpt", Tag(PIN, "best", old, 1.0))
+    tier.put_tag("gpt", Tag("note", str(new), new, 1.0))
+    before = tier.list("gpt")
+    with pytest.raises(TryAgain, match="pinned"):
+        tier.delete("gpt", old, token=token(1))
+    assert tier.list("gpt") == before
+    tier.delete("gpt", new, token=token(1))
+    assert [tag.name for tag in tier.tags("gpt")] == ["best"]
+    tier.delete("gpt", old)
+    assert (tier.list("gpt"), tier.tags("gpt")) == ([], [])
+
+
+def test_unreadable_tag_covers_every_checkpoint_it_could_refer_to(tier: Tier, shm: Path, disk: Path) -> None:
+    old, new = save_step(tier, shm, 2), save_step(tier, shm, 4)
+    for name in ("best", old):
+        (disk / f"gpt/TAG-pin-{name}").write_bytes(b"garbage")
+    found = [(tag.name, tag.checkpoint) for tag in tier.tags("gpt") if tag.error]
+    assert found == [("best", old), ("best", new), (str(old), old)]
+    tier.delete("gpt", old)
+    with pytest.raises(TryAgain, match="pinned"):
+        tier.delete("gpt", new, token=token(1))
+
+
+@pytest.mark.parametrize("crash", [False, True])
+def test_pin_written_just_before_the_manifest_is_removed_holds(shm: Path, disk: Path, crash: bool) -> None:
+    tier = DirectoryTier(disk, node="n0", alive=lambda pid, start: False)
+    checkpoint = save_step(tier, shm, 2)
+
+    class Racing(OsFiles):
+        def rename(self, source: str, target: str) -> None:
+            tier.put_tag("gpt", Tag(PIN, "best", checkpoint, 1.0))
+            super().rename(source, target)
+            if crash:
+                raise SystemExit
+
+    with pytest.raises(SystemExit if crash else TryAgain):
+        DirectoryTier(disk, node="n0", file_ops=Racing()).delete("gpt", checkpoint, token=token(1))
+    tier.sweep("gpt")
+    assert [line.ok for line in tier.verify("gpt", checkpoint)] == [True]
