@@ -127,6 +127,7 @@ class JobCoordinator(DurableCommits):
         node that is not known in this incarnation. Raises `Fenced` for an old token, `UsageError` for a cadence that
         makes no sense.
         """
+        proposal.validate()
         self._check(token)
         if self._nodes.get(proposal.node) != incarnation:
             return Ready((), (NotJoined(proposal.node, incarnation),))

@@ -170,9 +170,9 @@ class DurableCommits(CopyCommits):
 
         Raises `Fenced` for an old token, `UsageError` when no durable tier is on.
         """
-        self._check(token)
         if not self.policy.durable:
             raise UsageError("no durable tier is on.", hint="Set durable_dir in baftd.toml.")
+        self._check(token)
         head = self.history.head
         if self._durable is not None and head is not None and self._durable >= head.at(step):
             return Ready()
