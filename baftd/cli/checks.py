@@ -19,11 +19,13 @@ from pathlib import Path
 from typing import Literal
 
 from baftd.cli.aside import aside
+from baftd.cli.logind import LogoutPolicy
 from baftd.cli.render import size
 from baftd.errors import BaftError, UsageError
 from baftd.memory import preflight
 from baftd.memory.processes import start_time
 from baftd.settings import Settings
+from baftd.syscalls import pidfd_open
 
 __all__ = ["Finding", "check_machine", "check_settings"]
 
@@ -51,7 +53,7 @@ def check_machine(settings: Settings) -> list[Finding]:
         *check_memory(settings.shm_dir),
         check_limits(),
         check_run_dir(settings.run_dir),
-        check_login(settings.run_dir),
+        check_login(settings.run_dir, settings.shm_dir),
         check_state_dir(settings.state_dir),
         check_durable_tier(settings),
         check_keys(settings),
@@ -88,7 +90,7 @@ def check_kernel() -> Finding:
     if sys.platform != "linux":
         return Finding("kernel", "fail", f"{sys.platform} is not Linux", "baftd runs on Linux only.")
     try:
-        os.close(os.pidfd_open(os.getpid()))
+        os.close(pidfd_open(os.getpid()))
     except OSError as error:
         return Finding(
             "kernel",
@@ -215,24 +217,23 @@ def check_run_dir(directory: Path) -> Finding:
     return Finding(name, "ok", "yours, mode 0700")
 
 
-def check_login(run_dir: Path) -> Finding | None:
-    """A run directory of the login session goes with the last logout, and the daemon's socket with it."""
-    owner = os.geteuid()
-    if Path(f"/run/user/{owner}") not in run_dir.parents:
+def check_login(run_dir: Path, shm_dir: Path | None = None, policy: LogoutPolicy | None = None) -> Finding | None:
+    """Warn if logging out would remove the in-memory checkpoints or the daemon's socket."""
+    policy = policy or LogoutPolicy(os.geteuid())
+    at_risk = []
+    if shm_dir is not None and policy.removes_ipc(shm_dir):
+        at_risk.append(f"the in-memory checkpoints in {shm_dir} (RemoveIPC)")
+    elif shm_dir is not None and policy.removes_runtime_dir(shm_dir):
+        at_risk.append(f"the in-memory checkpoints in {shm_dir}")
+    if policy.removes_runtime_dir(run_dir):
+        at_risk.append(f"the daemon's socket in {run_dir}")
+    if not at_risk:
         return None
-    user = _user_name(owner)
-    if Path(f"/var/lib/systemd/linger/{user}").exists():
+    if policy.lingers:
         return Finding("login session", "ok", "lingers")
-    advice = f"`loginctl enable-linger {user}`, or set run_dir elsewhere."
-    return Finding("login session", "warn", f"{run_dir} is removed when you log out for the last time", advice)
-
-
-def _user_name(uid: int) -> str:
-    import pwd
-
-    with contextlib.suppress(KeyError):
-        return pwd.getpwuid(uid).pw_name
-    return str(uid)
+    text = f"systemd-logind can remove {' and '.join(at_risk)} when your last session on this host ends"
+    advice = f"Run `loginctl enable-linger {policy.user}`, or ask an administrator to run it."
+    return Finding("login session", "warn", text, advice)
 
 
 def check_state_dir(directory: Path) -> Finding:

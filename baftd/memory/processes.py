@@ -17,6 +17,7 @@ import struct
 from collections.abc import Callable
 from typing import Protocol
 
+from baftd import syscalls
 from baftd.errors import UsageError
 
 __all__ = [
@@ -95,7 +96,7 @@ class ProcessHandle:
         if pid <= 0:
             return None
         try:
-            fd = os.pidfd_open(pid)
+            fd = syscalls.pidfd_open(pid)
         except ProcessLookupError:
             return None
         except OSError as error:

@@ -18,6 +18,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from baftd.errors import UsageError
+from baftd.syscalls import memfd_create
 
 __all__ = ["RECORD", "Certificate", "context", "make_certificate", "receive", "refusal"]
 
@@ -70,7 +71,7 @@ def context(own: Certificate, others: Iterable[bytes], *, server: bool) -> ssl.S
     made.verify_flags = _FLAGS
     if server:
         made.num_tickets = 0  # nothing is taken up again, and nobody would read them
-    descriptor = os.memfd_create("baftd-certificate", os.MFD_CLOEXEC)  # the module reads nothing but files
+    descriptor = memfd_create("baftd-certificate")  # the module reads nothing but files
     try:
         with open(descriptor, "wb", closefd=False) as file:
             file.write(own.secret)

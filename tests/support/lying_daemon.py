@@ -11,6 +11,7 @@ from baftd.daemon.job import JobOnNode
 from baftd.daemon.keeping import Keeper
 from baftd.memory.copy_files import Copy
 from baftd.peers.part import Part
+from baftd.syscalls import memfd_create
 from baftd.wire.messages.nodes import Keep, Kept
 
 
@@ -29,7 +30,7 @@ def send_other_bytes() -> None:
 
     def parts(self: KeptCopies, copy: Copy, fd: int, known: Mapping[tuple[bytes, int], ChunkPlace]) -> list[Part]:
         length = sum(part.length for part in real(self, copy, fd, known))
-        other = os.memfd_create("other")  # one for each offer, as long as this process lives
+        other = memfd_create("other")  # one for each offer, as long as this process lives
         os.truncate(other, length)
         return [Part(other, 0, length)]
 
