@@ -30,7 +30,7 @@ from baftd.storage.interface import Cancel, ChunkTable, Limiter
 __all__ = ["BLOCK", "PAGE", "Bounds", "BulkWriter", "run_niced"]
 
 PAGE = 4096
-"""Memory, offsets and lengths of direct input/output are multiples of it."""
+"""Alignment of buffers, offsets and lengths for direct I/O. Independent of the host's page size."""
 BLOCK = 16 << 20
 """Bytes mapped and written at once."""
 PIECE = 256 << 10
@@ -74,7 +74,7 @@ class Bounds:
 class BulkWriter:
     """Writes one image. `what` names it in errors ("rank 3: /ckpt/gpt/step-8.e1/rank-00003.safetensors").
 
-    `source_fd` holds the image at `source_offset`, a multiple of the page size. `table` and `digests` as in
+    `source_fd` holds the image at `source_offset`, a multiple of `PAGE`. `table` and `digests` as in
     `Tier.write_shard`.
     """
 
@@ -151,17 +151,19 @@ class BulkWriter:
                 self.bounds.progress(written)
 
     def _map(self, start: int, size: int) -> memoryview:
-        """[start, start + size) of the image, both multiples of a page, as memory that only the kernel may touch.
-        Unmapped when the last reference to it goes."""
+        """Map [start, start + size) of the image, both multiples of `PAGE`. Only the kernel may touch the result,
+        which is unmapped with its last reference."""
         self._check_whole()
+        offset = self.source_offset + start
+        padding = offset % mmap.ALLOCATIONGRANULARITY  # the host's pages may be larger than PAGE
         window = mmap.mmap(
             self.source_fd,
-            size,
+            padding + size,
             flags=mmap.MAP_SHARED | getattr(mmap, "MAP_POPULATE", 0),
             prot=mmap.PROT_READ,
-            offset=self.source_offset + start,
+            offset=offset - padding,
         )
-        return memoryview(window)
+        return memoryview(window)[padding:]
 
     def _check_whole(self) -> None:
         if os.fstat(self.source_fd).st_size < self.source_offset + self.length:
@@ -192,14 +194,15 @@ class BulkWriter:
     def _put_all(self, fd: int, data: memoryview, offset: int) -> None:
         done = 0
         while done < len(data):
+            direct = self._direct  # another thread may fall back to buffered I/O during this write
             try:
                 wrote = self.ops.pwrite(fd, data[done:], offset + done)
             except OSError as error:
-                if error.errno != errno.EINVAL or not self._direct:
+                if error.errno != errno.EINVAL or not direct:
                     raise
                 # Some file systems accept the flag and refuse the write (overlay, some NFS), or want more alignment.
-                self._direct = False
                 self.ops.set_direct(fd, False)
+                self._direct = False
                 continue
             if self._direct and done + wrote < len(data):
                 wrote -= wrote % PAGE  # a short write: go on from the last page boundary
