@@ -53,7 +53,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     add_bubble_arguments(parser)
     wanted = parser.add_argument_group("what is wanted")
-    wanted.add_argument("--redundancy", choices=_MODES, default="auto", help="as the setting of that name [auto]")
+    wanted.add_argument(
+        "--redundancy", type=str.lower, choices=_MODES, default="auto", help="as the setting of that name [auto]"
+    )
     wanted.add_argument("--copies", type=count, metavar="K", help="nodes that keep copies of a node's shards [1]")
     wanted.add_argument("--group", type=count, metavar="G", help="of parity: nodes of a group [4]")
     wanted.add_argument("--lose", type=count, default=2, metavar="K", help="report losses of up to so many nodes [2]")

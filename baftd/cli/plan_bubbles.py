@@ -41,11 +41,11 @@ _FLAGS = ("micro", "forward_ms", "backward_ms", "step_ms", "chunks", "schedules"
 
 def add_bubble_arguments(parser: argparse.ArgumentParser) -> None:
     """The flags that say how long operations take."""
-    from baftd.settings import parse_size
+    from baftd.settings import parse_rate
 
     def rate(text: str) -> int:
         try:
-            return parse_size(text)
+            return parse_rate(text)
         except ValueError as error:
             raise argparse.ArgumentTypeError(str(error)) from None
 
@@ -68,12 +68,12 @@ def add_bubble_arguments(parser: argparse.ArgumentParser) -> None:
         help=f"side by side, with commas or spaces between: [{','.join(_SIDE_BY_SIDE)}], or torch's names of classes",
     )  # fmt: skip
     group.add_argument(
-        "--copy-rate", type=rate, metavar="SIZE",
+        "--copy-rate", type=rate, metavar="RATE",
         help="a rank copies in a second [4 GB: a third of what one core was measured to copy alone]",
     )  # fmt: skip
 
 
-_NUMBER = re.compile(r"\s*([+-]?[0-9]+(?:\.[0-9]+)?(?:[eE][+-]?[0-9]+)?)(?:x([0-9]{1,9}))?\s*")
+_NUMBER = re.compile(r"\s*([+-]?[0-9]+(?:\.[0-9]+)?(?:[eE][+-]?[0-9]+)?)(?:\s*ms)?(?:x([0-9]{1,9}))?\s*")
 _LEAST_MS, _MOST_MS = 1e-6, 1e9
 _MOST_TIMES = 9999
 

@@ -14,6 +14,7 @@ from baftd.cli.common import ask, connect, job_name, settings_of
 from baftd.cli.strategy_files import find_strategy, read_file
 from baftd.errors import BaftError, UsageError
 from baftd.limits import LARGEST
+from baftd.text import decode_text
 
 if TYPE_CHECKING:
     from baftd.checkpoint.layout import Layout
@@ -101,9 +102,13 @@ def add_source_arguments(parser: argparse.ArgumentParser) -> None:
     model = parser.add_argument_group("a model by its numbers (or changes of the preset)")
     for name, text in _MODEL.items():
         model.add_argument(f"--{name.replace('_', '-')}", type=count, metavar="N", help=text)
-    model.add_argument("--style", choices=list(_STYLES), help="gpt: biases, learned positions, tied embedding [gpt]")
+    model.add_argument(
+        "--style", type=str.lower, choices=list(_STYLES), help="gpt: biases, learned positions, tied embedding [gpt]"
+    )
     model.add_argument("--dtype", metavar="TYPE", help="of parameters: BF16, F16, F32 ... [BF16]")
-    model.add_argument("--optimizer", choices=list(_OPTIMIZERS), help="its states are F32, with a master weight [adam]")
+    model.add_argument(
+        "--optimizer", type=str.lower, choices=list(_OPTIMIZERS), help="its states are F32, with a master weight [adam]"
+    )
     parallel = parser.add_argument_group("how it is cut (Megatron's words)")
     for name, text in _PARALLEL.items():
         parallel.add_argument(f"--{name}", type=count, metavar="N", help=text)
@@ -218,10 +223,7 @@ def layout_file(path: Path) -> Source:
     data = read_file(path)
     form = path.suffix.lower().removeprefix(".")
     if form in ("toml", "json"):
-        try:
-            text = data.decode()
-        except UnicodeDecodeError as error:
-            raise UsageError(f"{path} is not UTF-8 text (byte {error.start}).") from None
+        text = decode_text(data, str(path))
         layout = layout_from_declaration(text, str(path), "toml" if form == "toml" else "json")
         kind = "declaration"
     else:
@@ -277,7 +279,7 @@ def _shapes(path: Path | None) -> tuple[dict[str, list[int]] | None, dict[str, s
     from baftd.formats.strict_table import StrictTable
 
     try:
-        given = json.loads(read_file(path).decode())
+        given = json.loads(decode_text(read_file(path), str(path)))
     except ValueError as error:
         raise UsageError(f"{path} is not JSON: {error}.") from None
     if not isinstance(given, dict):

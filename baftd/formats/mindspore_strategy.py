@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Literal, NoReturn
 from baftd.errors import FormatError
 from baftd.formats.protobuf import Message, bytes_field, number_field, read_message, signed
 from baftd.limits import LARGEST
+from baftd.text import decode_lossy, decode_text
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -117,7 +118,7 @@ def parse_strategy(data: bytes, source: str) -> StrategyFile:
         raise FormatError(f"{source}: an empty file is no strategy file.")
     if len(data) > MAX_FILE:
         raise FormatError(f"{source}: {len(data)} bytes are too many for a strategy file ({MAX_FILE} at most).")
-    text = data[:64].lstrip()[:1] in (b"{", b"[")  # the binary form begins with the tag of a number
+    text = decode_lossy(data[:256]).lstrip(" \t\n")[:1] in ("{", "[")  # the binary form starts with a field tag
     reader = _Json(source) if text else _Protobuf(source)
     file = reader.file(data)
     if not file.tensors:
@@ -282,7 +283,7 @@ class _Json(_Reader):
 
     def file(self, data: bytes) -> StrategyFile:
         try:
-            tree = json.loads(data.decode("utf-8"), object_pairs_hook=_mapping)
+            tree = json.loads(decode_text(data, self.source, FormatError), object_pairs_hook=_mapping)
         except (ValueError, RecursionError) as problem:
             why = "too deeply nested" if isinstance(problem, RecursionError) else str(problem)
             raise FormatError(f"{self.source}: it is no JSON text, or cut off: {why}.") from problem

@@ -11,7 +11,6 @@ of which may run beside computation. Source: `ascend_step_trace_time_viewer.py` 
 
 from __future__ import annotations
 
-import codecs
 import csv
 from collections.abc import Mapping, Sequence
 from math import isfinite
@@ -19,11 +18,11 @@ from statistics import median
 from typing import NamedTuple
 
 from baftd.errors import FormatError
+from baftd.text import decode_text
 
 __all__ = ["TracedStep", "idle_share", "parse_step_trace"]
 
 MAX_FILE = 64 << 20
-_MARKS = ((codecs.BOM_UTF8, "utf-8-sig"), (codecs.BOM_UTF16_LE, "utf-16"), (codecs.BOM_UTF16_BE, "utf-16"))
 _COMPUTING, _WAITING, _FREE, _BUBBLE = "Computing", "Communication(Not Overlapped)", "Free", "Bubble"
 
 
@@ -51,11 +50,7 @@ def parse_step_trace(data: bytes, source: str) -> tuple[TracedStep, ...]:
     Raises FormatError, naming file, line and column, for what is no such file, and for one without steps."""
     if len(data) > MAX_FILE:
         raise FormatError(f"{source}: {len(data)} bytes are too many for a step trace ({MAX_FILE} at most).")
-    encoding = next((name for mark, name in _MARKS if data.startswith(mark)), "utf-8")
-    try:
-        lines = data.decode(encoding).splitlines()
-    except UnicodeDecodeError as error:
-        raise FormatError(f"{source}: it is no text in UTF-8 or UTF-16: {error.reason}.") from error
+    lines = decode_text(data, source, FormatError).splitlines()
     header = lines[0] if lines else ""
     delimiter = max(",;\t", key=header.count)
     try:

@@ -12,6 +12,7 @@ from typing import Any
 
 from baftd.errors import SettingsError
 from baftd.settings.table import MAX_SOCKET_PATH, SETTINGS, Settings
+from baftd.text import decode_text
 
 if sys.version_info >= (3, 11):
     import tomllib
@@ -108,12 +109,9 @@ def _read_file(path: Path, shown: str) -> Iterator[tuple[str, object, str]]:
         raise SettingsError(problem, hint="Remove it or make it readable.") from error
     if len(data) > _MAX_FILE:
         raise SettingsError(f"{shown}: larger than 1 MiB; this is no settings file.")
+    text = decode_text(data, shown, SettingsError)
     try:
-        text = data.decode()
         tree = tomllib.loads(text)
-    except UnicodeDecodeError as error:
-        line = data.count(b"\n", 0, error.start) + 1
-        raise SettingsError(f"{shown}:{line}: not UTF-8 at byte {error.start}.") from None
     except tomllib.TOMLDecodeError as error:
         line_of = re.search(r"at line (\d+)", str(error))
         where = f"{shown}:{line_of[1]}" if line_of else shown

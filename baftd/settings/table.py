@@ -23,6 +23,7 @@ from baftd.settings.units import (
     format_size,
     parse_duration,
     parse_every,
+    parse_rate,
     parse_share,
     parse_size,
     parse_steps,
@@ -93,6 +94,14 @@ def _setting(
 # ---------------------------------------------------------------- parsers without units
 
 
+def _keyword(value: object) -> object:
+    """Normalize case and surrounding whitespace for comparison with a keyword such as "auto".
+
+    Blank text stays as it is: it must not pass for the empty value that turns a setting off.
+    """
+    return (value.strip().lower() or value) if isinstance(value, str) else value
+
+
 def _path(value: object) -> Path:
     if not isinstance(value, str | Path) or not str(value).strip() or "\0" in str(value):
         raise ValueError(f"{value!r} is not a path")
@@ -103,15 +112,15 @@ def _path(value: object) -> Path:
 
 
 def _optional_path(value: object) -> Path | None:
-    return None if value in ("", "off") else _path(value)
+    return None if _keyword(value) in ("", "off") else _path(value)
 
 
 def _flag(value: object) -> bool:
     if isinstance(value, bool):
         return value
-    if isinstance(value, str) and value.lower() in ("true", "yes", "on", "1"):
+    if _keyword(value) in ("true", "yes", "on", "1"):
         return True
-    if isinstance(value, str) and value.lower() in ("false", "no", "off", "0"):
+    if _keyword(value) in ("false", "no", "off", "0"):
         return False
     raise ValueError(f"{value!r} is neither true nor false")
 
@@ -131,15 +140,19 @@ def _whole(low: int, high: int) -> Callable[[object], int]:
 
 def _choice(*choices: str) -> Callable[[object], str]:
     def parse(value: object) -> str:
-        if not isinstance(value, str) or value not in choices:
+        if _keyword(value) not in choices:
             raise ValueError(f"{value!r} is none of {', '.join(choices)}")
-        return value
+        return str(_keyword(value))
 
     return parse
 
 
+def _log_level(value: object) -> str:
+    return "warning" if _keyword(value) == "warn" else _choice("debug", "info", "warning", "error")(value)
+
+
 def _slots(value: object) -> int | str:
-    if value == "auto":
+    if _keyword(value) == "auto":
         return "auto"
     try:
         return _whole(2, 16)(value)
@@ -148,7 +161,7 @@ def _slots(value: object) -> int | str:
 
 
 def _steps_or_off(value: object) -> int:
-    if value in ("off", "0", 0) and not isinstance(value, bool):
+    if _keyword(value) in ("off", "0", 0) and not isinstance(value, bool):
         return 0
     try:
         return parse_steps(value)
@@ -166,7 +179,7 @@ def _probe(value: object) -> int:
 
 def _interval(value: object) -> Every | None:
     """None for "auto". Any number without a unit would do for steps and for seconds."""
-    if value in ("auto", None):
+    if _keyword(value) in ("auto", None):
         return None
     try:
         return parse_every(value)
@@ -175,9 +188,7 @@ def _interval(value: object) -> Every | None:
 
 
 def _rate(value: object) -> int:
-    if isinstance(value, str):
-        value = "0" if value == "off" else re.sub(r"\s*/\s*s\s*$", "", value)
-    return parse_size(value)
+    return 0 if _keyword(value) == "off" else parse_rate(value)
 
 
 def _copies_rate(value: object) -> int:
@@ -213,11 +224,11 @@ _DEGREE = re.compile(r"[a-z]+=(?:[0-9]{1,9}|[a-z]+(?:-[a-z]+)*)")
 
 def _parallel(value: object) -> str:
     """Text such as "tp=2,pp=2,dp=2"; what it says is checked where the number of ranks is known."""
-    if value in ("", "off", None):
+    if _keyword(value) in ("", "off", None):
         return ""
     if not isinstance(value, str):
         raise ValueError(f"{value!r} is not a text such as \"tp=2,pp=2,dp=2\"")
-    words = [word.strip() for word in value.replace(";", ",").split(",") if word.strip()]
+    words = [word.strip() for word in value.lower().replace(";", ",").split(",") if word.strip()]
     for word in words:
         if not _DEGREE.fullmatch(word.replace(" ", "")):
             raise ValueError(f'{word!r} is not understood; expected degrees such as "tp=2,pp=2,dp=2"')
@@ -225,7 +236,7 @@ def _parallel(value: object) -> str:
 
 
 def _redis(value: object) -> str:
-    if value in ("", "off"):
+    if _keyword(value) in ("", "off"):
         return ""
     parts = urlsplit(value) if isinstance(value, str) else None
     if parts is None or parts.scheme not in ("redis", "rediss", "unix") or not (parts.hostname or parts.path):
@@ -238,7 +249,7 @@ def _redis(value: object) -> str:
 
 def _store(value: object) -> str:
     """Address of a prefix in an object store, without a slash at its end."""
-    if value in ("", "off"):
+    if _keyword(value) in ("", "off"):
         return ""
     parts = urlsplit(value) if isinstance(value, str) else None
     whole = parts is not None and (parts.path.startswith("/") if parts.scheme == "file" else bool(parts.netloc))
@@ -256,7 +267,7 @@ def _store(value: object) -> str:
 
 
 def _endpoint(value: object) -> str:
-    if value in ("", "auto"):
+    if _keyword(value) in ("", "auto"):
         return ""
     parts = urlsplit(value) if isinstance(value, str) else None
     if parts is None or parts.scheme not in ("http", "https") or not parts.hostname or "@" in parts.netloc:
@@ -294,7 +305,7 @@ def _listen(value: object) -> str:
     """Where to listen: "auto", or an address."""
     if not isinstance(value, str):
         raise ValueError(f'{value!r} is neither "auto" nor an address')
-    if value in ("auto", ""):
+    if _keyword(value) in ("auto", ""):
         return "auto"
     return join_address(*parse_address(value))
 
@@ -392,7 +403,7 @@ class Settings:
         kind="true or false", show=_show_flag,
     )  # fmt: skip
     keys_dir: Path | None = _setting(
-        lambda value: None if value in ("auto", "") else _path(value), "auto",
+        lambda value: None if _keyword(value) in ("auto", "") else _path(value), "auto",
         "directory of this node's key (`baftd keygen`) and of `allowed`, the list of all nodes' keys",
         kind="path", default_text="`<state_dir>/.keys`", show=lambda path: str(path or "auto"),
     )  # fmt: skip
@@ -528,7 +539,7 @@ class Settings:
     )  # fmt: skip
 
     log_level: str = _setting(
-        _choice("debug", "info", "warning", "error"), "info", "least level of log lines of the daemon",
+        _log_level, "info", "least level of log lines of the daemon",
         kind="debug, info, warning or error",
     )  # fmt: skip
     log_format: str = _setting(

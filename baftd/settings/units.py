@@ -9,25 +9,31 @@ from __future__ import annotations
 import math
 import re
 from dataclasses import dataclass
+from fractions import Fraction
 
 from baftd.limits import LARGEST
 
-__all__ = ["Every", "format_duration", "format_share", "format_size", "parse_duration", "parse_every", "parse_share",
-           "parse_size", "parse_steps"]  # fmt: skip
+__all__ = ["Every", "format_duration", "format_share", "format_size", "parse_duration", "parse_every", "parse_rate",
+           "parse_share", "parse_size", "parse_steps"]  # fmt: skip
 
-_NUMBER_AND_UNIT = re.compile(r"\s*([+-]?[0-9][0-9_]*(?:\.[0-9]+)?)\s*([A-Za-zµ]*)\s*")
+_NUMBER = r"(?:[0-9][0-9_]*(?:\.[0-9]+)?|\.[0-9]+)"
+_NUMBER_AND_UNIT = re.compile(rf"\s*([+-]?{_NUMBER})\s*([A-Za-zµ]*)\s*")
+_TERM = re.compile(rf"{_NUMBER}\s*[A-Za-z]+")
+_COMPOUND = re.compile(rf"\s*(?:{_TERM.pattern}\s*){{2,}}")
+_RATE = re.compile(rf"{_NUMBER_AND_UNIT.pattern}(?:/\s*(?i:s|sec|second)\s*)?")
 
 _SIZE_UNITS = {"b": 1, "byte": 1, "bytes": 1}
 for _power, _letter in enumerate("kmgtp", start=1):
     _SIZE_UNITS[f"{_letter}b"] = 1000**_power
-    _SIZE_UNITS[f"{_letter}ib"] = 1024**_power
+    _SIZE_UNITS[f"{_letter}ib"] = _SIZE_UNITS[f"{_letter}i"] = 1024**_power
 
 _TIME_UNITS = {
     **dict.fromkeys(("ms", "millisecond", "milliseconds"), 0.001),
     **dict.fromkeys(("s", "sec", "secs", "second", "seconds"), 1.0),
-    **dict.fromkeys(("min", "mins", "minute", "minutes"), 60.0),
-    **dict.fromkeys(("h", "hr", "hour", "hours"), 3600.0),
+    **dict.fromkeys(("m", "min", "mins", "minute", "minutes"), 60.0),
+    **dict.fromkeys(("h", "hr", "hrs", "hour", "hours"), 3600.0),
     **dict.fromkeys(("d", "day", "days"), 86400.0),
+    **dict.fromkeys(("w", "week", "weeks"), 604800.0),
 }
 
 _MAX_SIZE = 1 << 60
@@ -35,50 +41,84 @@ _MAX_SECONDS = 10 * 365 * 86400.0
 _MAX_STEPS = LARGEST
 
 
-def _split(value: object, expected: str) -> tuple[int | float, str]:
+def _split(value: object, expected: str) -> tuple[Fraction, str]:
     if not isinstance(value, str):
         raise ValueError(f"{value!r} has no unit; expected {expected}")
     match = _NUMBER_AND_UNIT.fullmatch(value)
     if match is None:
         raise ValueError(f"{value!r} is not a number with a unit; expected {expected}")
-    number = match[1].replace("_", "")
-    return (float(number) if "." in number else int(number)), match[2]
+    return Fraction(match[1].replace("_", "")), match[2]
 
 
 def parse_size(value: object) -> int:
-    """Bytes from "4 GiB", "512MB", "0"; 0 is the only number that needs no unit."""
+    """Parse "4 GiB", "4Gi" or "512MB" into bytes. Only 0 needs no unit."""
     expected = 'a size such as "4 GiB" or "512 MB"'
-    if (value == 0 or value == "0") and not isinstance(value, bool):
+    if _is_zero(value):
         return 0
-    number, unit = _split(value, expected)
+    return _to_bytes(value, *_split(value, expected), expected)
+
+
+def parse_rate(value: object) -> int:
+    """Parse "100 MB/s", "800 Mb/s" or "10 Gbps" into bytes per second. The "/s" is optional.
+
+    "Mb", "Mbit" and "Mbps" are bits. An all-lowercase "mb" makes no distinction by case and is bytes, as in a size.
+    """
+    expected = 'a rate such as "500 MB/s" or "10 Gbit/s"'
+    match = _RATE.fullmatch(str(value))
+    if match is None:
+        raise ValueError(f"{value!r} is not a number with a unit; expected {expected}")
+    number, unit = _split(match[1] + match[2], expected)
+    if number == 0 and not unit:
+        return 0
+    if re.fullmatch(r"[KMGTP][iI]?b|(?i:[kmgtp]i?)?(?:bps|(?i:bits?))", unit):
+        number, unit = number / 8, unit.lower().partition("b")[0] + "b"
+    elif unit.endswith("Bps"):
+        unit = unit.removesuffix("ps")
+    return _to_bytes(value, number, unit, expected)
+
+
+def _is_zero(value: object) -> bool:
+    return value.strip() == "0" if isinstance(value, str) else value == 0 and not isinstance(value, bool)
+
+
+def _to_bytes(value: object, number: Fraction, unit: str, expected: str) -> int:
     if unit == "":
         raise ValueError(f"{value!r} has no unit; expected {expected}")
+    if (prefix := unit.upper()) in ("K", "M", "G", "T", "P"):  # binary in Docker and Slurm, decimal in Kubernetes
+        raise ValueError(f"{value!r} is ambiguous; write {prefix}iB (powers of 1024) or {prefix}B (powers of 1000)")
     factor = _SIZE_UNITS.get(unit.lower())
     if factor is None:
         raise ValueError(f"{value!r}: there is no unit of size {unit!r}; expected {expected}")
     size = number * factor
     if size < 0 or size > _MAX_SIZE:
         raise ValueError(f"{value!r} is not between 0 and {format_size(_MAX_SIZE)}")
-    if size != int(size):
+    if factor == 1 and size != int(size):
         raise ValueError(f"{value!r} is not a whole number of bytes")
-    return int(size)
+    return math.ceil(size)
 
 
 def parse_duration(value: object) -> float:
-    """Seconds from "10 min", "90 s", "1.5 h", "0"; 0 is the only number that needs no unit."""
-    expected = 'a duration such as "90 s", "10 min" or "24 h"'
-    if (value == 0 or value == "0") and not isinstance(value, bool):
+    """Parse "10 min", "10m", "1.5 h" or "1h30m" into seconds. Only 0 needs no unit."""
+    expected = 'a duration such as "90 s", "10 min" or "1h30m"'
+    if _is_zero(value):
         return 0.0
-    number, unit = _split(value, expected)
-    if unit == "":
-        raise ValueError(f"{value!r} has no unit; expected {expected}")
-    factor = _TIME_UNITS.get(unit.lower())
-    if factor is None:
-        raise ValueError(f"{value!r}: there is no unit of time {unit!r}; expected {expected}")
-    seconds = number * factor
+    terms = _TERM.findall(value) if isinstance(value, str) and _COMPOUND.fullmatch(value) else [value]
+    seconds, previous = Fraction(0), math.inf
+    for term in terms:
+        number, unit = _split(term, expected)
+        if unit == "":
+            raise ValueError(f"{value!r} has no unit; expected {expected}")
+        if unit == "M" and previous != _TIME_UNITS["h"]:
+            raise ValueError(f'{value!r} is ambiguous: "M" can mean months or millions; write "m" for minutes')
+        factor = _TIME_UNITS.get(unit.lower())
+        if factor is None:
+            raise ValueError(f"{value!r}: there is no unit of time {unit!r}; expected {expected}")
+        if factor >= previous:
+            raise ValueError(f"{value!r}: units must go from largest to smallest; expected {expected}")
+        seconds, previous = seconds + number * Fraction(factor), factor
     if not 0 <= seconds <= _MAX_SECONDS:
         raise ValueError(f"{value!r} is not between 0 and 10 years")
-    return seconds
+    return float(seconds)
 
 
 @dataclass(frozen=True)
@@ -106,23 +146,24 @@ def parse_every(value: object) -> Every:
 def _every(value: object, expected: str) -> Every:
     if isinstance(value, Every):
         return value
-    text = re.sub(r"^\s*every\s+", "", value) if isinstance(value, str) else value
-    if isinstance(value, str) and isinstance(text, str) and text.strip() == "step" and text != value:
+    text = re.sub(r"(?i)^\s*every\s+", "", value) if isinstance(value, str) else value
+    if isinstance(text, str) and text.strip().lower() == "step" and text != value:
         return Every(steps=1)
-    number, unit = _split(text, expected)
-    if unit in ("step", "steps"):
-        return Every(steps=_steps(value, number))
-    if unit == "":
-        raise ValueError(f"{value!r} has no unit: steps or time? Expected {expected}")
-    if unit.lower() not in _TIME_UNITS:
-        raise ValueError(f"{value!r}: there is no interval in {unit!r}; expected {expected}")
+    if not (isinstance(text, str) and _COMPOUND.fullmatch(text)):
+        number, unit = _split(text, expected)
+        if unit.lower() in ("step", "steps"):
+            return Every(steps=_steps(value, number))
+        if unit == "":
+            raise ValueError(f"{value!r} has no unit: steps or time? Expected {expected}")
+        if unit.lower() not in _TIME_UNITS:
+            raise ValueError(f"{value!r}: there is no interval in {unit!r}; expected {expected}")
     seconds = parse_duration(text)
     if seconds == 0:
         raise ValueError(f"{value!r} is no interval; expected {expected}")
     return Every(seconds=seconds)
 
 
-def _steps(value: object, number: int | float) -> int:
+def _steps(value: object, number: Fraction) -> int:
     if number > _MAX_STEPS:
         raise ValueError(f"{value!r} is more than {_MAX_STEPS:,} steps, the most that can be said")
     if number != int(number):
@@ -151,7 +192,7 @@ def parse_steps(value: object) -> int:
 def parse_share(value: object) -> float:
     """A part of a whole (0.01) from "1 %", "0.5%". Above 0, at most 100 %."""
     expected = 'a share such as "1 %"'
-    match = re.fullmatch(r"\s*([0-9][0-9_]*(?:\.[0-9]+)?)\s*%\s*", value) if isinstance(value, str) else None
+    match = re.fullmatch(rf"\s*({_NUMBER})\s*%\s*", value) if isinstance(value, str) else None
     if match is None:
         raise ValueError(f"{value!r} is not a share of something; expected {expected}")
     percent = float(match[1])

@@ -25,6 +25,7 @@ from zmq.utils import z85
 
 from baftd.errors import UsageError
 from baftd.telemetry import get_logger
+from baftd.text import decode_lossy, decode_text
 
 __all__ = ["AllowList", "Gate", "NodeKeys", "load_keys", "make_keys", "read_allowed"]
 
@@ -55,7 +56,7 @@ def load_keys(directory: Path) -> NodeKeys | None:
         above = directory.stat().st_mode
         with path.open("rb") as file:
             found = os.fstat(file.fileno())
-            text = file.read(256).decode("ascii", "replace").strip()
+            text = decode_text(file.read(1024), str(path)).strip()
     except FileNotFoundError:
         return None
     except OSError as error:
@@ -114,14 +115,16 @@ def read_allowed(path: Path) -> tuple[dict[str, str], list[str]]:
     try:
         if path.stat().st_mode & 0o022:
             return {}, [f"others may write to it: `chmod go-w {path}`"]
-        lines = path.read_text("utf-8", "replace").splitlines()
+        lines = decode_lossy(path.read_bytes()).splitlines()
     except OSError as error:
         return {}, [f"it cannot be read: {error.strerror}"]
     for number, line in enumerate(lines, 1):
         words = line.partition("#")[0].split()
         if not words:
             continue
-        if len(words) != 2 or not _KEY.fullmatch(words[1]):
+        if any("\0" in word or "\ufffd" in word for word in words):
+            problems.append(f"line {number} has an invalid encoding: save the file as UTF-8")
+        elif len(words) != 2 or not _KEY.fullmatch(words[1]):
             problems.append(f"line {number} is not `node key`, the key with 64 hexadecimal digits")
         elif nodes.setdefault(words[1], words[0]) != words[0]:
             problems.append(f"line {number} gives {words[0]} the key of {nodes[words[1]]}")

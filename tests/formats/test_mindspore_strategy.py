@@ -106,7 +106,7 @@ def test_flipped_bits_are_read_or_refused() -> None:
             try:
                 parse_strategy(bytes(damaged), "damaged")
             except FormatError as error:
-                assert str(error).startswith("damaged: ")  # noqa: PT017
+                assert str(error).startswith("damaged:")  # noqa: PT017
 
 
 @pytest.mark.parametrize(
@@ -122,13 +122,13 @@ def test_flipped_bits_are_read_or_refused() -> None:
         (b"{" + b'"a":[' * 100_000, "too deeply nested|not JSON|cut off"),
         (b'{"current_stage": true, "parallel_layout_item": {}}', "not a whole number|no whole number|whole number"),
         (b'{"current_stage": 1, "parallel_layout_item": []}', "not a JSON object"),
-        ("{é".encode("latin-1"), "no JSON text"),
+        ("{é".encode("latin-1"), "not UTF-8 text"),
     ],
 )
 def test_what_is_no_strategy_file_is_refused(data: bytes, why: str) -> None:
     with pytest.raises(FormatError, match=why) as caught:
         parse_strategy(data, "some name")
-    assert str(caught.value).startswith("some name: ")
+    assert str(caught.value).startswith("some name:")
 
 
 def test_a_group_file_is_no_strategy_file() -> None:
