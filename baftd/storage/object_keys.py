@@ -9,9 +9,16 @@ import configparser
 import os
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from datetime import datetime, timedelta, timezone
 from pathlib import Path
+from typing import TYPE_CHECKING
 
-__all__ = ["Keys", "find_keys", "find_region"]
+from baftd.text import decode_lossy
+
+if TYPE_CHECKING:
+    from obstore.store import S3Credential
+
+__all__ = ["CredentialProvider", "Keys", "find_keys", "find_region"]
 
 
 @dataclass(frozen=True)
@@ -22,6 +29,24 @@ class Keys:
     secret: str = field(repr=False)
     token: str = field(default="", repr=False)
     """Of a session; empty: it has none."""
+
+
+class CredentialProvider:
+    """Supply obstore with the current S3 keys, so that a rotated credentials file needs no daemon restart."""
+
+    def __init__(self, keys: Keys) -> None:
+        self._keys = keys
+
+    def __call__(self) -> S3Credential:
+        """Reread the keys. Keep the previous ones while the file is missing or incomplete, as during a rewrite."""
+        keys = self._keys = find_keys() or self._keys
+        return {
+            "access_key_id": keys.id,
+            "secret_access_key": keys.secret,
+            "token": keys.token or None,
+            # The file records no expiry. This one only limits how long obstore caches the keys.
+            "expires_at": datetime.now(timezone.utc) + timedelta(seconds=1),
+        }
 
 
 def find_keys(environ: Mapping[str, str] = os.environ) -> Keys | None:
@@ -55,7 +80,7 @@ def _section(environ: Mapping[str, str], variable: str, name: str, section: str)
     path = environ.get(variable) or Path(environ.get("HOME", "/"), ".aws", name)
     found = configparser.ConfigParser(interpolation=None)
     try:
-        found.read(path, encoding="utf-8")
+        found.read_string(decode_lossy(Path(path).read_bytes()))
         return dict(found[section])
-    except (configparser.Error, KeyError, OSError, UnicodeDecodeError):
+    except (configparser.Error, KeyError, OSError):
         return {}

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from baftd.errors import BaftError, Degraded, FormatError, UsageError
 from baftd.storage.object_errors import is_answer, is_missing, is_silence, translate
-from baftd.storage.object_keys import find_keys, find_region
+from baftd.storage.object_keys import CredentialProvider, find_keys, find_region
 from baftd.storage.writer import run_niced
 
 if TYPE_CHECKING:
@@ -88,7 +88,7 @@ class ObjectStoreAt:
         """`url` as in the setting `durable_url`; `endpoint`: of another server than the provider's. `patience`: seconds
         for small requests.
 
-        Raises `UsageError` where the library is not installed."""
+        Raises `UsageError` where the library is not installed, or its version is unsafe."""
         self.url = url
         self.what = "reading"
         self._clock = clock
@@ -296,6 +296,18 @@ def _start_library() -> None:
     run_niced(1, lambda stop: asyncio.run(first()))
 
 
+def _check_prefix_support(url: str) -> None:
+    """Refuse the obstore release whose deletes ignore the store's prefix."""
+    import obstore
+
+    if obstore.__version__ == "0.9.0":
+        raise UsageError(
+            f"obstore 0.9.0 cannot be used with {url}: it ignores the prefix when deleting, so retention would delete "
+            "objects elsewhere in the bucket.",
+            hint="Run `pip install --upgrade 'obstore>=0.10'`. Existing checkpoints stay readable.",
+        )
+
+
 def _connect(url: str, endpoint: str, *, seconds: float) -> ObjectStore:
     """The library's store for `url`. `seconds`: for one attempt of a request."""
     try:
@@ -319,13 +331,14 @@ def _connect(url: str, endpoint: str, *, seconds: float) -> ObjectStore:
         "retry_config": {"max_retries": 5, "retry_timeout": timedelta(seconds=min(60.0, 2 * seconds))},
     }
     bucket, _, prefix = path.partition("/")
+    if prefix:
+        _check_prefix_support(url)
     kinds: dict[str, type[S3Store | GCSStore | AzureStore]] = {"s3": S3Store, "gs": GCSStore, "az": AzureStore}
     if scheme == "s3":
         more["region"] = find_region()
     keys = find_keys() if scheme == "s3" else None
     if keys is not None:
-        more.update(access_key_id=keys.id, secret_access_key=keys.secret)
-        more.update({"session_token": keys.token} if keys.token else {})
+        more["credential_provider"] = CredentialProvider(keys)
     if endpoint:
         more["base_url" if scheme == "gs" else "endpoint"] = endpoint
     try:
