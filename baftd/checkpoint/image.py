@@ -14,6 +14,8 @@ Keys of `__metadata__`, all text:
     baft.incarnation  its 128 random bits, hexadecimal
     baft.step         boundary at which the state was taken, decimal
     baft.updates      number of optimizer updates by then, decimal
+    baft.time         optional: when the snapshot was taken, in seconds since 1970, decimal. It replaces padding of
+                      the four fields above, so offsets are the same with and without it
     baft.entries      JSON object: stored name -> what the safetensors entry itself cannot say (keys below)
     baft.plan         where replicated ranges were divided among their holders: the plan of the division, 32
                       hexadecimal digits; all shards of a step have the same, and only together they are its state
@@ -65,6 +67,9 @@ _NUMBER = 22  # room for a quoted 64-bit number
 _BYTES = 16  # and for one up to MAX_BYTES
 _RANK = 9  # and for a quoted rank or number of ranks
 _LIMIT = 10 ** (_NUMBER - 2) - 1
+_STEP_FIELDS = b'"baft.epoch":%%%ds,"baft.incarnation":"%%32s","baft.step":%%%ds,"baft.updates":%%%ds,' % (
+    (_NUMBER,) * 3
+)
 
 
 @dataclass(frozen=True)
@@ -86,8 +91,10 @@ class ImageLayout(ImageMap):
         """Length of the longest image of this layout."""
         return self.small_offset + self.small_room
 
-    def render_header(self, token: Token, *, step: int, updates: int, small_length: int) -> bytes:
-        """The first `data_offset` bytes of the image of `step`.
+    def render_header(
+        self, token: Token, *, step: int, updates: int, small_length: int, saved_at: int | None = None
+    ) -> bytes:
+        """Render the first `data_offset` bytes of the image of `step`. `saved_at` is in seconds since 1970.
 
         Raises UsageError for a number out of range, above all a small state that outgrew its room.
         """
@@ -95,16 +102,12 @@ class ImageLayout(ImageMap):
             raise UsageError(f"the small state has {small_length} bytes, its room is {self.small_room} bytes.")
         if not (0 <= step <= _LIMIT and 0 <= updates <= _LIMIT and token.epoch <= _LIMIT):
             raise UsageError(f"step {step}, updates {updates} or epoch {token.epoch} is out of range.")
-        # fmt: off
-        return self._head % (
-            small_length,
-            self.small_offset - self.data_offset + small_length,
-            b'"%d"' % token.epoch,
-            token.incarnation.encode(),
-            b'"%d"' % step,
-            b'"%d"' % updates,
-        ) + self._tail
-        # fmt: on
+        fields = _STEP_FIELDS % (b'"%d"' % token.epoch, token.incarnation.encode(), b'"%d"' % step, b'"%d"' % updates)
+        if saved_at is not None:
+            timed = fields.replace(b" ", b"") + b'"baft.time":"%d",' % max(0, saved_at)
+            if len(timed) <= len(fields):  # true while epoch, step and updates have at most 35 digits together
+                fields = timed.ljust(len(fields))
+        return self._head % (small_length, self.small_offset - self.data_offset + small_length, fields) + self._tail
 
 
 @dataclass(frozen=True)
@@ -118,6 +121,8 @@ class ParsedImage(ImageMap):
     step: int
     updates: int
     small_length: int
+    saved_at: int | None = None
+    """Seconds since 1970; None if the header has no time."""
 
     @property
     def length(self) -> int:
@@ -166,7 +171,7 @@ def plan_image(
         more = {"baft.plan": plan.hex(), "baft.held": _json([_described(entry) for entry in held])}
     head = _render_head(flat.small_offset, job, rank, world, flat.placements, more)
     tail = _render_tensors(flat)
-    filled = len(head % (0, 0, b"", b"", b"", b"")) + 32  # the incarnation fills its place
+    filled = len(head % (0, 0, _STEP_FIELDS % (b"", b"", b"", b"")))
     length = filled + len(tail) + 1
     data_offset = -(-length // PAGE) * PAGE
     if data_offset - 8 > MAX_HEADER:
@@ -203,7 +208,7 @@ def _render_head(
     more: dict[str, str],
 ) -> bytes:
     """Template for `%` of everything up to the end of the metadata: 8 bytes for the length, the small state, the
-    metadata. Placeholders: small length, small end, epoch, incarnation, step, updates.
+    metadata. Placeholders: small length, small end, `_STEP_FIELDS`.
 
     Of fixed width, too, is what differs between ranks with the same entries: their images, which have one tree digest,
     have headers of one length, so one map serves them all.
@@ -220,8 +225,7 @@ def _render_head(
             bytes(8),
             b'{"%s":{"dtype":"U8","shape":[%%%dd],' % (SMALL_STATE.encode(), _BYTES),
             b'"data_offsets":[%d,%%%dd]},"__metadata__":{' % (begin, _BYTES),
-            b'"baft.epoch":%%%ds,"baft.incarnation":"%%s",' % _NUMBER,
-            b'"baft.step":%%%ds,"baft.updates":%%%ds,' % (_NUMBER, _NUMBER),
+            b"%s",
             b'"baft.rank":%*s,' % (_RANK, b'"%d"' % rank),
             b'"baft.world":%*s,' % (_RANK, b'"%d"' % world),
             _json(fixed)[1:].encode().replace(b"%", b"%%"),
@@ -341,6 +345,7 @@ def parse_image_header(data: BytesLike) -> ParsedImage:
         step=_number(metadata, "baft.step"),
         updates=_number(metadata, "baft.updates"),
         small_length=small_length,
+        saved_at=_number(metadata, "baft.time") if "baft.time" in metadata else None,
         plan=plan,
         held=held,
     )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import sys
 import time
 from collections.abc import Callable
 from typing import Literal, TypeVar
@@ -120,6 +121,16 @@ class Joining:
         note = "training begins without it, and joins when it is there"
         self._log.warning("no_daemon", socket=str(self._link.path), note=note)
         self._standing.alone = True
+        self._announce("starting from step 0")
+
+    def _announce(self, text: str) -> None:
+        """Print the resume line on rank 0. It bypasses `logging`, whose default level hides informational records."""
+        me = self._standing.identity
+        if me.rank == 0:
+            try:
+                print(f"baftd: job {me.job}: {text}", file=sys.stderr, flush=True)
+            except (OSError, ValueError) as error:
+                self._log.warning("stderr_unwritable", line=text, why=str(error))
 
     def _load(self, opened: Callable[[CopyEngine], _OpenT]) -> _OpenT:
         """Open what the plan names; the others hear of it when that fails."""
@@ -140,12 +151,17 @@ class Joining:
         """See `Session.restored`."""
         if self.plan is None:
             raise UsageError("restored() belongs after resume().")
+        summary = "starting from step 0"
+        if self._open is not None:
+            age = _format_age(self._open.saved_at, time.time())
+            summary = f"resumed from step {self.plan.step} ({self.plan.tier} tier, {age})"
         self.close()
         plan, rank = self.plan, self._standing.identity.rank
         message = Restored(token=plan.token, rank=rank, step=plan.step, ok=ok, reason=reason[:4096])
         if ok:
             patience = self._patience(self._settings.connect_timeout)
             self._link.request(message, patience, on_progress=Teller(self._log))
+            self._announce(summary)
             return
         with contextlib.suppress(BaftError):  # the caller has a better error than "a rank could not load"
             self._link.request(message, FAILED_TIMEOUT)
@@ -165,6 +181,16 @@ class Joining:
             self._open.close()
             self._open = None
         self._engine = None
+
+
+def _format_age(saved_at: int | None, now: float) -> str:
+    if saved_at is None:
+        return "age unknown"
+    seconds = max(0.0, now - saved_at)  # the host that saved it may have a faster clock
+    for unit, length in (("days", 86400), ("h", 3600), ("min", 60)):
+        if seconds >= 2 * length:
+            return f"saved {seconds / length:.0f} {unit} ago"
+    return f"saved {int(seconds)} s ago"
 
 
 def ask(link: IoThread, message: Message, timeout: float, kind: type[_AnswerT], *, log: Logger) -> _AnswerT:

@@ -114,6 +114,11 @@ class RestoredImage:
         return self.parsed.step
 
     @property
+    def saved_at(self) -> int | None:
+        """Return when the snapshot was taken, in seconds since 1970, or None if that was not recorded."""
+        return self.parsed.saved_at
+
+    @property
     def updates(self) -> int:
         """Optimizer updates by then."""
         return self.parsed.updates

@@ -82,6 +82,11 @@ class SavedShards:
         return self._images[0].step
 
     @property
+    def saved_at(self) -> int | None:
+        """Return when the snapshot was taken, in seconds since 1970, or None if that was not recorded."""
+        return self._images[0].saved_at
+
+    @property
     def updates(self) -> int:
         """Optimizer updates by then."""
         return self._images[0].updates

@@ -290,7 +290,9 @@ class ShardWriter:
 
     def _fill_small(self, place: _Slot, snapshot: Snapshot, token: Token, small: bytes) -> None:
         layout, view = self.layout, place.view
-        head = layout.render_header(token, step=snapshot.step, updates=snapshot.updates, small_length=len(small))
+        head = layout.render_header(
+            token, step=snapshot.step, updates=snapshot.updates, small_length=len(small), saved_at=int(time.time())
+        )
         view[: len(head)] = np.frombuffer(head, dtype=np.uint8)
         end = layout.small_offset + len(small)
         view[layout.small_offset : end] = np.frombuffer(small, dtype=np.uint8)
