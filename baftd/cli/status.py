@@ -56,15 +56,15 @@ def run(arguments: argparse.Namespace) -> int:
                     print("\x1b[H\x1b[2J", end="")
                 _print(reply, arguments.job)
             if not arguments.watch:
-                late = reply.coordinator_away is not None or any(map(_is_late, reply.jobs))
+                late = reply.coordinator_away is not None or any(map(_is_degraded, reply.jobs))
                 return Degraded.exit_code if late else 0
             sys.stdout.flush()
             time.sleep(arguments.watch)
 
 
-def _is_late(job: JobStatus) -> bool:
-    """Whether somebody must look."""
-    return any(what is not None and what.late for what in (job.node_loss, job.incomplete))
+def _is_degraded(job: JobStatus) -> bool:
+    """Return whether the job needs an operator's attention."""
+    return bool(job.problems) or any(what is not None and what.late for what in (job.node_loss, job.incomplete))
 
 
 def _no_job(job: str, reply: StatusReply, all_jobs: StatusReply) -> BaftError:
@@ -126,6 +126,8 @@ def _print_job(job: JobStatus, away: list[str], *, known: bool) -> None:
         f"job {job.job}: epoch {job.epoch}, {ranks}, "
         f"highest step {job.highest_step}, slots {size(job.slot_bytes)}"
     )
+    for problem in job.problems:
+        say(f"  unprotected: {problem}")
     for tier in _TIERS:
         if tier in job.committed:
             step = job.committed[tier]

@@ -15,6 +15,7 @@ from baftd.checkpoint.cadence import Cadence
 from baftd.checkpoint.identity import Token
 from baftd.errors import RankError
 from baftd.memory.processes import Liveness, watch
+from baftd.wire.messages.training import Stall
 from baftd.wire.server import Peer
 
 __all__ = ["LOST_AFTER", "Client", "ClientTable"]
@@ -70,6 +71,8 @@ class Client:
     outdated: tuple[Cadence, float] | None = None
     """The job's cadence, where the process goes by another, and when that was seen or it was last told. None: it
     knows."""
+    stall: Stall | None = None
+    """From its latest heartbeat."""
 
     @property
     def key(self) -> tuple[str, str, int]:

@@ -46,6 +46,7 @@ class Decisions:
         self._durable = durable
         self._release = release
         self._tick_within = tick_within
+        waiters.durable_path = self._path
 
     def __call__(self, name: str, news: CoordinatorInstruction) -> None:
         """Take one decision. Never raises: a job of which this node has nothing is passed over."""
@@ -63,7 +64,7 @@ class Decisions:
             job.apply(job.core.take_view(news.view))
             job.copy_watch.look(news.view, self._context.clock())
             job.pacing.look()
-            self._waiters.settle(job, self._path(job))
+            self._waiters.settle(job)
             alone = not self._context.coordinator.several_nodes
             copied = news.view.committed == news.view.peer and news.view.copied_now
             if not alone and news.view.copying is None and not copied:

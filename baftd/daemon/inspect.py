@@ -21,6 +21,7 @@ from baftd.daemon.context import Context
 from baftd.daemon.durable import DurableWriter
 from baftd.daemon.durable_inventory import own_store
 from baftd.daemon.exposure import incomplete, look_around, node_loss, what_is_left
+from baftd.daemon.health import job_problems
 from baftd.daemon.job import JobOnNode
 from baftd.daemon.known_checkpoint import KnownCheckpoint
 from baftd.daemon.layouts import describe_layout
@@ -41,6 +42,8 @@ from baftd.wire.messages import (
     ListRequest,
     NodeLossStatus,
     NodeStatus,
+    Ping,
+    Pong,
     Progress,
     StatusReply,
     StatusRequest,
@@ -85,6 +88,25 @@ class Inspector:
         self._durable = durable
         self._restorer = restorer
         self._started = started
+        context.server.on_ping = self._heartbeat
+
+    def _heartbeat(self, peer: Peer, ping: Ping) -> Pong:
+        """Record a trainer's stall report, and reply with the problems of its job."""
+        pong = Pong(id=ping.id)
+        client = self._clients.of_peer(peer)
+        job = self._jobs.get(client.job) if client is not None else None
+        if client is None or job is None or client.token is None or client.token != job.token:
+            return pong
+        client.stall = ping.stall
+        aborted = job.training.aborted
+        if aborted is not None and aborted[0].epoch == client.token.epoch:
+            pong.aborted = (aborted[0].step, aborted[1][:4000])
+        try:
+            pong.problems = job_problems(job, self._durable)
+        except Exception:  # an error here would end the daemon's receive loop
+            self._context.counters.add("internal_errors")
+            job.log.exception("health_check_failed")
+        return pong
 
     async def answer(
         self,
@@ -269,6 +291,7 @@ class Inspector:
             copies_problem=protector.problem[:4000] if protector is not None else "",
             copies_kept=sorted({copy.shard.rank for copy in job.copies}),
             copies_bytes=job.copies.nbytes,
+            problems=[problem.message for problem in job_problems(job, self._durable)],
         )
 
     # ------------------------------------------------------------------ list

@@ -1,4 +1,4 @@
-"""What the training processes of a job report about their speed, for `baftd status` and the log."""
+"""What the training processes of a job report about their speed and failures, for `baftd status` and the log."""
 
 from __future__ import annotations
 
@@ -7,7 +7,20 @@ import time
 from collections import deque
 from dataclasses import dataclass, field
 
-__all__ = ["Training"]
+from baftd.checkpoint.identity import CheckpointId
+from baftd.errors import BaftError, Fenced
+
+__all__ = ["DurableFailure", "Training"]
+
+
+@dataclass(frozen=True)
+class DurableFailure:
+    """A checkpoint that could not be written to the durable tier."""
+
+    checkpoint: CheckpointId
+    reason: str
+    fenced: bool
+    time: float
 
 
 @dataclass
@@ -19,6 +32,14 @@ class Training:
     reasons: dict[int, str] = field(default_factory=dict)
     sealing: dict[int, int] = field(default_factory=dict)
     """Steps that are not committed yet -> when the first rank of this node sealed them, ns of CLOCK_MONOTONIC."""
+    aborted: tuple[CheckpointId, str] | None = None
+    """The newest checkpoint that can no longer be committed, and the reason."""
+    durable_failures: deque[DurableFailure] = field(default_factory=lambda: deque(maxlen=2))
+
+    def record_durable_failure(self, checkpoint: CheckpointId, error: BaftError, now: float) -> None:
+        """Record a failed durable write, once per checkpoint however many of its shards fail."""
+        if all(failure.checkpoint != checkpoint for failure in self.durable_failures):
+            self.durable_failures.append(DurableFailure(checkpoint, str(error), isinstance(error, Fenced), now))
 
     def sealed(self, step: int) -> None:
         """A rank has sealed its snapshot of a step."""

@@ -36,6 +36,8 @@ class Waiters:
         self._waiting: dict[str, list[_Waiter]] = {}
         self.wanted: Callable[[JobOnNode], None] = lambda job: None
         """Called when somebody begins to wait."""
+        self.durable_path: Callable[[JobOnNode], str] = lambda job: ""
+        """Returns the path of the job's newest durable checkpoint."""
         self._news: dict[str, asyncio.Event] = {}
 
     async def news(self, job: JobOnNode, timeout: float) -> None:
@@ -63,7 +65,7 @@ class Waiters:
         kept = [w for w in self._waiting.get(job.name, []) if (w.peer, w.id) != (peer, id)]
         self._waiting[job.name] = kept
 
-    def settle(self, job: JobOnNode, path: str = "") -> None:
+    def settle(self, job: JobOnNode) -> None:
         """Something was decided. Answer those whose step is durable now."""
         news = self._news.pop(job.name, None)
         if news is not None:
@@ -77,11 +79,13 @@ class Waiters:
             if waiter.finish or at(waiter.step) > view.durable:
                 kept.append(waiter)
             else:
-                self._server.send(waiter.peer, Saved(id=waiter.id, step=step, tier="durable", path=path))
+                saved = Saved(id=waiter.id, step=step, tier="durable", path=self.durable_path(job))
+                self._server.send(waiter.peer, saved)
         self._waiting[job.name] = kept
 
     def failed(self, job: JobOnNode, checkpoint: CheckpointId, error: BaftError) -> None:
-        """The durable write of a step failed: those who asked for it, or an earlier one, are told."""
+        """Record a failed durable write, and fail the saves that wait for this step or an earlier one."""
+        job.training.record_durable_failure(checkpoint, error, job.context.clock())
         kept: list[_Waiter] = []
         for waiter in self._waiting.get(job.name, []):
             if waiter.finish or waiter.step > checkpoint.step:
@@ -91,7 +95,9 @@ class Waiters:
         self._waiting[job.name] = kept
 
     def dead(self, job: JobOnNode, checkpoint: CheckpointId, reason: str) -> None:
-        """A step will never be committed: those who wait for it to be durable would wait in vain."""
+        """Record that a step will never be committed, and fail the saves that wait for it."""
+        if job.training.aborted is None or checkpoint > job.training.aborted[0]:
+            job.training.aborted = (checkpoint, reason)
         kept: list[_Waiter] = []
         for waiter in self._waiting.get(job.name, []):
             if waiter.finish or waiter.step != checkpoint.step:
@@ -104,5 +110,9 @@ class Waiters:
     def finished(self, job: JobOnNode, saved: Saved) -> None:
         """All ranks have finished: answer them, and whoever still waits for a save."""
         for waiter in self._waiting.pop(job.name, []):
+            if not waiter.finish and (saved.tier != "durable" or saved.step < waiter.step):
+                error = Degraded(f"job {job.name} finished before step {waiter.step} was durable.")
+                self._server.send(waiter.peer, error_reply(error, id=waiter.id))
+                continue
             reply = Saved(id=waiter.id, step=saved.step, tier=saved.tier, path=saved.path, note=saved.note)
             self._server.send(waiter.peer, reply)

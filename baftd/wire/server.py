@@ -111,6 +111,8 @@ class Server:
         self.counters = WireCounters()
         self._allowed = frozenset(allow_uids) | {os.geteuid(), 0}
         self._max_peers = max_peers
+        self.on_ping: Callable[[Peer, messages.Ping], messages.Pong] = lambda peer, ping: messages.Pong(id=ping.id)
+        """Builds the reply to a heartbeat. It must not block or raise."""
         self._clock = clock
         self._known: dict[bytes, _Known] = {}
         self._context: zmq.asyncio.Context | None = None
@@ -203,7 +205,7 @@ class Server:
             return None
         self.counters.received += 1
         if isinstance(message, messages.Ping):
-            self.send(known.peer, messages.Pong(id=message.id))
+            self.send(known.peer, self.on_ping(known.peer, message))
             return None
         if isinstance(message, messages.Pong):
             return None

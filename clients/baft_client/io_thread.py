@@ -107,6 +107,13 @@ class Handler(ABC):
     def failed(self, error: BaseException) -> None:
         """Something unexpected happened in the I/O thread; it goes on with a new connection."""
 
+    def make_ping(self) -> Ping:
+        """Build the next heartbeat."""
+        return Ping()
+
+    def on_pong(self, pong: Pong) -> None:  # noqa: B027 - optional
+        """Handle the reply to a heartbeat."""
+
 
 class _Request:
     """A request whose answer somebody waits for."""
@@ -491,7 +498,9 @@ class IoThread:
             self._answer(request, reply)
         elif isinstance(reply, ErrorReply) and reply.field == "hello":
             self._disconnect("it forgot this process")
-        elif not isinstance(reply, Pong):
+        elif isinstance(reply, Pong):
+            self._handler.on_pong(reply)
+        else:
             self._handler.received(reply)
 
     def _greeted(self, reply: Reply) -> None:
@@ -538,7 +547,7 @@ class IoThread:
         elif now - self._pinged_at >= self._ping_every:
             self._pinged_at = now
             if self.state is LinkState.UP:
-                self._send(Ping())
+                self._send(self._handler.make_ping())
 
     def _send(self, message: Message, *, or_drop: bool = False) -> None:
         if self._socket is None:

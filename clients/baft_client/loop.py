@@ -15,9 +15,10 @@ from time import perf_counter
 from types import TracebackType
 from typing import Protocol, TypeVar
 
+from baft_client.accumulation import AccumulationTracker
 from baft_client.session import Session
 from baft_client.source import Counters, Outcome, OutcomeKind, Resumed, Source
-from baftd.errors import BaftError, UsageError
+from baftd.errors import BaftError, Degraded, UsageError
 from baftd.telemetry import get_logger
 
 __all__ = ["LoopCheckpointer", "Updates"]
@@ -69,6 +70,7 @@ class LoopCheckpointer(ABC):
         self._updates_at_boundary = 0
         self._moved = False
         """There was an update between the last two boundaries."""
+        self._accumulation = AccumulationTracker()
         self._marks: object = None
         """Of the tensors at the last boundary: where it took no snapshot, it may be taken after all while these are the
         same."""
@@ -171,7 +173,10 @@ class LoopCheckpointer(ABC):
 
     def fence(self) -> None:
         """Say that the next statement may change parameters or optimizer state. Attached optimizers say so
-        themselves; an update by other means (a captured graph, an optimizer without hooks) needs this call."""
+        themselves; an update by other means (a captured graph, an optimizer without hooks) needs this call.
+
+        The change must still come before `step()` in the loop body. A change after `step()`, such as a late EMA update,
+        is not in that step's checkpoint, and a resumed run does not repeat it."""
         self._before_update()
         self._fenced_by_hand = True
         self._raise_pending()
@@ -202,6 +207,10 @@ class LoopCheckpointer(ABC):
         if self._step is not None:
             self._force(timeout)
             self._session.finish(timeout)
+            if not self._since_resume and self._hooks.updates != self._updates_at_boundary:
+                hint = "Call ckpt.step() at the end of every training step."
+                self._trouble(Degraded("the optimizer ran, but no checkpoint was taken.", hint=hint))
+                self._raise_pending()
 
     def close(self) -> None:
         """Take hooks away and leave the daemon; slots stay. Safe to call again."""
@@ -282,6 +291,7 @@ class LoopCheckpointer(ABC):
         interrupted = hooks.inside
         if not force:
             self._moved = hooks.updates != self._updates_at_boundary
+            self._accumulation.record_step(updated=self._moved)
         self._updates_at_boundary = hooks.updates
         self._fenced_by_hand = self._begun = self._fenced = False
         hooks.forget()
@@ -295,8 +305,11 @@ class LoopCheckpointer(ABC):
             session.pass_by(self._step)
             return
         if reason:
-            self._skip(reason, force=force)
+            expected = not interrupted and self._accumulation.explains_skip(self._identities, began)
+            self._skip(reason, force=force, expected=expected)
             return
+        if due:
+            self._accumulation.record_snapshot()
         try:
             sources = self._collect()
             small = self._small() if due else self._small_in_between()
@@ -334,13 +347,15 @@ class LoopCheckpointer(ABC):
         if outcome.kind is OutcomeKind.TORN and not late and not self._hooks.hooked:
             self._say_once(
                 "no_hook",
-                f"{outcome.name or 'the state'} changed and no optimizer's hook had fired: call ckpt.fence() before "
-                "code that changes weights",
+                f"{outcome.name or 'the state'} changed after ckpt.step(), outside an attached optimizer. Move an EMA "
+                "update or any other change that completes a step before ckpt.step(). If the change already comes "
+                "before ckpt.step() in the loop body, call ckpt.fence() before it",
             )
 
     def _force(self, timeout: float | None) -> None:
         """Make sure that the state of the last boundary is sealed, whatever the cadence, while it is still there."""
         session, step = self._session, self.steps
+        session.require_snapshot()
         if self._since_resume and not session.taken(step) and not session.gone(step):
             session.reach(timeout)
             if self._has_changed():
@@ -358,9 +373,11 @@ class LoopCheckpointer(ABC):
 
     # ------------------------------------------------------------ trouble
 
-    def _skip(self, reason: str, problem: BaftError | None = None, *, force: bool = False) -> None:
+    def _skip(
+        self, reason: str, problem: BaftError | None = None, *, force: bool = False, expected: bool = False
+    ) -> None:
         assert self._step is not None
-        self._session.skip(self._step, reason, force=force)
+        self._session.skip(self._step, reason, force=force, expected=expected)
         self._say_once("skipped", reason)
         if problem is not None and self._session.strict:
             self._pending = problem

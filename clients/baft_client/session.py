@@ -12,6 +12,7 @@
 
 Weak by default: `boundary` and `fence` never raise because of the daemon, a full disk or a torn snapshot. They skip,
 count, and warn once for each kind of reason. With `strict=True` the next call raises what was skipped over.
+A job that stays unprotected is reported repeatedly (`baft_client.health`).
 """
 
 from __future__ import annotations
@@ -30,6 +31,7 @@ from baft_client.clock_windows import ClockWindows
 from baft_client.declared import Layout
 from baft_client.ending import reach_again, say_finished, token_of
 from baft_client.engine import EngineHooks
+from baft_client.health import ProblemReporter
 from baft_client.identity import find_incarnation, find_rank
 from baft_client.io_thread import IoThread, LinkState
 from baft_client.joining import Joining, ask
@@ -37,7 +39,7 @@ from baft_client.periods import Periods
 from baft_client.recorder import Recorder
 from baft_client.shard_writer import ALL_WITNESSES
 from baft_client.skips import Skips
-from baft_client.snapshotting import Described, Snapshotting
+from baft_client.snapshotting import FORCE_WAIT, Described, Snapshotting
 from baft_client.source import Counters, Outcome, OutcomeKind, Resumed, Source
 from baft_client.standing import Identity, Standing
 from baft_client.windows import Windows
@@ -109,7 +111,8 @@ class Session(Described):
             self._snapshots, self._layout, self.windows, self._periods, log=self._log
         )
         """The same by the clock, where a step is one opaque launch."""
-        self._step = 0
+        self._reporter = ProblemReporter(self._log)
+        self._step = self._resumed_step = 0
         self._lost_at = -1
         """The newest boundary when another rank's death was heard of; else -1."""
         self._pausing = 0
@@ -207,7 +210,9 @@ class Session(Described):
         if self._phase != "attached":
             raise UsageError("resume() was called twice; a session resumes once.")
         resumed = self._joining.resume(fresh=fresh, takeover=takeover, reshard=reshard, timeout=timeout)
-        self._step = resumed.step
+        self._step = self._resumed_step = resumed.step
+        with self._standing.changed:
+            self._standing.progress.record_commit(resumed.step)
         self._phase = "training" if self._joining.plan is None else "restoring"
         return resumed
 
@@ -306,7 +311,7 @@ class Session(Described):
             if self.fenced:
                 return self._skips.skip(step, "fenced", self._standing.fenced, Fenced)
             if self._pausing:
-                return self._skips.skip(step, "paused", "training is paused")
+                return self._skips.skip(step, "paused", "training is paused", expected=True)
             return self._snapshots.begin(step, updates, sources, small, recheck, began=began, force=force)
 
         return self._pass(
@@ -333,6 +338,7 @@ class Session(Described):
         *,
         force: bool = False,
         gathered: float = 0.0,
+        expected_skip: bool = False,
     ) -> Outcome:
         """A boundary: one period ends, another begins. `begin` is called where the cadence takes the step, `declare`
         where it does not and nothing is declared yet."""
@@ -348,6 +354,9 @@ class Session(Described):
         outcome = Outcome(OutcomeKind.NOT_DUE, step)
         if self._standing.takes(step, force=force):
             outcome = snapshots.guard(step, lambda: begin(began))
+            if not (expected_skip or self._pausing):
+                with self._standing.changed:
+                    self._standing.progress.record_due(step, began)
             self._counters.held_seconds += self._clock() - began
         elif declare is not None and self.undeclared:
             declare()
@@ -360,8 +369,25 @@ class Session(Described):
         snapshots.post_begun()
         if snapshots.snapshot is not None and 0 <= self._lost_at >= step - 1:
             self._hurry_beside()  # the news came before the last boundary that this rank will see
+        if not force:  # save() and finish() report their own result
+            self._report_problems()
         termination.pause_if_ending(self)
         return outcome
+
+    def _report_problems(self) -> None:
+        """Warn if the job is not protected. A strict session raises at its next call."""
+        problems = self._standing.problems()
+        if not problems:
+            return
+        for problem in self._reporter.report(problems, self._step, self._clock()):
+            self._link.tell(self._standing.make_ping, now=True)  # keep `baftd status` in step with the log
+            if problem.fatal:
+                error = Fenced if problem.kind == "fenced" else Degraded
+                self._skips.refused(error(f"job {self.job}, rank {self.rank}: {problem.message}"))
+
+    def require_snapshot(self) -> None:
+        """Exempt the snapshot in progress from the overhead budget, because `save` or `finish` needs it."""
+        self._snapshots.require()
 
     def reach(self, timeout: float | None = None) -> None:
         """Before a forced boundary: wait for a daemon that is away, at most `timeout` seconds and `connect_timeout`.
@@ -404,18 +430,24 @@ class Session(Described):
         if self.clock_windows.missed():
             self.cancel("the gate in front of the update did not fire")
 
-    def skip(self, step: int, reason: str, *, force: bool = False) -> None:
+    def skip(self, step: int, reason: str, *, force: bool = False, expected: bool = False) -> None:
         """No snapshot of `step`, for a reason of the caller's; drops one in progress of the same step.
 
         The step is dead for the whole job. Does nothing for a step that the cadence does not take, unless `force`: at
-        `save` and `finish` other ranks may take it all the same, and would wait for this one.
+        `save` and `finish` other ranks may take it all the same, and would wait for this one. An `expected` skip,
+        such as one during gradient accumulation, does not count towards a stall.
         """
         if self._phase != "training":
             return
         if self._snapshots.snapshot is not None and self._snapshots.snapshot.step == step:
             self.cancel(reason)
         else:
-            self._pass(max(self._step, step), lambda began: self._skips.skip(step, "asked", reason), force=force)
+            self._pass(
+                max(self._step, step),
+                lambda began: self._skips.skip(step, "asked", reason, expected=expected),
+                force=force,
+                expected_skip=expected,
+            )
 
     def cancel(self, reason: str) -> None:
         """Drop the snapshot in progress, if there is one."""
@@ -465,18 +497,42 @@ class Session(Described):
 
         Raises:
             Unreachable: no daemon, or no answer for `timeout` seconds (600).
-            Degraded: there is no durable tier, or the step was not committed.
+            Degraded: this step was not saved.
+            Fenced: a newer start of the job has taken over.
+            UsageError: there is no durable tier.
         """
         self._check_usable()
+        self.require_snapshot()
         self.fence()
         self._periods.apart = True
         limit = SAVE_TIMEOUT if timeout is None else timeout
         if not durable:
-            if not self.settle(limit):
-                raise Degraded(f"step {self._snapshots.last_sealed} was not committed within {limit:g} s.")
-            return Saved(step=self._standing.committed.get("memory", 0), tier="memory")
+            self._wait_for_commit(limit)
+            return Saved(step=self._step, tier="memory")
         message = Save(token=self._token(timeout), rank=self.rank, step=self._step)
         return ask(self._link, message, limit, Saved, log=self._log)
+
+    def _wait_for_commit(self, timeout: float) -> None:
+        """Wait until the current step is committed in memory. Raise as soon as that has become impossible."""
+        standing, step, deadline = self._standing, self._step, self._clock() + timeout
+
+        def committed() -> bool:
+            return max(self._resumed_step, standing.committed.get("memory", 0)) >= step
+
+        def failure() -> str:
+            if self._snapshots.last_sealed != step:
+                skipped, reason = self._skips.last_skip
+                return reason if skipped == step and reason else "no snapshot of it was taken"
+            return standing.aborted[1] if standing.aborted is not None and standing.aborted[0] == step else ""
+
+        with standing.changed:
+            standing.changed.wait_for(lambda: committed() or self.fenced or failure(), timeout)
+            if self.fenced:
+                raise Fenced(f"job {self.job}, rank {self.rank}: step {step} was not saved: {standing.fenced}.")
+            if not committed():
+                reason = failure() or f"it was not committed within {timeout:g} s"
+                raise Degraded(f"job {self.job}, rank {self.rank}: step {step} was not saved: {reason.rstrip('.')}.")
+        self.settle(min(FORCE_WAIT, deadline - self._clock()))  # so that the next step finds a slot
 
     def finish(self, timeout: float | None = None) -> Saved | None:
         """Training is complete: the last step is made durable, where a durable tier is on, and the slots are freed.
@@ -493,6 +549,7 @@ class Session(Described):
             self._standing.close_open()
             if self._phase == "training":
                 self._check_gate()
+                self.require_snapshot()
                 self._snapshots.guard(self._step, lambda: self._snapshots.fence(None))
             message = Finish(token=self._token(timeout), rank=self.rank, step=self._step)
             limit = SAVE_TIMEOUT if timeout is None else timeout
@@ -504,9 +561,20 @@ class Session(Described):
                 raise
             return None
         say_finished(self._log, saved, self._step)
+        self._check_finished(saved)
         self._end()
         self._skips.raise_pending()
         return saved
+
+    def _check_finished(self, saved: Saved) -> None:
+        """Report a run that ends unprotected, which a short run can do before any problem is detected."""
+        progress, plan = self._standing.progress, self._joining.plan
+        if saved.step <= self._resumed_step < self._step and progress.failures:
+            with self._standing.changed:
+                progress.mark_stalled(self._step)
+            self._report_problems()
+        elif saved.step > self._resumed_step and saved.tier != "durable" and plan is not None and plan.durable:
+            self._skips.refused(Degraded(f"job {self.job}: final step {saved.step} is only in memory: {saved.note}"))
 
     def leave(self, reason: str = "") -> None:
         """End without finishing: the newest snapshot is completed, within `exit_wait`, and every slot stays. Waits two

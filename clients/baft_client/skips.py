@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
 
 from baft_client.shard_writer import Snapshot, Torn
@@ -12,6 +13,11 @@ from baftd.telemetry import get_logger
 from baftd.wire.messages import Grant, Skip
 
 __all__ = ["Skips"]
+
+MUTATION_HINT = (
+    "Make every change that belongs to a step (EMA update, weight clipping, row reset) before ckpt.step(): "
+    "a resumed run does not repeat the code between ckpt.step() and the end of that iteration."
+)
 
 
 class Skips:
@@ -24,6 +30,8 @@ class Skips:
         self._strict = strict
         self._post = post
         self._warned: set[str] = set()
+        self.last_skip = (-1, "")
+        """Step and reason of the latest skipped snapshot."""
         self._outages = 0
         self._pending: BaftError | None = None
         self._open: tuple[Skip, str] | None = None
@@ -40,6 +48,7 @@ class Skips:
         begun: Snapshot | Grant | None = None,
         final: bool = True,
         told: bool = True,
+        expected: bool = False,
     ) -> Outcome:
         """There is no snapshot of `step`.
 
@@ -52,7 +61,12 @@ class Skips:
             begun: the snapshot that was in progress, or the grant that was used up for it.
             final: False where the step may still be taken before the state changes: the daemon is told by `close_open`.
             told: False: the daemon learns of it from what this rank says next.
+            expected: the skip is part of normal training and does not count towards a stall.
         """
+        self.last_skip = (step, reason)
+        if not expected:
+            with self._standing.changed:
+                self._standing.progress.record_skip(step, kind, reason, time.monotonic())
         counted = self._counters.skipped
         counted[kind] = counted.get(kind, 0) + 1
         if self._outages != self._standing.outages:
@@ -89,7 +103,7 @@ class Skips:
             return Outcome(OutcomeKind.TORN, step, f"late: {torn.detail}")
         self._counters.torn += 1
         where = f" in tensor {torn.name!r}" if torn.name else ""
-        reason = f"{torn.witness}: the state changed between boundary and fence{where}: {torn.detail}"
+        reason = f"{torn.witness}: the state changed between boundary and fence{where}: {torn.detail}. {MUTATION_HINT}"
         self.skip(step, "torn", reason, TornSnapshot, torn=True, begun=snapshot)
         return Outcome(OutcomeKind.TORN, step, reason, torn.name)
 

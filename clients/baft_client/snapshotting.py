@@ -319,6 +319,10 @@ class Snapshotting:
             self._allowance.waited(snapshot.waited)
         return outcome
 
+    def require(self) -> None:
+        """Let the fence of the snapshot in progress wait for the whole copy, regardless of the overhead budget."""
+        self._forced = True
+
     def hurry(self, within: float) -> Outcome:
         """The process may end before it comes to its fence: do what that would do, in any thread, within so many
         seconds. Until the fence the state is that of the boundary, and the fence waits for this."""

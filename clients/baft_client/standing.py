@@ -11,6 +11,7 @@ from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from baft_client.health import StallDetector
 from baft_client.io_thread import Handler, IoThread
 from baftd import __version__
 from baftd.checkpoint import cadence as facts
@@ -31,6 +32,8 @@ from baftd.wire.messages import (
     Hello,
     Message,
     NoGrant,
+    Ping,
+    Pong,
     RankLost,
     Reply,
     Restored,
@@ -41,6 +44,7 @@ from baftd.wire.messages import (
     Welcome,
     WireToken,
 )
+from baftd.wire.messages.training import Problem
 
 __all__ = ["Identity", "Standing"]
 
@@ -81,6 +85,11 @@ class Standing(Handler):
         self.plan: CopyPlan | None = None
         """The newest copy plan for the declared layout; in force from the next boundary on. It outlives an outage."""
         self.committed: dict[str, int] = {}
+        self.progress = StallDetector()
+        """Guarded by `changed`."""
+        self.aborted: tuple[int, str] | None = None
+        """The newest step that can no longer be committed, and the reason."""
+        self._daemon_problems: list[Problem] = []
         self.refused = 0
         """Messages without an answer that the daemon refused."""
         self.outages = 0
@@ -108,6 +117,13 @@ class Standing(Handler):
         self._log = get_logger("client").bind(job=identity.job, rank=identity.rank)
 
     # ------------------------------------------------------------ for the training thread
+
+    def problems(self) -> list[Problem]:
+        """Return the reasons why this rank's work is not protected."""
+        if self.fenced:
+            return [Problem("fenced", f"this process is fenced and saves no checkpoints: {self.fenced}")]
+        stall = self.progress.stall
+        return self._daemon_problems if stall is None else [Problem("no_commit", stall.message), *self._daemon_problems]
 
     def due(self, step: int) -> bool:
         """Whether the job's cadence takes `step`, which may lie ahead. Before any cadence is known: yes."""
@@ -218,6 +234,16 @@ class Standing(Handler):
             strict=me.strict,
         )
 
+    def make_ping(self) -> Ping:
+        return Ping(stall=self.progress.stall)
+
+    def on_pong(self, pong: Pong) -> None:
+        with self.changed:
+            # Every rank detects a stall itself, and learns of its end sooner than from a heartbeat.
+            self._daemon_problems = [problem for problem in pong.problems if problem.kind != "no_commit"]
+            self.aborted = pong.aborted
+            self.changed.notify_all()
+
     def welcomed(self, welcome: Welcome) -> None:
         self._hold_lock(welcome.lock_path)
         with self.changed:
@@ -302,6 +328,9 @@ class Standing(Handler):
                     self.plan, self._planned = reply, reply.generation
             elif isinstance(reply, Committed):
                 self.committed[reply.tier] = max(reply.step, self.committed.get(reply.tier, 0))
+                self.progress.record_commit(reply.step)
+                if reply.tier == "durable":
+                    self._daemon_problems = [problem for problem in self._daemon_problems if problem.kind != "durable"]
             self.changed.notify_all()
         self._say_missed(missed)
         if isinstance(reply, Fence):

@@ -33,7 +33,7 @@ def test_what_a_start_began_from_is_soon_tried_again(before: bool) -> None:
     anything: Any = SimpleNamespace(
         clock=lambda: 0.0, settings=SimpleNamespace(copies_every=1.0), coordinator=SimpleNamespace(several_nodes=True),
         core=core, copy_watch=SimpleNamespace(look=lambda view, now: None), pacing=SimpleNamespace(look=lambda: None),
-        apply=lambda ready: None, settle=lambda job, path: None, view=None, name="job",
+        apply=lambda ready: None, settle=lambda job: None, view=None, name="job",
     )  # fmt: skip
     anything.core = SimpleNamespace(take_view=lambda view: None)
     Decisions(anything, {"job": anything}, anything, None, lambda job: None, ticks.append)._take(anything, news)

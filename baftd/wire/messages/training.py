@@ -19,11 +19,13 @@ __all__ = [
     "Leave",
     "Ping",
     "Pong",
+    "Problem",
     "Restored",
     "Resume",
     "Save",
     "Seal",
     "Skip",
+    "Stall",
     "Told",
 ]
 
@@ -195,9 +197,33 @@ class Leave(Message, tag="leave"):
     reason: Text = ""
 
 
+class Stall(Struct, frozen=True):
+    """A trainer's report that snapshots were due and none was committed."""
+
+    committed: Count
+    """Newest committed step that the trainer knows. A newer commit ends the stall."""
+    message: Text
+
+
+class Problem(Struct, frozen=True):
+    """One reason why a job is not protected."""
+
+    kind: Name
+    """Warnings are rate-limited per kind."""
+    message: Text
+    fatal: bool = True
+    """Whether a strict trainer raises it."""
+
+
 class Ping(Message, tag="ping"):
     """Heartbeat, either way. Answer: `Pong`."""
 
+    stall: Stall | None = None
+
 
 class Pong(Message, tag="pong"):
-    """Answer to `Ping`."""
+    """Answer to `Ping`. The fields are set only for trainers of the job's current attempt."""
+
+    problems: list[Problem] = []
+    aborted: tuple[Count, Text] | None = None
+    """The newest step that can no longer be committed, and the reason."""
