@@ -151,6 +151,11 @@ def _log_level(value: object) -> str:
     return "warning" if _keyword(value) == "warn" else _choice("debug", "info", "warning", "error")(value)
 
 
+def _audit(value: object) -> int:
+    """Parse the audit period. "auto" is stored as -1."""
+    return -1 if _keyword(value) == "auto" else _whole(0, 1 << 30)(value)
+
+
 def _slots(value: object) -> int | str:
     if _keyword(value) == "auto":
         return "auto"
@@ -525,8 +530,9 @@ class Settings:
         kind="true or false", reader="trainer", show=_show_flag,
     )  # fmt: skip
     audit: int = _setting(
-        _whole(0, 1 << 30), "0", "compare every byte of every N-th snapshot at the fence; 0: never",
-        kind="number", reader="trainer",
+        _audit, "auto",
+        "compare every byte of every N-th snapshot; 0: never; auto: the first and occasional later ones",
+        kind="auto or number", reader="trainer", show=lambda every: "auto" if every < 0 else str(every),
     )  # fmt: skip
     engine: str = _setting(
         _choice("auto", "native", "python"), "auto", "copy engine; auto: native where its extension was built",
