@@ -17,6 +17,9 @@ __all__ = ["INCARNATION_VARIABLE", "LAUNCHERS", "RankInfo", "draw_incarnation", 
 
 INCARNATION_VARIABLE = "BAFTD_INCARNATION"
 
+_SLURM_INTERACTIVE_STEP = "4294967290"
+"""SLURM_STEP_ID of the shell that salloc opens."""
+
 
 @dataclass(frozen=True)
 class Launcher:
@@ -38,7 +41,7 @@ LAUNCHERS: tuple[Launcher, ...] = (
     Launcher("MPICH or Intel MPI", ("PMI_RANK",), ("PMI_SIZE",), inner="PMI_RANK"),
     Launcher("Horovod", ("HOROVOD_RANK",), ("HOROVOD_SIZE",), inner="HOROVOD_RANK"),
     Launcher("MindSpore", ("RANK_ID", "MS_NODE_ID"), ("RANK_SIZE", "MS_WORKER_NUM"), inner="MS_NODE_ID"),
-    Launcher("Slurm", ("SLURM_PROCID",), ("SLURM_NTASKS", "SLURM_NPROCS"), outer=True),
+    Launcher("Slurm", ("SLURM_PROCID",), ("SLURM_STEP_NUM_TASKS", "SLURM_NTASKS", "SLURM_NPROCS"), outer=True),
 )
 """Checked in this order; all that are set must agree, but for an outer launcher of the one that started us."""
 
@@ -55,13 +58,16 @@ class RankInfo:
     """False: nothing said so, rank 0 of 1 was assumed."""
 
 
-def find_rank(environ: Mapping[str, str], *, rank: int | None = None, world: int | None = None) -> RankInfo:
+def find_rank(
+    environ: Mapping[str, str], *, rank: int | None = None, world: int | None = None, incarnation: str | None = None
+) -> RankInfo:
     """Rank and world size from the arguments, else from the launcher's variables, else rank 0 of 1.
 
     Args:
         environ: variables of the process.
         rank: given by the caller; needs `world` too.
         world: number of ranks, given by the caller.
+        incarnation: the ID that the caller shares between its ranks, if any.
 
     Raises:
         RankError: only one of the two is given or set, a value is no number or out of range, launchers disagree.
@@ -71,14 +77,16 @@ def find_rank(environ: Mapping[str, str], *, rank: int | None = None, world: int
             missing, given = ("rank", f"world={world}") if rank is None else ("world", f"rank={rank}")
             raise RankError(f"attach() was given {given} but no {missing}.", hint=f"Give {missing}= as well.")
         return _checked(rank, world, "attach(rank=, world=)", launched=True)
-    found = [answer for launcher in LAUNCHERS if (answer := _ask(launcher, environ)) is not None]
+    found = [answer for launcher in LAUNCHERS if not launcher.outer and (answer := _ask(launcher, environ))]
+    inner = [launcher for launcher, _ in found if launcher.inner and launcher.inner in environ]
+    if not inner:
+        expects_peers = not found and bool(incarnation or environ.get(INCARNATION_VARIABLE))
+        task = _slurm_task_variables(environ, expects_peers=expects_peers)
+        found += [answer for launcher in LAUNCHERS if launcher.outer and (answer := _ask(launcher, task))]
+    elif inner[0].name == "torchrun":  # mpirun and msrun start torchrun, never the other way round
+        found = [(launcher, info) for launcher, info in found if launcher is inner[0]]
     if not found:
         return RankInfo(rank=0, world=1, source="no launcher variable is set", launched=False)
-    inner = [launcher for launcher, _ in found if launcher.inner and launcher.inner in environ]
-    if inner:
-        found = [(launcher, info) for launcher, info in found if not launcher.outer]
-        if inner[0].name == "torchrun":  # mpirun and msrun start torchrun, never the other way round
-            found = [(launcher, info) for launcher, info in found if launcher is inner[0]]
     first = found[0][1]
     for _, other in found[1:]:
         if (other.rank, other.world) != (first.rank, first.world):
@@ -88,6 +96,23 @@ def find_rank(environ: Mapping[str, str], *, rank: int | None = None, world: int
                 hint="Unset the variables that a launcher left behind, or give attach(rank=, world=).",
             )
     return first
+
+
+def _slurm_task_variables(environ: Mapping[str, str], *, expects_peers: bool) -> Mapping[str, str]:
+    """Return Slurm's variables if srun started this process as a task, and none otherwise.
+
+    A batch script and an salloc shell also have SLURM_PROCID=0, but their SLURM_NTASKS is the size of the allocation.
+    """
+    slurm = {name: value.strip() for name, value in environ.items() if name.startswith("SLURM_") and value.strip()}
+    step, allocation = slurm.get("SLURM_STEP_NUM_TASKS", ""), slurm.get("SLURM_NTASKS", "")
+    inherited = step.isdecimal() and allocation.isdecimal() and int(step) > int(allocation)  # sbatch from a task
+    if inherited or slurm.get("SLURM_STEP_ID") == _SLURM_INTERACTIVE_STEP:
+        slurm.pop("SLURM_STEP_NUM_TASKS", None)
+    # Slurm always sets SLURM_TASK_PID. Without it, a wrapper such as `docker run -e` forwarded only some variables,
+    # and the absence of the step's says nothing.
+    forwarded = expects_peers and "SLURM_TASK_PID" not in slurm
+    is_task = "SLURM_STEP_NUM_TASKS" in slurm or slurm.get("SLURM_PROCID") != "0" or forwarded
+    return slurm if is_task else {}
 
 
 def _ask(launcher: Launcher, environ: Mapping[str, str]) -> tuple[Launcher, RankInfo] | None:

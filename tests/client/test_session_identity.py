@@ -64,7 +64,7 @@ def test_without_a_launcher_it_is_rank_0_of_1_and_said_so(environ: str | dict[st
         ("MS_WORKER_NUM=8", ["RANK_ID or MS_NODE_ID is missing"]),
         ("MS_WORKER_NUM=8 MS_NODE_ID=worker-a", ["RANK_ID or MS_NODE_ID is missing"]),
         ("MS_WORKER_NUM=8 MS_ROLE=MS_SCHED", ["MS_ROLE is MS_SCHED"]),
-        ("SLURM_PROCID=0", ["SLURM_NTASKS or SLURM_NPROCS is missing"]),
+        ("SLURM_PROCID=1", ["SLURM_NTASKS or SLURM_NPROCS is missing"]),
         ("RANK=three WORLD_SIZE=8", ["RANK='three' is not a whole number"]),
         ("RANK=-1 WORLD_SIZE=8", ["RANK='-1'"]),
         ("RANK=1.0 WORLD_SIZE=8", ["RANK='1.0'"]),
@@ -72,7 +72,7 @@ def test_without_a_launcher_it_is_rank_0_of_1_and_said_so(environ: str | dict[st
         ("RANK=8 WORLD_SIZE=8", ["rank 8 is not one of 0 to 7"]),
         ("RANK=0 WORLD_SIZE=0", ["world of 0 ranks"]),
         ("RANK=0 WORLD_SIZE=2097152", ["makes no sense"]),
-        ("RANK=1 WORLD_SIZE=2 SLURM_PROCID=0 SLURM_NTASKS=2", ["disagrees", "torchrun", "Slurm", "rank 0 of 2"]),
+        ("RANK=1 WORLD_SIZE=2 SLURM_PROCID=0 SLURM_STEP_NUM_TASKS=2", ["disagrees", "Slurm", "rank 0 of 2"]),
         ("RANK=1 WORLD_SIZE=2 OMPI_COMM_WORLD_RANK=1 OMPI_COMM_WORLD_SIZE=4", ["disagrees", "of 2", "of 4"]),
     ],
 )  # fmt: skip
@@ -115,3 +115,34 @@ def test_incarnation_is_drawn_for_one_rank_and_needed_for_several() -> None:
         with pytest.raises(UsageError):
             find_incarnation({}, 2, given=bad)
     assert draw_incarnation(lambda n: bytes(range(n))) == bytes(range(16)).hex()
+
+
+BATCH = "SLURM_PROCID=0 SLURM_TASK_PID=77"
+SALLOC = f"{BATCH} SLURM_NTASKS=4 SLURM_STEP_NUM_TASKS=1 SLURM_STEP_ID=4294967290"
+SHARED = f"{INCARNATION_VARIABLE}={'a' * 32}"
+
+
+@pytest.mark.parametrize(
+    ("environ", "rank", "world"),
+    [
+        pytest.param(BATCH, 0, 1, id="sbatch"),
+        pytest.param(f"{BATCH} SLURM_NTASKS=8", 0, 1, id="sbatch -n8"),
+        pytest.param(f"{BATCH} SLURM_NTASKS=8 {SHARED}", 0, 1, id="sbatch -n8 with an incarnation"),
+        pytest.param(f"{BATCH} RANK=1 WORLD_SIZE=2 TORCHELASTIC_RUN_ID=x", 1, 2, id="torchrun in sbatch"),
+        pytest.param(f"{BATCH} SLURM_NTASKS=8 RANK=1 WORLD_SIZE=2", 1, 2, id="own launcher in sbatch"),
+        pytest.param("SLURM_PROCID=1 RANK=3 WORLD_SIZE=4 TORCHELASTIC_RUN_ID=x", 3, 4, id="torchrun in srun"),
+        pytest.param(f"{BATCH} SLURM_NTASKS=2 SLURM_STEP_NUM_TASKS=2", 0, 2, id="srun -n2"),
+        pytest.param(f"{BATCH} SLURM_NTASKS=8 SLURM_STEP_NUM_TASKS=2", 0, 2, id="srun --preserve-env -n2"),
+        pytest.param(f"{BATCH} SLURM_NTASKS=1 SLURM_STEP_NUM_TASKS=2", 0, 1, id="sbatch -n1 from a task"),
+        pytest.param(SALLOC, 0, 1, id="salloc"),
+        pytest.param(f"{SALLOC} RANK=1 WORLD_SIZE=2", 1, 2, id="own launcher in salloc"),
+        pytest.param(f"SLURM_PROCID=0 SLURM_NTASKS=4 {SHARED}", 0, 4, id="forwarded into a container"),
+    ],
+)
+def test_only_srun_tasks_take_their_rank_from_slurm(environ: str, rank: int, world: int) -> None:
+    info = find_rank(variables(environ))
+    assert (info.rank, info.world) == (rank, world)
+
+
+def test_forwarded_slurm_variables_with_an_incarnation_argument() -> None:
+    assert find_rank(variables("SLURM_PROCID=0 SLURM_NTASKS=4"), incarnation="a" * 32).world == 4
