@@ -168,6 +168,7 @@ def _spawn(settings: Settings, flags: list[str], wait: float) -> int:
             say(f"Slots in {status.shm_dir}, durable tier {durable}.")
             _warn_of_durable(settings)
             _warn_of_redis(status)
+            _warn_of_logout(settings)
             process.returncode = 0  # it lives on: nobody is to wait for it, and no warning is due
             return 0
         if process.poll() is not None:
@@ -199,6 +200,15 @@ def _warn_of_durable(settings: Settings) -> None:
             f"the durable tier in {place} cannot be used ({why}): until it can, checkpoints stay in memory, and a job "
             f"whose only checkpoint lies there does not start. {found.advice}".rstrip()
         )
+
+
+def _warn_of_logout(settings: Settings) -> None:
+    """Warn if the daemon's files would not survive the user's logout."""
+    from baftd.cli.checks import check_login
+
+    finding = check_login(settings.run_dir, settings.shm_dir)
+    if finding is not None and finding.state != "ok":
+        complain(f"{finding.text}. {finding.advice}")
 
 
 def _warn_of_redis(status: StatusReply) -> None:
