@@ -14,6 +14,7 @@ from functools import cached_property
 from typing import Any, Generic, Literal, TypeAlias, TypeVar
 
 from baftd.checkpoint.cadence import Cadence, CadenceProposal, is_probe
+from baftd.checkpoint.divergence import Divergence, merge_divergences
 from baftd.checkpoint.identity import CheckpointId, Copied, Token
 from baftd.errors import FormatError
 
@@ -326,12 +327,27 @@ class EpochFacts:
 
     `revision` counts how often the parent was changed before the epoch began to train (what it was to begin from
     could not be verified). -1: a guess, from a fence whose history is lost; whoever knows better is believed.
+
+    `has_committed` and `divergences` are annotations, which any node may add later. `has_committed` is tracked only
+    for epochs that start at step 0; None means unknown.
     """
 
     token: Token
     world: int
     parent: CheckpointId | None
     revision: int = 0
+    has_committed: bool | None = None
+    divergences: tuple[Divergence, ...] = ()
+
+    def divergence(self, step: int) -> Divergence | None:
+        """Return the divergence that covers a step of this epoch, if any."""
+        return next((mark for mark in self.divergences if mark.covers(step)), None)
+
+    def with_annotations(self, other: EpochFacts) -> EpochFacts:
+        """Add the annotations of another record of the same epoch."""
+        known = [flag for flag in (self.has_committed, other.has_committed) if flag is not None]
+        divergences = merge_divergences((*self.divergences, *other.divergences))
+        return replace(self, has_committed=max(known, default=None), divergences=divergences)
 
     def at(self, step: int) -> CheckpointId:
         """What its ranks hold of a step: what the epoch began from, or a step of its own, all of which come later."""
@@ -340,12 +356,20 @@ class EpochFacts:
 
     def to_record(self) -> Record:
         """A dict of MessagePack types."""
-        return {
+        record: Record = {
             "token": token_record(self.token),
             "world": self.world,
             "parent": checkpoint_record(self.parent),
             "revision": self.revision,
         }
+        if self.has_committed is not None:
+            record["has_committed"] = self.has_committed
+        if self.divergences:
+            record["divergences"] = [
+                [mark.start, mark.stop, mark.rank, mark.tensor, checkpoint_record(mark.last_finite)]
+                for mark in self.divergences
+            ]
+        return record
 
     @staticmethod
     def from_record(record: Record) -> EpochFacts:
@@ -356,6 +380,11 @@ class EpochFacts:
                 int(record["world"]),
                 checkpoint_from(record["parent"]),
                 int(record.get("revision", 0)),
+                bool(record["has_committed"]) if "has_committed" in record else None,
+                tuple(
+                    Divergence(int(start), stop and int(stop), int(rank), str(tensor), checkpoint_from(finite))
+                    for start, stop, rank, tensor, finite in record.get("divergences", ())
+                ),
             )
         except (KeyError, TypeError, ValueError) as error:
             raise FormatError(f"an epoch record does not have the fields of one: {error!r}") from error
@@ -416,6 +445,14 @@ class JobView:
     def restored(self) -> CheckpointId | None:
         """What the head epoch began from, for as long as it has committed nothing itself."""
         return None if not self.line or self.begun else self.line[0].parent
+
+    @cached_property
+    def last_finite(self) -> CheckpointId | None:
+        """The newest checkpoint in memory that the head epoch has not marked as diverged."""
+        if self.committed is None or not self.line:
+            return self.restored
+        mark = self.line[0].divergence(self.committed.step)
+        return self.committed if mark is None else mark.last_finite
 
     @cached_property
     def begun(self) -> bool:

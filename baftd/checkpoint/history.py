@@ -2,7 +2,8 @@
 
 An epoch records the checkpoint it began from. Following these parents from the newest epoch (the head) gives the
 *line*: the head itself, then each ancestor up to the step at which it was left. A checkpoint that is not on the
-line is abandoned for good: it is never offered, though its step number may come again in a later epoch.
+line is abandoned: it is never chosen automatically, and its step number may come again in a later epoch. An epoch that
+an operator opens from an abandoned checkpoint puts that branch back on the line.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 
+from baftd.checkpoint.divergence import Divergence
 from baftd.checkpoint.facts import (
     EpochFacts,
     Record,
@@ -113,6 +115,27 @@ class History:
         """Whether the checkpoint lies beyond a branching point, or in an epoch the line does not pass."""
         return not self._reaches(checkpoint.epoch, checkpoint.step)
 
+    def descends_from(self, checkpoint: CheckpointId | None, ancestor: CheckpointId) -> bool:
+        """Return True if training passed through `ancestor` on its way to `checkpoint`, or they are the same."""
+        for facts in reversed(self.epochs()):
+            if checkpoint is not None and checkpoint.epoch == facts.token.epoch > ancestor.epoch:
+                checkpoint = facts.parent
+        return checkpoint is not None and checkpoint.epoch == ancestor.epoch and checkpoint >= ancestor
+
+    def last_descendant(self, checkpoint: CheckpointId) -> int:
+        """Return the newest epoch whose lineage includes the checkpoint."""
+        descendants: set[int] = set()
+        for facts in self.epochs():
+            parent = facts.parent
+            if parent and (parent >= checkpoint if parent.epoch == checkpoint.epoch else parent.epoch in descendants):
+                descendants.add(facts.token.epoch)
+        return max(descendants, default=checkpoint.epoch)
+
+    def divergence(self, checkpoint: CheckpointId) -> Divergence | None:
+        """Return the divergence that marks the checkpoint, if any."""
+        facts = self._epochs.get(checkpoint.epoch)
+        return facts.divergence(checkpoint.step) if facts is not None else None
+
     def order(self, checkpoint: CheckpointId) -> tuple[int, int]:
         """Sort key of candidates on the line: the higher step is the newer one."""
         return (checkpoint.step, checkpoint.epoch)
@@ -155,8 +178,8 @@ class History:
                 f"incarnation {token.incarnation} has opened an epoch of this job before.",
                 hint="Every start of a job needs a new BAFTD_INCARNATION.",
             )
-        if parent is not None and self.is_abandoned(parent):
-            raise UsageError(f"{parent} is not on the line of epoch {self.epoch}: it was abandoned.")
+        if parent is not None and self.is_abandoned(parent) and parent.epoch not in self._epochs:
+            raise UsageError(f"cannot resume from {parent}: epoch {parent.epoch} is not in the job's history.")
         return self._add(EpochFacts(token, world, parent))
 
     def reparent(self, token: Token, parent: CheckpointId | None) -> tuple[Record, ...]:
@@ -213,20 +236,28 @@ class History:
 
         An unknown epoch is added even above the head (a coordinator that lost its memory learns its head so). An
         epoch known under another token stays as it is: the other one's shards are foreign and are never offered. Of
-        two parents of the same token the later revision counts, else the older one, which offers less.
+        two parents of the same token the later revision counts, else the older one, which offers less. Annotations
+        accumulate.
         """
         records: list[Record] = []
         for facts in sorted(epochs, key=lambda e: e.token.epoch):
             known = self._epochs.get(facts.token.epoch)
-            if known is None or (known.token == facts.token and _later(facts, known)):
+            if known is None:
                 records += self._add(facts)
+            elif known.token == facts.token:
+                merged = facts.with_annotations(known) if _later(facts, known) else known.with_annotations(facts)
+                if merged != known:
+                    records += self._add(merged)
         return tuple(records)
 
     def adopt(self, line: Iterable[EpochFacts]) -> tuple[Record, ...]:
         """Take over what a coordinator says of the line, also where it contradicts what was known."""
         records: list[Record] = []
         for facts in sorted(line, key=lambda e: e.token.epoch):
-            if self._epochs.get(facts.token.epoch) != facts:
+            known = self._epochs.get(facts.token.epoch)
+            if known != facts and known is not None and known.token == facts.token:
+                facts = facts.with_annotations(known)
+            if known != facts:
                 records += self._add(facts)
         return tuple(records)
 

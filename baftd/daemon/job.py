@@ -15,6 +15,7 @@ from typing import TypeAlias
 
 from baftd.checkpoint import facts
 from baftd.checkpoint.facts import (
+    EpochFacts,
     Inventory,
     JobView,
     Ready,
@@ -59,6 +60,7 @@ from baftd.daemon.background import Work
 from baftd.daemon.clients import Client, ClientTable
 from baftd.daemon.context import Context
 from baftd.daemon.copies import KeptCopies
+from baftd.daemon.divergence import DivergenceMonitor
 from baftd.daemon.job_records import JobRecords
 from baftd.daemon.pacing import JobPacing
 from baftd.daemon.parity import KeptParity
@@ -176,6 +178,8 @@ class JobOnNode:
         self.closed = False
         self.pacing = JobPacing(self)
         self.rescues = Rescues(self)
+        self.divergence = DivergenceMonitor(context, core, self.files, self.apply, self.annotate)
+        self._recording_commit: asyncio.Task[None] | None = None
         self._trees: tuple[bytes, ...] = ()
         self._generation = 0
         self._digests: dict[asyncio.Task[None], Work] = {}
@@ -230,6 +234,22 @@ class JobOnNode:
                 keep_grants.append(Grant(token=wire_token(order.token), slot=order.slot, generation=order.generation))
             else:
                 self._carry_out(order)
+        self._record_first_commit()
+
+    async def annotate(self, epoch: EpochFacts) -> None:
+        """Add the annotations of `epoch` to the job's history on all nodes. Raises `Unreachable`."""
+        inventory = Inventory(self.context.node, self.context.incarnation, (), (epoch,))
+        joined = await self.context.coordinator.join(self.name, inventory)
+        self.apply(self.core.take_view(joined.view))
+
+    def _record_first_commit(self) -> None:
+        """Record that the job has something to lose: from now on it does not restart from step 0 by itself."""
+        view, task = self.view, self._recording_commit
+        if view is None or not view.begun or view.line[0].has_committed is not False:
+            return
+        if (task is None or task.done()) and self.context.coordinator.health().reachable:
+            annotation = self.annotate(replace(view.line[0], has_committed=True))
+            self._recording_commit = self.context.tasks.start(annotation, f"first commit of {self.name}")
 
     def remember_layout(self, rank: int, record: Record) -> None:
         """Keep what a rank has declared."""
@@ -357,6 +377,7 @@ class JobOnNode:
             with work:
                 found = await self.context.workers.background(digest, paced=work)
             self.counters.add("late_work", work.late)
+            await self.divergence.screen(order.slot, found)
         except Degraded:
             return  # the daemon ends; the next one digests the slot
         except (BaftError, OSError) as error:

@@ -81,6 +81,7 @@ class _Rescue:
         job, order, step = self._job, self._order, self._shard.step
         try:
             found = await self._complete()
+            await job.divergence.screen(order.slot, found)
         except asyncio.CancelledError:
             raise  # the daemon ends; the next one finds the slot as it is
         except (BaftError, OSError) as error:

@@ -75,11 +75,18 @@ class _Held(TypedDict):
     place: _Place
 
 
-class _Epoch(TypedDict):
+class _EpochFields(TypedDict):
     token: _Token
     world: World
     parent: _Checkpoint | None
     revision: int
+
+
+class _Epoch(_EpochFields, total=False):
+    """See `EpochFacts.to_record`."""
+
+    has_committed: bool
+    divergences: list[tuple[Count, Count | None, Rank, Text, _Checkpoint | None]]
 
 
 class _Plan(TypedDict):
