@@ -20,7 +20,7 @@ from baftd.checkpoint.identity import CheckpointId, Token
 from baftd.checkpoint.rebuilding import Rebuilding, with_parity
 from baftd.errors import NothingRestorable, UsageError
 
-__all__ = ["Remains", "RestorePlan", "name_ranks", "plan_restore", "what_remains"]
+__all__ = ["Remains", "RestorePlan", "name_ranks", "plan_restore", "restorable", "what_remains"]
 
 _TIERS = ("memory", "peer", "durable")
 _MOST_REASONS = 20
@@ -94,9 +94,11 @@ def plan_restore(
     the checkpoint. `step`: exactly this one; `at_most`: none newer. `prefer`: the node on which each rank's shard is
     wanted, whose memory is taken first. `fresh`: begin at step 0.
 
+    Only `step` selects a diverged or abandoned checkpoint, the latter if the line has none with that number.
+
     Raises `NothingRestorable` when the job has been further but nothing can be had, naming the highest step and what
     is missing; `UsageError` when the newest that can be had was saved by another world and `reshard` is not set, for a
-    `step` that is not on the line, or for arguments that contradict each other.
+    `step` that several abandoned branches have, or for arguments that contradict each other.
     """
     if fresh and (step is not None or at_most is not None):
         raise UsageError("fresh=True begins at step 0; it cannot be combined with a step.")
@@ -110,23 +112,45 @@ def plan_restore(
     )
     if fresh or (not highest and step is None and at_most is None):
         return RestorePlan(None, None, 0, world or 0, {}, (), highest)
-    reasons: list[str] = []
+    reasons: dict[CheckpointId, str] = {}
+    selected = _select_step(history, found, step) if step is not None else None
     for checkpoint in sorted(found, key=history.order, reverse=True):
         if step is not None and checkpoint.step != step:
             continue
         if at_most is not None and checkpoint.step > at_most:
             continue
-        chosen = _judge(history, checkpoint, found[checkpoint], prefer or {})
+        chosen = _judge(history, checkpoint, found[checkpoint], prefer or {}, explicit=checkpoint == selected)
         if isinstance(chosen, str):
-            reasons.append(f"step {checkpoint.step} (epoch {checkpoint.epoch}): {chosen}")
+            reasons[checkpoint] = f"step {checkpoint.step} (epoch {checkpoint.epoch}): {chosen}"
             continue
         first = chosen[0].shard
         if world is not None and first.world != world and not reshard:
             raise _other_world(checkpoint, first.world, world)
+        # A branch that was abandoned before this checkpoint was saved is kept for days, and is no news.
+        skipped = [text for one, text in reasons.items() if one > checkpoint or not history.is_abandoned(one)]
         return RestorePlan(
-            checkpoint, first.token, first.updates, first.world, chosen, tuple(reasons[:_MOST_REASONS]), highest
+            checkpoint, first.token, first.updates, first.world, chosen, tuple(skipped[:_MOST_REASONS]), highest
         )
-    raise NothingRestorable(_nothing(highest, step, at_most, reasons), hint=_hint(step, at_most))
+    raise NothingRestorable(_nothing(highest, step, at_most, list(reasons.values())), hint=_hint(step, at_most))
+
+
+def _select_step(history: History, found: Mapping[CheckpointId, _Candidate], step: int) -> CheckpointId | None:
+    """Return the checkpoint that a step number refers to. Raises `UsageError` if it is ambiguous."""
+    matches = sorted(checkpoint for checkpoint in found if checkpoint.step == step)
+    current = [checkpoint for checkpoint in matches if not history.is_abandoned(checkpoint)]
+    if current:
+        return current[-1]
+    complete = [one for one in matches if not isinstance(_judge(history, one, found[one], {}, explicit=True), str)]
+    if len(complete) > 1:
+        epochs = ", ".join(str(checkpoint.epoch) for checkpoint in complete)
+        raise UsageError(f"step {step} was saved by several epochs: {epochs}.", hint="Select one with --epoch.")
+    return max(complete or matches, default=None)
+
+
+def restorable(history: History, inventories: Sequence[Inventory]) -> list[CheckpointId]:
+    """Return every checkpoint that can be selected explicitly, abandoned and diverged ones too, oldest first."""
+    found = _collect(history, with_parity(inventories))
+    return sorted(one for one in found if not isinstance(_judge(history, one, found[one], {}, explicit=True), str))
 
 
 @dataclass(frozen=True)
@@ -207,13 +231,19 @@ def _judge(
     checkpoint: CheckpointId,
     candidate: _Candidate,
     prefer: Mapping[int, str],
+    *,
+    explicit: bool = False,
 ) -> dict[int, Held] | str:
-    """A source for every rank, or the reason why there is none."""
+    """A source for every rank, or the reason why there is none. `explicit`: an operator selected the checkpoint."""
     reason = history.quarantined.get(checkpoint)
     if reason is not None:
         return f"quarantined: {reason}"
-    if history.is_abandoned(checkpoint):
+    if history.is_abandoned(checkpoint) and not explicit:
         return "abandoned: training went on from an earlier step"
+    divergence = history.divergence(checkpoint)
+    # A diverged checkpoint becomes an epoch's parent only by an operator's choice. A guessed parent is not one.
+    if divergence and not explicit and not any(e.parent == checkpoint and e.revision >= 0 for e in history.line):
+        return f"diverged: {divergence}"
     epoch = history.find(checkpoint.epoch)
     if epoch is None:
         return f"nobody remembers epoch {checkpoint.epoch}, so it cannot be told whose shards these are"
@@ -300,4 +330,4 @@ def _nothing(highest: int, step: int | None, at_most: int | None, reasons: Seque
 def _hint(step: int | None, at_most: int | None) -> str:
     if step is not None or at_most is not None:
         return "`baftd list` shows what there is."
-    return "Start the daemons of the missing nodes, or begin again with resume(fresh=True)."
+    return "Start the daemons of the missing nodes, or train from step 0 under a new job name."

@@ -7,6 +7,7 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from baftd.checkpoint.divergence import DIVERGED
 from baftd.checkpoint.identity import CheckpointId
 from baftd.cli.common import ProgressLine, ask, connect, print_json
 from baftd.cli.render import age, say, size
@@ -33,7 +34,7 @@ def run_export(arguments: argparse.Namespace, settings: Settings) -> int:
         raise UsageError("--dry-run and --force make no sense with --to: an export changes nothing of the job.")
     begin = time.monotonic()
     line = ProgressLine(silent=arguments.json)
-    plan = None if arguments.epoch is not None else _plan(arguments, settings)
+    plan = None if arguments.epoch is not None and _is_durable(arguments, settings) else _plan(arguments, settings)
     try:
         if plan is not None:
             checkpoint, images = CheckpointId(plan.epoch, plan.step), _planned_images(plan, arguments.job, settings)
@@ -106,7 +107,9 @@ def _plan(arguments: argparse.Namespace, settings: Settings) -> RestoreReply | N
     """What the daemon would restore; None where none runs, if there is a durable directory to look into."""
     from baftd.wire.messages import RestoreReply, RestoreRequest
 
-    request = RestoreRequest(job=arguments.job, step=arguments.step, at_most=arguments.at_most, dry_run=True)
+    request = RestoreRequest(
+        job=arguments.job, step=arguments.step, at_most=arguments.at_most, epoch=arguments.epoch, dry_run=True
+    )
     try:
         with connect(settings) as connection:
             return ask(connection, request, RestoreReply, timeout=120)
@@ -180,6 +183,12 @@ def _tier(settings: Settings, root: str) -> Tier:
     return tier
 
 
+def _is_durable(arguments: argparse.Namespace, settings: Settings) -> bool:
+    """Return True if the durable tier of this shell's settings has a checkpoint that matches the arguments."""
+    rows = _tier(settings, settings.durable_place).list(arguments.job) if settings.durable_place else ()
+    return any(_is_wanted(row, arguments) for row in rows)
+
+
 def _durable_images(arguments: argparse.Namespace, settings: Settings) -> tuple[CheckpointId, list[ImageSource]]:
     from baftd.storage.image_files import durable_images
 
@@ -194,9 +203,12 @@ def _durable_images(arguments: argparse.Namespace, settings: Settings) -> tuple[
 
 
 def _choose(tier: Tier, arguments: argparse.Namespace, root: str) -> CheckpointId:
-    """The newest complete one of the newest epoch that is asked for."""
+    """The newest complete one of the newest epoch that is asked for, preferring those that have not diverged."""
     rows = tier.list(arguments.job)
     wanted = [row for row in rows if _is_wanted(row, arguments)]
+    if arguments.step is None and wanted:
+        diverged = {tag.checkpoint for tag in tier.tags(arguments.job) if tag.kind == DIVERGED}
+        wanted.sort(key=lambda row: row.checkpoint in diverged)
     for row in wanted:
         if row.state == "complete":
             return row.checkpoint

@@ -42,9 +42,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Arguments of `baftd restore`."""
     parser.add_argument("--job", type=job_name, required=True)
     which = parser.add_mutually_exclusive_group()
-    which.add_argument("--step", type=step_number, help="this step [the newest restorable]")
+    which.add_argument("--step", type=step_number, help="this step, even if abandoned or diverged [the newest]")
     which.add_argument("--at-most", type=step_number, metavar="STEP", help="the newest restorable up to this step")
-    parser.add_argument("--epoch", type=step_number, help="with --to: the epoch of the step")
+    parser.add_argument("--epoch", type=step_number, help="the epoch that saved the step, where several did")
     parser.add_argument("--dry-run", action="store_true", help="print the plan and change nothing")
     parser.add_argument("--force", action="store_true", help="also fence processes of the job that are still alive")
     parser.add_argument("--to", metavar="DIR", help="write the checkpoint's tensors into this new directory instead")
@@ -65,6 +65,8 @@ def run(arguments: argparse.Namespace) -> int:
     from baftd.wire.messages import RestoreReply, RestoreRequest
 
     settings = settings_of(arguments)
+    if arguments.epoch == 0:
+        raise UsageError("--epoch must be at least 1.", hint="`baftd list` shows steps and their epochs.")
     for flag in ("files", "onto"):
         if getattr(arguments, flag) is not None and (arguments.to is None or arguments.format != "mindspore"):
             raise UsageError(f"--{flag} belongs to --to DIR --format mindspore.")
@@ -74,8 +76,8 @@ def run(arguments: argparse.Namespace) -> int:
         return run_export(arguments, settings)
     if arguments.format is not None:
         raise UsageError("--format belongs to --to.", hint="Name the new directory for the files with --to DIR.")
-    if arguments.epoch is not None:
-        raise UsageError("--epoch belongs to --to: a restore plan follows the job's own line of epochs.")
+    if arguments.epoch is not None and arguments.step is None:
+        raise UsageError("--epoch needs --step or --to.", hint="`baftd list` shows steps and their epochs.")
     progress = ProgressLine(silent=arguments.json)
     request = RestoreRequest(
         job=arguments.job,
@@ -83,6 +85,7 @@ def run(arguments: argparse.Namespace) -> int:
         at_most=arguments.at_most,
         dry_run=arguments.dry_run,
         force=arguments.force,
+        epoch=arguments.epoch,
     )
     with connect(settings) as connection:
         try:

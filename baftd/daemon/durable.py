@@ -27,11 +27,11 @@ from baftd.daemon.context import Context
 from baftd.daemon.draining import LOOK_AGAIN, can_become_durable
 from baftd.daemon.job import JobOnNode
 from baftd.daemon.naming import Naming, is_spread
+from baftd.daemon.retention import expired_checkpoints
 from baftd.daemon.waiting import Waiters
 from baftd.errors import BaftError, Degraded, NoRoom, TryAgain, Unreachable
 from baftd.memory.slot_file import IMAGE_OFFSET
 from baftd.storage.interface import ShardRecord, Tier
-from baftd.storage.retention import to_delete
 from baftd.wire.messages import Ack
 from baftd.wire.messages.nodes import NameCheckpoint
 
@@ -180,7 +180,8 @@ class DurableWriter:
         key = (job.name, shard.checkpoint, order.rank)
         try:
             with write.work:
-                record = await self._write_where_room(job, order, write)
+                async with job.divergence.scanning(order.slot, shard, urgent=write.work.raised):
+                    record = await self._write_where_room(job, order, write)
             job.counters.add("late_work", write.work.late)
         except asyncio.CancelledError:
             write.stop()
@@ -325,13 +326,13 @@ class DurableWriter:
         if is_spread(order):
             self._partial[job.name] = order.checkpoint
         with job.spans.span("manifest", step=order.checkpoint.step):
-            await self._names.name(job.name, order)
+            await self._names.name(job.name, order, job.core.history)
 
     async def name_for(self, job: JobOnNode, message: NameCheckpoint) -> Ack:
         """Another node asks for the manifest in this node's directory. Raises `BaftError`."""
         checkpoint = CheckpointId(message.origin.epoch, message.step)
         with job.spans.span("manifest", step=message.step):
-            await self._names.write(message)
+            await self._names.write(message, job.core.history)
         self._named[job.name] = self._partial[job.name] = checkpoint
         if self._given_up.get(job.name) == checkpoint:  # it took too long
             await self._unname(job, checkpoint)
@@ -375,24 +376,16 @@ class DurableWriter:
         token = job.token
         if token is None:
             return
-        settings = self._context.settings
-        history = job.core.history
         workers = self._context.workers
         if self._shared:  # what a node that is lost has left would keep its checkpoint for ever
             await workers.durable(self._tier.sweep, job.name)
         found = await workers.durable(lambda: list(self._tier.list(job.name)))
-        gone = to_delete(
-            found,
-            keep_last=settings.durable_keep,
-            keep_every=settings.durable_keep_every,
-            pinned=news.pinned,
-            busy=[checkpoint for name, checkpoint, _ in self._running if name == job.name],
-            abandoned=history.is_abandoned,
-            quarantined=list(history.quarantined),
-            current_epoch=token.epoch,
-        )
+        in_use = [*news.pinned, *(checkpoint for name, checkpoint, _ in self._running if name == job.name)]
+        gone = await expired_checkpoints(self._context, self._tier, job.name, job.core.history, found, in_use=in_use)
         ranks = {checkpoint.checkpoint: range(checkpoint.world) for checkpoint in found}
         for checkpoint in gone:
+            if job.core.planning or job.token != token:  # A restore may select it; the next pass decides again.
+                return
             try:
                 freed = await workers.durable(
                     lambda checkpoint=checkpoint: self._tier.delete(job.name, checkpoint, token=token)

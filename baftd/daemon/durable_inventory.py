@@ -4,14 +4,32 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from baftd.checkpoint.divergence import DIVERGED, Divergence
 from baftd.checkpoint.facts import EpochFacts, Held, Inventory, ShardFacts, Source
 from baftd.checkpoint.identity import CheckpointId, Token
 from baftd.daemon.context import Context
 from baftd.daemon.digesting import NO_PLACE
 from baftd.errors import BaftError, FormatError
 from baftd.storage.interface import DurableCheckpoint
+from baftd.storage.tags import Tag
 
-__all__ = ["durable_inventory", "read_durable"]
+__all__ = ["divergence_tag", "durable_inventory", "read_durable"]
+
+
+def divergence_tag(checkpoint: CheckpointId, mark: Divergence, now: float) -> Tag:
+    """Return the tag that marks a durable checkpoint as diverged."""
+    return Tag(DIVERGED, str(checkpoint), checkpoint, now, f"{mark.rank} {mark.tensor}")
+
+
+def _with_marks(epoch: EpochFacts, tags: list[Tag]) -> EpochFacts:
+    """Add the marks that `tags` record for checkpoints of `epoch`."""
+    marks = []
+    for tag in tags:
+        if tag.checkpoint.epoch == epoch.token.epoch:
+            rank, _, tensor = tag.detail.partition(" ")
+            step = tag.checkpoint.step
+            marks.append(Divergence(step, step + 1, int(rank) if rank.isdecimal() else 0, tensor or "unknown"))
+    return epoch.with_annotations(replace(epoch, divergences=tuple(marks)))
 
 
 async def read_durable(context: Context, job: str, problems: list[str] | None = None) -> Inventory | None:
@@ -24,6 +42,7 @@ async def read_durable(context: Context, job: str, problems: list[str] | None = 
     try:
         store = await own_store(context)
         found, fence = await context.workers.asking(lambda: (list(tier.list(job)), _fence(context, job)))
+        tags = await context.workers.asking(tier.tags, job) if found else ()
     except (BaftError, OSError) as error:
         # A directory that cannot be read must not keep a job from what lies in memory.
         context.log.warning("durable_unreadable", job=job, why=str(error))
@@ -31,7 +50,9 @@ async def read_durable(context: Context, job: str, problems: list[str] | None = 
             problems.append(str(error))
         return None
     forgotten = fence if fence is not None and history.find(fence.epoch) is None else None
-    return durable_inventory(found, forgotten, context.node, store)
+    inventory = durable_inventory(found, forgotten, context.node, store)
+    unknown = [tag for tag in tags if tag.kind == DIVERGED and not history.divergence(tag.checkpoint)]
+    return replace(inventory, epochs=tuple(_with_marks(epoch, unknown) for epoch in inventory.epochs))
 
 
 async def own_store(context: Context) -> str:

@@ -8,12 +8,15 @@ by then, so a manifest is true wherever it stands; the coordinator hears that th
 from __future__ import annotations
 
 import asyncio
+import time
 
 import msgpack
 
 from baftd.checkpoint.commit import WriteManifest
+from baftd.checkpoint.history import History
 from baftd.checkpoint.identity import CheckpointId
 from baftd.daemon.context import Context
+from baftd.daemon.durable_inventory import divergence_tag
 from baftd.daemon.job import read_token, wire_token
 from baftd.errors import BaftError, Unreachable
 from baftd.storage.interface import ShardRecord, Tier
@@ -40,7 +43,7 @@ class Naming:
         self._context = context
         self._tier = tier
 
-    async def name(self, job: str, order: WriteManifest) -> None:
+    async def name(self, job: str, order: WriteManifest, history: History) -> None:
         """Carry out the order. Raises `BaftError`, `OSError`."""
         records = [ShardRecord.from_fields(part.place or {}) for part in order.parts]
         nodes: dict[str, list[str]] = {}
@@ -59,18 +62,22 @@ class Naming:
             parts=msgpack.packb([record.to_fields() for record in records]),
         )
         others = [sorted(set(there)) for there in nodes.values() if self._context.node not in there]
-        await self.write(message)
+        await self.write(message, history)
         limit = asyncio.Semaphore(_AT_ONCE)
         await asyncio.gather(*(self._ask(there, message, limit) for there in others))
 
-    async def write(self, message: NameCheckpoint) -> None:
-        """Write the manifest to this node's directory."""
+    async def write(self, message: NameCheckpoint, history: History) -> None:
+        """Write the manifest to this node's directory, after a tag if `history` marks the checkpoint as diverged."""
         origin, token = map(read_token, (message.origin, message.token))
         records = [ShardRecord.from_fields(fields) for fields in read_parts(message.parts)]
+        checkpoint = CheckpointId(origin.epoch, message.step)
+        if mark := history.divergence(checkpoint):
+            tag = divergence_tag(checkpoint, mark, time.time())
+            await self._context.workers.naming(self._tier.put_tag, message.job, tag)
         await self._context.workers.naming(
             lambda: self._tier.commit(
                 message.job,
-                CheckpointId(origin.epoch, message.step),
+                checkpoint,
                 records,
                 plan_digest=message.digest,
                 token=origin,

@@ -70,23 +70,26 @@ class Operator:
             living = list(found.living)
             reached = max(job.reached, found.reached)  # before another epoch, of which nothing is known yet
             try:
-                plan = await restorer.plan(job, found, world=None, step=message.step, at_most=message.at_most)
+                candidates = found if message.epoch is None else found.of_epoch(message.epoch)
+                plan = await restorer.plan(job, candidates, world=None, step=message.step, at_most=message.at_most)
+                if plan.checkpoint is None:
+                    raise NothingRestorable(
+                        f"no step of job {job.name} is committed yet: there is nothing to restore.",
+                        hint="Start it as always: it begins at step 0.",
+                    )
             except NothingRestorable as error:
                 head = job.core.history.head
-                if head is None or len(living) < head.world or message.step is not None or message.at_most is not None:
+                selected = message.step is not None or message.at_most is not None
+                if head is None or len(living) < head.world or not job.core.history.highest_step or selected:
                     raise
                 raise TryAgain(
                     f"job {job.name} trains, and has no complete step yet: its ranks are at step {reached}.",
                     hint="`baftd status` shows when there is one.",
                 ) from error
-            if plan.checkpoint is None:
-                raise NothingRestorable(
-                    f"no step of job {job.name} is committed yet: there is nothing to restore.",
-                    hint="Start it as always: it begins at step 0.",
-                )
             if changes:
                 incarnation = secrets.token_hex(16)
-                token, plan, found = await restorer.open(job, incarnation, plan.world, chosen=(found, plan))
+                async with self._telling(peer, message.id, f"step {plan.step}", lambda: 0, plan.nbytes):
+                    token, plan, found = await restorer.open(job, incarnation, plan.world, chosen=(found, plan))
         if token is not None:
             done = 0
 

@@ -20,14 +20,24 @@ import msgpack
 from msgspec import structs
 
 from baftd.checkpoint.facts import Inventory
-from baftd.checkpoint.history import BadSource
+from baftd.checkpoint.history import BadSource, History
 from baftd.checkpoint.identity import CheckpointId, Token
 from baftd.checkpoint.plan_records import plan_record
-from baftd.checkpoint.recovery import RestorePlan
+from baftd.checkpoint.recovery import RestorePlan, restorable
 from baftd.daemon.context import Context
 from baftd.daemon.digesting import NO_PLACE
 from baftd.daemon.job import JobOnNode, wire_token
-from baftd.errors import BaftError, Fenced, NothingRestorable, ProtocolError, TryAgain, Unreachable, UsageError
+from baftd.daemon.persist import persist_newest
+from baftd.errors import (
+    BaftError,
+    Degraded,
+    Fenced,
+    NothingRestorable,
+    ProtocolError,
+    TryAgain,
+    Unreachable,
+    UsageError,
+)
 from baftd.wire.messages.nodes import BadShard, Bring, BringReply, Holdings, HoldingsRequest
 from baftd.wire.records import read_inventory
 
@@ -88,6 +98,18 @@ class Found:
         gone = set(nodes)
         kept = tuple(
             replace(one, shards=tuple(held for held in one.shards if held.source.node not in gone))
+            for one in self.inventories
+        )
+        return replace(self, inventories=kept)
+
+    def of_epoch(self, epoch: int) -> Found:
+        """Return only what one epoch has saved."""
+        kept = tuple(
+            replace(
+                one,
+                shards=tuple(held for held in one.shards if held.shard.token.epoch == epoch),
+                bad=tuple(entry for entry in one.bad if entry[0].epoch == epoch),
+            )
             for one in self.inventories
         )
         return replace(self, inventories=kept)
@@ -265,16 +287,24 @@ class Restorer:
             )
         except NothingRestorable as error:
             missing = await self._missing(found)
+            history = await self._context.coordinator.history(job.name)
+            if step is None and at_most is None and not unread and _never_committed(history, found, bool(missing)):
+                warning = "the previous run ended before it committed a checkpoint, so training restarts from step 0"
+                return RestorePlan(None, None, 0, world or 0, {}, (warning,), history.highest_step)
             said = f"{error.message} Missing nodes: {missing}." if missing else error.message
             if unread:  # there may be all that is wanted: nobody should begin again for it
                 hint = "Start again when it can be read: resume(fresh=True) would leave what lies there behind."
                 raise NothingRestorable(f"{said} {unread[0][0].upper()}{unread[0][1:]}", hint=hint) from error
             if missing or step is not None or at_most is not None:
                 raise NothingRestorable(said, hint=error.hint) from error
-            hint = "No node is missing: only resume(fresh=True) starts the job, at step 0."
+            hint = "No node is missing. To train from step 0 and keep what is stored, use a new job name."
+            if candidates := restorable(history, found.inventories):
+                hint = f"To resume from one of these anyway, run `{_restore_command(job, candidates[-1])}`."
             raise NothingRestorable(said, hint=hint) from error
-        if fresh or plan.checkpoint is None:
+        if fresh:
             return plan
+        if plan.checkpoint is None:
+            return replace(plan, passed_over=tuple(unread))
         away = [f"node {node} was not asked for what it holds: {why}" for node, why in found.absent.items()]
         if plan.passed_over and (lost := await self.out_of_reach(replace(found, absent={}))):
             away.append(f"not asked, and may hold more: {name_some(lost)}; `baftd start` there, if these machines run")
@@ -346,13 +376,42 @@ class Restorer:
             if plan.checkpoint != head.parent:  # what was chosen before cannot be had any more
                 await self._reparent(job, head.token, plan, head.parent, given)
             return head.token, plan
+        rollback = plan is not None  # An operator chose it.
         if plan is None:
             plan = await self.plan(job, found, world=world, fresh=fresh, reshard=reshard, places=places)
+        if fresh or rollback:
+            plan = replace(plan, passed_over=(*plan.passed_over, *await self._preserve_newest(job, found, plan)))
         view = await coordinator.open_epoch(job.name, incarnation, plan, world=world, expected=expected)
         token = view.token
         if token is None or token.incarnation != incarnation:
             raise UsageError(f"job {job.name}: another start has taken over.")
+        if plan.checkpoint is None:
+            await job.annotate(replace(view.line[0], has_committed=False))
         return token, plan
+
+    async def _preserve_newest(self, job: JobOnNode, found: Found, plan: RestorePlan) -> list[str]:
+        """Make the newest checkpoint durable if `plan` abandons it. Return a note on how to undo that, if it does."""
+        history = await self._context.coordinator.history(job.name)
+        newest = max((c for c in restorable(history, found.inventories) if not history.is_abandoned(c)), default=None)
+        if newest is None or history.descends_from(plan.checkpoint, newest):
+            return []
+        shards = [held for one in found.inventories for held in one.shards]
+        durable = any(held.shard.checkpoint == newest and held.source.tier == "durable" for held in shards)
+        if not durable and not any(one.durable_problem for one in found.holdings.values()):
+            try:
+                timeout = self._context.settings.rendezvous_timeout
+                persisted = await persist_newest(self._context, job, timeout=timeout, hold=True)
+            except Degraded as error:
+                job.log.warning("abandoned_not_saved", step=newest.step, why=error.message)
+            else:
+                if persisted is not None and persisted >= newest:
+                    newest, durable = persisted, True
+        kept = (
+            f"is kept for {self._context.settings.shown('abandoned_retention')}"
+            if durable
+            else "is only in memory, where the next snapshots replace it"
+        )
+        return [f"step {newest.step} (epoch {newest.epoch}) {kept}; to return to it: `{_restore_command(job, newest)}`"]
 
     async def _reparent(
         self, job: JobOnNode, token: Token, plan: RestorePlan, before: CheckpointId | None, given: bool
@@ -487,6 +546,22 @@ class Restorer:
             raise ProtocolError(f"node {node} answered {type(reply).__name__} when it was to bring shards.")
         told(plan.nbytes)
         return reply
+
+
+def _restore_command(job: JobOnNode, checkpoint: CheckpointId) -> str:
+    return f"baftd restore --job {job.name} --step {checkpoint.step} --epoch {checkpoint.epoch}"
+
+
+def _never_committed(history: History, found: Found, nodes_missing: bool) -> bool:
+    """Return True if the last attempt started at step 0 and is known to have left no checkpoint."""
+    head = history.head
+    if head is None or head.has_committed is not False:
+        return False
+    epoch = found.of_epoch(head.token.epoch).inventories
+    if any(one.bad for one in epoch):
+        return False
+    # Nothing commits while the coordinator is down, so missing nodes may hold the rest of these shards.
+    return not (nodes_missing and any(one.shards for one in epoch))
 
 
 def _parts(plan: RestorePlan, places: Mapping[int, str] | None, reshard: bool, own: str) -> dict[str, RestorePlan]:

@@ -20,6 +20,8 @@ def to_delete(
     busy: Collection[CheckpointId] = (),
     abandoned: Callable[[CheckpointId], bool] = lambda _: False,
     quarantined: Collection[CheckpointId] = (),
+    diverged: Collection[CheckpointId] = (),
+    keep_before: Collection[CheckpointId] = (),
     current_epoch: int,
 ) -> list[CheckpointId]:
     """Checkpoints of one job to delete now, oldest first.
@@ -28,9 +30,13 @@ def to_delete(
     multiple of it (0: none). `pinned`: never deleted. `busy`: being written. `abandoned`: beyond the branching
     point of a later epoch. `quarantined`: failed verification. `current_epoch`: of the running token.
 
+    `diverged` checkpoints do not count towards `keep_last`; one is kept only while it is the newest. `keep_before`:
+    keep the newest finite checkpoint before each of these.
+
     Abandoned, quarantined, damaged and incomplete ones count for nothing. Abandoned ones go once the current epoch
-    has a complete checkpoint of its own; quarantined and damaged ones once `keep_last` newer good ones are there;
-    incomplete ones once a newer good one is. Without a good checkpoint nothing is deleted.
+    has a finite checkpoint of its own, except for multiples of `keep_every` (the caller pins those in their grace
+    period); quarantined and damaged ones once `keep_last` newer finite ones are there; incomplete ones once a newer
+    complete one is. Without a complete checkpoint on the lineage nothing is deleted.
     """
     if keep_last < 1:
         raise UsageError(f"durable retention must keep at least 1 checkpoint, not {keep_last}")
@@ -38,18 +44,18 @@ def to_delete(
         raise UsageError(f"durable retention by step multiple is {keep_every}; 0 turns it off")
     untouchable = set(pinned) | set(busy) | {c.checkpoint for c in checkpoints if c.in_use}
     bad = set(quarantined)
-    good = sorted(
-        c.checkpoint
-        for c in checkpoints
-        if c.state == "complete" and c.checkpoint not in bad and not abandoned(c.checkpoint)
-    )
-    if not good:
+    complete = sorted(c.checkpoint for c in checkpoints if c.state == "complete" and c.checkpoint not in bad)
+    lineage = [c for c in complete if not abandoned(c)]
+    if not lineage:
         return []
-    newest = good[-1]
-    kept = set(good[-keep_last:])
+    newest = lineage[-1]
+    good = [c for c in lineage if c not in diverged]
+    kept = {newest, *good[-keep_last:]}
+    for limit in keep_before:
+        kept.update([c for c in good if c < limit][-1:])
     if keep_every:
-        kept.update(c for c in good if c.step % keep_every == 0)
-    branched = newest.epoch >= current_epoch  # the running epoch has something of its own to go back to
+        kept.update(c for c in complete if c.step % keep_every == 0)
+    branched = any(c.epoch >= current_epoch for c in good)  # the running epoch has something of its own to go back to
     gone: list[CheckpointId] = []
     for found in checkpoints:
         checkpoint = found.checkpoint
