@@ -48,8 +48,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--dry-run", action="store_true", help="print the plan and change nothing")
     parser.add_argument("--force", action="store_true", help="also fence processes of the job that are still alive")
     parser.add_argument("--to", metavar="DIR", help="write the checkpoint's tensors into this new directory instead")
-    parser.add_argument("--format", choices=["safetensors", "mindspore"], help="of the files in DIR [safetensors]")
-    parser.add_argument("--files", choices=["ckpt", "safetensors"], help="with --format mindspore [ckpt]")
+    parser.add_argument(
+        "--format", type=str.lower, choices=["safetensors", "mindspore"], help="of the files in DIR [safetensors]"
+    )
+    parser.add_argument(
+        "--files", type=str.lower, choices=["ckpt", "safetensors"], help="with --format mindspore [ckpt]"
+    )
     parser.add_argument(
         "--onto",
         type=Path,

@@ -21,6 +21,8 @@ DURABLE_GRACE = 60.0
 def job_problems(job: JobOnNode, durable: DurableWriter | None) -> list[Problem]:
     """Return the current problems of `job`. This runs on every heartbeat, so it must not do I/O."""
     problems = [*_commit_problems(job), *_durable_problems(job, durable)]
+    if divergence := job.divergence.problem:
+        problems.append(Problem("diverged", divergence, fatal=False))
     return [Problem(problem.kind, problem.message[:4000], problem.fatal) for problem in problems]
 
 

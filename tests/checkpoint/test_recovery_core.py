@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from baftd.checkpoint.divergence import Divergence
 from baftd.checkpoint.facts import Held, Inventory, ShardFacts, Source, next_incarnation
 from baftd.checkpoint.history import BadSource, History
 from baftd.checkpoint.identity import CheckpointId, Token
@@ -36,6 +37,9 @@ class Case:
     whole: set[CheckpointId]
     """Checkpoints that may be chosen, found without the code under test."""
     seen: set[CheckpointId]
+    line: set[CheckpointId]
+    abandoned: set[CheckpointId]
+    """Complete, but not on the line."""
 
 
 @st.composite
@@ -82,9 +86,9 @@ def cases(draw: st.DrawFn) -> Case:
     ranks: dict[CheckpointId, set[int]] = {}
     for (epoch, rank, step), _ in held:
         ranks.setdefault(CheckpointId(epoch, step), set()).add(rank)
-    whole = {c for c, have in ranks.items() if len(have) == WORLD and c in line and c not in quarantined}
+    complete = {c for c, have in ranks.items() if len(have) == WORLD and c not in quarantined}
     seen = {held.shard.checkpoint for inventory in inventories for held in inventory.shards}
-    return Case(history, inventories, whole, seen)
+    return Case(history, inventories, complete & line, seen, line, complete - line)
 
 
 bounds = st.one_of(
@@ -108,6 +112,13 @@ def test_the_newest_whole_checkpoint_of_the_line_is_chosen(case: Case, bound: di
     expected = max(filter(within, case.whole), key=newness, default=None)
     asked = sorted(filter(within, case.seen), key=newness, reverse=True)
     highest = max([case.history.highest_step, *(c.step for c in case.seen)])
+    if "step" in bound and case.line.isdisjoint(asked):
+        branches = list(filter(within, case.abandoned))
+        if len(branches) > 1:
+            with pytest.raises(UsageError, match="several epochs"):
+                plan_restore(case.history, case.inventories, **bound)
+            return
+        expected = max(branches, default=None)
     if expected is None:
         if not highest and not bound:
             assert plan_restore(case.history, case.inventories).checkpoint is None
@@ -121,8 +132,9 @@ def test_the_newest_whole_checkpoint_of_the_line_is_chosen(case: Case, bound: di
     assert plan.checkpoint == expected
     assert plan.token == token(expected.epoch)
     assert (plan.step, plan.world, plan.highest_step) == (expected.step, WORLD, highest)
-    # Each newer candidate has its sentence, newest first.
-    newer = [f"step {c.step} (epoch {c.epoch})" for c in asked if newness(c) > newness(expected)]
+    # Each newer candidate has its sentence, newest first, unless it was abandoned before the chosen one was saved.
+    relevant = [c for c in asked if c in case.line or c > expected]
+    newer = [f"step {c.step} (epoch {c.epoch})" for c in relevant if newness(c) > newness(expected)]
     assert [text.partition(":")[0] for text in plan.passed_over] == newer
     assert all(re.fullmatch(r"step \d+ \(epoch \d+\): \S.*\S", text) for text in plan.passed_over)
     # Each source is there, is of this start, is not known to be bad, and is the rank's own memory where that has it.
@@ -234,3 +246,29 @@ def test_arguments_that_contradict_each_other(wrong: dict[str, int]) -> None:
 )
 def test_ranks_are_named_in_spans(ranks: list[int], name: str) -> None:
     assert name_ranks(ranks).endswith(name)
+
+
+def test_annotations_survive_records_and_stale_peers():
+    history = History()
+    history.open_epoch(token(1), world=WORLD, parent=None, expected=0)
+    plain = history.head
+    mark = Divergence(5, None, 1, "w", CheckpointId(1, 4))
+    opened = replace(plain, has_committed=False, divergences=(mark,))
+    closed = replace(plain, has_committed=True, divergences=(replace(mark, stop=8),))
+    assert history.merge([opened])
+    assert history.merge([closed])
+    assert history.merge([plain, opened]) == history.adopt([plain]) == history.adopt([opened]) == ()
+    stored = history.to_records()[0]
+    assert (stored["has_committed"], stored["divergences"]) == (True, [[5, 8, 1, "w", [1, 4]]])
+    replayed = History.replay(history.to_records())
+    assert [step for step in range(10) if replayed.divergence(CheckpointId(1, step))] == [5, 6, 7]
+
+
+def test_ancestry_across_an_undone_rollback():
+    history, tip = History(), CheckpointId(1, 8)
+    descendants = []
+    for epoch, parent in enumerate([None, CheckpointId(1, 2), tip, CheckpointId(3, 9), None], 1):
+        history.open_epoch(token(epoch), world=WORLD, parent=parent, expected=epoch - 1)
+        assert history.descends_from(CheckpointId(epoch, 20), tip) == (epoch in (1, 3, 4))
+        descendants.append(history.last_descendant(tip))
+    assert descendants == [1, 1, 3, 4, 4]
