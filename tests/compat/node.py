@@ -1,0 +1,139 @@
+"""Run the daemon, the CLI and the trainers of a given checkout in temporary directories."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+import tempfile
+import uuid
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from tests.compat import archive
+from tests.support.daemon import ROOT, Daemon, RunDirs, wait_until
+from tests.support.redis_server import RedisServer, free_port
+
+GOLDEN = Path(__file__).parent / "golden" / "0.1.0"
+PROGRAMS = Path(__file__).parent / "programs"
+LAST_STEP = 8
+TIMEOUT = 240
+
+States = list[dict[str, dict[str, Any]]]
+"""Training state by rank and step. A rank's first entry is the state that it resumed with."""
+
+
+@dataclass(frozen=True)
+class Scenario:
+    """Describe one golden archive and the step that its job must resume from."""
+
+    step: int
+    framework: str = "numpy"
+    variant: str = ""
+    parts: tuple[str, ...] = ("durable",)
+    world: int = 1
+    redis: bool = False
+    settings: dict[str, str] = field(default_factory=dict)
+
+
+SCENARIOS = {
+    "numpy": Scenario(5),
+    "numpy-deduplicated": Scenario(5, variant="replicated", world=2, settings={"redundancy": "none"}),
+    "torch": Scenario(5, "torch", world=2),
+    "torch-deduplicated": Scenario(5, "torch", world=2, settings={"redundancy": "none"}),
+    "mindspore": Scenario(5, "mindspore"),
+    "mindspore-callback": Scenario(5, "mindspore", "callback", settings={"durable_every": "5 steps"}),
+    "mindspore-imported": Scenario(5, "mindspore"),
+    "finished": Scenario(5, parts=("durable", "state")),
+    "crashed": Scenario(5, parts=("durable", "state", "shm")),
+    "rollback": Scenario(3, parts=("durable", "state", "shm")),
+    "rollback-pending": Scenario(2, parts=("durable", "state")),
+    "redis-crashed": Scenario(5, parts=("durable", "state", "shm"), redis=True),
+    "redis-rollback-pending": Scenario(2, redis=True),
+}
+
+
+def read_golden(name: str) -> Any:
+    return json.loads((GOLDEN / f"{name}.json").read_text())
+
+
+def _python_path(checkout: Path) -> dict[str, str]:
+    return {"PYTHONPATH": os.pathsep.join(str(checkout / part) for part in ("", "clients", "adapters"))}
+
+
+class Node(ExitStack):
+    """Own the directories and processes of one scenario. Assign to `checkout` to switch versions."""
+
+    def __init__(self, scenario: str = "numpy", checkout: Path = ROOT) -> None:
+        super().__init__()
+        self.scenario, self.checkout = SCENARIOS[scenario], checkout
+        self.redis = self.enter_context(RedisServer()) if self.scenario.redis else None
+        self.dirs = RunDirs(**self.scenario.settings)
+        self.callback(self.dirs.close)
+        self.dirs.more["durable_dir"] = str(self.dirs.durable)
+        if self.redis:
+            self.dirs.more["redis"] = self.redis.url
+            self.dirs.more |= {name: f"127.0.0.1:{free_port()}" for name in ("listen", "bulk_listen")}
+        self.daemon = Daemon(self.dirs)
+
+    def start(self, golden: Path | None = None) -> None:
+        """Start the daemon, after unpacking the archive `golden` if given."""
+        if golden:
+            archive.unpack(golden, self.dirs, self.redis)
+        self.daemon.start(env=_python_path(self.checkout), timeout=TIMEOUT)
+
+    def run_python(self, *arguments: str | Path, check: bool = True) -> Any:
+        """Run Python to completion and return the JSON that it prints."""
+        done = subprocess.run(
+            [sys.executable, *arguments], env=self.dirs.environ() | _python_path(self.checkout), cwd=self.dirs.base,
+            capture_output=True, text=True, timeout=TIMEOUT,
+        )  # fmt: skip
+        assert done.stdout, done.stderr
+        assert not check or done.returncode == 0, done.stdout + done.stderr
+        return json.loads(done.stdout)
+
+    def cli(self, command: str, *, check: bool = True) -> Any:
+        return self.run_python("-m", "baftd.cli.main", *command.split(), "--json", check=check)
+
+    @contextmanager
+    def training(self, arguments: str) -> Iterator[States]:
+        """Train to the last step and yield the states. With --hold, the ranks stay alive until the block ends."""
+        output = Path(tempfile.mkdtemp(dir=self.dirs.base))
+        world = self.scenario.world
+        program = PROGRAMS / f"train_{self.scenario.framework}.py"
+        command = [sys.executable, program, output, f"--variant={self.scenario.variant}", *arguments.split()]
+        env = self.dirs.environ(incarnation=uuid.uuid4().hex) | _python_path(self.checkout)
+        env |= {"WORLD_SIZE": str(world), "GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": "1"}
+        results = [output / f"{rank}.json" for rank in range(world)]
+        ranks = []
+
+        def done() -> bool:
+            codes = [process.poll() for process in ranks]
+            assert not any(codes), self.logs()
+            return all(path.exists() for path in results) if "--hold" in command else None not in codes
+
+        with ExitStack() as stack, (output / "trainer.log").open("ab") as log:
+            for rank in range(world):
+                process = subprocess.Popen(
+                    command, env=env | {"RANK": str(rank)}, cwd=self.dirs.base,
+                    stdin=subprocess.PIPE, stdout=log, stderr=log,
+                )  # fmt: skip
+                ranks.append(stack.enter_context(process))
+                stack.callback(process.kill)
+            wait_until(done, self.logs, timeout=TIMEOUT)
+            yield [json.loads(path.read_text()) for path in results]
+
+    def train(self, arguments: str = f"--steps {LAST_STEP}") -> States:
+        with self.training(arguments) as states:
+            return states
+
+    def checkpoints(self, tier: str) -> list[int]:
+        """Return the steps that `baftd list` shows in `tier`."""
+        return [row["step"] for row in self.cli("list")["rows"] if tier in row["tiers"]]
+
+    def logs(self) -> str:
+        return "\n".join(f"--- {title}\n{text[-4000:]}" for title, text in self.dirs.logs())
