@@ -35,6 +35,7 @@ from redis.exceptions import ConnectionError as RedisConnectionError
 
 from baftd.coordination.interface import Health
 from baftd.errors import BaftError, FormatError, Unreachable, UsageError
+from baftd.text import decode_text, detect_encoding
 
 __all__ = ["LONGEST_PAUSE", "Address", "RedisLink", "Script", "info_fields", "readable"]
 
@@ -81,11 +82,15 @@ class Address:
     def read(cls, url: str, password_file: Path | None, ca: Path | None) -> Address:
         """With the password of a file. Raises `UsageError` for files that cannot be read."""
         try:
-            password = password_file.read_text().strip() if password_file is not None else ""
-        except (OSError, UnicodeDecodeError) as error:
+            password = decode_text(password_file.read_bytes(), str(password_file)).strip() if password_file else ""
+        except OSError as error:
             raise UsageError(f"redis_password_file {password_file} cannot be read: {error}.") from None
-        if ca is not None and not os.access(ca, os.R_OK):  # the connection's error would not name it
-            raise UsageError(f"redis_ca {ca} cannot be read.")
+        try:  # the connection's error would not name the file
+            encoding = detect_encoding(ca.read_bytes()) if ca else "UTF-8"
+        except OSError:
+            raise UsageError(f"redis_ca {ca} cannot be read.") from None
+        if encoding != "UTF-8":  # OpenSSL reads the file itself
+            raise UsageError(f"redis_ca {ca} is {encoding} text.", hint="Save the file with UTF-8 encoding.")
         return cls(url, password, str(ca or ""))
 
     def __str__(self) -> str:
