@@ -107,6 +107,8 @@ class RedisCoordinator:
             await self._nodes.register(node)
             await self._compare()
         except Unreachable as error:
+            if self._link.unsupported:
+                raise UsageError(error.message, hint=error.hint) from None
             if self._link.refused:
                 raise UsageError(str(error), hint="Check `redis` and `redis_password_file` in baftd.toml.") from None
             # Training and snapshots need no coordinator: `_live` registers as soon as there is one.
@@ -237,11 +239,7 @@ class RedisCoordinator:
 
     async def propose(self, job: str, token: Token, proposal: CadenceProposal) -> JobView:
         """See `Coordinator.propose`."""
-        if proposal.every < 1 or proposal.probe < 0 or proposal.probe == 1:
-            raise UsageError(
-                f"node {proposal.node} proposes a cadence of {proposal.every} steps with a probe in {proposal.probe}: "
-                "at least 1 step, and 0 (no probes) or 2 and more, make sense."
-            )
+        proposal.validate()
         incarnation = self._facts.incarnation
         said = wire.pack_proposal(incarnation, proposal)
         done = await self._with_token(
