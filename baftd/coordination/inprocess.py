@@ -34,7 +34,7 @@ from baftd.checkpoint.nodes import NodeFacts, NodeLease
 from baftd.checkpoint.recovery import RestorePlan
 from baftd.coordination.files import RecordLog, StateFiles
 from baftd.coordination.interface import Health, Listener
-from baftd.coordination.owner import FILE, Owner
+from baftd.coordination.owner import Owner
 from baftd.errors import BaftError, FormatError, JobNameError, TryAgain, UsageError
 from baftd.telemetry import get_logger
 
@@ -266,7 +266,7 @@ class InProcessCoordinator:
             if held.log is not None:
                 held.log.close()
             self._jobs.pop(job, None)
-            await asyncio.to_thread(self._remove, job)
+            await asyncio.to_thread(self._owner.remove, job)
 
     # ------------------------------------------------------------------ state
 
@@ -353,12 +353,6 @@ class InProcessCoordinator:
             else:
                 kept.append(record)
         return kept
-
-    def _remove(self, job: str) -> None:
-        directory = self._state_dir / job
-        for name in ("history", "history.new", "history.damaged", FILE, "manifest"):
-            self._files.remove(directory / name)
-        self._files.remove_directory(directory)
 
 
 def _one(announced: tuple[CoordinatorInstruction, ...], kind: type[T]) -> T:

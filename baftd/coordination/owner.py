@@ -70,6 +70,15 @@ class Owner:
             self._files.make_directory(directory)
             self._files.replace(directory / FILE, (json.dumps(text, indent=1) + "\n").encode())
 
+    def remove(self, job: str) -> None:
+        """Delete the job's files from the state directory."""
+        directory = self._state_dir / job
+        with self._writing:
+            for name in ("history", "manifest", FILE):
+                for suffix in ("", ".new", ".damaged"):
+                    self._files.remove(directory / f"{name}{suffix}")
+            self._files.remove_directory(directory)
+
     def _read(self, job: str) -> tuple[str, str, str] | None:
         """Kind of the coordinator, node, store; None where there is no file, or none that can be read."""
         path = self._state_dir / job / FILE

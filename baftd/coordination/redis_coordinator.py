@@ -366,6 +366,8 @@ class RedisCoordinator:
         await self._jobs.ask(job, "forget", {})
         await self._link.ask("SREM", _JOBS, job)
         self._jobs.forget(job)
+        if self._owner is not None:
+            await asyncio.to_thread(self._owner.remove, job)
 
     # ------------------------------------------------------------------ the scripts
 

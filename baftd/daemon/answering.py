@@ -20,20 +20,24 @@ from baftd.daemon.job import JobOnNode
 from baftd.daemon.joining import Joining
 from baftd.daemon.keeping import Keeper
 from baftd.daemon.leading import Leading
+from baftd.daemon.management.manager import CheckpointManager
 from baftd.daemon.rebuilding import Rebuilder
 from baftd.daemon.sending import offer_shard
 from baftd.errors import Degraded, Fenced, ProtocolError
+from baftd.storage.relocated import relocation_problem
 from baftd.wire.messages import Ack
 from baftd.wire.messages.nodes import (
     Bring,
     Encode,
     FetchRequest,
+    ForwardedPin,
     Holdings,
     HoldingsRequest,
     Keep,
     KeeperReply,
     KeeperRequest,
     Living,
+    ManagementStep,
     NameCheckpoint,
     NodeReply,
     NodeRequest,
@@ -63,6 +67,7 @@ class Answers:
         open_job: Callable[[str], Awaitable[JobOnNode]],
         known: Callable[[str], bool],
         durable: DurableWriter | None,
+        manager: CheckpointManager,
     ) -> None:
         """`known`: whether this node has anything of a job in memory."""
         self._context = context
@@ -73,6 +78,7 @@ class Answers:
         self._open_job = open_job
         self._known = known
         self._durable = durable
+        self._manager = manager
         self._keeper = Keeper(context)
         self._encoder = Encoder(context)
         self._rebuilder = Rebuilder(context)
@@ -83,6 +89,8 @@ class Answers:
         if isinstance(message, RoomRequest):
             return Room(free=await self._context.workers.urgent(free_memory, self._context.settings))
         check_job_name(message.job)
+        if isinstance(message, ManagementStep | ForwardedPin):
+            return await self._manager.handle_node(message)
         if isinstance(message, StartNews):
             return await self._leading.news(node, message)
         if isinstance(message, RankDied):
@@ -139,13 +147,16 @@ class Answers:
         """See `Holdings`. A job of which nothing is here is not begun for it."""
         found: list[bytes] = []
         problems: list[str] = []
+        relocated = ""
         if message.durable:
             durable = await read_durable(self._context, message.job, problems)
-            if durable is not None:
+            if durable is not None and durable.bad:
+                relocated = await self._relocation_problem(message.job, problems)
+            if durable is not None and not relocated:
                 found.append(msgpack.packb(inventory_record(durable)))
         problem = "; ".join(problems)[:4000]
         if not self._known(message.job):
-            return Holdings(inventories=found, durable_problem=problem)
+            return Holdings(inventories=found, durable_problem=problem, relocated=relocated)
         job = await self._open_job(message.job)
         if message.ends and self._durable is not None:
             self._durable.hurry(job)
@@ -165,7 +176,16 @@ class Answers:
             advances=job.pace.advances(self._context.clock()),
             reached=job.reached,
             durable_problem=problem,
+            relocated=relocated,
         )
+
+    async def _relocation_problem(self, job: str, problems: list[str]) -> str:
+        """Check for a renamed or copied job directory. A storage error is added to `problems`."""
+        try:
+            return (await self._context.workers.asking(relocation_problem, self._context.tier, job))[:4000]
+        except Degraded as error:
+            problems.append(str(error))
+            return ""
 
     # ------------------------------------------------------------------ nothing goes while another daemon plans
 

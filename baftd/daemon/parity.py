@@ -140,6 +140,13 @@ class KeptParity:
                 self._folds.pop(place, None)
                 self._files.remove(place)
 
+    def drop(self, checkpoint: CheckpointId) -> None:
+        """Discard the parity of a checkpoint."""
+        for place in [place for place, parity in self._kept.items() if parity.checkpoint == checkpoint]:
+            del self._kept[place]
+            self._folds.pop(place, None)
+            self._files.remove(place)
+
     def _check_room(self, need: int) -> None:
         preflight.check(self._settings.shm_dir, own=0, others=need, reserve=self._settings.memory_reserve)
 

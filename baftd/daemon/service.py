@@ -38,6 +38,8 @@ from baftd.daemon.joining import Joining
 from baftd.daemon.leading import Leading
 from baftd.daemon.light_copies import LightProtector
 from baftd.daemon.links import open_links
+from baftd.daemon.management.local import LocalOperations
+from baftd.daemon.management.manager import CheckpointManager
 from baftd.daemon.operator import Operator
 from baftd.daemon.priority import make_way
 from baftd.daemon.protecting import Protector
@@ -72,6 +74,7 @@ from baftd.wire.messages import (
     LayoutRequest,
     Leave,
     ListRequest,
+    ManagementRequest,
     Request,
     Restored,
     RestoreRequest,
@@ -198,9 +201,11 @@ class Service:
         self.endings = Endings(context, self.waiters, self.trainer, self.deaths)
         self.joining = Joining(context, self.clients, Bringer(context), self.trainer)
         self.leading = Leading(context, self.restorer, self.job)
+        local = LocalOperations(context, self.clients, self.jobs, self.release, self._forget)
+        self.manager = CheckpointManager(context, self.restorer, local, self.job)
         context.answer = Answers(
             context, self.clients, self.joining, self.leading, self.deaths, self.job, lambda job: job in self.jobs,
-            self.durable,
+            self.durable, self.manager,
         ).answer  # fmt: skip
         self.housekeeping = Housekeeping(context, self.clients, self.jobs, self.release)
         self.inspector = Inspector(
@@ -391,7 +396,9 @@ class Service:
                     hint="It finishes durable writes; `baftd start` when it has ended.",
                 )
                 # Number 0 is no answer to a request, which the client keeps and sends again.
-                asks = isinstance(message, Hello | RestoreRequest | GcRequest)
+                asks = isinstance(message, Hello | RestoreRequest | GcRequest) or (
+                    isinstance(message, ManagementRequest) and self.clients.of_peer(peer) is None
+                )
                 reply = error_reply(error, id=message.id if asks else 0)
                 reply.field = "hello"
                 self.context.server.send(peer, reply)
@@ -414,6 +421,8 @@ class Service:
             return lambda: self.inspector.answer(peer, message)
         if isinstance(message, RestoreRequest):
             return lambda: self.operator.restore(peer, message)
+        if isinstance(message, ManagementRequest):
+            return lambda: self.manager.handle(peer, message, self.clients.of_peer(peer))
         if isinstance(message, GcRequest):
             return lambda: self.housekeeping.gc(peer, message)
         if isinstance(message, StopRequest):
@@ -519,6 +528,11 @@ class Service:
         if strange:
             job.log.warning("foreign_files", files=strange[:8])
         self.context.root.remove_if_empty()
+
+    def _forget(self, name: str) -> None:
+        """Discard what is cached about a removed job, so that a new job can take its name."""
+        if self.durable is not None:
+            self.durable.last_failure.pop(name, None)
 
     def _close(self, job: JobOnNode) -> None:
         for protector in (self.protectors.pop(job.name, None), self.light_protectors.pop(job.name, None)):

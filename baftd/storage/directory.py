@@ -38,6 +38,7 @@ from baftd.storage.names import CHECKPOINT_MANIFEST, Writer, checkpoint_of, shar
 from baftd.storage.place import LATE, Place
 from baftd.storage.problems import explained
 from baftd.storage.reader import BulkReader
+from baftd.storage.relocated import check_not_relocated
 from baftd.storage.removal import Removal
 from baftd.storage.tag_files import TagFiles
 from baftd.storage.tags import Tag
@@ -285,9 +286,9 @@ class DirectoryTier:
             found = [self._place(job, checkpoint).inventory.describe() for checkpoint in checkpoints]
         return [one for one in found if one is not None]
 
-    def describe(self, job: str, checkpoint: CheckpointId) -> DurableCheckpoint | None:
+    def describe(self, job: str, checkpoint: CheckpointId, *, saved_as: str = "") -> DurableCheckpoint | None:
         """See `Tier.describe`."""
-        place = self._place(job, checkpoint)
+        place = self._place(job, checkpoint, saved_as)
         with explained(f"reading {checkpoint} of job {job}", place.path):
             return place.inventory.describe()
 
@@ -328,12 +329,13 @@ class DirectoryTier:
         rank: int,
         sink: Sink,
         *,
+        saved_as: str = "",
         cancel: Cancel | None = None,
         deadline: float | None = None,
         progress: Callable[[int], None] | None = None,
     ) -> FetchedShard:
         """See `Tier.fetch`."""
-        place = self._place(job, checkpoint)
+        place = self._place(job, checkpoint, saved_as)
         shard = f"{place.path}/{shard_name(rank)}"
         with explained(f"reading the shard of rank {rank}", shard), place.reading(self._clock) as (committed, reading):
             manifest, record = place.inventory.part(committed, rank)
@@ -401,9 +403,18 @@ class DirectoryTier:
             try:
                 if token is not None:
                     place.fence.check(token)
-                return Removal(self._ops, self._writer, place.job_path).delete(checkpoint, keep_pinned=token is not None)
+                    check_not_relocated(place.inventory.describe())
+                removal = Removal(self._ops, self._writer, place.job_path)
+                return removal.delete(checkpoint, keep_pinned=token is not None)
             except FileNotFoundError:
                 return 0
+
+    def delete_job(self, job: str) -> None:
+        """See `Tier.delete_job`."""
+        self.identity()
+        path = self._job_path(job)
+        with explained(f"deleting job {job}", path):
+            Removal(self._ops, self._writer, path).delete_job()
 
     def sweep(self, job: str, *, dry_run: bool = False) -> Sweep:
         """See `Tier.sweep`."""
@@ -437,8 +448,8 @@ class DirectoryTier:
             return True  # `list` of that job will say why; it must not hide the others
         return any(checkpoint_of(inner) is not None or inner.startswith("EPOCH-") for inner in names)
 
-    def _place(self, job: str, checkpoint: CheckpointId) -> Place:
-        return Place(self._ops, self._writer, self.root, check_job_name(job), checkpoint)
+    def _place(self, job: str, checkpoint: CheckpointId, saved_as: str = "") -> Place:
+        return Place(self._ops, self._writer, self.root, check_job_name(job), checkpoint, saved_as)
 
     def _fence(self, job: str) -> Fence:
         return Fence(self._ops, self._writer, job, self._job_path(job))

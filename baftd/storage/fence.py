@@ -21,6 +21,7 @@ from baftd.errors import Fenced, FormatError
 from baftd.storage.files import FileOps
 from baftd.storage.formats import FencePost
 from baftd.storage.names import Writer, checkpoint_of, fence_epoch, fence_name
+from baftd.storage.relocated import JobNameMismatch
 from baftd.storage.small import claim_small, read_small
 
 __all__ = ["Fence", "check_holder", "is_open", "read_post"]
@@ -57,7 +58,9 @@ def check_holder(job: str, token: Token, holder: str, where: str) -> None:
 def read_post(job: str, epoch: int, data: bytes, path: str) -> Token:
     """The token in a fence's file. Raises `FormatError` when it is damaged."""
     post = FencePost.decode(data, path)
-    if (post.job, post.epoch) != (job, epoch):
+    if post.job != job:
+        raise JobNameMismatch.of(path, post.job)
+    if post.epoch != epoch:
         raise FormatError(f"{path} is damaged: it is about epoch {post.epoch} of job {post.job}.")
     return Token(post.epoch, post.incarnation)
 

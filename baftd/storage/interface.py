@@ -141,6 +141,8 @@ class DurableCheckpoint:
     """Somebody writes to it, or reads from it: a live process of this node, or one of another node that may live."""
     deleting: bool = False
     """Retention has started to delete it, so a pin written now may come too late."""
+    saved_as: str = ""
+    """The job that saved it, if its directory was renamed or copied from another job. Its state is then "damaged"."""
 
 
 @dataclass(frozen=True)
@@ -332,8 +334,8 @@ class Tier(Protocol):
         """What is there, newest (epoch, step) first. Reads manifests and sizes, not the shards' bytes."""
         ...
 
-    def describe(self, job: str, checkpoint: CheckpointId) -> DurableCheckpoint | None:
-        """The same for one checkpoint; None when there is no trace of it."""
+    def describe(self, job: str, checkpoint: CheckpointId, *, saved_as: str = "") -> DurableCheckpoint | None:
+        """The same for one checkpoint; None when there is no trace of it. `saved_as`: as in `fetch`."""
         ...
 
     def verify(
@@ -356,6 +358,7 @@ class Tier(Protocol):
         rank: int,
         sink: Sink,
         *,
+        saved_as: str = "",
         cancel: Cancel | None = None,
         deadline: float | None = None,
         progress: Callable[[int], None] | None = None,
@@ -364,6 +367,8 @@ class Tier(Protocol):
 
         Raises `VerificationFailed` (file, rank and chunk named) or `NoRoom` (it does not fit the sink). The sink's
         content counts for nothing until the call has returned.
+
+        `saved_as`: the job name to expect in the manifests of a renamed or copied directory.
         """
         ...
 
@@ -382,8 +387,12 @@ class Tier(Protocol):
 
         The checkpoint's tags are removed with it. With a `token` (retention), a pinned checkpoint is kept and
         `TryAgain` is raised. This holds for a concurrent pin too, provided that `describe` shows the checkpoint
-        complete and not `deleting` after `put_tag` has returned.
+        complete and not `deleting` after `put_tag` has returned. A checkpoint saved by another job is kept likewise.
         """
+        ...
+
+    def delete_job(self, job: str) -> None:
+        """Remove all checkpoints, tags and fences of a job. Other files in the job's directory are kept."""
         ...
 
     def tags(self, job: str) -> Sequence[Tag]:

@@ -22,6 +22,7 @@ from baftd.storage.names import (
     shard_manifest_name,
     shard_name,
 )
+from baftd.storage.relocated import JobNameMismatch
 from baftd.storage.small import read_small
 
 __all__ = ["CHECKPOINT_LIMIT", "MANIFEST_LIMIT", "Inventory", "some_of"]
@@ -57,7 +58,8 @@ class Inventory:
         try:
             manifest = self.checkpoint_manifest()
         except FormatError as error:
-            return replace(found, state="damaged", reason=error.message, nbytes=self._size_of(names))
+            saved_as = error.saved_as if isinstance(error, JobNameMismatch) else ""
+            return replace(found, state="damaged", reason=error.message, nbytes=self._size_of(names), saved_as=saved_as)
         except OSError as error:
             return replace(found, state="damaged", reason=f"{self.path}/{CHECKPOINT_MANIFEST}: {error.strerror}")
         try:
@@ -69,7 +71,9 @@ class Inventory:
         """The decoded `MANIFEST`. Raises `FormatError` (damaged, or about another checkpoint) or `OSError`."""
         path = f"{self.path}/{CHECKPOINT_MANIFEST}"
         manifest = CheckpointManifest.decode(read_small(self.ops, path, CHECKPOINT_LIMIT), path)
-        if (manifest.job, manifest.checkpoint) != (self.job, self.checkpoint):
+        if manifest.job != self.job:
+            raise JobNameMismatch.of(path, manifest.job)
+        if manifest.checkpoint != self.checkpoint:
             raise FormatError(f"{path} is about {manifest.checkpoint} of job {manifest.job}, not this checkpoint.")
         return manifest
 

@@ -23,6 +23,7 @@ from baftd.storage.names import (
     shard_name,
 )
 from baftd.storage.object_requests import Found, ObjectStoreAt
+from baftd.storage.relocated import JobNameMismatch
 
 __all__ = ["ObjectInventory"]
 
@@ -36,6 +37,8 @@ class ObjectInventory:
 
     store: ObjectStoreAt
     job: str
+    saved_as: str = ""
+    """The job name to expect in manifests, if it differs from `job`."""
 
     def place(self, checkpoint: CheckpointId) -> str:
         """Where a checkpoint lies, relative to the store's prefix."""
@@ -80,7 +83,8 @@ class ObjectInventory:
             try:
                 rows.append(self._complete(row, self._decode(checkpoint, data), objects))
             except FormatError as error:
-                rows.append(replace(row, state="damaged", reason=error.message))
+                saved_as = error.saved_as if isinstance(error, JobNameMismatch) else ""
+                rows.append(replace(row, state="damaged", reason=error.message, saved_as=saved_as))
         return rows
 
     def committed(self, checkpoint: CheckpointId) -> CheckpointManifest:
@@ -132,7 +136,9 @@ class ObjectInventory:
             raise data
         path = f"{self.store.url}/{self.place(checkpoint)}/{CHECKPOINT_MANIFEST}"
         manifest = CheckpointManifest.decode(data, path)
-        if (manifest.job, manifest.checkpoint) != (self.job, checkpoint):
+        if manifest.job != (self.saved_as or self.job):
+            raise JobNameMismatch.of(path, manifest.job)
+        if manifest.checkpoint != checkpoint:
             raise FormatError(f"{path} is about {manifest.checkpoint} of job {manifest.job}, not this checkpoint.")
         return manifest
 
@@ -142,7 +148,7 @@ class ObjectInventory:
         place = f"{self.store.url}/{self.place(checkpoint)}"
         path, shard = f"{place}/{shard_manifest_name(rank)}", f"{place}/{shard_name(rank)}"
         manifest = ShardManifest.decode(data, path)
-        if (manifest.job, manifest.checkpoint, manifest.rank) != (self.job, checkpoint, rank):
+        if (manifest.job, manifest.checkpoint, manifest.rank) != (self.saved_as or self.job, checkpoint, rank):
             raise FormatError(
                 f"{path} is about rank {manifest.rank} of {manifest.checkpoint} of job {manifest.job}, not this shard."
             )

@@ -62,7 +62,8 @@ from baftd.storage.object_inventory import ObjectInventory, Objects
 from baftd.storage.object_leftovers import S3Uploads
 from baftd.storage.object_requests import PATIENCE, ObjectStoreAt
 from baftd.storage.object_upload import STALL, Upload
-from baftd.storage.tags import MAX_TAG_BYTES, Tag, check_not_pinned, collect_tags, tag_file_name, tags_of
+from baftd.storage.relocated import JobNameMismatch, check_not_relocated
+from baftd.storage.tags import MAX_TAG_BYTES, Tag, check_not_pinned, collect_tags, is_tag_file, tag_file_name, tags_of
 from baftd.storage.verify import outcome, tensors_hit
 from baftd.storage.writer import Bounds
 
@@ -343,9 +344,9 @@ class ObjectTier:
         inventory = self._inventory(job, "listing the checkpoints")
         return inventory.describe(inventory.objects())
 
-    def describe(self, job: str, checkpoint: CheckpointId) -> DurableCheckpoint | None:
+    def describe(self, job: str, checkpoint: CheckpointId, *, saved_as: str = "") -> DurableCheckpoint | None:
         """See `Tier.describe`."""
-        inventory = self._inventory(job, f"reading {checkpoint}")
+        inventory = self._inventory(job, f"reading {checkpoint}", saved_as)
         objects = inventory.of(checkpoint)
         return inventory.describe({checkpoint: objects})[0] if objects else None
 
@@ -423,12 +424,13 @@ class ObjectTier:
         rank: int,
         sink: Sink,
         *,
+        saved_as: str = "",
         cancel: Cancel | None = None,
         deadline: float | None = None,
         progress: Callable[[int], None] | None = None,
     ) -> FetchedShard:
         """See `Tier.fetch`."""
-        inventory = self._inventory(job, f"reading the shard of rank {rank} of {checkpoint}")
+        inventory = self._inventory(job, f"reading the shard of rank {rank} of {checkpoint}", saved_as)
         place = inventory.place(checkpoint)
         try:
             committed = inventory.committed(checkpoint)
@@ -488,11 +490,20 @@ class ObjectTier:
         inventory = self._inventory(job, f"deleting {checkpoint}")
         if token is not None:
             ObjectFence(inventory.store, job).check(token)
+            check_not_relocated(self.describe(job, checkpoint))
             self._announce_deletion(inventory, checkpoint)
         freed = _remove(inventory.store, inventory.place(checkpoint), inventory.of(checkpoint))
         for tag in tags_of(self.tags(job), checkpoint):
             self.delete_tag(job, tag.kind, tag.name)
         return freed
+
+    def delete_job(self, job: str) -> None:
+        """See `Tier.delete_job`."""
+        inventory = self._inventory(job, "deleting the checkpoints")
+        for checkpoint, objects in reversed(inventory.objects().items()):
+            _remove(inventory.store, inventory.place(checkpoint), objects)
+        _, names = inventory.store.children(f"{job}/")
+        inventory.store.remove(f"{job}/{name}" for name in names if is_tag_file(name) or fence_epoch(name))
 
     def _announce_deletion(self, inventory: ObjectInventory, checkpoint: CheckpointId) -> None:
         """Write a deletion marker, then check for pins. Pinning does the reverse, so one side sees the other."""
@@ -510,7 +521,7 @@ class ObjectTier:
         lines: list[str] = []
         total = 0
         for checkpoint, listed in inventory.objects().items():
-            if not _is_left(checkpoint, listed, newest):
+            if not _is_left(checkpoint, listed, newest) or self._is_relocated(job):
                 continue
             objects = inventory.of(checkpoint)  # a start that began from it may be writing it by now
             if not _is_left(checkpoint, objects, newest):
@@ -546,11 +557,19 @@ class ObjectTier:
 
     # ------------------------------------------------------------------------------------------ helpers
 
-    def _inventory(self, job: str, what: str) -> ObjectInventory:
-        return ObjectInventory(self._store.doing(f"{what} of job {job}"), check_job_name(job))
+    def _inventory(self, job: str, what: str, saved_as: str = "") -> ObjectInventory:
+        return ObjectInventory(self._store.doing(f"{what} of job {job}"), check_job_name(job), saved_as)
 
     def _fence(self, job: str, what: str) -> ObjectFence:
         return ObjectFence(self._store.doing(f"{what} of job {job}"), check_job_name(job))
+
+    def _is_relocated(self, job: str) -> bool:
+        """Return whether the prefix was copied from another job. The copy may still be in progress."""
+        try:
+            self.newest_token(job)
+        except FormatError as error:
+            return isinstance(error, JobNameMismatch)
+        return False
 
     def _is_job(self, name: str) -> bool:
         try:

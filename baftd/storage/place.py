@@ -41,6 +41,8 @@ class Place:
     root: str
     job: str
     checkpoint: CheckpointId
+    saved_as: str = ""
+    """The job name to expect in manifests, if it differs from `job`."""
 
     @property
     def job_path(self) -> str:
@@ -60,7 +62,7 @@ class Place:
     @property
     def inventory(self) -> Inventory:
         """What lies in the directory."""
-        return Inventory(self.ops, self.writer, self.job, self.checkpoint, self.path)
+        return Inventory(self.ops, self.writer, self.saved_as or self.job, self.checkpoint, self.path)
 
     @contextmanager
     def reading(self, clock: Callable[[], float]) -> Iterator[tuple[CheckpointManifest, Reading]]:

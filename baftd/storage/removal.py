@@ -41,7 +41,7 @@ from baftd.storage.names import (
 )
 from baftd.storage.presence import Presence
 from baftd.storage.tag_files import TagFiles
-from baftd.storage.tags import PIN, check_not_pinned, tags_of
+from baftd.storage.tags import PIN, check_not_pinned, is_tag_file, tags_of
 
 __all__ = ["Removal"]
 
@@ -95,6 +95,29 @@ class Removal:
         freed = self._empty(trash)
         self.ops.fsync_directory(self.path)
         return freed
+
+    def delete_job(self) -> None:
+        """Remove everything that baftd wrote to the job's directory, and the directory if it is then empty."""
+        try:
+            names = self.ops.listdir(self.path)
+        except FileNotFoundError:
+            return
+        for checkpoint in sorted(filter(None, map(checkpoint_of, names))):
+            self.delete(checkpoint)
+        self.sweep(dry_run=False)
+        names = self.ops.listdir(self.path)
+        if any(map(checkpoint_of, names)):
+            raise TryAgain(f"another process is still using a checkpoint in {self.path}.", hint="Try again later.")
+        for name in names:
+            if is_tag_file(name) or is_temporary(name) or fence_epoch(name):
+                self._unlink(f"{self.path}/{name}")
+        self.ops.fsync_directory(self.path)
+        try:
+            self.ops.rmdir(self.path)
+        except OSError as error:
+            # The directory holds the user's own files, or is a symbolic link or a mount point.
+            if error.errno not in (errno.ENOTEMPTY, errno.EEXIST, errno.ENOTDIR, errno.EBUSY):
+                raise
 
     def _delete_tags(self, checkpoint: CheckpointId) -> None:
         for tag in tags_of(self._tags.read(), checkpoint):

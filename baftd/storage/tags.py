@@ -14,7 +14,7 @@ from baftd.checkpoint.identity import CheckpointId
 from baftd.errors import FormatError, TryAgain, UsageError
 from baftd.storage.names import checkpoint_of
 
-__all__ = ["MAX_TAG_BYTES", "PIN", "Tag", "check_not_pinned", "collect_tags", "tag_file_name", "tags_of"]
+__all__ = ["MAX_TAG_BYTES", "PIN", "Tag", "check_not_pinned", "collect_tags", "is_tag_file", "tag_file_name", "tags_of"]
 
 PIN = "pin"
 """Kind of the tags that exempt a checkpoint from retention."""
@@ -47,6 +47,11 @@ def tag_file_name(kind: str, name: str) -> str:
     if match is None or match[1] != kind:
         raise UsageError(f"invalid tag: kind {kind!r}, name {name!r}.")
     return file_name
+
+
+def is_tag_file(name: str) -> bool:
+    """Return whether `name` is that of a tag's file or object."""
+    return _FILE_NAME.fullmatch(name) is not None
 
 
 def collect_tags(

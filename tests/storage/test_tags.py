@@ -18,6 +18,12 @@ from baftd.storage.tags import PIN, Tag
 from tests.support.images import make_slot, save, token
 
 
+@pytest.fixture(scope="module", autouse=True)
+def _start_object_library(tmp_path_factory: pytest.TempPathFactory) -> None:
+    """Open the library's process-wide file descriptors before the leak check counts them."""
+    ObjectTier(f"file://{tmp_path_factory.mktemp('objects')}", node="n0").jobs()
+
+
 @pytest.fixture(params=["directory", "objects"])
 def tier(request: pytest.FixtureRequest, disk: Path) -> Tier:
     return DirectoryTier(disk, node="n0") if request.param == "directory" else ObjectTier(f"file://{disk}", node="n0")

@@ -40,6 +40,18 @@ from baftd.wire.messages.common import (
     Tier,
     WireToken,
 )
+from baftd.wire.messages.management import (
+    ForkReply,
+    ForkRequest,
+    PinReply,
+    PinRequest,
+    RemovedCheckpoint,
+    RemovedPin,
+    RemoveReply,
+    RemoveRequest,
+    UnpinReply,
+    UnpinRequest,
+)
 from baftd.wire.messages.operator import (
     CheckpointRow,
     ClientStatus,
@@ -117,6 +129,8 @@ __all__ = [
     "ErrorReply",
     "Fence",
     "Finish",
+    "ForkReply",
+    "ForkRequest",
     "GcReply",
     "GcRequest",
     "Grant",
@@ -128,11 +142,14 @@ __all__ = [
     "Leave",
     "ListReply",
     "ListRequest",
+    "ManagementRequest",
     "Message",
     "NoGrant",
     "NodeLossStatus",
     "NodeStatus",
     "PacingStatus",
+    "PinReply",
+    "PinRequest",
     "Ping",
     "Pong",
     "Progress",
@@ -141,6 +158,10 @@ __all__ = [
     "RankLost",
     "RankPacing",
     "RankStep",
+    "RemoveReply",
+    "RemoveRequest",
+    "RemovedCheckpoint",
+    "RemovedPin",
     "Reply",
     "Request",
     "RestoreReply",
@@ -167,23 +188,27 @@ __all__ = [
     "Told",
     "TraceReply",
     "TraceRequest",
+    "UnpinReply",
+    "UnpinRequest",
     "VerifyReply",
     "VerifyRequest",
     "Welcome",
     "WireToken",
 ]
 
+ManagementRequest: TypeAlias = PinRequest | UnpinRequest | ForkRequest | RemoveRequest
+
 Request: TypeAlias = (
     Hello | Resume | Restored | Declare | Begin | Seal | Skip | Save | Finish | Told | Ending | Leave | Ping | Pong
     | Timings | StatusRequest | ListRequest | LayoutRequest | BubblesRequest | TraceRequest | VerifyRequest
-    | RestoreRequest | GcRequest | StopRequest
+    | RestoreRequest | GcRequest | StopRequest | ManagementRequest
 )  # fmt: skip
 """What a daemon accepts."""
 
 Reply: TypeAlias = (
     Ack | ErrorReply | Welcome | ResumeProgress | ResumePlan | Declared | Grant | NoGrant | Cadence | Committed
     | CopyPlan | Fence | RankLost | Saved | Ping | Pong | StatusReply | ListReply | LayoutReply | BubblesReply
-    | TraceReply | Progress | VerifyReply | RestoreReply | GcReply
+    | TraceReply | Progress | VerifyReply | RestoreReply | GcReply | PinReply | UnpinReply | ForkReply | RemoveReply
 )  # fmt: skip
 """What a daemon sends."""
 

@@ -27,14 +27,22 @@ from baftd.wire.messages.common import (
     WireToken,
     World,
 )
+from baftd.wire.messages.management import PinReply
 
 __all__ = [
     "BadShard",
     "Bring",
     "BringReply",
+    "CatalogEntry",
+    "CatalogRequest",
+    "CommitFork",
+    "CopyShard",
+    "DeleteDurable",
+    "DropMemory",
     "Encode",
     "FetchOffer",
     "FetchRequest",
+    "ForwardedPin",
     "Holdings",
     "HoldingsRequest",
     "Keep",
@@ -42,18 +50,24 @@ __all__ = [
     "KeeperRequest",
     "Kept",
     "Living",
+    "ManagementStep",
     "NameCheckpoint",
+    "NodeCatalog",
     "NodeMessage",
     "NodeReply",
     "NodeRequest",
+    "PersistCheckpoint",
     "Portion",
     "RankDied",
     "RankHere",
     "Rebuild",
     "Room",
     "RoomRequest",
+    "ShardCopied",
     "StartNews",
     "StartPhase",
+    "UpdateTags",
+    "WireTag",
 ]
 
 
@@ -160,6 +174,8 @@ class Holdings(Message, tag="holdings"):
     """The highest step that is known here."""
     durable_problem: Text = ""
     """Why the durable tier, which was asked for, could not be read."""
+    relocated: Text = ""
+    """Why the job must not start: its durable directory was renamed or copied from another job."""
 
 
 class Bring(NodeMessage, tag="bring"):
@@ -364,6 +380,127 @@ class Portion(Message, tag="portion"):
     """As in `FetchOffer`."""
 
 
+# ---------------------------------------------------------------- pin, fork and remove
+
+WireCheckpoint: TypeAlias = tuple[Epoch, Count]
+"""(epoch, step)"""
+
+
+class WireTag(Struct, frozen=True):
+    """See `baftd.storage.tags.Tag`."""
+
+    kind: Name
+    name: Name
+    checkpoint: WireCheckpoint
+    detail: Text = ""
+
+
+class CatalogRequest(NodeMessage, tag="catalog_request"):
+    """List a job's checkpoints in the node's memory and, with `durable`, in its store. Answer: `NodeCatalog`."""
+
+    job: Job
+    durable: bool = False
+
+
+class CatalogEntry(Struct, frozen=True):
+    """The part of a checkpoint that one node holds in one tier. The optional fields describe durable parts."""
+
+    checkpoint: WireCheckpoint
+    tier: Tier
+    bytes: Count
+    ranks: list[Rank] = []
+    world: Count = 0
+    updates: Count = 0
+    problem: Text = ""
+    """Why the part cannot be used."""
+    saved_as: Text = ""
+    """See `DurableCheckpoint.saved_as`."""
+
+
+class NodeCatalog(Message, tag="node_catalog"):
+    """Answer to `CatalogRequest`."""
+
+    entries: list[CatalogEntry] = []
+    tags: list[WireTag] = []
+    durable: bool = False
+    """The node's durable tier was read."""
+    exists: bool = False
+    """The node has some trace of the job."""
+    running: bool = False
+
+
+class ForwardedPin(NodeMessage, tag="forwarded_pin"):
+    """Coordinate a `PinRequest` that the sender has received. Answer: `PinReply`."""
+
+    job: Job
+    step: Count
+    epoch: Epoch | None = None
+    label: Text = ""
+    from_trainer: bool = False
+
+
+class UpdateTags(NodeMessage, tag="update_tags"):
+    """Write tags to the node's store, and delete the named pins. Answer: `Ack`."""
+
+    job: Job
+    put: list[WireTag] = []
+    unpin: list[Name] = []
+
+
+class PersistCheckpoint(NodeMessage, tag="persist_checkpoint"):
+    """Make a checkpoint durable if it is the newest in memory, and wait for the write. Answer: `Ack`."""
+
+    job: Job
+    checkpoint: WireCheckpoint
+
+
+class CopyShard(NodeMessage, tag="copy_shard"):
+    """Copy a shard in the node's store to `new_job`, under `token`. Answer: `ShardCopied`."""
+
+    job: Job
+    checkpoint: WireCheckpoint
+    rank: Rank
+    new_job: Job
+    token: WireToken
+    saved_as: Text = ""
+
+
+class ShardCopied(Message, tag="shard_copied"):
+    """Answer to `CopyShard`."""
+
+    parts: bytes
+    """The new shard's record, encoded like `NameCheckpoint.parts`."""
+
+
+class CommitFork(NodeMessage, tag="commit_fork"):
+    """Write the manifest of a forked checkpoint to the node's store. Answer: `Ack`."""
+
+    job: Job
+    manifest: NameCheckpoint
+
+
+class DropMemory(NodeMessage, tag="drop_memory"):
+    """Discard a checkpoint, or the whole job, from the node's memory. Answer: `Ack`."""
+
+    job: Job
+    checkpoint: WireCheckpoint | None = None
+    forget: bool = False
+    """Also discard the whole job's history."""
+
+
+class DeleteDurable(NodeMessage, tag="delete_durable"):
+    """Delete a checkpoint, or the whole job, from the node's store. Answer: `Ack`."""
+
+    job: Job
+    checkpoint: WireCheckpoint | None = None
+    owner: WireToken | None = None
+    """Delete the whole job only if this token holds its fence."""
+
+
+ManagementStep: TypeAlias = (
+    CatalogRequest | UpdateTags | PersistCheckpoint | CopyShard | CommitFork | DropMemory | DeleteDurable
+)
+
 NodeRequest: TypeAlias = (
     StartNews
     | RankDied
@@ -376,12 +513,15 @@ NodeRequest: TypeAlias = (
     | Encode
     | Rebuild
     | RoomRequest
+    | ForwardedPin
+    | ManagementStep
 )
 """What a daemon accepts from another one."""
 
 NodeReply: TypeAlias = (
     Ack | ErrorReply | StartPhase | Holdings | BringReply | FetchOffer | KeeperReply | Kept | Portion | Room
-)
+    | NodeCatalog | ShardCopied | PinReply
+)  # fmt: skip
 """What it answers."""
 
 msgspec.msgpack.Decoder(NodeRequest)

@@ -1,0 +1,1 @@
+"""Pin, fork and remove checkpoints on all nodes of a cluster."""

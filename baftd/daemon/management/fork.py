@@ -1,0 +1,84 @@
+"""Create a new job from a copy of one checkpoint. Each store copies the shards that it holds."""
+
+from __future__ import annotations
+
+import secrets
+
+import msgpack
+
+from baftd.checkpoint.decisions import plan_digest
+from baftd.checkpoint.identity import CheckpointId
+from baftd.daemon.context import Context
+from baftd.daemon.management.catalog import Catalog, ask_node, broadcast, gather_all, read_catalog
+from baftd.daemon.management.pins import hold_durable
+from baftd.errors import BaftError, UsageError, VerificationFailed
+from baftd.storage.interface import ShardRecord
+from baftd.wire.messages import ForkReply, ForkRequest, WireToken
+from baftd.wire.messages.nodes import CommitFork, CopyShard, DeleteDurable, NameCheckpoint, ShardCopied
+from baftd.wire.records import read_parts
+
+__all__ = ["check_name_unused", "fork"]
+
+
+async def check_name_unused(context: Context, job: str) -> None:
+    """Raise `UsageError` if a job of this name exists."""
+    if (await read_catalog(context, job)).exists:
+        raise UsageError(f"job {job} already exists.", hint="Choose another name for --as.")
+
+
+async def fork(context: Context, request: ForkRequest) -> ForkReply:
+    """Copy a checkpoint to epoch 1 of a new job. The caller holds the new job's restore lease."""
+    job, new_job = request.job, request.new_job
+    await check_name_unused(context, new_job)
+    catalog = await read_catalog(context, job)
+    checkpoint = catalog.resolve(request.step, request.epoch)
+    reason = (await context.coordinator.history(job)).quarantined.get(checkpoint)
+    if reason is not None:
+        raise VerificationFailed(
+            f"step {checkpoint.step} of job {job} is quarantined: {reason}.", hint="Fork another step."
+        )
+    token = WireToken(1, secrets.token_hex(16))
+    async with hold_durable(context, catalog, checkpoint) as catalog:
+        try:
+            records = await _copy(context, catalog, checkpoint, new_job, token)
+        except BaftError as error:
+            try:
+                await broadcast(context, catalog.stores, DeleteDurable(node=context.node, job=new_job, owner=token))
+            except BaftError as cleanup_error:
+                error.message += f" A partial copy may remain as job {new_job}: {cleanup_error.message}"
+            raise
+    context.log.info("forked", job=job, step=checkpoint.step, epoch=checkpoint.epoch, new_job=new_job)
+    nbytes = sum(record.nbytes for record in records)
+    return ForkReply(job, checkpoint.step, checkpoint.epoch, new_job, world=len(records), bytes=nbytes)
+
+
+async def _copy(
+    context: Context, catalog: Catalog, checkpoint: CheckpointId, new_job: str, token: WireToken
+) -> list[ShardRecord]:
+    entries = {node: entry for node, entry in catalog.entries(checkpoint, "durable").items() if not entry.problem}
+    node_of_rank = {rank: node for node, entry in entries.items() for rank in entry.ranks}
+    nodes = sorted(set(node_of_rank.values()))
+    records: list[ShardRecord] = []
+
+    async def copy_on(node: str) -> None:
+        entry = entries[node]
+        for rank in (rank for rank in entry.ranks if node_of_rank[rank] == node):
+            request = CopyShard(catalog.job, entry.checkpoint, rank, new_job, token, entry.saved_as, node=context.node)
+            reply = await ask_node(context, node, request, ShardCopied, 2 * context.settings.durable_timeout)
+            records.extend(map(ShardRecord.from_fields, read_parts(reply.parts)))
+
+    await gather_all(copy_on(node) for node in nodes)
+    records.sort(key=lambda record: record.rank)
+    manifest = NameCheckpoint(
+        node=context.node,
+        job=new_job,
+        token=token,
+        origin=token,
+        step=checkpoint.step,
+        world=len(records),
+        updates=entries[nodes[0]].updates,
+        digest=plan_digest([record.tree_digest for record in records]),
+        parts=msgpack.packb([record.to_fields() for record in records]),
+    )
+    await broadcast(context, nodes, CommitFork(node=context.node, job=new_job, manifest=manifest))
+    return records

@@ -1,0 +1,240 @@
+"""Carry out this node's part of a pin, fork or removal."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Mapping
+
+import msgpack
+
+from baftd.checkpoint.facts import Held
+from baftd.checkpoint.identity import CheckpointId
+from baftd.daemon.clients import ClientTable
+from baftd.daemon.context import Context
+from baftd.daemon.draining import newest_whole
+from baftd.daemon.job import JobOnNode, read_token
+from baftd.daemon.naming import Naming
+from baftd.daemon.persist import POLL_INTERVAL, persist_newest
+from baftd.errors import TryAgain, UsageError
+from baftd.storage.forking import copy_shard
+from baftd.storage.interface import DurableCheckpoint, Tier
+from baftd.storage.tags import PIN, Tag
+from baftd.wire.messages import Ack
+from baftd.wire.messages.nodes import (
+    CatalogEntry,
+    CatalogRequest,
+    CommitFork,
+    CopyShard,
+    DeleteDurable,
+    DropMemory,
+    ManagementStep,
+    NodeCatalog,
+    NodeReply,
+    PersistCheckpoint,
+    ShardCopied,
+    UpdateTags,
+    WireTag,
+)
+
+__all__ = ["LocalOperations"]
+
+IDLE_TIMEOUT = 20.0
+"""Seconds that a removal waits for the transfers of a stopped job to finish."""
+
+
+class LocalOperations:
+    """Operates on this node's memory and durable tier.
+
+    Args:
+        release: Closes a job and frees its memory.
+        forget: Discards what the rest of the daemon has cached about a job name.
+    """
+
+    def __init__(
+        self,
+        context: Context,
+        clients: ClientTable,
+        jobs: Mapping[str, JobOnNode],
+        release: Callable[[JobOnNode], None],
+        forget: Callable[[str], None],
+    ) -> None:
+        self._context = context
+        self._clients = clients
+        self._jobs = jobs
+        self._release = release
+        self._forget = forget
+
+    async def handle(self, request: ManagementStep) -> NodeReply:
+        """Answer the daemon that coordinates the operation."""
+        workers = self._context.workers
+        if isinstance(request, CatalogRequest):
+            return await self._catalog(request)
+        if isinstance(request, CopyShard):
+            return await workers.urgent(self._copy_shard, request)
+        if isinstance(request, UpdateTags):
+            await workers.asking(self._update_tags, request)
+        elif isinstance(request, PersistCheckpoint):
+            await self._persist(request)
+        elif isinstance(request, CommitFork):
+            await Naming(self._context, self._tier).write(request.manifest)
+        elif isinstance(request, DeleteDurable):
+            await workers.urgent(self._delete_durable, request)
+        else:
+            await self._drop_memory(request)
+        return Ack()
+
+    def is_open(self, name: str) -> bool:
+        """Return whether the daemon has the job open."""
+        return name in self._jobs
+
+    def close_if_empty(self, job: JobOnNode) -> None:
+        """Close a job that has neither processes nor data in this node's memory."""
+        if not (job.closed or job.pinned or job.arena.slots() or job.arena.keeps_others() or self._running(job.name)):
+            self._release(job)
+
+    @property
+    def _tier(self) -> Tier:
+        if self._context.tier is None:
+            raise UsageError(f"node {self._context.node} has no durable tier.")
+        return self._context.tier
+
+    def _running(self, name: str) -> bool:
+        job, clients = self._jobs.get(name), self._clients.of_job(name)
+        if job is not None and (job.orphans or job.rendezvous.incarnations):
+            return True
+        if any(one.state not in ("finished", "left") and self._clients.still_alive(one) for one in clients):
+            return True
+        # A process that has outlived the previous daemon holds its lock, but may not have reconnected yet.
+        return bool(set(self._context.root.job(name).holders()) - {one.rank for one in clients})
+
+    async def _catalog(self, request: CatalogRequest) -> NodeCatalog:
+        context, name = self._context, request.job
+        catalog = NodeCatalog()
+        if request.durable and context.tier is not None:
+            catalog = await context.workers.asking(self._durable_catalog, name)
+        shards: dict[CheckpointId, list[Held]] = {}
+        job = self._jobs.get(name)
+        if job is not None:
+            await job.caught_up()
+            for held in job.inventory().shards:
+                if held.source.tier != "durable":
+                    shards.setdefault(held.shard.checkpoint, []).append(held)
+        for checkpoint, parts in shards.items():
+            nbytes = sum(held.shard.image_length for held in parts if held.source.tier == "memory")
+            catalog.entries.append(CatalogEntry((checkpoint.epoch, checkpoint.step), "memory", nbytes))
+        catalog.running = self._running(name)
+        history = await context.coordinator.history(name)
+        has_manifest = (context.settings.state_dir / name / "manifest").exists()
+        catalog.exists |= bool(shards or catalog.running or history.epoch or history.highest_step or has_manifest)
+        return catalog
+
+    def _durable_catalog(self, job: str) -> NodeCatalog:
+        tier = self._tier
+        tags = [
+            WireTag(tag.kind, tag.name, (tag.checkpoint.epoch, tag.checkpoint.step), (tag.error or tag.detail)[:4000])
+            for tag in tier.tags(job)
+        ]
+        entries = [self._durable_entry(found) for found in tier.list(job)]
+        return NodeCatalog(entries, tags, durable=True, exists=bool(entries or tags) or job in tier.jobs())
+
+    def _durable_entry(self, found: DurableCheckpoint) -> CatalogEntry:
+        saved_as = found.saved_as
+        if saved_as:
+            found = self._tier.describe(found.job, found.checkpoint, saved_as=saved_as) or found
+        return CatalogEntry(
+            checkpoint=(found.checkpoint.epoch, found.checkpoint.step),
+            tier="durable",
+            bytes=sum(part.nbytes for part in found.parts) if found.elsewhere else found.nbytes,
+            ranks=[part.rank for part in found.parts],
+            world=found.world,
+            updates=found.updates,
+            problem="retention is deleting it" if found.deleting else found.reason[:3000],
+            saved_as=saved_as,
+        )
+
+    def _update_tags(self, request: UpdateTags) -> None:
+        for tag in request.put:
+            checkpoint = CheckpointId(*tag.checkpoint)
+            self._tier.put_tag(request.job, Tag(tag.kind, tag.name, checkpoint, time.time(), tag.detail))
+        for name in request.unpin:
+            self._tier.delete_tag(request.job, PIN, name)
+
+    async def _persist(self, request: PersistCheckpoint) -> None:
+        job, checkpoint = self._jobs.get(request.job), CheckpointId(*request.checkpoint)
+        if job is None:
+            return
+        job.apply(job.core.take_view(await self._context.coordinator.view(job.name)))
+        if job.view is not None and checkpoint in (newest_whole(job), *job.view.persisting):
+            await persist_newest(self._context, job, timeout=self._context.settings.durable_timeout)
+
+    def _copy_shard(self, request: CopyShard) -> ShardCopied:
+        settings = self._context.settings
+        record = copy_shard(
+            self._tier,
+            request.job,
+            CheckpointId(*request.checkpoint),
+            request.rank,
+            new_job=request.new_job,
+            token=read_token(request.token),
+            scratch_dir=settings.state_dir if settings.durable_url else settings.durable_place,
+            saved_as=request.saved_as,
+            cancel=self._context.workers.cancel,
+        )
+        return ShardCopied(msgpack.packb([record.to_fields()]))
+
+    def _delete_durable(self, request: DeleteDurable) -> None:
+        if request.checkpoint is not None:
+            self._tier.delete(request.job, CheckpointId(*request.checkpoint))
+        elif request.owner is None or self._tier.newest_token(request.job) == read_token(request.owner):
+            self._tier.delete_job(request.job)
+
+    async def _drop_memory(self, request: DropMemory) -> None:
+        name = request.job
+        checkpoint = CheckpointId(*request.checkpoint) if request.checkpoint else None
+        job = self._jobs.get(name)
+        if job is not None and not self._running(name):
+            await self._wait_until_idle(job)
+        if checkpoint is not None:
+            if job is not None and not job.closed:
+                _drop_checkpoint(job, checkpoint)
+            return
+        if self._running(name):
+            raise TryAgain(
+                f"job {name} was started on node {self._context.node} during its removal, which is incomplete.",
+                hint="Stop the job and repeat the command.",
+            )
+        if name in self._jobs:
+            self._release(self._jobs[name])
+        else:
+            self._context.root.job(name).remove()
+        if request.forget:
+            for client in self._clients.of_job(name):
+                self._clients.remove(client)
+            self._forget(name)
+            await self._context.coordinator.forget(name)
+
+    async def _wait_until_idle(self, job: JobOnNode) -> None:
+        def slots_busy() -> bool:
+            return any(slot.persisting or slot.sending for table in job.core.tables.values() for slot in table)
+
+        deadline = self._context.clock() + IDLE_TIMEOUT
+        while not job.closed and (slots_busy() or (job.view is not None and job.view.persist)):
+            if self._context.clock() >= deadline:
+                if not slots_busy():
+                    return  # The write is waiting for another node, which may be gone.
+                raise TryAgain(
+                    f"node {self._context.node} is still writing a checkpoint of job {job.name}.",
+                    hint="Repeat the command when the write has finished.",
+                )
+            await asyncio.sleep(POLL_INTERVAL)
+
+
+def _drop_checkpoint(job: JobOnNode, checkpoint: CheckpointId) -> None:
+    """Discard a checkpoint's replicas, parity and slots."""
+    for replica in list(job.copies):
+        if replica.shard.checkpoint == checkpoint:
+            job.copies.drop(replica)
+    job.parity.drop(checkpoint)
+    for rank in list(job.core.tables):
+        job.apply(job.core.damaged(rank, checkpoint, "removed by `baftd rm`"))

@@ -1,0 +1,129 @@
+"""Dispatch pin, unpin, fork and remove requests."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import weakref
+from collections.abc import AsyncIterator, Awaitable, Callable
+
+from msgspec import structs
+
+from baftd.checkpoint.identity import check_job_name
+from baftd.daemon.clients import Client
+from baftd.daemon.context import Context, may_go_unheard
+from baftd.daemon.job import JobOnNode
+from baftd.daemon.management.catalog import ask_node, read_catalog
+from baftd.daemon.management.fork import check_name_unused, fork
+from baftd.daemon.management.local import LocalOperations
+from baftd.daemon.management.pins import pin, unpin
+from baftd.daemon.management.remove import Remover
+from baftd.daemon.restore import Restorer
+from baftd.errors import Fenced, Unreachable
+from baftd.wire.messages import ForkRequest, ManagementRequest, PinReply, PinRequest, Progress, Reply, UnpinRequest
+from baftd.wire.messages.nodes import ForwardedPin, ManagementStep, NodeReply
+from baftd.wire.server import Peer
+
+__all__ = ["CheckpointManager"]
+
+KEEPALIVE_INTERVAL = 2.0
+
+
+class CheckpointManager:
+    """Coordinates the management requests that this daemon receives, and takes part in those of other daemons."""
+
+    def __init__(
+        self,
+        context: Context,
+        restorer: Restorer,
+        local: LocalOperations,
+        open_job: Callable[[str], Awaitable[JobOnNode]],
+    ) -> None:
+        self._context = context
+        self._restorer = restorer
+        self._local = local
+        self._open_job = open_job
+        self._locks: weakref.WeakValueDictionary[str, asyncio.Lock] = weakref.WeakValueDictionary()
+        self._pending_pins: dict[tuple[object, ...], asyncio.Task[PinReply]] = {}
+
+    async def handle(self, peer: Peer, request: ManagementRequest, trainer: Client | None) -> None:
+        """Answer a request from the command line, or from `trainer`."""
+        check_job_name(request.job)
+        task = may_go_unheard(self._run(peer, request, trainer))
+        try:
+            while not (await asyncio.wait({task}, timeout=KEEPALIVE_INTERVAL))[0]:
+                if trainer is None:
+                    progress = Progress(id=request.id, what=f"working on job {request.job}", done=0, total=0)
+                    self._context.server.send(peer, progress)
+        finally:
+            task.cancel()
+        self._context.server.send(peer, structs.replace(task.result(), id=request.id))
+
+    async def handle_node(self, message: ManagementStep | ForwardedPin) -> NodeReply:
+        """Answer a request from a daemon."""
+        if not isinstance(message, ForwardedPin):
+            return await self._local.handle(message)
+        # All ranks send the same pin at about the same time; they share one operation.
+        key = (message.job, message.step, message.epoch, message.label, message.from_trainer)
+        task = self._pending_pins.get(key)
+        if task is None:
+            task = self._pending_pins[key] = may_go_unheard(self._pin(message))
+            task.add_done_callback(lambda _: self._pending_pins.pop(key))
+        return structs.replace(await asyncio.shield(task))
+
+    async def _run(self, peer: Peer, request: ManagementRequest, trainer: Client | None) -> Reply:
+        context = self._context
+        if isinstance(request, PinRequest):
+            return await self._forward_pin(request, trainer)
+        if isinstance(request, UnpinRequest):
+            async with self._lock(request.job):
+                return await unpin(context, request)
+        if isinstance(request, ForkRequest):
+            await check_name_unused(context, check_job_name(request.new_job))
+            async with self._exclusive(request.new_job, "fork", peer):
+                reply = await fork(context, request)
+                # Record the new job's history, so that a start that cannot read the copy does not begin at step 0.
+                await self._restorer.look(request.new_job, hold=False)
+                return reply
+        (await read_catalog(context, request.job)).check_exists()
+        async with self._exclusive(request.job, "rm", peer) as job:
+            return await Remover(context, self._restorer, job, request).run()
+
+    async def _forward_pin(self, request: PinRequest, trainer: Client | None) -> PinReply:
+        """Send a pin to the first reachable node, so that concurrent moves of a label reach all stores in one order."""
+        context = self._context
+        if trainer is not None and trainer.token != (await context.coordinator.view(request.job)).token:
+            raise Fenced(f"{trainer} cannot pin a checkpoint: it is not in the current attempt of job {request.job}.")
+        message = ForwardedPin(
+            request.job, request.step, request.epoch, request.label, from_trainer=trainer is not None, node=context.node
+        )
+        for lease in await context.coordinator.nodes():
+            node = lease.facts.name
+            if lease.alive and not lease.stopped and node < context.node:
+                try:
+                    return await ask_node(context, node, message, PinReply, context.settings.durable_timeout)
+                except Unreachable as error:
+                    context.log.warning("node_does_not_answer", job=request.job, node=node, why=str(error))
+        return await ask_node(context, context.node, message, PinReply)
+
+    async def _pin(self, message: ForwardedPin) -> PinReply:
+        request = PinRequest(message.job, message.step, message.epoch, message.label)
+        async with self._lock(message.job):
+            return await pin(self._context, request, from_trainer=message.from_trainer)
+
+    def _lock(self, job: str) -> asyncio.Lock:
+        return self._locks.setdefault(job, asyncio.Lock())
+
+    @contextlib.asynccontextmanager
+    async def _exclusive(self, name: str, command: str, peer: Peer) -> AsyncIterator[JobOnNode]:
+        """Open a job and hold its restore lease, which keeps it from starting."""
+        holder = f"baftd {command} (pid {peer.pid} on node {self._context.node})"
+        async with self._lock(name):
+            was_open = self._local.is_open(name)
+            job = await self._open_job(name)
+            try:
+                async with self._restorer.alone(job, holder):
+                    yield job
+            finally:
+                if not was_open:
+                    self._local.close_if_empty(job)

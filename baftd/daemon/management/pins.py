@@ -1,0 +1,118 @@
+"""Pin and unpin checkpoints.
+
+A pin is written to every store, because each store runs its own retention.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import secrets
+from collections.abc import AsyncIterator
+
+from baftd.checkpoint.identity import CheckpointId, check_pin_label
+from baftd.daemon.context import Context
+from baftd.daemon.management.catalog import Catalog, broadcast, read_catalog, select_checkpoint
+from baftd.errors import BaftError, Degraded, UsageError
+from baftd.storage.tags import PIN
+from baftd.wire.messages import PinReply, PinRequest, RemovedPin, UnpinReply, UnpinRequest
+from baftd.wire.messages.nodes import PersistCheckpoint, UpdateTags, WireTag
+
+__all__ = ["hold_durable", "persist", "pin", "unpin"]
+
+
+async def pin(context: Context, request: PinRequest, *, from_trainer: bool) -> PinReply:
+    """Pin a checkpoint. If this fails, a label stays where it was."""
+    job, label = request.job, request.label and check_pin_label(request.label)
+    catalog = await read_catalog(context, job)
+    history = await context.coordinator.history(job)
+    if from_trainer:
+        lineage = [one for one in catalog.checkpoints if not history.is_abandoned(one)]
+        checkpoint = select_checkpoint(job, lineage, request.step, request.epoch, "checkpoint")
+    else:
+        checkpoint = catalog.resolve(request.step, request.epoch)
+    tag = WireTag(PIN, label or str(checkpoint), (checkpoint.epoch, checkpoint.step))
+    previous = [one.step for one, name in catalog.pins if name == tag.name and one != checkpoint]
+    if not (catalog.is_durable(checkpoint) and all(tag in catalog.nodes[node].tags for node in catalog.stores)):
+        async with hold_durable(context, catalog, checkpoint) as catalog:
+            await broadcast(context, catalog.stores, UpdateTags(node=context.node, job=job, put=[tag]))
+        context.log.info("pinned", job=job, step=checkpoint.step, epoch=checkpoint.epoch, label=label)
+    return PinReply(job, checkpoint.step, checkpoint.epoch, label, previous_step=max(previous, default=None))
+
+
+async def unpin(context: Context, request: UnpinRequest) -> UnpinReply:
+    """Remove the pins that match the request."""
+    job, label = request.job, request.label
+    if request.step is None and (not label or request.epoch is not None):
+        raise UsageError("no step was given.", hint="Name a STEP, or only a --label.")
+    catalog = await read_catalog(context, job)
+    catalog.check_exists()
+    pins = sorted((one, name) for one, name in catalog.pins if label in ("", name))
+    if label and not pins:
+        raise UsageError(f"job {job} has no pin labeled {label!r}.", hint=f"`baftd list --job {job}` shows its pins.")
+    if request.step is not None:
+        noun = f"{label!r} pin" if label else "pin"
+        checkpoint = select_checkpoint(job, {one for one, _ in pins}, request.step, request.epoch, noun)
+        elsewhere = {name for one, name in pins if one != checkpoint}
+        pins = [(one, name) for one, name in pins if one == checkpoint]
+        for _, name in pins:
+            if name in elsewhere:
+                raise UsageError(
+                    f"pin {name!r} is unreadable or differs between nodes, so it also protects other steps.",
+                    hint=f"Set it again first: `baftd pin STEP --job {job} --label {name}`.",
+                )
+    names = sorted({name for _, name in pins})
+    await broadcast(context, catalog.stores, UpdateTags(node=context.node, job=job, unpin=names))
+    context.log.info("unpinned", job=job, pins=names)
+    return UnpinReply(job, [RemovedPin(one.step, one.epoch, name) for one, name in pins], catalog.offline)
+
+
+@contextlib.asynccontextmanager
+async def hold_durable(context: Context, catalog: Catalog, checkpoint: CheckpointId) -> AsyncIterator[Catalog]:
+    """Keep a checkpoint durable while the block runs, persisting it first if necessary. Yield a fresh catalog.
+
+    A temporary pin is written before the checkpoint is checked, as `Tier.delete` requires.
+    """
+    job, stores = catalog.job, catalog.stores
+    if not stores:
+        raise UsageError(
+            f"step {checkpoint.step} of job {job} cannot be pinned or forked without a durable tier.",
+            hint="Set durable_dir or durable_url and restart the daemon; checkpoints in memory survive that.",
+        )
+    # No label contains "=".
+    tag = WireTag(PIN, f"temporary={secrets.token_hex(4)}", (checkpoint.epoch, checkpoint.step))
+    try:
+        await broadcast(context, stores, UpdateTags(node=context.node, job=job, put=[tag]))
+        if not catalog.is_durable(checkpoint):
+            await persist(context, catalog, checkpoint)
+        catalog = await read_catalog(context, job)
+        if not catalog.is_durable(checkpoint):
+            raise _not_durable(catalog, checkpoint)
+        yield catalog
+    finally:
+        try:
+            await broadcast(context, stores, UpdateTags(node=context.node, job=job, unpin=[tag.name]))
+        except BaftError as error:
+            context.log.warning("temporary_pin_left", job=job, pin=tag.name, why=str(error))
+
+
+async def persist(context: Context, catalog: Catalog, checkpoint: CheckpointId) -> None:
+    """Write a checkpoint to the durable tier if it is the newest one in memory."""
+    request = PersistCheckpoint(node=context.node, job=catalog.job, checkpoint=(checkpoint.epoch, checkpoint.step))
+    holders = sorted(catalog.entries(checkpoint, "memory"))
+    await broadcast(context, holders[:1], request, context.settings.durable_timeout)
+
+
+def _not_durable(catalog: Catalog, checkpoint: CheckpointId) -> Degraded:
+    subject = f"step {checkpoint.step} of job {catalog.job}"
+    steps = [str(one.step) for one in sorted(catalog.checkpoints, reverse=True) if catalog.is_durable(one)]
+    hint = "Choose the newest step" + (f" or a durable one ({', '.join(steps[:8])})." if steps else ".")
+    if catalog.offline:
+        hint = f"Start the daemon on {', '.join(catalog.offline[:8])} and try again."
+    entries = catalog.entries(checkpoint, "durable").values()
+    if entries:
+        problem = next((entry.problem for entry in entries if entry.problem), "some of its shards are unavailable")
+        return Degraded(f"{subject} is not complete in the durable tier: {problem.rstrip('.')}.", hint=hint)
+    return Degraded(
+        f"{subject} is not durable, and only the newest complete step in memory can be persisted.",
+        hint=f'{hint} A training script can keep an exact step with ckpt.save(pin="LABEL").',
+    )

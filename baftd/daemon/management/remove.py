@@ -1,0 +1,151 @@
+"""Remove a checkpoint or a whole job from every tier on every node."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Collection
+from dataclasses import replace
+
+from baftd.checkpoint.identity import CheckpointId
+from baftd.checkpoint.recovery import RestorePlan
+from baftd.daemon.context import Context
+from baftd.daemon.job import JobOnNode
+from baftd.daemon.management.catalog import Catalog, broadcast, read_catalog
+from baftd.daemon.management.pins import persist
+from baftd.daemon.restore import Found, Restorer, name_some
+from baftd.errors import NothingRestorable, TryAgain, UsageError
+from baftd.wire.messages import RemovedCheckpoint, RemoveReply, RemoveRequest, Tier
+from baftd.wire.messages.nodes import DeleteDurable, DropMemory
+
+__all__ = ["Remover"]
+
+
+class Remover:
+    """Handles one `RemoveRequest`. The caller holds the job's restore lease, so the job cannot start meanwhile."""
+
+    def __init__(self, context: Context, restorer: Restorer, job: JobOnNode, request: RemoveRequest) -> None:
+        self._context = context
+        self._restorer = restorer
+        self._job = job
+        self._request = request
+
+    async def run(self) -> RemoveReply:
+        """Check the request and, unless it is a dry run, carry it out."""
+        request = self._request
+        if request.step is None and request.epoch is not None:
+            raise UsageError("--epoch needs --step.", hint=f"`baftd list --job {request.job}` shows steps and epochs.")
+        catalog = await read_catalog(self._context, request.job)
+        catalog.check_exists()
+        targets = catalog.checkpoints if request.step is None else {catalog.resolve(request.step, request.epoch)}
+        rows = [_describe(catalog, checkpoint) for checkpoint in sorted(targets, reverse=True)]
+        self._check_allowed(catalog, rows)
+        whole_job = targets == catalog.checkpoints
+        resume_step: int | None = 0
+        if whole_job:
+            await self._remove_job(catalog)
+        else:
+            resume_step = await self._remove_checkpoint(catalog, *targets)
+        if not request.dry_run:
+            self._job.log.info("removed_by_operator", steps=[row.step for row in rows], whole_job=whole_job)
+        return RemoveReply(request.job, rows, whole_job, request.dry_run, resume_step, catalog.offline)
+
+    def _check_allowed(self, catalog: Catalog, rows: Collection[RemovedCheckpoint]) -> None:
+        pinned = [f"step {row.step} ({', '.join(row.pins)})" for row in rows if row.pins]
+        if pinned and not self._request.force:
+            raise UsageError(
+                f"nothing was removed because job {catalog.job} has pinned {name_some(pinned)}.",
+                hint=f"Review its pins with `baftd list --job {catalog.job}`; `baftd rm --help` lists the options.",
+            )
+        if catalog.offline and not self._request.ignore_offline:
+            raise TryAgain(
+                f"nothing was removed because offline nodes may hold parts of job {catalog.job}: "
+                f"{name_some(catalog.offline)}.",
+                hint="Start their daemons, or pass --ignore-offline if these nodes will not return.",
+            )
+
+    async def _remove_job(self, catalog: Catalog) -> None:
+        context, job = self._context, catalog.job
+        _check_stopped(catalog, "it cannot be removed")
+        if not self._request.dry_run:
+            await self._delete(catalog, None)
+            # The history goes last, so that an interrupted removal can be repeated.
+            await broadcast(context, catalog.nodes, DropMemory(node=context.node, job=job, forget=True))
+
+    async def _remove_checkpoint(self, catalog: Catalog, checkpoint: CheckpointId) -> int | None:
+        """Remove one of several checkpoints. Return the step that the job now resumes from, if that has changed."""
+        context, job = self._context, catalog.job
+        view = await context.coordinator.view(job)
+        is_current = checkpoint in (view.committed, view.restored)
+        if is_current or checkpoint == view.durable or catalog.entries(checkpoint, "memory"):
+            _check_stopped(catalog, f"it still needs step {checkpoint.step}")
+        relocated = any(entry.saved_as for entry in catalog.entries(checkpoint, "durable").values())
+        running = any(node.running for node in catalog.nodes.values())
+        fallback = None if running or relocated else await self._find_fallback(checkpoint, is_current)
+        if not self._request.dry_run:
+            if fallback is not None:
+                # Roll back, so that the coordinator no longer reports the step as committed or tries to persist it.
+                await broadcast(context, catalog.nodes, self._drop_request(checkpoint))
+                epoch = (await context.coordinator.history(job)).epoch
+                incarnation = secrets.token_hex(16)
+                await context.coordinator.open_epoch(job, incarnation, fallback, world=fallback.world, expected=epoch)
+            elif checkpoint == view.durable and view.committed is not None and not is_current:
+                await persist(context, catalog, view.committed)  # Keep the job safe against a reboot.
+            await self._delete(catalog, checkpoint)
+        return fallback.step if fallback is not None else None
+
+    async def _find_fallback(self, checkpoint: CheckpointId, is_current: bool) -> RestorePlan | None:
+        """Return the plan that replaces `checkpoint` as the resume point, or None if the job does not depend on it."""
+        job = self._job.name
+        found = await self._restorer.look(job, hold=False)
+        plan = await self._plan(found)
+        if plan is None or plan.checkpoint != checkpoint:
+            return plan if is_current else None
+        others = tuple(
+            replace(one, shards=tuple(held for held in one.shards if held.shard.checkpoint != checkpoint))
+            for one in found.inventories
+        )
+        fallback = await self._plan(replace(found, inventories=others))
+        if fallback is None:
+            raise UsageError(
+                f"job {job} resumes from step {checkpoint.step} and has no earlier checkpoint to fall back to.",
+                hint=f"Choose another resume point first with `baftd restore --job {job} --step N`.",
+            )
+        return fallback
+
+    async def _plan(self, found: Found) -> RestorePlan | None:
+        try:
+            plan = await self._restorer.plan(self._job, found, world=None)
+        except NothingRestorable:
+            return None
+        return plan if plan.checkpoint is not None else None
+
+    def _drop_request(self, checkpoint: CheckpointId | None) -> DropMemory:
+        target = (checkpoint.epoch, checkpoint.step) if checkpoint is not None else None
+        return DropMemory(node=self._context.node, job=self._job.name, checkpoint=target)
+
+    async def _delete(self, catalog: Catalog, checkpoint: CheckpointId | None) -> None:
+        """Delete one checkpoint, or all. Memory goes first, so that nothing is persisted again afterwards."""
+        context, drop = self._context, self._drop_request(checkpoint)
+        await broadcast(context, catalog.nodes, drop)
+        delete = DeleteDurable(node=context.node, job=catalog.job, checkpoint=drop.checkpoint)
+        await broadcast(context, catalog.stores, delete, context.settings.durable_timeout)
+
+
+def _check_stopped(catalog: Catalog, consequence: str) -> None:
+    nodes = sorted(name for name, node in catalog.nodes.items() if node.running)
+    if nodes:
+        raise TryAgain(
+            f"job {catalog.job} is running on {name_some(nodes)}, so {consequence}.", hint="Stop the job first."
+        )
+
+
+def _describe(catalog: Catalog, checkpoint: CheckpointId) -> RemovedCheckpoint:
+    tiers: tuple[Tier, ...] = ("memory", "durable")
+    entries = catalog.entries(checkpoint, "durable") or catalog.entries(checkpoint, "memory")
+    return RemovedCheckpoint(
+        step=checkpoint.step,
+        epoch=checkpoint.epoch,
+        tiers=[tier for tier in tiers if catalog.entries(checkpoint, tier)],
+        bytes=sum(entry.bytes for entry in entries.values()),
+        pins=sorted(name for one, name in catalog.pins if one == checkpoint),
+    )
