@@ -59,6 +59,9 @@ def translate(error: Exception, what: str, url: str) -> BaftError:
         return Degraded(f"{failed}: there are no keys for the store.", hint=hint)
     code, status = _CODE.search(text), _STATUS.search(text)
     said = code[1] if code else status[1].strip() if status else ""
+    if said in ("ExpiredToken", "TokenRefreshRequired"):
+        hint = "Renew it in the AWS credentials file. If it came from the environment, restart the daemon."
+        return Degraded(f"{failed}: the session token has expired ({said}).", hint=hint)
     if kind in _REFUSALS or isinstance(error, PermissionError):
         hint = "The keys need the right to list, read, write and delete below the prefix."
         return Degraded(f"{failed}: the store refuses it{f' ({said})' if said else ''}.", hint=hint)

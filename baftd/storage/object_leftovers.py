@@ -76,6 +76,7 @@ class S3Uploads:
         address = f"{self._place}{quote(path)}?{_query(query)}"
         moment = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(self._clock()))
         request = urllib.request.Request(address, method=method)
+        self._keys = find_keys() or self._keys  # the credentials file may have been rotated
         for name, value in sign(method, address, moment, self._region, self._keys).items():
             request.add_header(name, value)
         with urllib.request.urlopen(request, timeout=_TIMEOUT) as answer:

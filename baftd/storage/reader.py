@@ -128,13 +128,14 @@ class BulkReader:
         """Read until `buffer` is full or the file ends; bytes read."""
         done = 0
         while done < len(buffer):
+            direct = self._direct  # another thread may fall back to buffered I/O during this read
             try:
                 got = self.ops.pread_into(fd, buffer[done:], offset + done)
             except OSError as error:
-                if error.errno != errno.EINVAL or not self._direct:
+                if error.errno != errno.EINVAL or not direct:
                     raise
-                self._direct = False
                 self.ops.set_direct(fd, False)
+                self._direct = False
                 continue
             if got == 0:
                 break
