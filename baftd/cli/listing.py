@@ -10,7 +10,7 @@ from baftd.cli.render import complain, print_table, say, size
 from baftd.errors import Degraded
 
 if TYPE_CHECKING:
-    from baftd.wire.messages import ListReply
+    from baftd.wire.messages import CheckpointRow, ListReply
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -42,7 +42,7 @@ def run(arguments: argparse.Namespace) -> int:
             row.job,
             str(row.step),
             str(row.epoch),
-            row.state + (" (pinned)" if row.pinned else ""),
+            describe_state(row),
             "+".join(row.tiers) or "-",
             f"{row.parts}/{row.world}",
             size(row.bytes),
@@ -56,6 +56,14 @@ def run(arguments: argparse.Namespace) -> int:
         right=["step", "epoch", "parts", "size"],
     )
     return code
+
+
+def describe_state(row: CheckpointRow) -> str:
+    """Return a checkpoint's state with its pins. "in use" marks one that baftd keeps only until a newer one exists."""
+    if not row.pins:
+        return row.state + (" (in use)" if row.pinned else "")
+    labels = ", ".join(name for name in row.pins if name not in ("", f"step-{row.step}.e{row.epoch}"))
+    return f"{row.state} (pinned: {labels})" if labels else f"{row.state} (pinned)"
 
 
 def warn_of_absent(nodes: str) -> None:

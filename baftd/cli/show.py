@@ -19,7 +19,7 @@ from baftd.cli.common import (
     settings_of,
     step_number,
 )
-from baftd.cli.listing import warn_of_durable
+from baftd.cli.listing import describe_state, warn_of_durable
 from baftd.cli.render import print_table, say, size
 from baftd.errors import BaftError, Degraded, FormatError, UsageError
 
@@ -104,7 +104,7 @@ def _of(arguments: argparse.Namespace) -> str:
 
 
 def _print(row: CheckpointRow) -> None:
-    say(f"job {row.job} step {row.step} epoch {row.epoch}: {row.state}{' (pinned)' if row.pinned else ''}")
+    say(f"job {row.job} step {row.step} epoch {row.epoch}: {describe_state(row)}")
     say(f"  updates  {row.updates}")
     say(f"  tiers    {', '.join(row.tiers) or 'none'}")
     say(f"  parts    {row.parts} of {row.world} ranks")

@@ -46,7 +46,9 @@ def copy_shard(
         new = plan_image(
             old.entries, old.small_length, job=new_job, rank=rank, world=old.world, plan=old.plan, held=old.held
         )
-        header = new.render_header(token, step=old.step, updates=old.updates, small_length=old.small_length)
+        header = new.render_header(
+            token, step=old.step, updates=old.updates, small_length=old.small_length, saved_at=old.saved_at
+        )
         offset = PAGE + old.data_offset - new.data_offset
         FileSink(fd, offset, len(header)).write(0, memoryview(header))
         header_digests = b"".join(digest(header[start : start + CHUNK]) for start in range(0, len(header), CHUNK))

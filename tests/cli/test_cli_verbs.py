@@ -241,7 +241,7 @@ def test_list(cli: Cli, serve: Serve) -> None:
     assert code == 0
     assert lines[0].split()[:4] == ["job", "step", "epoch", "state"]
     assert lines[1].split() == ["gpt", "12", "2", "committed", "memory", "2/2", "3.00", "MiB"]
-    assert "committed (pinned)" in lines[2]
+    assert "committed (in use)" in lines[2]
     assert "memory+durable" in lines[2]
     assert "/ckpt/gpt/step-10.e2" in lines[2]
     assert "[red]chunk 3[/red]" in lines[3]
@@ -261,7 +261,7 @@ def test_show(cli: Cli, serve: Serve) -> None:
     serve({ListRequest: ListReply(rows=ROWS)})
     code, out, _ = cli("show", "10", "--job", "gpt")
     assert code == 0
-    assert "job gpt step 10 epoch 2: committed (pinned)" in out
+    assert "job gpt step 10 epoch 2: committed (in use)" in out
     assert "job gpt step 10 epoch 1: quarantined" in out
     assert "path     /ckpt/gpt/step-10.e2" in out
     assert "\x1b" not in out

@@ -7,6 +7,7 @@ import secrets
 import msgpack
 
 from baftd.checkpoint.decisions import plan_digest
+from baftd.checkpoint.divergence import DIVERGED
 from baftd.checkpoint.identity import CheckpointId
 from baftd.daemon.context import Context
 from baftd.daemon.management.catalog import Catalog, ask_node, broadcast, gather_all, read_catalog
@@ -14,7 +15,15 @@ from baftd.daemon.management.pins import hold_durable
 from baftd.errors import BaftError, UsageError, VerificationFailed
 from baftd.storage.interface import ShardRecord
 from baftd.wire.messages import ForkReply, ForkRequest, WireToken
-from baftd.wire.messages.nodes import CommitFork, CopyShard, DeleteDurable, NameCheckpoint, ShardCopied
+from baftd.wire.messages.nodes import (
+    CommitFork,
+    CopyShard,
+    DeleteDurable,
+    NameCheckpoint,
+    ShardCopied,
+    UpdateTags,
+    WireTag,
+)
 from baftd.wire.records import read_parts
 
 __all__ = ["check_name_unused", "fork"]
@@ -80,5 +89,11 @@ async def _copy(
         digest=plan_digest([record.tree_digest for record in records]),
         parts=msgpack.packb([record.to_fields() for record in records]),
     )
+    marks = [
+        WireTag(DIVERGED, str(CheckpointId(token.epoch, checkpoint.step)), (token.epoch, checkpoint.step), tag.detail)
+        for tag in catalog.tags
+        if tag.kind == DIVERGED and CheckpointId(*tag.checkpoint) == checkpoint
+    ]
+    await broadcast(context, nodes, UpdateTags(node=context.node, job=new_job, put=marks))
     await broadcast(context, nodes, CommitFork(node=context.node, job=new_job, manifest=manifest))
     return records

@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping
 import msgpack
 
 from baftd.checkpoint.facts import Held
+from baftd.checkpoint.history import History
 from baftd.checkpoint.identity import CheckpointId
 from baftd.daemon.clients import ClientTable
 from baftd.daemon.context import Context
@@ -77,7 +78,7 @@ class LocalOperations:
         elif isinstance(request, PersistCheckpoint):
             await self._persist(request)
         elif isinstance(request, CommitFork):
-            await Naming(self._context, self._tier).write(request.manifest)
+            await Naming(self._context, self._tier).write(request.manifest, History())
         elif isinstance(request, DeleteDurable):
             await workers.urgent(self._delete_durable, request)
         else:
