@@ -99,7 +99,7 @@ def attach_arrays(
         world: number of ranks.
         settings: None: read as the command line reads them.
         strict: raise what is otherwise a skipped snapshot; None: as in the settings.
-        audit: compare every byte of every N-th snapshot; None: as in the settings.
+        audit: compare every byte of every N-th snapshot; 0: never; None: as in the settings (automatic).
         session: further arguments of `Session.attach`.
 
     Raises:

@@ -147,7 +147,7 @@ class Session(Described):
             settings: None: read as the command line reads them.
             strict: raise at the next call what is otherwise skipped; None: as in the settings.
             framework: for `baftd status`.
-            audit: compare every byte of every N-th snapshot at the fence; None: as in the settings.
+            audit: compare every byte of every N-th snapshot; 0: never; None: as in the settings (automatic).
             engine: "auto", "native" or "python"; None: as in the settings.
             witnesses: for tests.
             engine_hooks: for tests.

@@ -7,7 +7,6 @@ stable tensors is armed; `seal` runs at the fence, when the state is about to ch
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import time
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
@@ -22,7 +21,7 @@ from baft_client.source import Source
 from baftd.checkpoint.identity import Token
 from baftd.checkpoint.image import ImageLayout
 from baftd.checkpoint.rescue import boundary_digest
-from baftd.checkpoint.shard import CHUNK, DIGEST_BYTES, Chunk, TensorEntry, digest, digest_chunks, root_digest
+from baftd.checkpoint.shard import CHUNK, DIGEST_BYTES, Chunk, TensorEntry, digest_chunks, root_digest
 from baftd.errors import UsageError
 from baftd.memory.header import NO_DIGEST, SlotHeader, SlotState
 from baftd.memory.slot_file import SlotFile
@@ -30,7 +29,7 @@ from baftd.memory.slot_file import SlotFile
 __all__ = ["ALL_WITNESSES", "DeviceCopier", "Sealed", "ShardWriter", "Snapshot", "Torn"]
 
 ALL_WITNESSES = frozenset({"updates", "identity", "canary"})
-"""Names of the three witnesses of every snapshot; `audit` is the fourth, for every N-th."""
+"""Names of the three witnesses of every snapshot; `audit` is the fourth, for some (`baft_client.audit`)."""
 
 
 class DeviceCopier(Protocol):
@@ -85,6 +84,7 @@ class Snapshot:
     began: float
     audited: list[bytes] | None = None
     """Digests of the stable sources as they were at the boundary, where this snapshot is audited."""
+    audit_seconds: float = 0.0
     held: float = 0.0
     """Seconds the training thread has spent on it so far."""
     left: int = 0
@@ -109,6 +109,8 @@ class Torn:
     witness: str
     name: str
     detail: str
+    intact: bool = False
+    """The write came after the copy, so the slot did hold the state of the boundary."""
 
 
 @dataclass
@@ -254,8 +256,11 @@ class ShardWriter:
             canary=b"",
             recheck=recheck,
             began=now,
-            audited=[_digest_at(sources[i].address, sources[i].entry.nbytes) for i in self._stable] if audit else None,
         )
+        if audit:
+            began = time.monotonic()
+            snapshot.audited = [self._engine.digest(sources[i].address, sources[i].entry.nbytes) for i in self._stable]
+            snapshot.audit_seconds = time.monotonic() - began
         if self._stable:
             addresses = [sources[i].address for i in self._stable]
             if addresses != self._addresses:
@@ -279,6 +284,10 @@ class ShardWriter:
         self._copy_volatile(place, snapshot)
         self._mark_boundary(place, snapshot)
         return snapshot
+
+    def flush(self, deadline: float) -> bool:
+        """Finish copying the tensors in host memory now. Return False if that takes over `deadline` seconds."""
+        return not self._stable or self._engine.flush(deadline)
 
     def _mark_boundary(self, place: _Slot, snapshot: Snapshot) -> None:
         """Write the slot's header, and say in it that all is there which only this rank has of the step: if the process
@@ -395,20 +404,35 @@ class ShardWriter:
                     return Torn("canary", self._stable_name(index), "a sampled element changed")
             if self._on_device and self._device is not None and (name := self._device.check()) is not None:
                 return Torn("canary", name, "a sampled element changed on the device")
-        return self._compare_all(snapshot) if snapshot.audited is not None and self._stable else None
+        if not snapshot.audited:
+            return None
+        began = time.monotonic()
+        torn = self._compare_all(snapshot)
+        snapshot.audit_seconds += time.monotonic() - began
+        return torn
 
     def _compare_all(self, snapshot: Snapshot) -> Torn | None:
         """The audit. What was written after the copy differs from the slot; what was written before it is in both, and
         differs from what the boundary saw."""
         place = self._slots[snapshot.slot]
         found = self._engine.compare(self._table, place.address)
+        changed = self._first_changed_before_copy(snapshot)
         if found is not None:
-            return Torn("audit", self._stable_name(found[0]), f"byte {found[1]} is not what was copied")
-        places = self.layout.by_index
+            detail = f"byte {found[1]} is not what was copied"
+            return Torn("audit", self._stable_name(found[0]), detail, intact=changed is None)
+        if changed is not None:
+            return Torn("audit", self._stable_name(changed), "what was copied is not what the boundary saw")
+        return None
+
+    def _first_changed_before_copy(self, snapshot: Snapshot) -> int | None:
+        """Return the index of the first stable tensor whose copy differs from its value at the boundary."""
+        if self._engine.digests and self._engine.digests_of() == b"".join(snapshot.audited or ()):
+            return None
+        place, places = self._slots[snapshot.slot], self.layout.by_index
         for index, before in enumerate(snapshot.audited or ()):
             where = places[self._stable[index]]
-            if _digest_at(place.address + where.offset, where.nbytes) != before:
-                return Torn("audit", self._stable_name(index), "what was copied is not what the boundary saw")
+            if self._engine.digest(place.address + where.offset, where.nbytes) != before:
+                return index
         return None
 
     def _compare_identities(self, snapshot: Snapshot) -> Torn | None:
@@ -470,7 +494,3 @@ def _runs(chunks: Iterable[tuple[int, int]]) -> list[tuple[int, int, int]]:
         runs.append((place, at, end))
         at = end
     return runs
-
-
-def _digest_at(address: int, nbytes: int) -> bytes:
-    return digest(memoryview((ctypes.c_ubyte * nbytes).from_address(address)).cast("B"))

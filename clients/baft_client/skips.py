@@ -12,7 +12,7 @@ from baftd.errors import BaftError, Degraded, TornSnapshot
 from baftd.telemetry import get_logger
 from baftd.wire.messages import Grant, Skip
 
-__all__ = ["Skips"]
+__all__ = ["MUTATION_HINT", "Skips"]
 
 MUTATION_HINT = (
     "Make every change that belongs to a step (EMA update, weight clipping, row reset) before ckpt.step(): "
@@ -95,8 +95,8 @@ class Skips:
             self._pending = error
         return Outcome(OutcomeKind.SKIPPED, step, f"{kind}: {reason}")
 
-    def torn(self, snapshot: Snapshot, torn: Torn) -> Outcome:
-        """The witnesses disagree about a snapshot, or its copy did not finish."""
+    def torn(self, snapshot: Snapshot, torn: Torn, *, fatal: bool = True) -> Outcome:
+        """Report a snapshot that failed a mutation check or was copied too late. `fatal`: raise it under strict."""
         step = snapshot.step
         if torn.witness == "late":
             self.skip(step, "late", torn.detail, Degraded, begun=snapshot)
@@ -104,7 +104,7 @@ class Skips:
         self._counters.torn += 1
         where = f" in tensor {torn.name!r}" if torn.name else ""
         reason = f"{torn.witness}: the state changed between boundary and fence{where}: {torn.detail}. {MUTATION_HINT}"
-        self.skip(step, "torn", reason, TornSnapshot, torn=True, begun=snapshot)
+        self.skip(step, "torn", reason, TornSnapshot if fatal else None, torn=True, begun=snapshot)
         return Outcome(OutcomeKind.TORN, step, reason, torn.name)
 
     def close_open(self) -> None:

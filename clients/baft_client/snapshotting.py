@@ -9,13 +9,14 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 
 from baft_client.allowance import Allowance
+from baft_client.audit import AuditPolicy
 from baft_client.declared import Layout
 from baft_client.io_thread import IoThread, LinkState
 from baft_client.joining import ask
 from baft_client.meeting import Meeting
 from baft_client.periods import Periods
 from baft_client.shard_writer import DeviceCopier, Snapshot, Torn
-from baft_client.skips import Skips
+from baft_client.skips import MUTATION_HINT, Skips
 from baft_client.source import Counters, Outcome, OutcomeKind, Source
 from baft_client.standing import Identity, Standing
 from baft_client.windows import NO_LIMIT, Windows
@@ -34,6 +35,10 @@ DECLARE_AGAIN = 30.0
 """Seconds between attempts to declare a layout that the daemon could not make room for."""
 FORCE_WAIT = 5.0
 """Seconds that a forced boundary waits for a slot, and before that for what other ranks declare."""
+
+
+def _flush_timeout(nbytes: int) -> float:
+    return FLUSH_TIMEOUT + nbytes / 200e6
 
 
 @dataclass(eq=False)
@@ -71,7 +76,7 @@ class Snapshotting:
         audit: int,
         clock: Callable[[], float],
     ) -> None:
-        """`audit`: compare every byte of every N-th snapshot; `clock` gives monotonic seconds."""
+        """`audit`: see `AuditPolicy`; `clock` gives monotonic seconds."""
         self.snapshot: Snapshot | None = None
         """In progress."""
         self.taken = -1
@@ -91,7 +96,7 @@ class Snapshotting:
         self._counters = counters
         self._windows = windows
         self._periods = periods
-        self._audit = audit
+        self._audit = AuditPolicy(audit, settings.overhead_budget)
         self._clock = clock
         self._grant: Grant | None = None
         """Taken for a snapshot that has not begun yet."""
@@ -203,12 +208,15 @@ class Snapshotting:
                 now=began,
                 pace=pace,
                 windows=bool(self._windows.sources),
-                audit=self._audit > 0 and self._counters.began % self._audit == 0,
+                audit=self._audit.should_audit(step, began, forced=force),
             )
             self._grant = None
+            copied = not self._audit.blocking or writer.flush(_flush_timeout(writer.nbytes))
             if self._standing.fenced:  # meanwhile: the I/O thread may have looked before the engine was armed
                 self.drop()
                 return skip(step, "fenced", self._standing.fenced, Fenced)
+            if not copied:
+                raise Degraded(f"the blocking copy of step {step} timed out.")
             if pace is not None:
                 self._windows.arm(*writer.gates())
             self.taken = step
@@ -339,16 +347,18 @@ class Snapshotting:
         if self._standing.fenced or token is None:
             self.drop()
             return self._skips.skip(snapshot.step, "fenced", self._standing.fenced, Fenced)
-        deadline = FLUSH_TIMEOUT + writer.nbytes / 200e6
+        deadline = _flush_timeout(writer.nbytes)
         result = writer.seal(snapshot, updates=updates, deadline=deadline if most is None else min(deadline, most))
         self.snapshot = None
-        self._counters.audits += snapshot.audited is not None
+        if snapshot.audited is not None:
+            self._record_audit(snapshot, result if isinstance(result, Torn) else None)
         now = self._clock()
         self._counters.held_seconds += now - began
         if isinstance(result, Torn):
             self._layout.page(fence=snapshot.step)
             self.taken = -1
-            return self._skips.torn(snapshot, result)
+            # An audit that the user did not ask for must not stop a script whose snapshot was correct.
+            return self._skips.torn(snapshot, result, fatal=not (result.intact and self._audit.automatic))
         held = snapshot.held + now - began
         self.last_sealed = snapshot.step
         self._counters.sealed += 1
@@ -373,6 +383,19 @@ class Snapshotting:
             )
         )
         return Outcome(OutcomeKind.SEALED, snapshot.step)
+
+    def _record_audit(self, snapshot: Snapshot, torn: Torn | None) -> None:
+        self._counters.audits += 1
+        mutated = torn is not None and torn.witness == "audit"
+        self._audit.record_audit(snapshot.audit_seconds, passed=torn is None, mutated=mutated)
+        if self._audit.automatic:
+            self._periods.apart = True  # a rare stall must not lengthen the automatic interval
+        if torn is not None and self._audit.blocking:
+            self._log.warning(
+                "untracked_write", step=snapshot.step, tensor=torn.name,
+                why="an audit found a write (through .data, a NumPy view or a pointer) that sampling cannot detect",
+                note="step() now blocks until each snapshot is copied", hint=MUTATION_HINT,
+            )  # fmt: skip
 
     def fence(self, updates: int | None) -> Outcome:
         """The state is about to change: `seal`, where something is in progress."""
