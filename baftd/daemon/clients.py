@@ -71,6 +71,8 @@ class Client:
     outdated: tuple[Cadence, float] | None = None
     """The job's cadence, where the process goes by another, and when that was seen or it was last told. None: it
     knows."""
+    refused: bool = False
+    """Its last attempt to resume failed."""
     stall: Stall | None = None
     """From its latest heartbeat."""
 

@@ -16,7 +16,7 @@ from baftd.checkpoint.rebuilding import with_parity
 from baftd.checkpoint.slots import Slot
 from baftd.daemon.bubbles import bubbles, pacing_status
 from baftd.daemon.checking_copies import check_copies
-from baftd.daemon.clients import ClientTable
+from baftd.daemon.clients import Client, ClientTable
 from baftd.daemon.context import Context
 from baftd.daemon.durable import DurableWriter
 from baftd.daemon.durable_inventory import own_store
@@ -66,6 +66,17 @@ def own_memory() -> int:
             if name in ("VmRSS", "RssShmem"):
                 sizes[name] = int(value.split()[0]) * 1024
     return sizes.get("VmRSS", 0) - sizes.get("RssShmem", 0)
+
+
+def _current_clients(job: JobOnNode) -> dict[int, Client]:
+    """Return the process that represents each rank. A waiting or refused start never hides one that is training."""
+
+    def priority(client: Client) -> tuple[bool, bool]:
+        active = client.alive and client.state not in ("left", "finished")
+        return active, job.token is not None and client.incarnation == job.token.incarnation
+
+    clients = [client for client in job.clients.of_job(job.name) if not client.refused]
+    return {client.rank: client for client in sorted(clients, key=priority)}
 
 
 class Inspector:
@@ -246,12 +257,24 @@ class Inspector:
         view = job.view
         head = view.line[0] if view is not None and view.line else None
         committed: dict[str, int] = {}
-        if view is not None:
-            for tier, newest in (("memory", view.committed), ("peer", view.peer), ("durable", view.durable)):
+        world, reached = head.world if head else 0, job.reached
+        restored = None
+        if view is not None and not job.training.unrestorable(job.token):
+            in_memory, restored = view.committed, view.restored
+            saved_by = job.core.history.find(restored.epoch) if restored is not None else None
+            failed = job.training.failed_start
+            if failed and failed[0] == job.token and in_memory is None and restored and saved_by:
+                # The start opened an epoch and then failed to load, so the job is as the previous run left it.
+                world = saved_by.world
+                if (previous := job.pacing.told) is not None:
+                    reached = max(reached, previous.newest + 1)
+                if all(job.core.holding(rank, restored) is not None for rank in range(world)):
+                    in_memory = restored
+            for tier, newest in (("memory", in_memory), ("peer", view.peer), ("durable", view.durable)):
                 if newest is not None and (left is None or newest.step <= left.goes_on):
                     committed[tier] = newest.step
         held = job.training.held_ms
-        known = {client.rank: client for client in self._clients.of_job(job.name)}
+        known = _current_clients(job)
         ranks = sorted({*known, *(rank for rank, table in job.core.tables.items() if table.slots)})
         statuses: list[ClientStatus] = []
         for rank in ranks:
@@ -273,8 +296,8 @@ class Inspector:
         return JobStatus(
             job=job.name,
             epoch=job.core.history.epoch,
-            world=head.world if head else 0,
-            highest_step=job.reached,
+            world=world,
+            highest_step=reached,
             committed=committed,
             clients=statuses,
             counters=job.counters.as_dict(),
@@ -282,7 +305,7 @@ class Inspector:
             durable_failure=self._durable.problem(job.name)[:4000] if self._durable is not None else "",
             held_ms_median=statistics.median(held) if held else 0.0,
             slot_bytes=job.files.usage(),
-            restored=view.restored.step if view is not None and view.restored is not None else None,
+            restored=restored.step if restored is not None else None,
             pacing=pacing_status(job),
             node_loss=left or node_loss(self._context, job, nodes),
             incomplete=incomplete(job),

@@ -175,7 +175,7 @@ class Joining:
             return
         if client.token is not None:
             raise UsageError(f"{client} of job {job.name} trains already: it cannot resume.")
-        client.state, client.since = "joining", self._context.clock()
+        client.state, client.since, client.refused = "joining", self._context.clock(), False
         client.wishes = (message.fresh, message.takeover, message.reshard)
         self._follow(job, client.incarnation)
 
@@ -290,7 +290,9 @@ class Joining:
     def _fail(self, job: JobOnNode, start: _Start, error: BaftError) -> None:
         """Tell every rank of a start here that it has failed."""
         job.log.warning("start_failed", why=str(error), code=error.code)
+        job.training.failed_start = (job.token, error)
         for client in self._members(job, start.incarnation):
+            client.refused = client.state in ("joining", "restoring", "left")
             for kind in ("resume", "restored"):
                 asked = client.asked.pop(kind, None)
                 if asked is not None and client.alive:

@@ -7,8 +7,8 @@ import time
 from collections import deque
 from dataclasses import dataclass, field
 
-from baftd.checkpoint.identity import CheckpointId
-from baftd.errors import BaftError, Fenced
+from baftd.checkpoint.identity import CheckpointId, Token
+from baftd.errors import BaftError, Fenced, NothingRestorable
 
 __all__ = ["DurableFailure", "Training"]
 
@@ -35,6 +35,15 @@ class Training:
     aborted: tuple[CheckpointId, str] | None = None
     """The newest checkpoint that can no longer be committed, and the reason."""
     durable_failures: deque[DurableFailure] = field(default_factory=lambda: deque(maxlen=2))
+    failed_start: tuple[Token | None, BaftError] | None = None
+    """The job's token when a start last failed, and the error. Cleared by the next commit."""
+
+    def unrestorable(self, token: Token | None) -> str:
+        """Return the error of the last start if it found nothing to restore and `token` is still the job's."""
+        if self.failed_start is None or self.failed_start[0] != token:
+            return ""
+        error = self.failed_start[1]
+        return error.message if isinstance(error, NothingRestorable) else ""
 
     def record_durable_failure(self, checkpoint: CheckpointId, error: BaftError, now: float) -> None:
         """Record a failed durable write, once per checkpoint however many of its shards fail."""
@@ -50,6 +59,7 @@ class Training:
 
     def committed(self, step: int) -> int | None:
         """The step is committed: when its first seal was; None: it is not known."""
+        self.failed_start = None
         began = self.sealing.get(step)
         self.sealing = {later: when for later, when in self.sealing.items() if later > step}
         return began

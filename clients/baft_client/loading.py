@@ -100,10 +100,7 @@ def check_same(mine: Mapping[str, TensorEntry], saved: Mapping[str, TensorEntry]
         if there.dtype != here.dtype:
             problems.append(f"{name}: {here.dtype} here, {there.dtype} in the checkpoint")
     if problems:
-        hint = (
-            "Start with what was saved, give the run another job name, or give the job's checkpoints up with "
-            "resume(fresh=True)."
-        )
+        hint = "Start with the model that was saved, or use another job name for the new model."
         if any(entry.ranges is not None for entry in (*mine.values(), *saved.values())):
             hint += " resume(reshard=True) cuts them anew where only the parts of the ranks are others."
         raise ModelMismatch(f"step {step} holds other tensors than these: {'; '.join(problems)}.", hint=hint)
