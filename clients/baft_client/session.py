@@ -159,7 +159,7 @@ class Session(Described):
         """
         check_job_name(job)
         settings = settings if settings is not None else load_settings()
-        who = find_rank(os.environ, rank=rank, world=world)
+        who = find_rank(os.environ, rank=rank, world=world, incarnation=incarnation)
         shared = find_incarnation(os.environ, who.world, given=incarnation, random_bytes=secrets.token_bytes)
         strict = settings.strict if strict is None else strict
         identity = Identity(

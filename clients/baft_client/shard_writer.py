@@ -7,6 +7,7 @@ stable tensors is armed; `seal` runs at the fence, when the state is about to ch
 from __future__ import annotations
 
 import contextlib
+import mmap
 import time
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
@@ -173,7 +174,9 @@ class ShardWriter:
         self._gated = False
         """The device copies in windows only."""
         if device is not None:
-            device.slots([(slot.address, slot.file.capacity) for slot in self._slots.values()])
+            # Drivers register whole pages, and the image starts inside one on hosts with pages larger than 4 KiB.
+            padded = [(slot, slot.address % mmap.PAGESIZE) for slot in self._slots.values()]
+            device.slots([(slot.address - padding, slot.file.capacity + padding) for slot, padding in padded])
 
     @property
     def nbytes(self) -> int:
