@@ -9,6 +9,22 @@ from pathlib import Path
 
 import pytest
 
+from baftd.storage.directory import DirectoryTier
+from baftd.storage.interface import Tier
+from baftd.storage.object_tier import ObjectTier
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _start_object_library(tmp_path_factory: pytest.TempPathFactory) -> None:
+    """Open the library's process-wide file descriptors before the leak check counts them."""
+    ObjectTier(f"file://{tmp_path_factory.mktemp('objects')}", node="n0").jobs()
+
+
+@pytest.fixture(params=["directory", "objects"])
+def any_tier(request: pytest.FixtureRequest, disk: Path) -> Tier:
+    """Return each kind of tier, with its files in `disk`."""
+    return DirectoryTier(disk, node="n0") if request.param == "directory" else ObjectTier(f"file://{disk}", node="n0")
+
 
 @pytest.fixture
 def shm() -> Iterator[Path]:

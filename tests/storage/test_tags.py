@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -18,17 +19,6 @@ from baftd.storage.tags import PIN, Tag
 from tests.support.images import make_slot, save, token
 
 
-@pytest.fixture(scope="module", autouse=True)
-def _start_object_library(tmp_path_factory: pytest.TempPathFactory) -> None:
-    """Open the library's process-wide file descriptors before the leak check counts them."""
-    ObjectTier(f"file://{tmp_path_factory.mktemp('objects')}", node="n0").jobs()
-
-
-@pytest.fixture(params=["directory", "objects"])
-def tier(request: pytest.FixtureRequest, disk: Path) -> Tier:
-    return DirectoryTier(disk, node="n0") if request.param == "directory" else ObjectTier(f"file://{disk}", node="n0")
-
-
 def save_step(tier: Tier, shm: Path, step: int) -> CheckpointId:
     return save(tier, [make_slot(shm, step=step, world=1)]).checkpoint
 
@@ -40,43 +30,43 @@ def test_format_matches_the_golden_file() -> None:
     assert encode_tag(tag) == golden
 
 
-def test_put_replaces_the_same_kind_and_name(tier: Tier) -> None:
-    assert tier.tags("gpt") == []
+def test_put_replaces_the_same_kind_and_name(any_tier: Tier) -> None:
+    assert any_tier.tags("gpt") == []
     first = Tag(PIN, "best", CheckpointId(1, 2), 1.0)
     other_kind, moved = replace(first, kind="note"), replace(first, checkpoint=CheckpointId(1, 4), detail="x")
     for tag in (first, other_kind, moved):
-        tier.put_tag("gpt", tag)
-    assert tier.tags("gpt") == [other_kind, moved]
+        any_tier.put_tag("gpt", tag)
+    assert any_tier.tags("gpt") == [other_kind, moved]
     for _ in range(2):
-        tier.delete_tag("gpt", PIN, "best")
-        assert tier.tags("gpt") == [other_kind]
+        any_tier.delete_tag("gpt", PIN, "best")
+        assert any_tier.tags("gpt") == [other_kind]
     with pytest.raises(UsageError, match="invalid tag"):
-        tier.put_tag("gpt", replace(first, name="a/b"))
+        any_tier.put_tag("gpt", replace(first, name="a/b"))
 
 
-def test_only_explicit_deletion_removes_a_pinned_checkpoint(tier: Tier, shm: Path) -> None:
-    old, new = save_step(tier, shm, 2), save_step(tier, shm, 4)
-    tier.put_tag("gpt", Tag(PIN, "best", old, 1.0))
-    tier.put_tag("gpt", Tag("note", str(new), new, 1.0))
-    before = tier.list("gpt")
+def test_only_explicit_deletion_removes_a_pinned_checkpoint(any_tier: Tier, shm: Path) -> None:
+    old, new = save_step(any_tier, shm, 2), save_step(any_tier, shm, 4)
+    any_tier.put_tag("gpt", Tag(PIN, "best", old, 1.0))
+    any_tier.put_tag("gpt", Tag("note", str(new), new, 1.0))
+    before = any_tier.list("gpt")
     with pytest.raises(TryAgain, match="pinned"):
-        tier.delete("gpt", old, token=token(1))
-    assert tier.list("gpt") == before
-    tier.delete("gpt", new, token=token(1))
-    assert [tag.name for tag in tier.tags("gpt")] == ["best"]
-    tier.delete("gpt", old)
-    assert (tier.list("gpt"), tier.tags("gpt")) == ([], [])
+        any_tier.delete("gpt", old, token=token(1))
+    assert any_tier.list("gpt") == before
+    any_tier.delete("gpt", new, token=token(1))
+    assert [tag.name for tag in any_tier.tags("gpt")] == ["best"]
+    any_tier.delete("gpt", old)
+    assert (any_tier.list("gpt"), any_tier.tags("gpt")) == ([], [])
 
 
-def test_unreadable_tag_covers_every_checkpoint_it_could_refer_to(tier: Tier, shm: Path, disk: Path) -> None:
-    old, new = save_step(tier, shm, 2), save_step(tier, shm, 4)
+def test_unreadable_tag_covers_every_checkpoint_it_could_refer_to(any_tier: Tier, shm: Path, disk: Path) -> None:
+    old, new = save_step(any_tier, shm, 2), save_step(any_tier, shm, 4)
     for name in ("best", old):
         (disk / f"gpt/TAG-pin-{name}").write_bytes(b"garbage")
-    found = [(tag.name, tag.checkpoint) for tag in tier.tags("gpt") if tag.error]
+    found = [(tag.name, tag.checkpoint) for tag in any_tier.tags("gpt") if tag.error]
     assert found == [("best", old), ("best", new), (str(old), old)]
-    tier.delete("gpt", old)
+    any_tier.delete("gpt", old)
     with pytest.raises(TryAgain, match="pinned"):
-        tier.delete("gpt", new, token=token(1))
+        any_tier.delete("gpt", new, token=token(1))
 
 
 @pytest.mark.parametrize("crash", [False, True])
@@ -95,3 +85,16 @@ def test_pin_written_just_before_the_manifest_is_removed_holds(shm: Path, disk: 
         DirectoryTier(disk, node="n0", file_ops=Racing()).delete("gpt", checkpoint, token=token(1))
     tier.sweep("gpt")
     assert [line.ok for line in tier.verify("gpt", checkpoint)] == [True]
+
+
+def test_object_deletion_is_visible_before_it_checks_for_pins(shm: Path, disk: Path) -> None:
+    seen = []
+
+    class Observed(ObjectTier):
+        def tags(self, job: str) -> Sequence[Tag]:
+            seen.extend(found.deleting for found in self.list(job))
+            return super().tags(job)
+
+    tier = Observed(f"file://{disk}", node="n0")
+    tier.delete("gpt", save_step(tier, shm, 2), token=token(1))
+    assert seen == [True]

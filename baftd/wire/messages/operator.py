@@ -255,14 +255,14 @@ class CheckpointRow(Struct):
     world: Count
     bytes: Count
     state: Text
-    """committed, incomplete, abandoned, dead, quarantined"""
+    """committed, incomplete, abandoned, dead, quarantined, relocated"""
     pinned: bool = False
     path: Text = ""
     reason: Text = ""
     places: list[ShardPlaces] = []
     """In memory, for each group of ranks that lie alike."""
     pins: list[Text] = []
-    """Labels of the user's pins on this checkpoint."""
+    """Labels of the user's pins on this checkpoint. An unlabeled pin is named `step-<step>.e<epoch>`."""
 
 
 class ListReply(Message, tag="list_reply"):
