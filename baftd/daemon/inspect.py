@@ -31,6 +31,7 @@ from baftd.errors import BaftError, Degraded, Unreachable, UsageError
 from baftd.memory.processes import lock_holder
 from baftd.settings import SETTINGS
 from baftd.storage.interface import DurableCheckpoint, VerifyLine
+from baftd.storage.tags import PIN
 from baftd.wire.messages import (
     BubblesReply,
     BubblesRequest,
@@ -358,6 +359,16 @@ class Inspector:
     async def _rows(self, name: str, away: list[str], absent: dict[str, None]) -> list[CheckpointRow]:
         found, history, view = await self._find(name, away, absent)
         rows = [self._row(name, checkpoint, what, history, view) for checkpoint, what in found.items()]
+        tier = self._context.tier
+        if tier is not None and not away:
+            try:
+                pins = [tag for tag in await self._context.workers.asking(tier.tags, name) if tag.kind == PIN]
+            except (BaftError, OSError) as error:
+                away.append(str(error))
+            else:
+                for checkpoint, row in zip(found, rows, strict=True):
+                    own = [pin for pin in pins if pin.checkpoint == checkpoint]
+                    row.pins = [f"{pin.name} (unreadable)" if pin.error else pin.name for pin in own]
         return sorted(rows, key=lambda row: (row.epoch, row.step), reverse=True)
 
     def _row(
@@ -373,7 +384,9 @@ class Inspector:
         if durable is not None and durable.state == "complete" and "durable" not in damaged:
             tiers.append("durable")
         state, reason = "committed", ""
-        if checkpoint in history.quarantined:
+        if durable is not None and durable.saved_as and not tiers:
+            state, reason = "relocated", durable.reason
+        elif checkpoint in history.quarantined:
             state, reason = "quarantined", history.quarantined[checkpoint]
         elif epoch is not None and history.is_abandoned(checkpoint):
             state, reason = "abandoned", "training went on from an earlier step"
@@ -385,6 +398,8 @@ class Inspector:
             reason = durable.reason if durable is not None else f"{len(what.shards)} of {world} shards are known"
             if checkpoint.epoch == history.epoch and checkpoint.step in view.dead:
                 state, reason = "dead", "a rank has no snapshot of it"
+        elif divergence := history.divergence(checkpoint):
+            state, reason = "diverged", str(divergence)
         return CheckpointRow(
             job=name,
             epoch=checkpoint.epoch,
