@@ -32,7 +32,7 @@ import numpy.typing as npt
 from baft_client.loading import load_parts, load_same, smalls_of
 from baft_client.restore import RestoredImage
 from baft_client.saved import SavedShards, split_small
-from baft_client.session import Session
+from baft_client.session import Session, check_pin
 from baft_client.source import Counters, Outcome, Source
 from baft_client.whole import WholeImage
 from baft_client.windows import Windows
@@ -318,10 +318,11 @@ class ArrayCheckpointer:
         extra = self._extra
         return dict(extra() if callable(extra) else extra or {})
 
-    def save(self, *, timeout: float | None = None) -> Saved:
-        """Make the present step durable now (all ranks at the same step). Errors as `Session.save`."""
+    def save(self, *, durable: bool = True, timeout: float | None = None, pin: str | None = None) -> Saved:
+        """Save the current step now, on all ranks. See `Session.save` for arguments and errors."""
+        check_pin(pin, durable=durable)
         self._take_last(timeout)
-        return self.session.save(timeout=timeout)
+        return self.session.save(durable=durable, timeout=timeout, pin=pin)
 
     def finish(self, timeout: float | None = None) -> Saved | None:
         """Training is complete: the last step is made durable, where there is a durable tier, and the slots go."""

@@ -72,7 +72,7 @@ class Joining:
         self._standing.adopt(plan.token)
         self.plan = plan
         for line in plan.passed_over:
-            self._log.warning("passed_over", why=line)
+            self._log.warning("passed_over" if plan.step else "starting_over", why=line)
         image: RestoredImage | WholeImage | None = None
         shards: SavedShards | None = None
         if plan.shards:

@@ -16,7 +16,7 @@ from types import TracebackType
 from typing import Protocol, TypeVar
 
 from baft_client.accumulation import AccumulationTracker
-from baft_client.session import Session
+from baft_client.session import Session, check_pin
 from baft_client.source import Counters, Outcome, OutcomeKind, Resumed, Source
 from baftd.errors import BaftError, Degraded, UsageError
 from baftd.telemetry import get_logger
@@ -193,14 +193,16 @@ class LoopCheckpointer(ABC):
             self._marks = self._marks_now()
         self._raise_pending()
 
-    def save(self, *, durable: bool = True, timeout: float | None = None) -> str:
+    def save(self, *, durable: bool = True, timeout: float | None = None, pin: str | None = None) -> str:
         """Make the state of the last boundary durable now; returns its directory. Call it on all ranks, right after
-        `step()`. `durable=False` waits for the commit in memory only, and returns "".
+        `step()`. `durable=False` waits for the commit in memory only, and returns "". `pin` is a label, such as "best",
+        that moves to this checkpoint and exempts it from retention.
 
         Raises UsageError without a durable tier, Degraded where the step was skipped, Unreachable without a daemon.
         """
+        check_pin(pin, durable=durable)
         self._force(timeout)
-        return self._session.save(durable=durable, timeout=timeout).path
+        return self._session.save(durable=durable, timeout=timeout, pin=pin).path
 
     def finish(self, timeout: float | None = None) -> None:
         """The job is done: make its last step durable, where there is a durable tier, and then free the slots."""

@@ -43,18 +43,26 @@ from baft_client.snapshotting import FORCE_WAIT, Described, Snapshotting
 from baft_client.source import Counters, Outcome, OutcomeKind, Resumed, Source
 from baft_client.standing import Identity, Standing
 from baft_client.windows import Windows
-from baftd.checkpoint.identity import check_job_name
+from baftd.checkpoint.identity import check_job_name, check_pin_label
 from baftd.errors import BaftError, Degraded, Fenced, UsageError
 from baftd.memory.processes import start_time
 from baftd.settings import Settings, load_settings
 from baftd.telemetry import get_logger
-from baftd.wire.messages import Ending, Finish, Leave, Save, Saved, Told, WireToken
+from baftd.wire.messages import Ending, Finish, Leave, PinReply, PinRequest, Save, Saved, Told, WireToken
 
-__all__ = ["Session"]
+__all__ = ["Session", "check_pin"]
 
 SAVE_TIMEOUT = 600.0
 """Seconds without a word from the daemon after which `save` and `finish` give up."""
 LEAVE_TIMEOUT = 2.0
+
+
+def check_pin(pin: str | None, *, durable: bool) -> None:
+    """Raise `UsageError` if `save` cannot set this pin."""
+    if pin is not None:
+        check_pin_label(pin)
+        if not durable:
+            raise UsageError("only a durable checkpoint can be pinned.", hint="Remove durable=False from save().")
 
 
 class Session(Described):
@@ -490,17 +498,20 @@ class Session(Described):
                 max(0.0, deadline - self._clock()),
             )
 
-    def save(self, *, durable: bool = True, timeout: float | None = None) -> Saved:
+    def save(self, *, durable: bool = True, timeout: float | None = None, pin: str | None = None) -> Saved:
         """Make the newest boundary durable now (`durable=False`: wait for its commit in memory).
 
-        All ranks call it at the same step. The answer says where it lies.
+        All ranks call it at the same step. The result has the checkpoint's path. `pin` is a label that moves to this
+        checkpoint and exempts it from retention.
 
         Raises:
             Unreachable: no daemon, or no answer for `timeout` seconds (600).
             Degraded: this step was not saved.
             Fenced: a newer start of the job has taken over.
-            UsageError: there is no durable tier.
+            UsageError: there is no durable tier, or `pin` is invalid.
+            BaftError: the step was saved but could not be pinned.
         """
+        check_pin(pin, durable=durable)
         self._check_usable()
         self.require_snapshot()
         self.fence()
@@ -510,7 +521,15 @@ class Session(Described):
             self._wait_for_commit(limit)
             return Saved(step=self._step, tier="memory")
         message = Save(token=self._token(timeout), rank=self.rank, step=self._step)
-        return ask(self._link, message, limit, Saved, log=self._log)
+        saved = ask(self._link, message, limit, Saved, log=self._log)
+        if pin is not None:
+            request = PinRequest(job=self.job, step=saved.step, label=pin)  # resolved in this trainer's lineage
+            try:
+                ask(self._link, request, limit, PinReply, log=self._log)
+            except BaftError as error:
+                error.message = f"step {saved.step} was saved, but pinning it as {pin!r} failed: {error.message}"
+                raise
+        return saved
 
     def _wait_for_commit(self, timeout: float) -> None:
         """Wait until the current step is committed in memory. Raise as soon as that has become impossible."""

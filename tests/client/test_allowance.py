@@ -151,7 +151,7 @@ class Held:
     """A session whose copies stand still at their first chunk until the test lets them go on."""
 
     def __init__(self, where: Places, engine: str) -> None:
-        self.trainer = Trainer(where, engine=engine, size=30_000, engine_hooks=EngineHooks(hold=True))
+        self.trainer = Trainer(where, engine=engine, size=30_000, audit=0, engine_hooks=EngineHooks(hold=True))
         self.generation = 0
 
     def __enter__(self) -> Held:

@@ -481,7 +481,7 @@ def test_what_a_step_was_goes_with_what_the_boundary_says(where: Places, daemon:
 
 
 def test_periods_in_which_something_else_went_on_are_told_apart(where: Places, daemon: ScriptedDaemon) -> None:
-    with Trainer(where) as trainer:
+    with Trainer(where, audit=0) as trainer:
         trainer.join()
 
         def step() -> None:
@@ -500,6 +500,7 @@ def test_periods_in_which_something_else_went_on_are_told_apart(where: Places, d
         with trainer.session.paused():
             trainer.boundary()  # 3 ends
             trainer.boundary()  # 4 ends
+        trainer.wait_for_grant()
         trainer.boundary()  # 5 ends
         trainer.fence()
         trainer.session.save(durable=False)

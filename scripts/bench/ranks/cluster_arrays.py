@@ -51,7 +51,7 @@ def train(ckpt: ArrayCheckpointer, arrays: Arrays, *, durable: bool) -> None:
         for array in arrays.values():
             array += 1
     ckpt.step()
-    ckpt.session.save(durable=durable)
+    ckpt.save(durable=durable)
 
 
 def copy(path: str, arrays: Arrays) -> float:
