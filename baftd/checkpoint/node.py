@@ -130,6 +130,12 @@ class NodeJob(NodeReports):
                 table.lay(())
         return self._settle(Out())
 
+    def remove_free_slots(self) -> Ready[NodeInstruction]:
+        """Remove all empty slots. The caller guarantees that no trainer of the job is running on this node."""
+        for table in self.tables.values():
+            table.lay(slot.index for slot in table if slot.state is not SlotState.FREE and not slot.retired)
+        return self._settle(Out())
+
     def lay_slots(self, rank: int, slots: Sequence[int]) -> Ready[NodeInstruction]:
         """More slots for the rank, beside those it has: made for a fetch, or ready to be filled now."""
         self._table(rank).lay({*slots, *(slot.index for slot in self._table(rank) if not slot.retired)})
@@ -242,6 +248,17 @@ class NodeJob(NodeReports):
         held = self._granted(rank, writer, slot, generation)
         if held is not None:
             self._clear(rank, held, out)
+        return self._settle(out)
+
+    def finish(self, rank: int, writer: Writer) -> Ready[NodeInstruction]:
+        """Revoke the unused grant of a process that takes no more snapshots, and stop granting it slots."""
+        out = Out()
+        client = self._clients.get(rank)
+        if client is not None and client.writer == writer:
+            client.finished = True
+        for slot in self.tables.get(rank) or ():
+            if slot.state is SlotState.FILLING and slot.writer == writer and slot.step is None:
+                self._clear(rank, slot, out)
         return self._settle(out)
 
     def writer_dead(

@@ -191,6 +191,8 @@ class NodeReports(NodeCopies):
         view = self._view = self._with_copied(view)
         if self.token != old_token:
             self._change_token(out)
+            if before is not None:
+                self._keep_for_undo(before.committed or before.restored, out)
         self._take_persist(view, out)
         self._take_copying(view, out)
         self._take_light(view, out)

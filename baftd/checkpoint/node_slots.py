@@ -39,6 +39,8 @@ class Client:
     """Newest step it has sealed or skipped."""
     refused: str = ""
     """The reason given with the last `RefuseGrant`; empty after a grant."""
+    finished: bool = False
+    """The process takes no more snapshots."""
 
 
 @dataclass
@@ -128,22 +130,64 @@ class NodeSlots:
         """Whether a restore is being planned."""
         return self._holds > 0
 
+    # ------------------------------------------------------------ undoing a rollback
+
+    def undo_slots(self, rank: int) -> set[int]:
+        """Return the rank's slots that are kept only so that a rollback can be undone."""
+        table = self.tables.get(rank)
+        if table is None:
+            return set()
+        return {slot.index for slot in table if table.reason(slot, self.history, self._view) is Reason.UNDO}
+
+    def drop_undo(self) -> Ready[NodeInstruction]:
+        """Free the undo slots of all ranks because the new branch needs their memory."""
+        out = Out()
+        for rank, table in self.tables.items():
+            for index in sorted(self.undo_slots(rank)) if not self._holds else ():
+                table.slots[index].retired |= rank not in self._clients
+                self._clear(rank, table.slots[index], out)
+        return self._settle(out)
+
+    def _keep_for_undo(self, newest: CheckpointId | None, out: Out) -> None:
+        """Mark the previous epoch's newest checkpoint if the current epoch has abandoned it.
+
+        One checkpoint is marked at a time: after consecutive rollbacks, the one that was trained last.
+        """
+        if newest is None or not self.history.is_abandoned(newest):
+            return
+        held = [
+            (rank, slot, slot.shard.checkpoint)
+            for rank, table in self.tables.items()
+            for slot in table.contents()
+            if slot.shard is not None
+        ]
+        keep = max([newest, *(checkpoint for _, slot, checkpoint in held if slot.undo)])
+        for rank, slot, checkpoint in held:
+            if slot.undo != (checkpoint == keep):
+                slot.undo = checkpoint == keep
+                out.records.append(slot_record("verified", rank, slot))
+
     # ------------------------------------------------------------ while another node reads a slot
 
-    def send(self, rank: int, checkpoint: CheckpointId) -> Slot | None:
-        """The slot with the verified shard of a checkpoint on the line; None: it is not here. It is kept as it is until
-        `sent` was said as often."""
+    def send(self, rank: int, checkpoint: CheckpointId, *, preemptible: bool = False) -> Slot | None:
+        """Pin and return the slot with the rank's verified shard, if any, until the matching call of `sent`.
+
+        A `preemptible` pin does not keep a superseded step from being overwritten when the trainer has no other slot.
+        The receiver then finds a digest mismatch and discards the transfer.
+        """
         slot = self.holding(rank, checkpoint)
         if slot is not None:
             slot.sending += 1
+            slot.preemptible += preemptible
         return slot
 
-    def sent(self, rank: int, slot: int, generation: int) -> Ready[NodeInstruction]:
+    def sent(self, rank: int, slot: int, generation: int, *, preemptible: bool = False) -> Ready[NodeInstruction]:
         """A transfer of that slot has ended, well or not."""
         table = self.tables.get(rank)
         held = table.slots.get(slot) if table is not None else None
         if held is not None and held.generation == generation and held.sending:
             held.sending -= 1
+            held.preemptible -= preemptible
         return self._settle(Out())
 
     # ------------------------------------------------------------ inside
@@ -255,7 +299,7 @@ class NodeSlots:
     def _offer(self, rank: int, client: Client, out: Out) -> None:
         """Grant one slot ahead of the one being filled; only a free one then, since rotating costs a snapshot, or
         one that is kept for the small state of others."""
-        if client.token != self.token or (self._view is not None and self._view.finished):
+        if client.finished or client.token != self.token or (self._view is not None and self._view.finished):
             return
         table = self._table(rank)
         mine = [s for s in table if s.state is SlotState.FILLING and s.writer == client.writer]

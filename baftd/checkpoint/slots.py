@@ -92,6 +92,8 @@ class Reason(Enum):
     WAITING = Fate.KEEP, "waiting for the other ranks"
     UNREPORTED = Fate.ROTATE, "not reported yet"
     LEFT = Fate.ROTATE, "abandoned"
+    UNDO = Fate.ROTATE, "abandoned, kept so that the rollback can be undone"
+    PREEMPTIBLE = Fate.ROTATE, "superseded, still read by a background transfer"
     LIGHT = Fate.ROTATE, "other nodes have the small state of it"
     ABANDONED = Fate.FREE, "abandoned"
     QUARANTINED = Fate.FREE, "quarantined"
@@ -133,6 +135,10 @@ class Slot:
     """A durable write reads the slot, or its report is not answered yet."""
     sending: int = 0
     """Transfers to other nodes that read the slot."""
+    preemptible: int = 0
+    """How many of those transfers may be interrupted when training needs the slot."""
+    undo: bool = False
+    """The slot holds the checkpoint that was the newest when a rollback abandoned it."""
     doubted: bool = False
     """It was being copied when the coordinator was lost: others may have heard that it is the newest with copies."""
     light: bool = False
@@ -146,8 +152,8 @@ class Slot:
         """Forget grant and content; the generation stays."""
         self.state, self.writer, self.token, self.step, self.shard = SlotState.FREE, None, None, None, None
         self.left_by = None
-        self.reported = self.answered = self.dead = self.persisting = self.doubted = self.light = False
-        self.sending = 0
+        self.reported = self.answered = self.dead = self.persisting = self.doubted = self.light = self.undo = False
+        self.sending = self.preemptible = 0
 
 
 @dataclass
@@ -227,7 +233,9 @@ class SlotTable:
         if not on_line:
             if shard.token.epoch > line.epoch:
                 return Reason.AHEAD
-            return Reason.ABANDONED if view.begun else Reason.LEFT
+            if view.begun:
+                return Reason.ABANDONED
+            return Reason.UNDO if slot.undo else Reason.LEFT
         if view.committed is not None and shard.step < view.committed.step:
             return Reason.SUPERSEDED
         if shard.token == view.token:
@@ -248,7 +256,7 @@ class SlotTable:
             return Reason.DIGESTING
         if slot.persisting:
             return Reason.PERSIST
-        if slot.sending:
+        if slot.sending > slot.preemptible:
             return Reason.SEND
         if view is None:
             return Reason.UNHEARD
@@ -260,9 +268,11 @@ class SlotTable:
                 return Reason.COPIED
             if slot.doubted or shard.checkpoint == view.copying:
                 return Reason.COPYING
+            if slot.sending:
+                return Reason.PREEMPTIBLE
             if slot.light and not slot.retired and found is Reason.SUPERSEDED:
                 return Reason.LIGHT
-        return found
+        return Reason.SEND if slot.sending else found
 
     def fate(self, slot: Slot, line: Line, view: JobView | None) -> Fate:
         """What may become of the slot."""
@@ -293,9 +303,9 @@ class SlotTable:
         if not rotating:
             return None
 
-        def order(s: Slot) -> tuple[bool, int, int]:
+        def order(s: Slot) -> tuple[int, ...]:
             assert s.shard is not None
-            return (line.on_line(s.shard.token, s.shard.step), s.shard.token.epoch, s.shard.step)
+            return (line.on_line(s.shard.token, s.shard.step), s.undo, s.sending, s.shard.token.epoch, s.shard.step)
 
         return min(rotating, key=order)
 
@@ -329,6 +339,8 @@ def slot_record(kind: str, rank: int, slot: Slot) -> Record:
     elif kind == "verified":
         assert slot.shard is not None
         record["shard"] = slot.shard.to_record()
+        if slot.undo:
+            record["undo"] = True
     return record
 
 
@@ -389,6 +401,7 @@ def _replay(table: SlotTable, record: Record) -> int:
         elif record["k"] == "verified":
             slot.shard = ShardFacts.from_record(record["shard"])
             slot.state, slot.step = SlotState.VERIFIED, slot.shard.step
+            slot.undo = bool(record.get("undo"))
         return index
     except (KeyError, TypeError, ValueError) as error:
         raise FormatError(f"a slot record does not have the fields of one: {error!r}") from error

@@ -1,5 +1,7 @@
 """Remove what no job wants any more: slots of finished or expired jobs, abandoned and superseded checkpoints.
 
+A checkpoint that exists only in memory is persisted first. If that is not possible it is kept, unless --force is given.
+
 Exit code 5 when the durable tier could not be looked at.
 """
 
@@ -26,6 +28,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Arguments of `baftd gc`."""
     parser.add_argument("--dry-run", action="store_true", help="only print what would go")
     parser.add_argument("--job", type=job_name, help="only this job")
+    parser.add_argument("--force", action="store_true", help="also destroy checkpoints that exist only in memory")
     add_json(parser)
     add_settings(parser, ["run_dir"])
 
@@ -38,7 +41,7 @@ def run(arguments: argparse.Namespace) -> int:
     progress = ProgressLine(silent=arguments.json)
     with connect(settings) as connection:
         try:
-            request = GcRequest(dry_run=arguments.dry_run, job=arguments.job)
+            request = GcRequest(dry_run=arguments.dry_run, job=arguments.job, force=arguments.force)
             reply = ask(connection, request, GcReply, timeout=120, progress=progress)
         finally:
             progress.close()

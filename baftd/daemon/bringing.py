@@ -17,6 +17,7 @@ from baftd.checkpoint.orders import ReceiveSlot, RefuseGrant
 from baftd.checkpoint.rebuilding import Rebuilding
 from baftd.checkpoint.recovery import RestorePlan
 from baftd.checkpoint.shard import small_room_for
+from baftd.daemon.allocation import allocate
 from baftd.daemon.context import Context
 from baftd.daemon.fetching import fetch_shard
 from baftd.daemon.job import JobOnNode
@@ -113,7 +114,7 @@ class Bringer:
             done[rank] = count
             told(f"step {plan.step}", sum(done.values()), total)
 
-        await self._check_room(job, plan)
+        await allocate(self._context, job, lambda: self._check_room(job, plan))
         ranks = sorted(plan.sources)
         results = await asyncio.gather(
             *(self._bring_one(job, rank, plan.sources[rank], progress) for rank in ranks), return_exceptions=True
@@ -139,7 +140,7 @@ class Bringer:
         return BadShard(rank=rank, tier=source.tier, node=where, reason=str(error)[:4000], absent=away)
 
     async def _check_room(self, job: JobOnNode, plan: RestorePlan) -> None:
-        """Whether all that must be fetched fits, before the first byte is. Other jobs' slots make room if need be."""
+        """Raise `NoRoom` unless all shards that must be fetched fit in memory."""
         held = fetched = 0
         for rank, source in plan.sources.items():
             known = job.core.holding(rank, source.shard.checkpoint)
@@ -160,18 +161,13 @@ class Bringer:
                 return
             except NoRoom:  # first what was left here of ranks that have moved
                 job.apply(job.core.make_way(plan.sources))
-            try:
-                check()
-            except NoRoom as short:
-                make_room = self._context.make_room
-                if make_room is None or not await make_room(short.missing):
-                    raise
-                check()
+            check()
 
     def _fitting(self, job: JobOnNode, rank: int, capacity: int) -> list[int]:
         """Slots of the rank that may be overwritten for a fetch and are large enough."""
         rooms, table = job.files.find(rank), job.core.tables.get(rank)
-        return [slot.index for slot in table or () if not slot.retired and rooms.get(slot.index, 0) >= capacity]
+        usable = {slot.index for slot in table or () if not slot.retired} - job.core.undo_slots(rank)
+        return [slot for slot in sorted(usable) if rooms.get(slot, 0) >= capacity]
 
     async def _bring_one(
         self, job: JobOnNode, rank: int, held: Held, progress: Callable[[int, int], None]
@@ -204,9 +200,12 @@ class Bringer:
     async def _fetch(self, job: JobOnNode, rank: int, held: Held, progress: Callable[[int, int], None]) -> SlotImage:
         """A shard from a durable directory or another node into a slot, each chunk verified on the way."""
         workers, way = self._context.workers, Rebuilding.of(held.source)
-        capacity = _capacity(held)
-        async with self._context.provisioning:
-            order = await self._receive(job, rank, capacity)
+
+        async def receive() -> ReceiveSlot:
+            async with self._context.provisioning:
+                return await self._receive(job, rank, _capacity(held))
+
+        order = await allocate(self._context, job, receive)
         try:
             if held.source.tier == "durable" and await self._is_here(held):
                 shard = await workers.urgent(self._fetch_into, job, order, held, progress)

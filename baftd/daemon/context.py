@@ -109,8 +109,8 @@ class Context:
     provisioning: asyncio.Lock = field(default_factory=asyncio.Lock)
     """Held while slots are made: two ranks must not count the same free memory."""
 
-    make_room: Callable[[int], Awaitable[int]] | None = None
-    """Frees memory for a job that starts; returns the bytes freed. Set by housekeeping."""
+    reclaim: Callable[[str, int], Awaitable[tuple[int, list[str]]]] | None = None
+    """`MemoryReclaimer.reclaim`. Set by housekeeping."""
 
     answer: Callable[[str, NodeRequest], Awaitable[NodeReply]] = field(init=False)
     """How this daemon answers a request of another one, by its node's name. Set by the service."""

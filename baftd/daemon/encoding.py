@@ -11,6 +11,7 @@ from dataclasses import dataclass, field, replace
 from baftd.checkpoint.facts import ShardFacts
 from baftd.checkpoint.identity import CheckpointId, Token
 from baftd.checkpoint.parity import Chunked, Parity
+from baftd.daemon.allocation import allocate
 from baftd.daemon.context import Context, may_go_unheard
 from baftd.daemon.fetching import Transfer, run_to_end
 from baftd.daemon.job import JobOnNode, read_token
@@ -96,7 +97,7 @@ class Encoder:
             return Kept()
         work.check(node, group)  # others may have agreed on another group meanwhile, this node with them
         if work.task is None:
-            work.task = may_go_unheard(self._make(job, group, work))
+            work.task = may_go_unheard(allocate(context, job, lambda: self._make(job, group, work), replica=True))
         task = work.task
         await asyncio.wait({task}, timeout=ANSWER_AFTER)
         if task.done():

@@ -7,9 +7,11 @@ import contextlib
 import time
 from collections.abc import Callable, MutableMapping
 
+from baftd.checkpoint.identity import Token
 from baftd.daemon.clients import ClientTable
 from baftd.daemon.context import Context
 from baftd.daemon.job import JobOnNode
+from baftd.daemon.reclaim import MemoryReclaimer
 from baftd.errors import BaftError, Unreachable
 from baftd.memory.arena import Claim, Swept, sweep
 from baftd.wire.messages import GcReply, GcRequest
@@ -19,6 +21,10 @@ __all__ = ["Housekeeping"]
 
 SWEEP_EVERY = 600.0
 """Seconds between two looks for slots that are past `memory_retention`."""
+EXPIRY_GRACE = 3600.0
+"""Seconds for which persisting an expired job's checkpoint is retried before the checkpoint is discarded."""
+GC_PERSIST_TIMEOUT = 90.0
+"""Seconds that `baftd gc` waits for durable writes. Below the command's own timeout."""
 
 
 class Housekeeping:
@@ -32,16 +38,17 @@ class Housekeeping:
         release: Callable[[JobOnNode], None],
     ) -> None:
         self._context = context
-        self._clients = clients
         self._jobs = jobs
-        self._release = release
+        self._reclaimer = MemoryReclaimer(context, clients, jobs, release)
         self._finished: set[str] = set()
+        self._expired_at: dict[str, float] = {}
+        """When each job that is still in memory was first found expired."""
         self._timer: asyncio.TimerHandle | None = None
-        context.make_room = self.make_room
+        context.reclaim = self._reclaimer.reclaim
 
     def start(self) -> None:
-        """Sweep from time to time."""
-        self._timer = asyncio.get_running_loop().call_later(SWEEP_EVERY, self._again)
+        """Sweep now and then periodically. Call this once the jobs are open."""
+        self._again()
 
     def close(self) -> None:
         """Sweep no more."""
@@ -55,23 +62,21 @@ class Housekeeping:
     async def _sweep_and_go_on(self) -> None:
         try:
             await self.sweep()
+            await self._expire()
         finally:
-            self.start()
+            self._timer = asyncio.get_running_loop().call_later(SWEEP_EVERY, self._again)
 
     def claim(self, name: str) -> Claim:
         """What the daemon knows of a job that has files in the arena."""
         job = self._jobs.get(name)
         if job is None:
             return Claim.FINISHED if name in self._finished else Claim.UNKNOWN
-        if job.orphans or job.rendezvous.incarnations or job.pinned:
-            return Claim.LIVE
-        if any(client.alive and client.state not in ("finished", "left") for client in self._clients.of_job(name)):
+        if self._reclaimer.is_active(name):
             return Claim.LIVE
         return Claim.FINISHED if job.view is not None and job.view.finished else Claim.UNFINISHED
 
-    async def sweep(self, need: int = 0) -> list[Swept]:
-        """Remove slots of finished jobs and of those past their retention; more, oldest first, until `need` bytes
-        have become free, if they can be had at all."""
+    async def sweep(self) -> None:
+        """Remove the slots of jobs that finished with a durable checkpoint."""
         coordinator = self._context.coordinator
         for name in self._context.root.jobs():
             if name in self._jobs:
@@ -79,57 +84,65 @@ class Housekeeping:
             with contextlib.suppress(Unreachable):  # it is kept: nobody can say that it has finished
                 if (await coordinator.view(name)).finished:
                     self._finished.add(name)
-        removed = self._sweep(need, dry_run=False)
+        for swept in self._candidates():
+            if self.claim(swept.job) is Claim.FINISHED:
+                self._reclaimer.remove(swept.job, swept.reason)
         self._finished.clear()
-        for swept in removed:
-            self._context.counters.add("swept_files")
-            self._context.log.info("swept", job=swept.job, bytes=swept.bytes, why=swept.reason)
-        return removed
 
-    def _sweep(self, need: int, *, dry_run: bool) -> list[Swept]:
-        # The clock of files is the wall clock; it only says which of this node's files are oldest.
-        found = sweep(
-            self._context.root,
-            claim=self.claim,
-            retention=self._context.settings.memory_retention,
-            now=time.time(),
-            need=need,
-            dry_run=True,
-        )
-        if not dry_run:
-            for swept in found:
-                self._remove(swept.job)
-        return found
+    def _candidates(self) -> list[Swept]:
+        """Return the jobs that have finished or are past `memory_retention`."""
+        retention = self._context.settings.memory_retention
+        # File times are wall-clock times.
+        return sweep(self._context.root, claim=self.claim, retention=retention, now=time.time(), dry_run=True)
 
-    def _remove(self, name: str) -> None:
-        job = self._jobs.get(name)
-        if job is not None:
-            self._release(job)
-        else:
-            self._context.root.job(name).remove()
+    def _token(self, name: str) -> Token | None:
+        return self._jobs[name].token if name in self._jobs else None
 
-    async def make_room(self, need: int) -> int:
-        """Free memory for a job that starts: slots of unfinished jobs go, oldest first. Returns the bytes freed."""
-        return sum(swept.bytes for swept in await self.sweep(need))
+    async def _expire(self) -> None:
+        """Remove the jobs that are past `memory_retention`, persisting their newest checkpoint first if possible."""
+        clock = self._context.clock
+        expired = [(swept, self._token(swept.job)) for swept in self._candidates()]
+        self._expired_at = {swept.job: self._expired_at.get(swept.job, clock()) for swept, _ in expired}
+        for swept, token in expired:
+            name = swept.job
+            lost = await self._reclaimer.reason_to_keep(name, persist_until=clock() + SWEEP_EVERY)
+            if self._reclaimer.in_use(name) or self._token(name) != token:
+                continue
+            if lost and self._context.tier is not None and clock() - self._expired_at[name] < EXPIRY_GRACE:
+                self._context.log.warning("expiry_postponed", job=name, why=lost)
+            else:
+                self._reclaimer.remove(name, swept.reason, lost=lost)
 
-    async def gc(self, peer: Peer, message: GcRequest) -> None:
-        """`baftd gc`: what the rules let go; of a named job also what they would still keep."""
+    async def _gc_memory(self, message: GcRequest) -> tuple[list[str], int]:
+        """Free the memory that `baftd gc` asks for. Return the report lines and the bytes freed."""
+        root, reclaimer = self._context.root, self._reclaimer
+        found = {swept.job: swept.reason for swept in self._candidates() if message.job in (None, swept.job)}
+        if message.job is not None and message.job in root.jobs():
+            found.setdefault(message.job, f"{self.claim(message.job).value}; asked for by name")
+        deadline = None if message.dry_run or message.force else self._context.clock() + GC_PERSIST_TIMEOUT
         lines: list[str] = []
         total = 0
-        found = [s for s in self._sweep(0, dry_run=True) if message.job in (None, s.job)]
-        if message.job is not None and not found and message.job in self._context.root.jobs():
-            arena = self._context.root.job(message.job)
-            claim = self.claim(message.job)
-            if claim is Claim.LIVE or arena.holders():
-                lines.append(f"{arena.path}: kept, processes of job {message.job} are alive")
+        for name, why in found.items():
+            arena = root.job(name)
+            lost = "" if reclaimer.is_active(name) else await reclaimer.reason_to_keep(name, persist_until=deadline)
+            if reclaimer.is_active(name):
+                lines.append(f"{arena.path}: kept, processes of job {name} are alive")
+            elif reclaimer.in_use(name):
+                lines.append(f"{arena.path}: kept, a checkpoint is being persisted or restored. Try again later.")
+            elif not lost or message.force:
+                lines.append(f"{arena.path}: {why}" + (f"; forced, although {lost}" if lost else ""))
+                total += arena.usage() if message.dry_run else reclaimer.remove(name, why, lost=lost)
+            elif message.dry_run and self._context.tier is not None:
+                lines.append(f"{arena.path}: {why}; {lost}, so it is freed only if it can be persisted first")
+                total += arena.usage()
             else:
-                found = [Swept(message.job, arena.path, arena.usage(), f"{claim.value}; asked for by name")]
-        for swept in found:
-            lines.append(f"{swept.path}: {swept.reason}")
-            total += swept.bytes
-            if not message.dry_run:
-                self._remove(swept.job)
-                self._context.counters.add("swept_files")
+                action = "Set durable_dir and restart the daemon" if self._context.tier is None else "Resume the job"
+                lines.append(f"{arena.path}: kept, {lost}. {action} to persist it; --force would destroy it.")
+        return lines, total
+
+    async def gc(self, peer: Peer, message: GcRequest) -> None:
+        """Handle `baftd gc`: free finished and expired jobs, or the named job, and sweep the durable tier."""
+        lines, total = await self._gc_memory(message)
         more, size, problem = await self._sweep_durable(message)
         reply = GcReply(id=message.id, lines=[*lines, *more], bytes=total + size, durable_problem=problem[:4000])
         self._context.server.send(peer, reply)

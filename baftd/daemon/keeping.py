@@ -7,10 +7,12 @@ import asyncio
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 
 from baftd.checkpoint.facts import ShardFacts, copied_from
 from baftd.checkpoint.identity import CheckpointId
 from baftd.checkpoint.shard import DIGEST_BYTES
+from baftd.daemon.allocation import allocate
 from baftd.daemon.context import Context, may_go_unheard
 from baftd.daemon.copies import LIGHT, ChunkPlace, OwnShard
 from baftd.daemon.fetching import Transfer, run_to_end
@@ -98,7 +100,7 @@ class Keeper:
         own = [] if message.whole else job.copies.own(work.checkpoint)
         for shard in shards:
             if job.copies.find(shard.rank, shard.checkpoint, shard.root_digest, light=message.light) is None:
-                await self._fetch(job, message, shard, own, work)
+                await allocate(self._context, job, partial(self._fetch, job, message, shard, own, work), replica=True)
 
     async def _fetch(self, job: JobOnNode, message: Keep, shard: ShardFacts, own: list[OwnShard], work: _Work) -> None:
         """One shard into its place."""

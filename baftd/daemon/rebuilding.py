@@ -22,6 +22,7 @@ from baftd.checkpoint.orders import ReceiveSlot
 from baftd.checkpoint.parity import Parity, Run
 from baftd.checkpoint.rebuilding import Rebuilding
 from baftd.checkpoint.shard import DIGEST_BYTES
+from baftd.daemon.allocation import allocate
 from baftd.daemon.context import Context, may_go_unheard
 from baftd.daemon.encoding import without
 from baftd.daemon.fetching import Transfer, encryption, run_to_end
@@ -127,7 +128,7 @@ class Rebuilder:
         try:
             view = kept.read(place, parity)
             try:
-                scratch = await run_to_end(context.workers.urgent, run, stop)
+                scratch = await allocate(context, job, lambda: run_to_end(context.workers.urgent, run, stop))
             finally:
                 kept.was_read(place)
         except OSError as error:

@@ -57,7 +57,7 @@ async def offer_shard(context: Context, job: JobOnNode, request: FetchRequest) -
     bulk = context.bulk
     if bulk is None:
         raise Degraded(f"node {context.node} sends no shards to other nodes.")
-    slot = job.core.send(rank, checkpoint)
+    slot = job.core.send(rank, checkpoint, preemptible=request.yields)
     if slot is None or slot.shard is None:
         copy = job.copies.find(rank, checkpoint, request.root)
         if copy is not None:
@@ -68,7 +68,7 @@ async def offer_shard(context: Context, job: JobOnNode, request: FetchRequest) -
     def unpin(why: str) -> None:
         if why:
             job.log.warning("not_sent", rank=rank, step=request.step, to=request.node, why=f"{request.node} {why}")
-        job.apply(job.core.sent(rank, index, generation))
+        job.apply(job.core.sent(rank, index, generation, preemptible=request.yields))
 
     try:
         if shard.root_digest != request.root:

@@ -11,6 +11,7 @@ from baftd.checkpoint.facts import Record, token_from, token_record
 from baftd.checkpoint.identity import Token
 from baftd.checkpoint.image import ImageLayout, plan_image
 from baftd.checkpoint.shard import TensorEntry, small_room_for
+from baftd.daemon.allocation import allocate
 from baftd.daemon.background import Work
 from baftd.daemon.clients import Client
 from baftd.daemon.context import Context
@@ -155,27 +156,7 @@ class Trainer:
 
         layout = await workers.urgent(plan_it)
         job.files.layouts[layout.tree_digest] = layout
-        async with self._context.provisioning:
-            taken = job.granted_to_others(job.writer_of(client), client.rank)
-            order = (job, client.rank, layout, taken, job.restored_slots(), message.numa_node)
-            try:
-                slots, fresh = await workers.urgent(self._lay_out, *order)
-            except NoRoom:
-                # First what this rank itself has no use for, slots of the layout that it leaves or another world's; and
-                # what was left of ranks that have not laid out theirs: they make it anew if it is what they need.
-                self.admit(job, client, message.token, message.rank)
-                keep = {client.rank: self._fitting(job, client.rank, layout, taken)}
-                for rank in [rank for rank in job.core.tables if rank in keep or not job.declared(rank)]:
-                    job.apply(job.core.shed(rank, job.writer_of(client), keep.get(rank, [])))
-                try:
-                    slots, fresh = await workers.urgent(self._lay_out, *order)
-                except NoRoom as short:
-                    make_room = self._context.make_room
-                    need = short.missing or self._context.slots * file_size(layout.capacity)
-                    if make_room is None or not await make_room(need):
-                        raise
-                    slots, fresh = await workers.urgent(self._lay_out, *order)
-        self.admit(job, client, message.token, message.rank)  # a newer start may have come in the meantime
+        slots, fresh = await allocate(self._context, job, lambda: self._provision(job, client, message, layout))
         record = layout_record(
             client, token, layout, slots, message.stages, message.coordinates,
             held=sum(entry.nbytes for entry in held if entry.kind == "stable") if plan else 0,
@@ -219,8 +200,54 @@ class Trainer:
             with workers.work("touch", size, within=size / TOUCH_RATE) as work:
                 await workers.touching(self._prefault, job, client.rank, slot, message.numa_node, work, paced=work)
             if job.closed or job.layouts.get(client.rank) != record:
+                async with self._context.provisioning:
+                    self._remove_untracked(job, client.rank, fresh)
                 return  # laid out anew, or over
             job.apply(job.core.lay_slots(client.rank, [slot]))
+
+    async def _provision(
+        self, job: JobOnNode, client: Client, message: Declare, layout: ImageLayout
+    ) -> tuple[list[int], list[int]]:
+        """Reuse or create the slot files of a layout, and return them as `_lay_out` does. Raises `NoRoom`."""
+        rank, writer = client.rank, job.writer_of(client)
+
+        async def lay_out(excluded: set[int]) -> tuple[list[int], list[int]]:
+            return await self._context.workers.urgent(
+                self._lay_out, job, rank, layout, excluded, job.restored_slots(), message.numa_node
+            )
+
+        async with self._context.provisioning:
+            self._check_active(job, client, message)
+            taken = job.granted_to_others(writer, rank)
+            try:
+                slots, fresh = await lay_out(taken | job.core.undo_slots(rank))
+            except NoRoom:
+                # Reuse the undo slot, and drop the empty slots of old layouts and of ranks that have not declared.
+                self._check_active(job, client, message)
+                keep = {rank: self._fitting(job, rank, layout, taken)}
+                for other in [other for other in job.core.tables if other in keep or not job.declared(other)]:
+                    job.apply(job.core.shed(other, writer, keep.get(other, [])))
+                slots, fresh = await lay_out(taken)
+            try:
+                self._check_active(job, client, message)
+            except BaftError:
+                self._remove_untracked(job, rank, slots)
+                raise
+        return slots, fresh
+
+    def _check_active(self, job: JobOnNode, client: Client, message: Declare) -> None:
+        """Raise if the process has exited or was fenced: a slot granted after its exit would never be released."""
+        if not client.alive or client.state in ("finished", "left"):
+            raise Degraded(f"{client} of job {job.name} exited while its slots were being allocated.")
+        self.admit(job, client, message.token, message.rank)
+
+    def _remove_untracked(self, job: JobOnNode, rank: int, slots: Iterable[int]) -> None:
+        """Remove the files of an interrupted allocation, unless the state machine or the current layout uses them."""
+        if job.closed:
+            return
+        tracked = {slot.index for slot in job.core.tables.get(rank) or ()}
+        for slot in set(slots) - tracked - set(job.layouts.get(rank, {}).get("slots", ())):
+            job.files.remove(rank, slot)
 
     def declare_again(self, job: JobOnNode, client: Client) -> bool:
         """After a restart of the daemon or a reconnect: what the process had declared still holds. False: unknown."""
@@ -453,6 +480,7 @@ class Trainer:
         await job.caught_up()
         token = self.admit(job, client, message.token, message.rank)
         client.state = "finished"
+        job.apply(job.core.finish(client.rank, job.writer_of(client)))
         self._waiters.want(job, client.peer, message.id, message.step, finish=True)
         try:
             await self._context.coordinator.finish(job.name, token, client.rank, message.step)

@@ -266,7 +266,7 @@ class Claim(Enum):
     LIVE = "live"
     """Training, restoring, or pinned: nothing is removed."""
     UNFINISHED = "unfinished"
-    """Crashed, or ended without `finish`: kept for the retention time, unless room is needed."""
+    """Crashed, or ended without `finish`: kept for the retention time."""
     FINISHED = "finished"
     """Removed at once."""
     UNKNOWN = "unknown"
@@ -289,20 +289,17 @@ def sweep(
     claim: Callable[[str], Claim],
     retention: float,
     now: float,
-    need: int = 0,
     dry_run: bool = False,
 ) -> list[Swept]:
     """Remove what nobody holds and no job wants.
 
     A job whose lock a living process holds stays, whatever `claim` says. Finished jobs go; unfinished ones `retention`
-    seconds after the last change (`now`: wall clock of this node, seconds), and before that, oldest first, as long as
-    `need` bytes have not become free: none of them where all together would not be enough. Raises UsageError if the
-    arena's directory cannot be trusted.
+    seconds after the last change (`now`: wall clock of this node, seconds). Raises UsageError if the arena's
+    directory cannot be trusted.
     """
     if not root.check():
         return []
     removed: list[Swept] = []
-    waiting: list[tuple[float, JobArena]] = []
     for name in root.jobs():
         arena = root.job(name)
         wanted = claim(name)
@@ -313,18 +310,6 @@ def sweep(
             removed.append(_sweep_job(arena, "the job has finished", dry_run))
         elif age >= retention:
             removed.append(_sweep_job(arena, f"{wanted.value}, untouched for {age / 3600:.1f} h", dry_run))
-        else:
-            waiting.append((-age, arena))
-    freed = sum(swept.bytes for swept in removed)
-    if freed + sum(arena.usage() for _, arena in waiting) < need:
-        return removed  # what is lost would have been lost for nothing
-    for negative_age, arena in sorted(waiting, key=lambda pair: (pair[0], pair[1].job)):
-        if freed >= need:
-            break
-        age = -negative_age
-        swept = _sweep_job(arena, f"room is needed; untouched for {age / 3600:.1f} h", dry_run)
-        removed.append(swept)
-        freed += swept.bytes
     return removed
 
 

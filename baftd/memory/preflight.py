@@ -16,7 +16,7 @@ from typing import TypeAlias
 from baftd.errors import NoRoom
 from baftd.memory import freeing
 
-__all__ = ["CgroupLimit", "Headroom", "Readings", "Sum", "check", "read"]
+__all__ = ["CgroupLimit", "Headroom", "Readings", "Sum", "check", "format_bytes", "read"]
 
 DOCKER_SHM = 64 << 20
 """Size of /dev/shm that Docker and Kubernetes give a container that does not ask for more."""
@@ -82,11 +82,11 @@ class Sum:
             "slots of the restored step, until the first commit,": old,
             "places for other nodes": self.others,
         }
-        known = [f"{what} {_size(size)}" for what, size in sizes.items() if size]
-        parts = " + ".join(known or [f"own slots {_size(0)}"])
+        known = [f"{what} {format_bytes(size)}" for what, size in sizes.items() if size]
+        parts = " + ".join(known or [f"own slots {format_bytes(0)}"])
         if self.reserve:
-            parts += f" + reserve {_size(self.reserve)}"
-        return parts if parts.count("+") == 0 else f"{parts} = {_size(self.total)}"
+            parts += f" + reserve {format_bytes(self.reserve)}"
+        return parts if parts.count("+") == 0 else f"{parts} = {format_bytes(self.total)}"
 
 
 @dataclass(frozen=True)
@@ -120,7 +120,7 @@ def check(
     limits = [(name, available + held, advice) for name, available, advice in _limits(found, need)]
     short = [(name, available, advice) for name, available, advice in limits if available < need.total]
     if short:
-        what = "; ".join(f"{name}: {_size(available)} available" for name, available, _ in short)
+        what = "; ".join(f"{name}: {format_bytes(available)} available" for name, available, _ in short)
         advice = " ".join(dict.fromkeys(advice for _, _, advice in short))
         raise NoRoom(
             f"not enough shared memory: {need}, but {what}.",
@@ -133,28 +133,28 @@ def check(
 
 def _limits(found: Readings, need: Sum) -> list[tuple[str, int, str]]:
     """(name, available bytes, what to change) of every limit."""
-    want = _size(found.fs_total - found.fs_free - need.held + need.total, up=True)
+    want = format_bytes(found.fs_total - found.fs_free - need.held + need.total, up=True)
     if found.fs_total <= DOCKER_SHM:
         enlarge = (
-            f"{found.shm_dir} has the {_size(found.fs_total)} that containers get by default: start the container with "
-            f"--shm-size={_flag(want)} (Docker), or mount an emptyDir with medium: Memory there "
+            f"{found.shm_dir} has the {format_bytes(found.fs_total)} that containers get by default: start the "
+            f"container with --shm-size={_flag(want)} (Docker), or mount an emptyDir with medium: Memory there "
             "(Kubernetes)."
         )
     else:
         enlarge = f"Enlarge it: mount -o remount,size={_flag(want)} {found.shm_dir}."
     limits = [
-        (f"file system {found.shm_dir}, {_size(found.fs_total)} in all", found.fs_free, enlarge),
+        (f"file system {found.shm_dir}, {format_bytes(found.fs_total)} in all", found.fs_free, enlarge),
         (
-            f"memory of the machine, {_size(found.memory_total)} in all (MemAvailable)",
+            f"memory of the machine, {format_bytes(found.memory_total)} in all (MemAvailable)",
             found.memory_available,
             "Take a machine with more memory, or end what uses it.",
         ),
     ]
     for group in found.cgroups:
-        wanted = _size(group.used - group.reclaimable - need.held + need.total, up=True)
+        wanted = format_bytes(group.used - group.reclaimable - need.held + need.total, up=True)
         limits.append(
             (
-                f"memory limit of the daemon's cgroup {group.path}, {_size(group.limit)} in all",
+                f"memory limit of the daemon's cgroup {group.path}, {format_bytes(group.limit)} in all",
                 group.available,
                 f"Raise the limit of {group.path} to {wanted} or more (Docker: --memory; Kubernetes: "
                 "resources.limits.memory; systemd: MemoryMax); past it the daemon would be killed.",
@@ -172,12 +172,13 @@ def _warnings(found: Readings, need: Sum) -> list[str]:
         )
     if found.swap_total:
         warnings.append(
-            f"swap of {_size(found.swap_total)} is on: the kernel may swap slots out, and copies then wait for a disk."
+            f"swap of {format_bytes(found.swap_total)} is on: the kernel may swap slots out, "
+            "and copies then wait for a disk."
         )
     if found.accelerator and 0 <= found.memlock < need.own:
         warnings.append(
-            f"memlock is {_size(found.memlock)}: slots of {_size(need.own)} cannot be pinned for the accelerator. "
-            "Raise it (ulimit -l unlimited, LimitMEMLOCK=infinity), for the training processes too."
+            f"memlock is {format_bytes(found.memlock)}: slots of {format_bytes(need.own)} cannot be pinned for the "
+            "accelerator. Raise it (ulimit -l unlimited, LimitMEMLOCK=infinity), for the training processes too."
         )
     return warnings
 
@@ -306,7 +307,7 @@ def _flag(size: str) -> str:
     return number + unit[0].lower().replace("b", "")
 
 
-def _size(count: int, *, up: bool = False) -> str:
+def format_bytes(count: int, *, up: bool = False) -> str:
     """Bytes for people: "1.5 GiB", or with `up` whole units that hold at least as much."""
     value = float(max(count, 0))
     for unit in ("B", "KiB", "MiB"):

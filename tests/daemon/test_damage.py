@@ -160,8 +160,8 @@ def test_slots_past_their_retention_are_swept_at_the_start(run_dirs: RunDirs, da
     assert look_for(run_dirs.shm, "*.slot-*")
     daemon.more["memory_retention"] = "10 ms"
     daemon.start()
-    assert look_for(run_dirs.shm, "*.slot-*") == []
-    assert "event=swept job=fault" in daemon.log
+    wait_until(lambda: not look_for(run_dirs.shm, "*.slot-*"), "expired slots are removed")
+    wait_until(lambda: "event=swept job=fault" in daemon.log, "the removal is logged")
 
 
 def test_garbage_in_the_arena_is_left_alone_and_named(run_dirs: RunDirs, daemon: Daemon) -> None:

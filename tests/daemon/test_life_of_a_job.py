@@ -240,10 +240,10 @@ def test_fresh_abandons_and_gc_frees(run_dirs: RunDirs) -> None:
         listed = daemon.request(ListRequest(job="fault"))
         assert isinstance(listed, ListReply)
         assert all(row.epoch == 2 or row.state == "abandoned" for row in listed.rows)
-        dry = daemon.request(GcRequest(job="fault", dry_run=True))
+        dry = daemon.request(GcRequest(job="fault", dry_run=True, force=True))
         assert isinstance(dry, GcReply)
         assert dry.bytes > 0
-        done = daemon.request(GcRequest(job="fault"))
+        done = daemon.request(GcRequest(job="fault", force=True))
         assert isinstance(done, GcReply)
         assert done.bytes == dry.bytes
         assert shm_names(run_dirs) == []
@@ -253,7 +253,7 @@ def test_nothing_restorable_says_how_far_it_was(run_dirs: RunDirs) -> None:
     with Daemon(run_dirs) as daemon:
         with TrainerProcess(run_dirs, steps=9, kill={"step": 6}) as trainer:
             trainer.wait()
-        daemon.request(GcRequest(job="fault"))
+        daemon.request(GcRequest(job="fault", force=True))
         with TrainerProcess(run_dirs, steps=9) as trainer:
             assert trainer.wait() == 3
             failed = trainer.last("failed")

@@ -188,7 +188,9 @@ class Copying:
         busy = [place for place in range(PLACES) if (shard.rank, place) in self._filling]
         safe, history = node.core.newest_copied, node.core.history
         place = cluster.rules.place_for(self._held(shard.rank), busy, safe, history)
-        slot = sender.core.send(shard.rank, shard.checkpoint) if sender.core is not None else None
+        slot = None
+        if place is not None and sender.core is not None:  # like the daemon, pin the source only once a buffer is free
+            slot = sender.core.send(shard.rank, shard.checkpoint, preemptible=True)
         if place is None or slot is None or sender.core is None:
             self._end(sender, work)
             cluster.sched.send(sender.copying._refused, work.serial, node.name)
@@ -210,7 +212,7 @@ class Copying:
             held = sender.machine.slots.get((shard.rank, slot[0]))
             if held is not None and held.header.generation == slot[1] and digest(held.content) == shard.root_digest:
                 content = held.content
-            sender.execute(sender.core.sent(shard.rank, *slot))
+            sender.execute(sender.core.sent(shard.rank, *slot, preemptible=True))
         if not self._alive or work.ended:
             return
         assert work.place is not None

@@ -262,7 +262,7 @@ class Grouping:
             return
         name, shard = work.left.popleft()
         sender = cluster.nodes.get(name)
-        slot = sender.core.send(shard.rank, shard.checkpoint) if sender is not None and sender.core else None
+        slot = sender.core.send(shard.rank, shard.checkpoint, preemptible=True) if sender and sender.core else None
         if sender is None or slot is None:
             self._end(work, f"{name} does not send rank {shard.rank}")
             return
@@ -277,7 +277,7 @@ class Grouping:
             held = sender.machine.slots.get((shard.rank, slot[0]))
             if held is not None and held.header.generation == slot[1] and digest(held.content) == shard.root_digest:
                 content = held.content
-            sender.execute(sender.core.sent(shard.rank, *slot))
+            sender.execute(sender.core.sent(shard.rank, *slot, preemptible=True))
         if not self._alive or work.agreement.ended:
             return
         if content is None or cluster.sched.chance(cluster.weather.lost_transfers):

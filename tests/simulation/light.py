@@ -47,7 +47,7 @@ class LightCopying:
         keeper = self._rng.choice(others)
         longest = 0.0
         for shard in order.shards:
-            slot = node.core.send(shard.rank, shard.checkpoint) if node.core is not None else None
+            slot = node.core.send(shard.rank, shard.checkpoint, preemptible=True) if node.core is not None else None
             if slot is not None:
                 took = self._rng.choice([0.02, 0.1, 1.0])
                 longest = max(longest, took)
@@ -59,7 +59,10 @@ class LightCopying:
         node = self._node
         if node.core is None or node.life != life:
             return
-        content = node.machine.slots[shard.rank, slot[0]].content
+        source = node.machine.slots.get((shard.rank, slot[0]))
+        if source is None:  # preempted by the trainer, and removed since
+            return
+        content = source.content
         core, machine = keeper.core, keeper.machine
         if core is not None and machine.holds(shard.token, shard.step) and digest(content) == shard.root_digest:
             copies, rank = machine.copies, shard.rank
@@ -68,4 +71,4 @@ class LightCopying:
             if place is not None and self._rng.random() < 0.9:
                 copies[rank, place] = KeptCopy(shard, content, rests=True)
                 node.cluster.lighted += 1
-        node.execute(node.core.sent(shard.rank, *slot))
+        node.execute(node.core.sent(shard.rank, *slot, preemptible=True))

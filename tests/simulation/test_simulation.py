@@ -23,9 +23,14 @@ def test_no_seed_breaks_an_invariant(first: int) -> None:
     assert not bad, said
 
 
-@pytest.mark.parametrize("seed", [90490])
+@pytest.mark.parametrize("seed", [5158, 21313, 90490])
 def test_a_seed_that_broke_one_once_does_not_again(seed: int) -> None:
-    """90490: an old join is all that an emptied coordinator has heard when the job starts again."""
+    """Replay seeds that once failed.
+
+    5158: a slow transfer of auxiliary state pinned the only slot left for training.
+    21313: a simulated replica holder without a free buffer left the source slot pinned.
+    90490: an old join is all that an emptied coordinator has heard when the job starts again.
+    """
     assert not simulate(seed).violation
 
 
