@@ -85,6 +85,7 @@ class Reason(Enum):
     SEND = Fate.KEEP, "pinned (send)"
     RESTORE = Fate.KEEP, "pinned (restore)"
     COMMITTED = Fate.KEEP, "newest committed"
+    LAST_FINITE = Fate.KEEP, "the last finite checkpoint"
     COPYING = Fate.KEEP, "being copied to other nodes"
     COPIED = Fate.KEEP, "newest with copies on other nodes"
     UNHEARD = Fate.KEEP, "the coordinator has not been heard yet"
@@ -228,6 +229,8 @@ class SlotTable:
                 return Reason.RESTORE
             if checkpoint == view.committed:
                 return Reason.COMMITTED
+            if checkpoint == view.last_finite:
+                return Reason.LAST_FINITE
         if checkpoint in view.quarantined:
             return Reason.QUARANTINED
         if not on_line:

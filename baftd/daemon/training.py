@@ -379,6 +379,7 @@ class Trainer:
             shard, digested = job.files.sealed(rank, slot, generation, message.digests)
             if (shard.token, shard.step, shard.updates) != (token, message.step, message.updates):
                 raise FormatError(f"slot {slot} of rank {rank} holds step {shard.step}, not {message.step}.")
+            digested = digested and job.divergence.passes(slot, shard)  # otherwise the digest task screens it
         except (FormatError, VerificationFailed, OSError) as error:
             job.counters.add("torn")
             job.log.warning("seal_refused", rank=rank, step=message.step, why=str(error))

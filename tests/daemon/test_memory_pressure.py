@@ -33,6 +33,13 @@ def unreadable(directory: Path) -> Iterator[None]:
         moved.rename(directory)
 
 
+def memory_only_cluster(zygote: Zygote, redundancy: str) -> Cluster:
+    cluster = Cluster(2, zygote=zygote, redundancy=redundancy)
+    for node in cluster.nodes.values():
+        node.dirs.more["durable_dir"] = "off"
+    return cluster
+
+
 def gc(daemon: Daemon, job: str, **options: bool) -> GcReply:
     reply = daemon.request(GcRequest(job=job, **options), timeout=100)
     assert isinstance(reply, GcReply)
@@ -167,13 +174,13 @@ def test_gc_in_a_cluster_persists_every_rank(node_zygote: Zygote, shared: bool) 
 
 
 def test_gc_keeps_shards_while_another_daemon_is_down(node_zygote: Zygote) -> None:
-    with Cluster(2, zygote=node_zygote, durable_dir="off", redundancy="none") as cluster:
+    with memory_only_cluster(node_zygote, "none") as cluster:
         first = cluster.launch(list(cluster.nodes), steps=1_000_000, pause=0.02)
         first.wait_committed(3)
         first.kill()
         cluster["node-b"].daemon.terminate()
         node = cluster["node-a"]
-        assert "unreachable nodes: node-b" in gc(node.daemon, "job").lines[0]
+        wait_until(lambda: "unreachable nodes: node-b" in gc(node.daemon, "job").lines[0], "gc names node-b", pause=0.2)
         assert slot_files(node.dirs, "job")
         node.baftd("gc", "--job", "job", "--force")
         assert not slot_files(node.dirs, "job")
@@ -182,7 +189,7 @@ def test_gc_keeps_shards_while_another_daemon_is_down(node_zygote: Zygote) -> No
 @pytest.mark.parametrize("redundancy", ["peer", "parity"])
 def test_replicas_reclaim_spare_slots(node_zygote: Zygote, tmp_path: Path, redundancy: str) -> None:
     with small_tmpfs(tmp_path / "memory", "64m", options="mode=700") as memory:
-        cluster = Cluster(2, zygote=node_zygote, durable_dir="off", redundancy=redundancy)
+        cluster = memory_only_cluster(node_zygote, redundancy)
         dirs = cluster["node-b"].dirs
         dirs.shm.rmdir()
         dirs.shm = memory / "shm"

@@ -57,6 +57,16 @@ def test_fresh_start_keeps_the_old_branch_until_it_commits(run_dirs: RunDirs, no
         assert len(slot_files(run_dirs, "job")) == 3
 
 
+def test_fresh_start_can_be_undone_from_memory(run_dirs: RunDirs, node_zygote: Zygote) -> None:
+    with start_daemon(run_dirs, node_zygote, durable=False) as daemon:
+        run_job(run_dirs, "job")
+        run_job(run_dirs, "job", steps=0, nbytes=2 * MIB, fresh=True)
+        daemon.restart()
+        daemon.request(RestoreRequest(job="job", step=2))
+        assert run_job(run_dirs, "job") == 2
+        assert len(slot_files(run_dirs, "job")) == 3
+
+
 @pytest.mark.parametrize(("size", "nbytes"), [("8m", MIB), ("11m", 2 * MIB)])
 def test_old_branch_yields_only_if_that_lets_training_start(
     run_dirs: RunDirs, node_zygote: Zygote, size: str, nbytes: int
