@@ -103,6 +103,11 @@ class DurableWriter:
             with contextlib.suppress(asyncio.TimeoutError):  # nobody says that a node is lost
                 await asyncio.wait_for(self._changed.wait(), LOOK_AGAIN)
 
+    def forget(self, job: str) -> None:
+        """Discard the state of a removed job, so that it does not affect a new job of the same name."""
+        for table in (self._warned, self.last_failure, self._given_up, self._named, self._partial, self._pinned):
+            table.pop(job, None)
+
     def problem(self, job: str) -> str:
         """Why nothing of a job becomes durable; empty: it does, as far as is known."""
         writes = [

@@ -271,6 +271,9 @@ class Restorer:
 
         `places`: the node of each rank that starts, whose memory is taken first; None: shards are wanted where they
         lie."""
+        for holdings in found.holdings.values():
+            if holdings.relocated:
+                raise UsageError(holdings.relocated)
         saved = {held.shard.rank for inventory in found.inventories for held in inventory.shards}
         problems = dict.fromkeys(one.durable_problem for one in found.holdings.values() if one.durable_problem)
         unread = [f"the durable tier could not be read: {problem}" for problem in problems]
