@@ -88,7 +88,7 @@ def test_pin_written_just_before_the_manifest_is_removed_holds(shm: Path, disk: 
 
 
 def test_object_deletion_is_visible_before_it_checks_for_pins(shm: Path, disk: Path) -> None:
-    seen = []
+    seen: list[bool] = []
 
     class Observed(ObjectTier):
         def tags(self, job: str) -> Sequence[Tag]:
