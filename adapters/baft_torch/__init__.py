@@ -13,14 +13,14 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from baft_client.session import Session
-from baft_torch._checkpointer import Checkpointer, optimizers_of
+from baft_torch._checkpointer import Checkpointer
 from baft_torch._cuda import CudaCopier
 from baft_torch._extra import ExtraState
 from baft_torch._group import identify
 from baft_torch._layout import Declared, JobLayout, LayoutSource
-from baft_torch._loader import LoaderState
 from baft_torch._models import ModelLike, ModelTree
 from baft_torch._state import TrainingState
+from baft_torch._unwrap import unwrap_optimizers
 from baftd.checkpoint.mesh import ParallelDescription
 from baftd.errors import UsageError
 from baftd.telemetry import get_logger
@@ -54,11 +54,11 @@ def attach(
     optimizer made.
 
     model: a module, or a list or dict of them (pipeline stages, a generator and its critic); plain, DDP, or sharded
-        by `fully_shard`. optimizer: one torch.optim.Optimizer, or several.
+        by `fully_shard`. optimizer: one torch.optim.Optimizer, a wrapper or container of optimizers, or several.
     schedule: of torch.distributed.pipelining; its stages name the tensors, and its waits are windows to copy in.
         What observes them is taken away by close().
-    dataloader: with state_dict() and load_state_dict(), such as StatefulDataLoader. extra: LR schedulers, GradScaler,
-        generators, dicts of data.
+    dataloader: with state_dict() and load_state_dict(), such as StatefulDataLoader; not needed with `ckpt.batches()`.
+    extra: LR schedulers, GradScaler, generators, dicts of data.
     rank, world: checked against process group and launcher; read from them when left out.
     strict: raise at the next call what is otherwise only logged (None: as in the settings). audit: compare every byte
         of every N-th snapshot at its fence. stable: patterns of buffers that do not change between updates.
@@ -77,8 +77,7 @@ def attach(
     Raises UsageError and its kin (UnsupportedTensor, StateTreeError, RankError, JobNameError, SettingsError,
     LayoutError).
     """
-    optimizers = optimizers_of(optimizer)
-    loader = None if dataloader is None else LoaderState(dataloader)
+    optimizers = unwrap_optimizers(optimizer)
     extras = ExtraState(extra)
     identity = identify(group, rank, world)
     session = Session.attach(
@@ -87,7 +86,7 @@ def attach(
     try:
         told = JobLayout(session.rank, session.world, _degrees(parallel, session), names, layout)
         models = ModelTree(model, schedule, world=session.world, layout=told)
-        state = TrainingState(models, optimizers, stable)
+        state = TrainingState(models, optimizers.optimizers, stable)
         session.stages, session.coordinates = models.stages, models.coordinates()
         for name, remark, count in state.remarks():
             get_logger("torch").bind(job=session.job, rank=session.rank).warning(
@@ -95,7 +94,7 @@ def attach(
             )
         if state.on_device:
             session.device = CudaCopier(state.device_tensor)
-        return Checkpointer(session, state, optimizers, loader, extras, group, schedule=schedule)
+        return Checkpointer(session, state, optimizers, dataloader, extras, group, schedule=schedule)
     except BaseException:
         session.close()
         raise

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -15,14 +15,19 @@ from baft_client.source import Resumed, Source
 from baft_torch import _rng
 from baft_torch._agreement import Agreement
 from baft_torch._common import Common
+from baft_torch._custom_state import CustomState
+from baft_torch._data import DataState
 from baft_torch._extra import ExtraState
 from baft_torch._hooks import UpdateHooks
-from baft_torch._loader import LoaderState
+from baft_torch._hyperparameters import Hyperparameters
 from baft_torch._observe import PipelineObserver
 from baft_torch._reshard import plan_reshard
+from baft_torch._restart_checks import RestartChecks
 from baft_torch._restore import differences, load
+from baft_torch._schedulers import saved_schedulers
 from baft_torch._state import TrainingState
 from baft_torch._tensors import is_dtensor
+from baft_torch._unwrap import OptimizerSet
 from baft_torch._waits import Waits
 from baftd.errors import FormatError, ModelMismatch, UsageError
 
@@ -40,26 +45,36 @@ class Checkpointer(LoopCheckpointer):
         self,
         session: Session,
         state: TrainingState,
-        optimizers: Sequence[Any],
-        loader: LoaderState | None,
+        optimizers: OptimizerSet,
+        loader: Any,
         extra: ExtraState,
         group: Any = None,
         *,
         schedule: Any = None,
     ) -> None:
-        self._hooks: UpdateHooks = UpdateHooks(optimizers, self._before_update)
+        for tree in state.optimizers:
+            tree.is_wrapper = tree.optimizer in optimizers.wrappers
+            given = optimizers.given[tree.index : tree.index + 1]
+            tree.attached_as = type(given[0]).__name__ if given else None
+        self._data = DataState(loader, self._say_once)
+        self._custom = CustomState(state, optimizers, self._say_once)
+        self._hooks: UpdateHooks = UpdateHooks(optimizers.optimizers, self._before_update, optimizers.wrappers)
         super().__init__(session, self._hooks, framework="torch")
         self._state = state
-        self._loader = loader
         self._extra = extra
-        self._generators = {**(loader.generators() if loader else {}), **extra.generators()}
-        self._optimizers = list(optimizers)
+        self._generators = {**(self._data.attached.generators() if self._data.attached else {}), **extra.generators()}
+        self._optimizers = optimizers.optimizers
+        self._wrappers = optimizers.wrappers
+        self._checked_registration = 0
+        self._next_extra_check = 0
+        self._saved_hyperparameters: bytes | None = None
+        self._resume_step = 0
         self._agreement = Agreement(group, world=session.world, timeout=session.settings.rendezvous_timeout)
         self.waits = Waits(
             session.windows,
             session.recorder,
             modules=state.models.given,
-            params=[param for each in optimizers for group in each.param_groups for param in group["params"]],
+            params=[param for each in self._optimizers for group in each.param_groups for param in group["params"]],
             pipeline=schedule is not None,
             device=state.on_device,
         )
@@ -70,8 +85,7 @@ class Checkpointer(LoopCheckpointer):
             self.waits.close()
             self._hooks.remove()
             raise
-        if loader is not None:
-            loader.watch(self.waits)
+        self._data.watch(self.waits)
         for name, nbytes in state.large_buffers():
             self._log.warning(
                 "large_buffer", name=name, bytes=nbytes,
@@ -79,20 +93,81 @@ class Checkpointer(LoopCheckpointer):
                 "does not change between two updates",
             )  # fmt: skip
 
+    def resume(
+        self,
+        *,
+        fresh: bool = False,
+        takeover: bool = False,
+        reshard: bool = False,
+        timeout: float | None = None,
+        keep: Iterable[str] = (),
+    ) -> int:
+        """Load the newest checkpoint and return the number of completed steps. See `LoopCheckpointer.resume`.
+
+        Args:
+            keep: hyperparameters, such as `("lr", "weight_decay")`, for which a value changed in the script replaces
+                the checkpoint's. A scheduler continues from its saved position with the new base rate.
+
+        Raises:
+            UsageError: `keep` has a name that no optimizer, scheduler or `extra` dict uses.
+        """
+        if self._step is not None:
+            raise UsageError("resume() was called twice.")
+        self._state.models.shard()
+        self._state.follow()
+        extra, optimizers = self._extra.objects, [*self._optimizers, *self._wrappers]
+        self._hyperparameters = Hyperparameters(self._optimizers, saved_schedulers(extra, optimizers), extra, keep)
+        self._checks = RestartChecks(self._state, extra, optimizers)
+        self._report(self._checks.schedulers())
+        step = super().resume(fresh=fresh, takeover=takeover, reshard=reshard, timeout=timeout)
+        self._report(self._hyperparameters.reconcile(self._saved_hyperparameters))
+        self._resume_step = self._data.resumed(step)
+        return self._resume_step
+
+    def batches(self, loader: Any, epochs: int) -> Iterator[Any]:
+        """Iterate over the batches that the job has not trained yet. Call it after `resume()`.
+
+        Each `step()` marks all batches yielded so far as trained, so a step may consume several. Samplers and datasets
+        with `set_epoch()` receive the current epoch.
+
+        Args:
+            loader: a DataLoader, a StatefulDataLoader, one prepared by Accelerate, or another re-iterable object.
+            epochs: total number of epochs of the job, including those of earlier calls and runs.
+
+        Raises:
+            UsageError: `resume()` was not called, or an argument is invalid.
+        """
+        if self._step is None:
+            raise UsageError("batches() was called before resume().", hint="Call ckpt.resume() once, before the loop.")
+        return self._data.batches(loader, epochs, self.waits)
+
+    @property
+    def epoch(self) -> int:
+        """Return the current epoch of `batches()`, counted from 0. After the loop, this is the number of epochs."""
+        return self._data.cursor.epoch
+
+    @property
+    def steps(self) -> int:
+        """Return the number of steps completed since the job began, or 0 before `resume()`."""
+        return super().steps if self._since_resume else self._resume_step or super().steps
+
+    def _report(self, findings: Iterable[tuple[str, str]]) -> None:
+        for event, message in findings:
+            self._say_once(event, message)
+
     def _detach(self) -> None:
         if self._observer is not None:
             self._observer.detach()
         self._hooks.remove()
         self.waits.close()
-        if self._loader is not None:
-            self._loader.disarm()
-            self._loader.unwatch()
+        self._data.close()
 
     # ------------------------------------------------------------ boundary and fence
 
     def _pass(self, step: int) -> None:
-        if self._loader is not None:
-            self._loader.disarm()
+        self._data.step()
+        if not self._since_resume:
+            self._report(self._checks.schedulers())
         super()._pass(step)
 
     def _passing(self) -> None:
@@ -103,7 +178,13 @@ class Checkpointer(LoopCheckpointer):
         super()._before_update()
 
     def _collect(self) -> Sequence[Source]:
-        return self._state.refresh()
+        sources = self._state.refresh()
+        if self._checked_registration != self._state.registrations:
+            with _rng.preserved(self._generators):
+                self._custom.check()
+            self._report(self._checks.structure())
+            self._checked_registration = self._state.registrations
+        return sources
 
     def _identities(self) -> Iterable[tuple[int, ...]]:
         return self._state.identities()
@@ -129,24 +210,26 @@ class Checkpointer(LoopCheckpointer):
         small = self._state.small()
         small["format"] = FORMAT
         # The loader comes first: asking some for their state draws random numbers.
-        if self._loader is not None:
-            small["loader"] = self._loader.state()
+        small.update(self._data.state())
         small["extra"] = self._extra.state()
+        if self._since_resume >= self._next_extra_check:
+            self._next_extra_check = 16 * self._since_resume
+            with _rng.preserved(self._generators):
+                self._report(self._checks.extras(small["extra"]))
+        if custom := self._custom.state():
+            small["custom"] = custom
+        small["hyperparameters"] = self._hyperparameters.record
         small["rng"] = _rng.capture(self._generators)
         return small
 
     def _small_in_between(self) -> dict[str, object]:
         """A run that is not resumed would not be asked at this step, and both must draw the same random numbers."""
-        before = _rng.capture(self._generators)
-        try:
+        with _rng.preserved(self._generators):
             return self._small()
-        finally:
-            _rng.restore(before, self._generators)
 
     # ------------------------------------------------------------ restore
 
     def _load(self, resumed: Resumed) -> None:
-        self._state.models.shard()
         if resumed.shards is not None:
             self._load_shards(resumed.shards)
         else:
@@ -155,16 +238,18 @@ class Checkpointer(LoopCheckpointer):
     def _load_image(self, image: Any) -> None:
         """What this rank saved, as it is."""
         small = _known_format(image.small)
-        if (self._loader is None) != ("loader" not in small):
+        if not self._data.matches(small):
             had = "a" if "loader" in small else "no"
             raise ModelMismatch(f"the checkpoint was saved with {had} data loader attached, and this run differs.")
+        self._custom.prepare_load(small.get("custom", {}))
         load(image, self._state, small)
+        for tree in self._state.optimizers[len(small["optimizers"]) :]:
+            if not tree.state:
+                self._say_once("state_not_loaded", f"the checkpoint has no state for the wrapped {tree.kind}")
+        self._custom.load(small.get("custom", {}))
+        self._saved_hyperparameters = small.get("hyperparameters")
         self._extra.load(small.get("extra", {}))
-        put_back = self._put_back(small["rng"])
-        if self._loader is None:
-            put_back()
-        else:
-            self._loader.load(small["loader"], put_back)
+        self._data.load(small, self._put_back(small["rng"]))
         image.verify_rest()
 
     def _load_shards(self, shards: SavedShards) -> None:
@@ -181,10 +266,17 @@ class Checkpointer(LoopCheckpointer):
             self._state,
             rank=self.rank,
             extra=self._extra.names,
-            loader=self._loader is not None,
+            loader=self._data.attached is not None,
             agreement=self._agreement,
         )
+        self._custom.prepare_load({name for small in smalls.values() for name in small.get("custom", {})})
         plan.apply(self._state)
+        self._custom.load(plan.common.custom)
+        nearest = smalls[self.rank % shards.world]
+        if [each["params"] for each in nearest["optimizers"]] == [t.names_of_groups for t in self._state.optimizers]:
+            self._saved_hyperparameters = nearest.get("hyperparameters")
+        if "batches" in nearest:
+            self._data.cursor.load(nearest["batches"], None)
         for sentence in plan.said:
             self._say_once("reshard", sentence)
         self._load_common(plan.common)
@@ -194,7 +286,7 @@ class Checkpointer(LoopCheckpointer):
         """Whether this rank is laid out as the one was that saved `image`."""
         self._state.rebuild()
         return (
-            (self._loader is None) == ("loader" not in small)
+            self._data.matches(small)
             and set(small.get("extra", {})) == self._extra.names
             and not differences(image, self._state, small)
         )
@@ -211,10 +303,7 @@ class Checkpointer(LoopCheckpointer):
                 carried["generators"] = {**now.get("generators", {}), **carried["generators"]}
             self._put_back({**now, **carried})()
 
-        if self._loader is None or common.loader is None:
-            put_back()
-        else:
-            self._loader.load(common.loader, put_back)
+        self._data.load({} if common.loader is None else {"loader": common.loader, "extra": common.extra}, put_back)
 
     def _say_not_carried(self, shards: SavedShards, common: Common) -> None:
         self._not_carried = common.not_carried
@@ -251,20 +340,3 @@ def _holds_something(grad: torch.Tensor) -> bool:
     """Whether the part of a gradient that this rank holds is not all zero. Asks no other rank."""
     local = grad._local_tensor if is_dtensor(grad) else grad
     return local.layout is not torch.strided or bool(local.count_nonzero())
-
-
-def optimizers_of(value: Any) -> list[Any]:
-    """The optimizers that attach() was given: one, or several in a list or dict. UsageError for anything else."""
-    if isinstance(value, Mapping):
-        value = list(value.values())
-    found = list(value) if isinstance(value, Sequence) else [value]
-    for optimizer in found:
-        if not isinstance(optimizer, torch.optim.Optimizer):
-            raise UsageError(
-                f"optimizer is a {type(optimizer).__name__}, not a torch.optim.Optimizer, so it fires no hook.",
-                hint="Derive it from torch.optim.Optimizer, or put its tensors into a module and call ckpt.fence() "
-                "before each update.",
-            )
-    if len({id(optimizer) for optimizer in found}) != len(found):
-        raise UsageError("one optimizer was given to attach() twice.")
-    return found

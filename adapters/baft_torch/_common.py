@@ -21,6 +21,7 @@ class Common:
     """Small state for a rank of the new layout. Values are as saved (typed trees)."""
 
     extra: dict[str, Any] = field(default_factory=dict)
+    custom: dict[str, Any] = field(default_factory=dict)
     modules: dict[str, Any] = field(default_factory=dict)
     """Extra states of modules by the module's name in the new layout."""
     rng: dict[str, Any] = field(default_factory=dict)
@@ -61,6 +62,7 @@ def common_state(
     """
     found = Common()
     _each(found, "extra", found.extra, {rank: small.get("extra", {}) for rank, small in smalls.items()})
+    _each(found, "custom", found.custom, {rank: small.get("custom", {}) for rank, small in smalls.items()})
     states: dict[str, Any] = {}
     wanted = {rank: {k: v for k, v in items.items() if k in modules} for rank, items in saved_modules.items()}
     _each(found, "modules", states, wanted)

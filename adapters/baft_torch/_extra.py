@@ -33,6 +33,11 @@ class ExtraState(PlainExtraState):
         others = {name: value for name, value in given.items() if name not in self._generators}
         super().__init__(others, to_tree=to_tree, from_tree=from_tree)
 
+    @property
+    def objects(self) -> Mapping[str, Any]:
+        """Return the attached values by name, without generators."""
+        return self._values
+
     def generators(self) -> dict[str, torch.Generator]:
         """Generators among the values: they are saved with the other random numbers."""
         return {f"extra.{name}": value for name, value in self._generators.items()}

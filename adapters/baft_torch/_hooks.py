@@ -7,6 +7,8 @@ begins when the closure first returns: until then it only computes a loss.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import wraps
+from types import MethodType
 from typing import Any
 
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
@@ -17,18 +19,40 @@ __all__ = ["UpdateHooks"]
 class UpdateHooks:
     """Counts updates and calls `fence` before each one begins. `fence` must not raise."""
 
-    def __init__(self, optimizers: Sequence[Any], fence: Callable[[], None]) -> None:
+    def __init__(self, optimizers: Sequence[Any], fence: Callable[[], None], wrappers: Sequence[Any] = ()) -> None:
+        """Install the hooks. Updates inside the hooked `step()` of one of `wrappers` count as one."""
         self.updates = 0
         """Updates begun, of all attached optimizers together."""
         self.hooked = False
         """A hook has fired since `forget()`."""
-        self._ids = {id(optimizer) for optimizer in optimizers}
+        self._wrappers = {id(wrapper) for wrapper in wrappers}
+        self._ids = {id(optimizer) for optimizer in optimizers} | self._wrappers
         self._open: set[int] = set()
         self._fence = fence
         self._handles = [
             register_optimizer_step_pre_hook(self._before),
             register_optimizer_step_post_hook(self._after),
         ]
+        # torch adds its hooks to step() in Optimizer.__init__(), which a subclass may not have called.
+        self._patched = [
+            (each, vars(each).get("step"))
+            for each in optimizers
+            if id(each) not in self._wrappers and not hasattr(each, "_optimizer_step_pre_hooks")
+        ]
+        for optimizer, _ in self._patched:
+            self._patch_step(optimizer)
+
+    def _patch_step(self, optimizer: Any) -> None:
+        original = optimizer.step
+
+        @wraps(original)
+        def step(*args: Any, **kwargs: Any) -> Any:
+            args, kwargs = self._before(optimizer, args, kwargs) or (args, kwargs)
+            result = original(*args[1:], **kwargs)
+            self._after(optimizer, args, kwargs)
+            return result
+
+        optimizer.step = MethodType(step, optimizer)
 
     @property
     def inside(self) -> bool:
@@ -52,6 +76,11 @@ class UpdateHooks:
         """Take the hooks away."""
         for handle in self._handles:
             handle.remove()
+        while self._patched:
+            optimizer, step = self._patched.pop()
+            del optimizer.step
+            if step is not None:
+                optimizer.step = step
 
     def _before(self, optimizer: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         if id(optimizer) not in self._ids:
@@ -79,7 +108,8 @@ class UpdateHooks:
 
     def _begin(self, optimizer: int) -> None:
         self._fence()
-        self.updates += 1
+        if not self._wrappers or self._open.isdisjoint(self._wrappers):
+            self.updates += 1
         self.hooked = True
         self._open.add(optimizer)
 

@@ -12,20 +12,26 @@ training thread itself, which is work and no wait.
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 import torch
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, IterableDataset, RandomSampler, SubsetRandomSampler, WeightedRandomSampler
 
-from baft_torch._small import from_tree, to_tree
+from baft_torch._small import from_tree, to_tree, walk_values
 from baftd.errors import UsageError
 from baftd.pipeline.events import EventKind
 
 if TYPE_CHECKING:
     from baft_torch._waits import Waits
 
-__all__ = ["LoaderState"]
+__all__ = [
+    "USE_BATCHES", "LoaderState", "base_loader", "components", "generators_of", "has_state", "length_of",
+    "stream_is_stateless", "unsaved_sampler", "watch_loader",
+]  # fmt: skip
+
+USE_BATCHES = "Iterate with `for batch in ckpt.batches(loader, epochs)`"
+_STREAM_KEYS = (".dataset_state", ".dataset_iter_state")
 
 
 class LoaderState:
@@ -35,22 +41,22 @@ class LoaderState:
         """Raises UsageError for a loader that cannot say where it is."""
         self._loader = loader
         self._disarm: Callable[[], None] | None = None
-        self._unwatch: Callable[[], None] | None = None
-        missing = [name for name in ("state_dict", "load_state_dict") if not callable(getattr(loader, name, None))]
+        self._base = base_loader(loader)
+        self._yielded = 0
+        self._batches_per_step = 1
+        self.skip_empty_pass: Callable[[], bool] | None = None
+        """Decides whether to start the next epoch if the first pass after a resume would be empty."""
+        missing = [name for name in ("state_dict", "load_state_dict") if not callable(getattr(self._base, name, None))]
         if missing:
             raise UsageError(
                 f"dataloader is a {type(loader).__name__} without {' and '.join(missing)}: its position in the data "
                 "cannot be saved.",
-                hint="Use torchdata's StatefulDataLoader, which takes the arguments of DataLoader.",
+                hint=f"{USE_BATCHES} and leave dataloader= out.",
             )
 
     def generators(self) -> dict[str, torch.Generator]:
         """Generators of the loader and its sampler: they belong to the state of random numbers."""
-        found = {
-            "loader": getattr(self._loader, "generator", None),
-            "sampler": getattr(getattr(self._loader, "sampler", None), "generator", None),
-        }
-        return {name: each for name, each in found.items() if isinstance(each, torch.Generator)}
+        return generators_of(self._loader)
 
     def state(self) -> dict[str, object]:
         """Where the loader is: the batches it has handed out, and no further."""
@@ -58,7 +64,41 @@ class LoaderState:
             # Asking it would make its iterator, which draws random numbers that training would not have drawn.
             state = getattr(self._loader, "next_iter_state", None)
             return {"iterated": False, "position": None if state is None else to_tree(state, "dataloader")}
-        return {"iterated": True, "position": to_tree(self._loader.state_dict(), "dataloader")}
+        saved = {"iterated": True, "position": to_tree(self._loader.state_dict(), "dataloader")}
+        if self._batches_per_step > 1:
+            saved["batches_per_step"] = self._batches_per_step
+        if self._base is not self._loader:  # Accelerate passes its own epoch count to set_epoch()
+            last_batch = self._loader.end_of_dataloader and self._loader.gradient_state.in_dataloader
+            saved["iteration"] = self._loader.iteration + last_batch
+        return saved
+
+    def step(self) -> None:
+        """Record a step boundary."""
+        self.disarm()
+        yielded = getattr(getattr(self._base, "_iterator", None), "_num_yielded", 0)
+        self._batches_per_step = max(self._batches_per_step, yielded - self._yielded)
+        self._yielded = yielded
+
+    @property
+    def started(self) -> bool:
+        """Return True if the script has created an iterator. One created only by `state_dict()` does not count."""
+        unused = getattr(self._loader, "_initial_iter_for_state_dict", False)
+        return getattr(self._loader, "_iterator", None) is not None and not unused
+
+    def steps_per_epoch(self) -> set[int]:
+        """Return the possible numbers of steps per epoch: a last, partial accumulation may or may not be a step."""
+        length = length_of(self._loader) or 0
+        return {length // self._batches_per_step, -(-length // self._batches_per_step)}
+
+    def at_last_batch(self, step: int) -> bool:
+        """Return True if the position loaded for `step` is right after an epoch's last batch."""
+        length = length_of(self._loader)
+        if not length or self._base is not self._loader:
+            return False
+        if not isinstance(self._loader, DataLoader):
+            return step % length == 0
+        state = getattr(self._loader, "next_iter_state", None) or {}
+        return self._yielded == length and not state.get("_iterator_finished")
 
     def load(self, saved: Mapping[str, Any], put_back: Callable[[], None]) -> None:
         """Set the position. `put_back`, which restores random numbers, is called now, and again when the next iterator
@@ -66,13 +106,17 @@ class LoaderState:
 
         Raises UsageError if an iterator exists already: it would go on from where it is.
         """
-        if getattr(self._loader, "_iterator", None) is not None:
+        if self.started:
             raise UsageError(
                 "the data loader was iterated before resume(), so its position cannot be set.",
                 hint="Call iter(dataloader) after ckpt.resume().",
             )
         if saved["position"] is not None:
             self._loader.load_state_dict(from_tree(saved["position"]))
+        self._yielded = _batches_yielded(getattr(self._base, "next_iter_state", None) or {})
+        self._batches_per_step = saved.get("batches_per_step", 1)
+        if "iteration" in saved:
+            self._loader.iteration = saved["iteration"]
         put_back()
         if saved["iterated"]:
             self._arm(put_back)
@@ -83,28 +127,8 @@ class LoaderState:
             self._disarm()
             self._disarm = None
 
-    def watch(self, waits: Waits) -> None:
-        """Tell `waits` when the training thread waits for a batch, of the iterator that exists or of a later one."""
-        loader = self._loader
-        if not isinstance(loader, DataLoader):  # of another one nobody knows whether it waits or works
-            return
-        make = loader._get_iterator
-
-        def made() -> Any:
-            return _watched(make(), waits)
-
-        if getattr(loader, "_iterator", None) is not None:
-            _watched(loader._iterator, waits)
-        self._unwatch = _override(loader, "_get_iterator", made)
-
-    def unwatch(self) -> None:
-        """Watch no more. Iterators that exist go on, unwatched."""
-        if self._unwatch is not None:
-            self._unwatch()
-            self._unwatch = None
-
     def _arm(self, put_back: Callable[[], None]) -> None:
-        loader = self._loader
+        loader = self._base
         if isinstance(loader, DataLoader):
             # `DataLoader.__iter__` makes its iterator with self._get_iterator(). StatefulDataLoader calls it twice
             # where the saved epoch had ended; numbers belong between the two, as in the run that was saved.
@@ -114,6 +138,8 @@ class LoaderState:
                 self.disarm()
                 iterator = make()
                 put_back()
+                if self.skip_empty_pass is not None and self.skip_empty_pass():
+                    next(iterator, None)  # StatefulDataLoader.__iter__ replaces a finished iterator
                 return iterator
 
             self._disarm = _override(loader, "_get_iterator", made)
@@ -129,6 +155,8 @@ class LoaderState:
             self.disarm()
             iterator = begin(which)
             put_back()
+            if self.skip_empty_pass is not None and self.skip_empty_pass():
+                return _first_nonempty_pass(iterator, loader)
             return iterator
 
         own = "__iter__" in kind.__dict__
@@ -144,6 +172,89 @@ class LoaderState:
         except (AttributeError, TypeError):  # a type that cannot be patched
             return
         self._disarm = disarm
+
+
+def base_loader(loader: Any) -> Any:
+    """Return the DataLoader inside one of Accelerate's loaders, or else `loader` itself."""
+    return loader.base_dataloader if hasattr(loader, "end_of_dataloader") else loader
+
+
+def has_state(loader: Any) -> bool:
+    """Return True if the loader can save and load its position."""
+    return all(callable(getattr(base_loader(loader), name, None)) for name in ("state_dict", "load_state_dict"))
+
+
+def length_of(loader: Any) -> int | None:
+    """Return the number of batches per epoch, or None if it is unknown."""
+    try:
+        return len(loader)
+    except (TypeError, NotImplementedError):
+        return None
+
+
+def components(loader: Any) -> dict[str, Any]:
+    """Return the loader and its nested samplers and datasets by path."""
+    found = [("loader", loader)]
+    for path, part in found:
+        for name in ("sampler", "batch_sampler", "dataset", "iterable"):  # tqdm keeps its loader in `iterable`
+            child = getattr(base_loader(part) if part is loader else part, "__dict__", {}).get(name)
+            if child is not None and all(child is not each for _, each in found):
+                found.append((name if part is loader else f"{path}.{name}", child))
+    return dict(found)
+
+
+def generators_of(loader: Any) -> dict[str, torch.Generator]:
+    """Return the generators of the loader's components by path."""
+    parts = {**components(loader), "sampler": getattr(loader, "sampler", None)}
+    found = {path: getattr(part, "generator", None) for path, part in parts.items()}
+    return {path: each for path, each in found.items() if isinstance(each, torch.Generator)}
+
+
+def unsaved_sampler(loader: Any) -> Any:
+    """Return a sampler whose order a StatefulDataLoader may be unable to restore, or None."""
+    if not isinstance(loader, DataLoader):
+        return None
+    for path, part in components(loader).items():
+        if not path.endswith("sampler") or has_state(part) or hasattr(part, "set_epoch"):
+            continue
+        custom = type(part).__module__.partition(".")[0] not in ("torch", "torchdata", "accelerate", "builtins")
+        if custom or isinstance(part, RandomSampler | SubsetRandomSampler | WeightedRandomSampler):
+            return part
+    return None
+
+
+def stream_is_stateless(loader: Any, state: object) -> bool:
+    """Return True if a StatefulDataLoader's `state` holds nothing of its IterableDataset."""
+    if not hasattr(loader, "next_iter_state") or not isinstance(loader.dataset, IterableDataset):
+        return False
+    return all(item is None for path, item in walk_values(state) if path.endswith(_STREAM_KEYS))
+
+
+def watch_loader(loader: Any, waits: Waits) -> Callable[[], None]:
+    """Report waits for the loader's workers to `waits`. Return a function that undoes this for future iterators."""
+    loader = base_loader(loader)
+    if not isinstance(loader, DataLoader):  # other loaders may be computing instead of waiting
+        return lambda: None
+    make = loader._get_iterator
+    if getattr(loader, "_iterator", None) is not None:
+        _watched(loader._iterator, waits)
+    return _override(loader, "_get_iterator", lambda: _watched(make(), waits))
+
+
+def _batches_yielded(state: Mapping[str, Any]) -> int:
+    """Read the position within the epoch from the state of a StatefulDataLoader."""
+    if "_snapshot" in state:
+        return int(state["_snapshot"]["_snapshot_step"] + state["_steps_since_snapshot"])
+    return int(state.get("_num_yielded", 0))
+
+
+def _first_nonempty_pass(iterator: Iterator[Any], loader: Any) -> Iterator[Any]:
+    end, empty = object(), True
+    while (batch := next(iterator, end)) is not end:
+        empty = False
+        yield batch
+    if empty:
+        yield from loader
 
 
 def _is_untouched(loader: Any) -> bool:

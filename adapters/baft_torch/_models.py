@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from operator import getitem, is_
 from typing import Any, TypeAlias
 
 import torch
@@ -70,11 +71,13 @@ class ModelTree:
         self._roots = [self._root(prefix, module) for prefix, module in modules]
         self._parameters: dict[str, Named] = {}
         self._holders: list[tuple[dict[str, Any], int]] = []
-        self._slots: list[tuple[dict[str, Any], str, torch.Tensor]] = []
+        self._slots: list[tuple[dict[str, Any], str, object]] = []
         self._extra: list[tuple[str, nn.Module]] = []
         self._buffers: list[tuple[str, dict[str, Any], str, Origin]] = []
         self.broadcast_buffers: list[str] = []
         """Buffers that DistributedDataParallel copies from its first rank to all, before each forward."""
+        self._holder_columns: list[list[Any]] = []
+        self._slot_columns: list[list[Any]] = []
         self.shard()
         self.walk()
 
@@ -95,14 +98,20 @@ class ModelTree:
         for root in self._roots:
             for path, module in root.module.named_modules(remove_duplicate=False):
                 self._visit(root, path, module, before)
+        self._local_paths = {*self._paths.values(), *(f"{name}._extra_state" for name, _ in self._extra)}
+        # `changed()` runs at every snapshot; columns let it compare without a Python loop.
+        self._holder_columns = [[each[i] for each in self._holders] for i in range(2)]
+        self._slot_columns = [[each[i] for each in self._slots] for i in range(3)]
 
     def _visit(self, root: _Root, path: str, module: nn.Module, before: dict[str, Named]) -> None:
         inner = ".".join(part for part in path.split(".") if part and part not in _WRAPPERS)
         inner = f"{inner}." if inner else ""
         for holder in (module._parameters, module._buffers, module._modules):
             self._holders.append((holder, len(holder)))
+        self._slots += [(module._modules, key, child) for key, child in module._modules.items()]
         for key, held in module._parameters.items():
             if held is None:
+                self._slots.append((module._parameters, key, None))
                 continue
             parameter: torch.Tensor = held
             name = self._name(root, inner + key, parameter)
@@ -114,12 +123,22 @@ class ModelTree:
             ignored = f"{path}.{key}".lstrip(".") in root.ignored
             self._parameters[name] = Named(name, parameter, root.alone if ignored else root.origin)
         for key, buffer in module._buffers.items():
-            if buffer is not None and key not in module._non_persistent_buffers_set:
+            if key in module._non_persistent_buffers_set:
+                continue
+            if buffer is None:
+                self._slots.append((module._buffers, key, None))
+            else:
                 name = self._name(root, inner + key, buffer)
                 self._buffers.append((name, module._buffers, key, root.alone))
                 if root.broadcast and f"{path}.{key}".lstrip(".") not in root.ignored:
                     self.broadcast_buffers.append(name)
         if type(module).get_extra_state is not nn.Module.get_extra_state:
+            if getattr(module.set_extra_state, "__func__", None) is nn.Module.set_extra_state:
+                raise UsageError(
+                    f"{type(module).__name__} defines get_extra_state() but not set_extra_state(), so its "
+                    "checkpoints could not be loaded.",
+                    hint="Define set_extra_state().",
+                )
             self._extra.append(((root.prefix + inner).rstrip("."), module))
 
     def _name(self, root: _Root, path: str, tensor: torch.Tensor) -> str:
@@ -134,10 +153,29 @@ class ModelTree:
 
     def changed(self) -> bool:
         """Whether a parameter or a buffer was added, removed or replaced since `walk()`."""
-        return any(len(holder) != count for holder, count in self._holders) or any(
+        containers, counts = self._holder_columns
+        if list(map(len, containers)) != counts:
+            return True
+        holders, keys, values = self._slot_columns
+        try:
+            if all(map(is_, map(getitem, holders, keys), values)):
+                return False
+        except KeyError:
+            return True
+        return any(
             holder.get(key) is not tensor and not (is_dtensor(tensor) and not is_dtensor(holder.get(key)))
             for holder, key, tensor in self._slots
         )
+
+    @property
+    def roots(self) -> dict[str, nn.Module]:
+        """Return the attached modules by name, without DDP and compile wrappers."""
+        return {root.prefix.rstrip("."): root.module for root in self._roots}
+
+    def is_saved(self, root: str, key: str) -> bool:
+        """Return True if `key` in the `state_dict()` of `roots[root]` names a tensor or extra state found here."""
+        path = ".".join([root, *(part for part in key.split(".") if part not in _WRAPPERS)])
+        return path in self._local_paths
 
     def parameters(self) -> list[Named]:
         """Every parameter under each of its names (tied ones have several)."""

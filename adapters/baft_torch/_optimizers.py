@@ -2,7 +2,8 @@
 
 torch makes an optimizer's state lazily, at the first update of each parameter, as a dict for every parameter. Values
 of that dict that are tensors are declared one by one and copied in the windows; numbers, None and containers are
-small state, where a tensor inside a container leaves a reference to its name.
+small state, where a tensor inside a container leaves a reference to its name. Sparse tensors change size at every
+step, so they are small state too.
 """
 
 from __future__ import annotations
@@ -14,7 +15,8 @@ from typing import Any
 import torch
 
 from baft_torch._small import KIND, to_tree
-from baft_torch._tensors import is_dtensor, plain
+from baft_torch._tensors import is_dtensor, is_sparse, plain
+from baft_torch._unwrap import inner_optimizers, is_zero
 from baftd.errors import UsageError
 
 __all__ = ["MOVING", "OptimizerTree", "StateTensor", "placement_of"]
@@ -41,6 +43,12 @@ class OptimizerTree:
         self.optimizer = optimizer
         self.whole = isinstance(optimizer, torch.optim.LBFGS)
         """Everything is small state: the tree of its tensors differs from step to step."""
+        self.is_wrapper = False
+        """The optimizer contains other optimizers, which have their own trees."""
+        self.attached_as: str | None = type(optimizer).__name__
+        """Class of the object passed to attach(), which older checkpoints record. None for a further inner one."""
+        self.custom_format = False
+        """`load_state_dict()` needs more than "state" and "param_groups"."""
         self.params: list[tuple[str, torch.Tensor]] = []
         self.tensors: list[StateTensor] = []
         self._name_of = name_of
@@ -51,8 +59,9 @@ class OptimizerTree:
         self._nested: list[torch.Tensor] = []
         self._odd: dict[str, Any] = {}
         self._ids: list[int] = []
+        self._state_ids: list[int] = []
         self._moved = 0
-        self._zero = any(kind.__name__ == "ZeroRedundancyOptimizer" for kind in type(optimizer).__mro__)
+        self._zero = is_zero(optimizer)
         if self._zero and getattr(optimizer, "_overlap_with_ddp", False):
             raise UsageError(
                 f"optimizer {index} is a ZeroRedundancyOptimizer with overlap_with_ddp=True: it updates parameters "
@@ -97,6 +106,7 @@ class OptimizerTree:
             self._groups.append(names)
             self.params += zip(names, group["params"], strict=True)
         self._ids = self._param_ids()
+        self._state_ids = list(map(id, state.values()))
         if self.whole:
             return
         for name, param in self.params:
@@ -108,7 +118,7 @@ class OptimizerTree:
         self._dicts.append((state, len(state)))
         for key, value in state.items():
             path = f"{self.prefix}{name}.{key}"
-            if isinstance(value, torch.Tensor) and isinstance(key, str):
+            if isinstance(value, torch.Tensor) and isinstance(key, str) and not is_sparse(value):
                 self._add(path, value, param, name)
                 self._slots.append((state, key, value))
                 continue
@@ -140,7 +150,7 @@ class OptimizerTree:
             state.get(key) is not tensor for state, key, tensor in self._slots
         ):
             return True
-        if len(self.state) > len(self._dicts) and self._unseen():
+        if list(map(id, self.state.values())) != self._state_ids and self._dicts_replaced():
             return True
         if not self._others:
             self._moved = 0
@@ -151,10 +161,15 @@ class OptimizerTree:
             self._moved = 0
         return not same
 
-    def _unseen(self) -> bool:
-        seen = {id(state) for state, _ in self._dicts}
+    def _dicts_replaced(self) -> bool:
+        """Return True if per-parameter dicts were added, removed or replaced, as `load_state_dict()` does."""
         state = self.state
-        return any(id(state.get(param)) not in seen for _, param in self.params if param in state)
+        return [id(state[param]) for _, param in self.params if param in state] != [id(d) for d, _ in self._dicts]
+
+    def _only_delegates(self) -> bool:
+        """Return True if a wrapper has no state or learning rates apart from those of its inner optimizers."""
+        inner = {id(group) for each in inner_optimizers(self.optimizer) for group in getattr(each, "param_groups", ())}
+        return not self.state and all(id(group) in inner or "lr" not in group for group in self.optimizer.param_groups)
 
     def _param_ids(self) -> list[int]:
         return [id(param) for group in self.optimizer.param_groups for param in group["params"]]
@@ -171,9 +186,14 @@ class OptimizerTree:
                 for g, group in enumerate(self.optimizer.param_groups)
             ],
         }
+        if self.is_wrapper:
+            found["wrapper"] = "stateless" if self._only_delegates() else "stateful"
         if self.whole:
-            names = dict(enumerate(name for name, _ in self.params))
-            packed = self.optimizer.state_dict()["state"]
+            names: dict[Any, str] = dict(enumerate(name for name, _ in self.params))
+            if self.is_wrapper:
+                packed = {name: self.state[param] for name, param in self.params if param in self.state}
+            else:
+                packed = self.optimizer.state_dict()["state"]
             found["whole"] = {names.get(key, key): to_tree(v, f"{where}.state.{key}") for key, v in packed.items()}
             return found
         other: dict[str, dict[Any, Any]] = {}
@@ -225,7 +245,8 @@ def _spell(placement: Any) -> list[Any]:
 def _inside(value: object, path: str) -> Iterator[tuple[str, torch.Tensor]]:
     """Tensors within a container, with their names."""
     if isinstance(value, torch.Tensor):
-        yield path, value
+        if not is_sparse(value):
+            yield path, value
     elif isinstance(value, dict):
         for key, item in value.items():
             yield from _inside(item, f"{path}.{key}")
@@ -236,7 +257,7 @@ def _inside(value: object, path: str) -> Iterator[tuple[str, torch.Tensor]]:
 
 def _with_references(value: object, path: str) -> object:
     """`value` with each tensor within replaced by a reference to its name."""
-    if isinstance(value, torch.Tensor):
+    if isinstance(value, torch.Tensor) and not is_sparse(value):
         return {KIND: "reference", "value": path}
     if type(value) is dict:
         return {key: _with_references(item, f"{path}.{key}") for key, item in value.items()}

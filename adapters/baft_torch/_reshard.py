@@ -95,6 +95,8 @@ def plan_reshard(
     problems += _plan_model(plan, state)
     if not saved.whole:
         for tree in state.optimizers:
+            if tree.is_wrapper:  # a stateless one needs nothing; a stateful one is reported below
+                continue
             planned, wrong = plan_tree(saved, state, tree)
             plan.trees.append(planned)
             problems += wrong
@@ -269,7 +271,9 @@ def _plan_small(
     problems += [f"extra {name} was saved and is not attached" for name in sorted(saved - set(extra))]
     problems += [f"extra {name} is attached and was not saved" for name in sorted(set(extra) - saved)]
     had = any("loader" in small for small in smalls.values())
-    if had != loader:
+    if any(each.get("wrapper") == "stateful" for small in smalls.values() for each in small.get("optimizers", [])):
+        problems.append("an optimizer wrapper with its own state or parameter groups cannot be resharded")
+    if had != loader and (had or not any("batches" in small for small in smalls.values())):
         problems.append(f"it was saved with {'a' if had else 'no'} data loader attached, and this run differs")
     bases = {
         rank: {plan.saved.base_of(name, rank): value for name, value in small.get("modules", {}).items()}

@@ -88,7 +88,7 @@ def plan_tree(saved: SavedState, state: TrainingState, tree: OptimizerTree) -> t
         if not places:
             problems.append(f"{what} has the parameter {name}, which no saved optimizer had")
             continue
-        kinds = {place.kind for place in places} - {tree.kind}
+        kinds = {place.kind for place in places} - {tree.kind, tree.attached_as}
         if kinds:
             problems.append(f"{name} was held by {' and '.join(sorted(kinds))} and is held by {tree.kind}")
             continue

@@ -7,7 +7,8 @@ tensors that already hold the saved bytes: no dummy update, and nothing points i
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Mapping, Sequence
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, Protocol
 
@@ -26,7 +27,10 @@ from baftd.checkpoint.ranges import row_major
 from baftd.checkpoint.shard import TensorEntry
 from baftd.errors import FormatError, ModelMismatch
 
-__all__ = ["Image", "differences", "install", "load", "model_items", "owner_of", "placement", "with_tensors"]
+__all__ = [
+    "Image", "differences", "install", "keep_exact", "load", "model_items", "owner_of", "placement",
+    "preserve_containers", "with_tensors",
+]  # fmt: skip
 
 
 class Image(Protocol):
@@ -109,7 +113,7 @@ def load(image: Image, state: TrainingState, small: Mapping[str, Any]) -> None:
         raise ModelMismatch(
             f"the checkpoint is not of this model and optimizer: {'; '.join(found)}.",
             hint="Start with the model that was saved; if it is the same one laid out in another way, "
-            "resume(reshard=True) cuts it anew; or start with resume(fresh=True) under another job name.",
+            "resume(reshard=True) cuts it anew; to train from step 0, use another job name.",
         )
     saved = _Saved.of(image)
     trees = small.get("optimizers", [])
@@ -121,7 +125,7 @@ def load(image: Image, state: TrainingState, small: Mapping[str, Any]) -> None:
             for row in item.rows:
                 _write(saved, *saved.tensors[name].of(row), row.target(), name)
             _raise_versions(item.live, item.local)
-    for tree, described in zip(state.optimizers, trees, strict=True):
+    for tree, described in zip(state.optimizers, trees, strict=False):
         _load_optimizer(saved, tree, described, live)
     unknown = state.models.set_extra_states(from_tree(small.get("modules", {})))
     if unknown:
@@ -205,13 +209,16 @@ def _entries(item: Item) -> list[TensorEntry]:
 def _optimizer_differences(trees: Any, state: TrainingState) -> list[str]:
     if not isinstance(trees, list) or not all(isinstance(each, dict) for each in trees):
         raise FormatError("small state holds no list of optimizers.")
-    if len(trees) != len(state.optimizers):
+    # Older checkpoints have only the optimizers that were passed to attach(), not further ones inside them.
+    given = [tree.attached_as for tree in state.optimizers if tree.attached_as]
+    older = [each.get("class") for each in trees if "wrapper" not in each] == given and len(trees) == len(given)
+    if len(trees) != len(state.optimizers) and not older:
         return [f"{len(trees)} optimizers were saved and {len(state.optimizers)} are attached"]
     found: list[str] = []
-    for tree, described in zip(state.optimizers, trees, strict=True):
+    for tree, described in zip(state.optimizers, trees, strict=False):
         what = f"optimizer {tree.index}"
         kind = type(tree.optimizer).__name__
-        if described["class"] != kind:
+        if described["class"] not in (kind, tree.attached_as):
             found.append(f"{what} was {described['class']} and is {kind}")
         groups = len(tree.optimizer.param_groups)
         if len(described["groups"]) != groups:
@@ -325,9 +332,31 @@ def install(
     groups = _groups(optimizer, options)
     state: dict[Any, Any] = {numbers[owner]: dict(value) for owner, value in values.items() if owner in numbers}
     state.update({key: from_tree(value) for key, value in free.items()})
-    optimizer.load_state_dict({"state": state, "param_groups": groups})
-    _keep_exact(tree.state, {params[owner]: value for owner, value in values.items() if owner in params})
+    by_param = {params[owner]: dict(value) for owner, value in values.items() if owner in params}
+    if tree.is_wrapper or tree.custom_format:  # CustomState calls load_state_dict() in the optimizer's own format
+        tree.state.clear()
+        tree.state.update({**by_param, **{key: state[key] for key in free}})
+        for group, saved in zip(optimizer.param_groups, options, strict=True):
+            group.update(saved)
+    else:
+        with preserve_containers(optimizer):
+            optimizer.load_state_dict({"state": state, "param_groups": groups})
+        keep_exact(tree.state, by_param)
     _keep_lent(optimizer, lent)
+
+
+@contextmanager
+def preserve_containers(optimizer: Any) -> Iterator[None]:
+    """Keep the identity of `state` and `param_groups`: `load_state_dict()` replaces them, but wrappers alias them."""
+    state, groups = optimizer.state, optimizer.param_groups
+    yield
+    if "state" not in vars(optimizer) or "param_groups" not in vars(optimizer):
+        return
+    for old, new in zip([state, *groups], [optimizer.state, *optimizer.param_groups], strict=True):
+        if old is not new:
+            old.clear()
+            old.update(new)
+    optimizer.state, optimizer.param_groups = state, groups
 
 
 def owner_of(name: str, prefix: str, params: Container[str]) -> str | None:
@@ -433,7 +462,7 @@ def _groups(optimizer: Any, options: Sequence[Mapping[str, Any]]) -> list[dict[s
     return groups
 
 
-def _keep_exact(state: Mapping[Any, Any], values: Mapping[torch.Tensor, Mapping[Any, Any]]) -> None:
+def keep_exact(state: Mapping[Any, Any], values: Mapping[torch.Tensor, Mapping[Any, Any]]) -> None:
     """Undo casts: `load_state_dict` turns floating state to its parameter's type, which loses bits of fp32 state of a
     bf16 parameter, and text to the name of a generator."""
     for param, given in values.items():

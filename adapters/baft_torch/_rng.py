@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import numpy as np
@@ -10,7 +12,7 @@ import torch
 from baft_client import random_state
 from baftd.errors import FormatError
 
-__all__ = ["capture", "restore"]
+__all__ = ["capture", "capture_generators", "preserved", "restore"]
 
 
 def capture(generators: dict[str, torch.Generator]) -> dict[str, Any]:
@@ -23,8 +25,13 @@ def capture(generators: dict[str, torch.Generator]) -> dict[str, Any]:
     if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
         state["cuda"] = [each.numpy().tobytes() for each in torch.cuda.get_rng_state_all()]
     if generators:
-        state["generators"] = {name: each.get_state().numpy().tobytes() for name, each in generators.items()}
+        state["generators"] = capture_generators(generators)
     return state
+
+
+def capture_generators(generators: dict[str, torch.Generator]) -> dict[str, bytes]:
+    """Return the state of `generators` by name."""
+    return {name: each.get_state().numpy().tobytes() for name, each in generators.items()}
 
 
 def restore(state: dict[str, Any], generators: dict[str, torch.Generator]) -> list[str]:
@@ -48,6 +55,16 @@ def restore(state: dict[str, Any], generators: dict[str, torch.Generator]) -> li
         else:
             missed.append(f"a generator {name!r} was saved, but this run has none of that name")
     return missed
+
+
+@contextmanager
+def preserved(generators: dict[str, torch.Generator]) -> Iterator[None]:
+    """Undo any random draws made inside the block."""
+    before = capture(generators)
+    try:
+        yield
+    finally:
+        restore(before, generators)
 
 
 def _tensor(data: bytes) -> torch.Tensor:

@@ -197,7 +197,8 @@ class SavedState:
         stages = small.get("stages", ())
         names = [{name for group in each["params"] for name in group} for each in optimizers]
         for i, described in enumerate(optimizers):
-            self._read_optimizer(rank, i, described, stages)
+            if described.get("wrapper") != "stateless":
+                self._read_optimizer(rank, i, described, stages)
         found = list(self.shards.entries(rank).items())
         for at, (_, entry) in enumerate(found):
             for name in (entry.name, *entry.aliases):

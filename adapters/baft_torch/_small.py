@@ -9,17 +9,19 @@ is not data.
 from __future__ import annotations
 
 from collections import Counter, OrderedDict, defaultdict, deque
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 import numpy as np
 import torch
 
 from baft_torch._dtypes import dtype_of, tag_of
-from baft_torch._tensors import plain
-from baftd.checkpoint.state_tree import TreeTensor
+from baft_torch._resume_step import ResumeStep
+from baft_torch._tensors import is_sparse, plain
+from baftd.checkpoint.state_tree import MAX_DEPTH, TreeTensor
 from baftd.errors import FormatError, StateTreeError
 
-__all__ = ["KIND", "from_tree", "tensor_from_tree", "tensor_to_tree", "to_tree"]
+__all__ = ["KIND", "from_tree", "tensor_from_tree", "tensor_to_tree", "to_tree", "walk_values"]
 
 KIND = "baft.kind"
 _ATOMS = frozenset({type(None), bool, int, float, str, bytes, complex})
@@ -37,6 +39,8 @@ def to_tree(value: object, path: str = "") -> object:
     if kind is tuple:
         return tuple(to_tree(item, f"{path}[{i}]") for i, item in enumerate(value))  # type: ignore[arg-type,var-annotated]
     if isinstance(value, torch.Tensor):
+        if is_sparse(value):
+            return _sparse_to_tree(value.detach(), path)
         tree = tensor_to_tree(value, path)
         if value.device.type == "cpu":
             return tree
@@ -44,7 +48,42 @@ def to_tree(value: object, path: str = "") -> object:
     return _rare_to_tree(value, path)
 
 
+def walk_values(value: object, path: str = "", parents: tuple[int, ...] = ()) -> Iterator[tuple[str, object]]:
+    """Yield (path, item) for `value` and everything nested in its mappings, lists and tuples."""
+    yield path, value
+    if isinstance(value, Mapping | list | tuple) and id(value) not in parents and len(parents) < MAX_DEPTH:
+        for key, item in value.items() if isinstance(value, Mapping) else enumerate(value):
+            label = key if isinstance(key, str | int) else type(key).__name__
+            yield from walk_values(item, f"{path}.{label}", (*parents, id(value)))
+
+
+def _sparse_to_tree(tensor: torch.Tensor, path: str) -> object:
+    """Serialize a sparse tensor without coalescing it, which would change the order of later additions."""
+    if tensor.is_sparse:
+        parts = [tensor._indices(), tensor._values()]
+    elif tensor.layout in (torch.sparse_csr, torch.sparse_bsr):
+        parts = [tensor.crow_indices(), tensor.col_indices(), tensor.values()]
+    else:
+        parts = [tensor.ccol_indices(), tensor.row_indices(), tensor.values()]
+    return {
+        KIND: "sparse.v1",
+        "layout": str(tensor.layout).removeprefix("torch."),
+        "shape": tuple(tensor.shape),
+        "coalesced": tensor.is_sparse and tensor.is_coalesced(),
+        "value": to_tree(parts, path),
+    }
+
+
+def _sparse_from_tree(value: dict[str, Any]) -> torch.Tensor:
+    parts = [*from_tree(value["value"]), value["shape"]]
+    if value["layout"] == "sparse_coo":
+        return torch.sparse_coo_tensor(*parts, is_coalesced=value["coalesced"], check_invariants=True)
+    return torch.sparse_compressed_tensor(*parts, layout=getattr(torch, value["layout"]), check_invariants=True)
+
+
 def _rare_to_tree(value: object, path: str) -> object:
+    if isinstance(value, ResumeStep):
+        return int(value)
     if isinstance(value, torch.Size):
         return {KIND: "size", "value": tuple(value)}
     if isinstance(value, torch.dtype):
@@ -68,7 +107,7 @@ def _rare_to_tree(value: object, path: str) -> object:
     if callable(getattr(value, "state_dict", None)):
         raise StateTreeError(
             f"{path or 'the value'} is a {type(value).__name__}, not data.",
-            hint="Give attach() the object itself in extra=, or its state_dict().",
+            hint="Pass the object itself as a top-level value: attach(extra={'name': the_object}).",
         )
     return value  # enums, sets, numpy scalars: the tree knows them; all else it refuses by path
 
@@ -91,6 +130,8 @@ def from_tree(value: object) -> Any:
 
 def _unwrap(value: dict[Any, Any]) -> object:
     kind, inner = value[KIND], value.get("value")
+    if kind == "sparse.v1":
+        return _sparse_from_tree(value)
     if kind == "size":
         return torch.Size(inner or ())
     if kind == "dtype":

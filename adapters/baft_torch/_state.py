@@ -50,6 +50,9 @@ class TrainingState:
         self.optimizers = [OptimizerTree(i, optimizer, self._name_of) for i, optimizer in enumerate(optimizers)]
         self.items: list[Item] = []
         self._aliases: list[tuple[torch.Tensor, torch.Tensor]] = []
+        self.registrations = 0
+        """Number of times the tensor set was rebuilt."""
+        self._incomplete = False
         self.rebuild()
         models.layout.check_used([item.entry.name for item in self.items])
         buffers = [buffer.name for buffer in models.buffers()]
@@ -107,6 +110,7 @@ class TrainingState:
             add(self._place(known, named.name, named.tensor, held, kind))
         self.items = stable + volatile
         self._index(len(stable))
+        self.registrations += 1
 
     def _place(self, known: dict[str, Item], name: str, live: torch.Tensor, held: Held, kind: str) -> Sequence[Item]:
         """The items of a tensor; none if its bytes are another item's (a tied tensor, recorded as an alias)."""
@@ -175,7 +179,7 @@ class TrainingState:
     def refresh(self) -> list[Source]:
         """Sources as they are now, stable ones first; list and sources are reused at the next boundary. Volatile and
         staged contents are only good until training goes on. Raises UnsupportedTensor for a new tensor of that kind."""
-        self._follow()
+        self.follow()
         pointers = [read() for read in self._pointer_of]
         if pointers != self._pointers:
             for item, new, old in zip(self.items, pointers, self._pointers, strict=True):
@@ -204,9 +208,11 @@ class TrainingState:
         versions = [t._version for t in self._versioned]
         return zip(pointers, numels, versions, strict=False)
 
-    def _follow(self) -> None:
+    def follow(self) -> None:
         """Walk again what has changed since the last boundary."""
-        moved = self.models.changed()
+        moved = self._incomplete or self.models.changed()
+        # If anything below raises, the trees look current although the items are not: start over next time.
+        self._incomplete = True
         if moved:
             self.models.walk()
             self._learn_names()
@@ -215,6 +221,7 @@ class TrainingState:
             tree.walk()
         if moved or changed or not self._same_tensors():
             self.rebuild()
+        self._incomplete = False
 
     def _same_tensors(self) -> bool:
         """Whether every tensor is still the same object of the same shape, and tied ones are still tied. A buffer that

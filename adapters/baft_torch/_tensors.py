@@ -18,7 +18,7 @@ from torch.utils._python_dispatch import is_traceable_wrapper_subclass
 from baft_torch._dtypes import tag_of
 from baftd.errors import UnsupportedTensor
 
-__all__ = ["Extent", "freeze_storage", "is_dense", "is_dtensor", "plain", "reduced"]
+__all__ = ["Extent", "freeze_storage", "is_dense", "is_dtensor", "is_sparse", "plain", "reduced"]
 
 
 def _dtensor() -> type[torch.Tensor] | None:
@@ -30,11 +30,17 @@ def _dtensor() -> type[torch.Tensor] | None:
 
 
 _DTENSOR = _dtensor()
+_SPARSE_LAYOUTS = frozenset({torch.sparse_coo, torch.sparse_csr, torch.sparse_csc, torch.sparse_bsr, torch.sparse_bsc})
 
 
 def is_dtensor(value: object) -> TypeGuard[Any]:
     """Whether `value` is a DTensor (never in a torch that was built without torch.distributed)."""
     return _DTENSOR is not None and isinstance(value, _DTENSOR)
+
+
+def is_sparse(tensor: torch.Tensor) -> bool:
+    """Return True for a tensor in any sparse layout."""
+    return tensor.layout in _SPARSE_LAYOUTS
 
 
 def plain(tensor: torch.Tensor, name: str) -> torch.Tensor:
@@ -71,7 +77,7 @@ def plain(tensor: torch.Tensor, name: str) -> torch.Tensor:
 def _refused(name: str, why: str, hint: str = "") -> UnsupportedTensor:
     return UnsupportedTensor(
         f"tensor {name!r} cannot be saved byte by byte: {why}.",
-        hint=hint or "Keep its parts as plain tensors, or leave it out of what attach() is given.",
+        hint=hint or "Keep its parts as plain tensors, or, if it is constant, make it a non-persistent buffer.",
     )
 
 

@@ -89,7 +89,7 @@ def test_what_is_not_data_is_refused_with_its_path() -> None:
         with pytest.raises(StateTreeError, match=path):
             encode(to_tree(value))
     with pytest.raises(UnsupportedTensor, match=r"extra\.x"):
-        to_tree({"x": torch.eye(2).to_sparse()}, "extra")
+        to_tree({"x": torch.eye(2, device="meta")}, "extra")
     with pytest.raises(FormatError, match="kind 'later'"):
         from_tree({"baft.kind": "later", "value": 1})
 

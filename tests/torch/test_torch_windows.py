@@ -19,7 +19,7 @@ from torch.distributed import _functional_collectives as functional
 from torch.distributed import all_reduce as imported_before
 from torchdata.stateful_dataloader import StatefulDataLoader
 
-from baft_torch._loader import LoaderState
+from baft_torch._loader import watch_loader
 from baftd.pipeline.events import EventKind
 from tests.support.torch_watch import Net, Watch, backward, group_of_one, net, watches
 
@@ -333,8 +333,7 @@ def loader(workers: int) -> StatefulDataLoader[torch.Tensor]:
 def test_the_wait_for_workers_is_a_window(watching: Callable[..., Watch], exists: bool) -> None:
     watch, data = watching(), loader(1)
     before = iter(data) if exists else None
-    state = LoaderState(data)
-    state.watch(watch.waits)
+    unwatch = watch_loader(data, watch.waits)
     batches = list(before if before is not None else data)
     assert len(batches) == 3
     events = watch.events()
@@ -342,7 +341,7 @@ def test_the_wait_for_workers_is_a_window(watching: Callable[..., Watch], exists
     assert len(waits) == 4  # the last finds the end
     assert [event.stage for event in events if event.kind is EventKind.WINDOW] == [DATA] * 4
     assert sum(event.end - event.begin for event in waits) > 20e6
-    state.unwatch()
+    unwatch()
     watch.waits.close()
     assert "_get_iterator" not in data.__dict__
     assert len(list(data)) == 3
@@ -351,17 +350,15 @@ def test_the_wait_for_workers_is_a_window(watching: Callable[..., Watch], exists
 
 def test_without_workers_the_thread_works_and_does_not_wait(watching: Callable[..., Watch]) -> None:
     watch, data = watching(), loader(0)
-    state = LoaderState(data)
-    state.watch(watch.waits)
+    unwatch = watch_loader(data, watch.waits)
     assert len(list(data)) == 3
-    state.unwatch()
+    unwatch()
     assert watch.events() == []
 
 
 def test_an_iterator_given_up_still_stops_its_workers(watching: Callable[..., Watch]) -> None:
     watch, data = watching(), loader(1)
-    state = LoaderState(data)
-    state.watch(watch.waits)
+    unwatch = watch_loader(data, watch.waits)
     batches = iter(data)
     next(batches)
     data._iterator = None  # the loader's own reference, which a new epoch would replace
@@ -374,7 +371,7 @@ def test_an_iterator_given_up_still_stops_its_workers(watching: Callable[..., Wa
     finally:
         gc.enable()
     assert not any(worker.is_alive() for worker in workers)
-    state.unwatch()
+    unwatch()
 
 
 # ---------------------------------------------------------------- cost
