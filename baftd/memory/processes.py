@@ -38,14 +38,28 @@ _FLOCK = struct.Struct("@hhqqi4x")
 
 def start_time(pid: int) -> int | None:
     """Start of a process in clock ticks since boot (field 22 of /proc/<pid>/stat); None if there is no such process."""
+    fields = _stat_fields(pid)
+    return None if fields is None else int(fields[19])
+
+
+def _is_running(pid: int, start: int) -> bool:
+    """Check /proc for the process. A zombie counts as running until its other threads have exited."""
+    fields = _stat_fields(pid)
+    if fields is None or int(fields[19]) != start:
+        return False
+    state, threads = fields[0], int(fields[17])
+    return state not in (b"Z", b"X") or threads > 1
+
+
+def _stat_fields(pid: int) -> list[bytes] | None:
+    """Return the fields of /proc/<pid>/stat from the third on, or None if there is no such process."""
     try:
         with open(f"/proc/{pid}/stat", "rb") as file:
             text = file.read()
     except (FileNotFoundError, ProcessLookupError):
         return None
     # The name of the program stands in parentheses and may hold spaces and parentheses itself.
-    fields = text[text.rindex(b")") + 2 :].split()
-    return int(fields[19])
+    return text[text.rindex(b")") + 2 :].split()
 
 
 def boot_id() -> str:
@@ -219,17 +233,26 @@ class Heartbeat:
 
 class LockWatch:
     """A process known by its record lock. Until the lock has been seen held, heartbeats count: the client takes the
-    lock only after the daemon has made the file."""
+    lock only after the daemon has made the file.
+
+    A restarted trainer takes the same lock, possibly between two polls. To tell the two apart, pass the PID and start
+    time as `process` if /proc shows them.
+    """
 
     how = "lock"
 
-    def __init__(self, path: str | os.PathLike[str], heartbeat: Heartbeat) -> None:
+    def __init__(
+        self, path: str | os.PathLike[str], heartbeat: Heartbeat, process: tuple[int, int] | None = None
+    ) -> None:
+        self._process = process
         self._path = os.fspath(path)
         self._heartbeat = heartbeat
         self._seen = False
 
     def alive(self) -> bool:
-        """Whether somebody holds the lock."""
+        """Check that the process has not exited and that the lock is held."""
+        if self._process is not None and not _is_running(*self._process):
+            return False
         if lock_holder(self._path) is not None:
             self._seen = True
             return True
@@ -267,4 +290,10 @@ def watch(
             if error.errno not in (errno.ENOSYS, errno.EPERM, errno.EACCES, errno.EMFILE, errno.ENFILE):
                 raise
     heartbeat = Heartbeat(clock, timeout)
-    return heartbeat if lock_path is None else LockWatch(lock_path, heartbeat)
+    if lock_path is None:
+        return heartbeat
+    try:
+        visible = pid > 0 and start_time(pid) == start
+    except OSError:  # /proc is mounted with hidepid, or no descriptor is free
+        visible = False
+    return LockWatch(lock_path, heartbeat, (pid, start) if visible else None)
