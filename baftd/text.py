@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import codecs
+import re
+import unicodedata
 
 from baftd.errors import BaftError, UsageError
 
-__all__ = ["decode_lossy", "decode_text", "detect_encoding"]
+__all__ = ["decode_lossy", "decode_text", "detect_encoding", "syntax_hint"]
 
 # UTF-32 comes first because its little-endian BOM starts with the UTF-16 one.
 _BOMS = (
@@ -51,6 +53,15 @@ def decode_lossy(data: bytes) -> str:
     Use this for formats whose values are ASCII, so that a comment in a legacy encoding does not invalidate the file.
     """
     return _normalize(data.decode(detect_encoding(data), "replace"))
+
+
+def syntax_hint(text: str) -> str:
+    """Point out an invisible space or typographic quote in text that failed to parse; return "" if there is none."""
+    match = re.search(r"^[^#\n]*?([\u00a0\u200b\u2018\u2019\u201c\u201d\u3000\ufeff])", text, re.MULTILINE)
+    if match is None:
+        return ""
+    line = text.count("\n", 0, match.start()) + 1
+    return f"Line {line} contains U+{ord(match[1]):04X} {unicodedata.name(match[1])}; use plain spaces and quotes."
 
 
 def _normalize(text: str) -> str:

@@ -57,6 +57,7 @@ from baftd.checkpoint.identity import MAX_WORLD
 from baftd.errors import UsageError
 from baftd.formats.strict_table import StrictTable, named, nearest
 from baftd.limits import LARGEST
+from baftd.text import syntax_hint
 
 if sys.version_info >= (3, 11):
     import tomllib
@@ -151,7 +152,7 @@ def _parsed(text: str, source: str, form: Literal["toml", "json"]) -> dict[str, 
     try:
         value = tomllib.loads(text) if form == "toml" else json.loads(text, object_pairs_hook=no_twins)
     except (tomllib.TOMLDecodeError, json.JSONDecodeError) as error:
-        raise UsageError(f"{source} is not {form.upper()}: {error}.") from None
+        raise UsageError(f"{source} is not {form.upper()}: {error}.", hint=syntax_hint(text)) from None
     except RecursionError:
         raise UsageError(f"{source} is nested too deep.") from None
     if not isinstance(value, dict):

@@ -51,14 +51,18 @@ def parse_step_trace(data: bytes, source: str) -> tuple[TracedStep, ...]:
     if len(data) > MAX_FILE:
         raise FormatError(f"{source}: {len(data)} bytes are too many for a step trace ({MAX_FILE} at most).")
     lines = decode_text(data, source, FormatError).splitlines()
+    # Spreadsheets may put a title or a "sep=;" line above the header.
+    required = [name.lower() for name in (_COMPUTING, _FREE, _BUBBLE)]
+    skipped = next((index for index, line in enumerate(lines) if all(name in line.lower() for name in required)), 0)
+    lines = lines[skipped:]
     header = lines[0] if lines else ""
     delimiter = max(",;\t", key=header.count)
     try:
         rows = list(csv.reader(lines, delimiter=delimiter, strict=True))
     except csv.Error as error:
         raise FormatError(f"{source}: it is no table: {error}.") from error
-    columns = {name.strip(): place for place, name in enumerate(rows[0])} if rows else {}
-    missing = [name for name in (_COMPUTING, _WAITING, _FREE, _BUBBLE) if name not in columns]
+    columns = {name.strip().lower(): place for place, name in enumerate(rows[0])} if rows else {}
+    missing = [name for name in (_COMPUTING, _WAITING, _FREE, _BUBBLE) if name.lower() not in columns]
     if missing:
         raise FormatError(
             f"{source}: it has no column {', '.join(map(repr, missing))}.",
@@ -66,7 +70,7 @@ def parse_step_trace(data: bytes, source: str) -> tuple[TracedStep, ...]:
         )
     found = [
         _step(row, columns, f"{source}, line {number}", commas=delimiter != ",")
-        for number, row in enumerate(rows[1:], 2)
+        for number, row in enumerate(rows[1:], skipped + 2)
         if any(map(str.strip, row))
     ]
     if not found:
@@ -83,7 +87,8 @@ def idle_share(steps: Sequence[TracedStep]) -> float:
 
 def _step(row: Sequence[str], columns: Mapping[str, int], where: str, *, commas: bool) -> TracedStep:
     def seconds(name: str) -> float:
-        text = row[columns[name]].strip() if columns[name] < len(row) else ""
+        column = columns[name.lower()]
+        text = row[column].strip() if column < len(row) else ""
         try:
             value = float(text.replace(",", ".") if commas else text)
         except ValueError:

@@ -12,7 +12,7 @@ from typing import Any
 
 from baftd.errors import SettingsError
 from baftd.settings.table import MAX_SOCKET_PATH, SETTINGS, Settings
-from baftd.text import decode_text
+from baftd.text import decode_text, syntax_hint
 
 if sys.version_info >= (3, 11):
     import tomllib
@@ -115,7 +115,7 @@ def _read_file(path: Path, shown: str) -> Iterator[tuple[str, object, str]]:
     except tomllib.TOMLDecodeError as error:
         line_of = re.search(r"at line (\d+)", str(error))
         where = f"{shown}:{line_of[1]}" if line_of else shown
-        hint = 'Texts and values with a unit stand in quotes: "10 min".'
+        hint = syntax_hint(text) or 'Texts and values with a unit stand in quotes: "10 min".'
         raise SettingsError(f"{where}: not TOML: {error}.", hint=hint) from None
     lines = _lines_of_keys(text)
     seen: dict[str, str] = {}

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import configparser
 import os
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta, timezone
@@ -81,6 +82,12 @@ def _section(environ: Mapping[str, str], variable: str, name: str, section: str)
     found = configparser.ConfigParser(interpolation=None)
     try:
         found.read_string(decode_lossy(Path(path).read_bytes()))
-        return dict(found[section])
+        return {key: _clean(value) for key, value in found[section].items()}
     except (configparser.Error, KeyError, OSError):
         return {}
+
+
+def _clean(value: str) -> str:
+    """Drop a trailing comment, and the quotes of a value pasted from a shell `export` line."""
+    value = re.sub(r"\s+[#;]\s.*", "", value)
+    return value[1:-1] if len(value) > 1 and value[0] == value[-1] and value[0] in "\"'" else value
