@@ -1,0 +1,112 @@
+"""Read every kind of user-edited file in the encodings and line endings that editors produce."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from baftd.cli.plan_sources import _shapes, layout_file
+from baftd.coordination.redis_link import Address
+from baftd.errors import BaftError, UsageError
+from baftd.formats.mindspore_strategy import parse_strategy
+from baftd.formats.step_trace import parse_step_trace
+from baftd.settings import load_settings
+from baftd.storage.object_keys import Keys, find_keys, find_region
+from baftd.wire.keys import load_keys, read_allowed
+from tests.support.daemon import ROOT
+
+KEY = "5a" * 32
+REDIS = "rediss://127.0.0.1"
+FILES: dict[str, tuple[str, Callable[[Path], object]]] = {
+    "baftd.toml": ('copies = 2\ndurable_dir = "/données"\n', lambda path: load_settings(environ={}, files=[path])),
+    "layout.toml": (
+        'world = 2\norder = ["dp"]\naxes.dp = 2\n[[tensors]]\nname = "bias"\nshape = [8]\ndtype = "F16"\n',
+        lambda path: layout_file(path).layout.encode(),
+    ),
+    "layout.json": (
+        '{"world": 2, "order": ["dp"], "axes": {"dp": 2},\n"tensors": [{"name": "b", "shape": [8], "dtype": "F16"}]}\n',
+        lambda path: layout_file(path).layout.encode(),
+    ),
+    "shapes.json": ('{\n"bias": [8]\n}\n', _shapes),
+    "strategy.json": (
+        (ROOT / "tests/data/mindspore/dp1mp4_manual_json/strategy_0.json").read_text(),
+        lambda path: parse_strategy(path.read_bytes(), path.name),
+    ),
+    "trace.csv": (
+        "Computing,Communication(Not Overlapped),Free,Bubble\n6,3,1,2\n",
+        lambda path: parse_step_trace(path.read_bytes(), path.name),
+    ),
+    "password": ("sécret\n", lambda path: Address.read(REDIS, path, None)),
+    "node.key": (f"{KEY}\n", lambda path: load_keys(path.parent)),
+    "allowed": (f"node-a {KEY}\n", read_allowed),
+    "credentials": (
+        "[default]\naws_access_key_id = A\naws_secret_access_key = B\n",
+        lambda path: find_keys({"AWS_SHARED_CREDENTIALS_FILE": str(path)}),
+    ),
+    "config": ("[default]\nregion = eu-west-1\n", lambda path: find_region({"AWS_CONFIG_FILE": str(path)})),
+}
+ASCII_FORMATS = ("allowed", "credentials", "config")
+
+
+def read(path: Path, data: bytes) -> object:
+    path.write_bytes(data)
+    path.chmod(0o600)
+    return FILES[path.name][1](path)
+
+
+@pytest.mark.parametrize("name", FILES)
+def test_encoding_and_line_endings_do_not_change_the_result(tmp_path: Path, name: str) -> None:
+    text = FILES[name][0]
+    expected = read(tmp_path / name, text.encode())
+    assert expected
+    for encoding in ("utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"):
+        for newline in ("\n", "\r\n", "\r"):
+            assert read(tmp_path / name, text.replace("\n", newline).encode(encoding)) == expected, (encoding, newline)
+
+
+@pytest.mark.parametrize("name", [name for name in FILES if name not in ASCII_FORMATS])
+@pytest.mark.parametrize("tail", ["# 注释\n".encode("gbk"), "# note\n".encode("utf-16-le")], ids=["gbk", "mixed"])
+def test_other_encodings_are_named_as_the_cause(tmp_path: Path, name: str, tail: bytes) -> None:
+    with pytest.raises(BaftError, match=rf"{name}:.*UTF-8 encoding"):
+        read(tmp_path / name, FILES[name][0].encode() + tail)
+
+
+@pytest.mark.parametrize("name", ASCII_FORMATS)
+def test_ascii_formats_tolerate_comments_in_other_encodings(tmp_path: Path, name: str) -> None:
+    data = FILES[name][0].encode()
+    assert read(tmp_path / name, "# 注释\n".encode("gbk") + data) == read(tmp_path / name, data)
+
+
+def test_key_list_concatenated_from_several_files(tmp_path: Path) -> None:
+    lines = [f"a {KEY}\n".encode(), f"b {KEY[::-1]}\r\n".encode("utf-8-sig"), f"c {KEY}".encode("utf-16")]
+    assert read(tmp_path / "allowed", b"".join(lines)) == (
+        {KEY: "a", KEY[::-1]: "b"},
+        ["line 3 has an invalid encoding: save the file as UTF-8"],
+    )
+
+
+def test_utf16_certificate_is_refused(tmp_path: Path) -> None:
+    (tmp_path / "ca.pem").write_text("-----BEGIN CERTIFICATE-----\n", "utf-16")
+    with pytest.raises(UsageError, match="UTF-16"):
+        Address.read(REDIS, None, tmp_path / "ca.pem")
+
+
+@pytest.mark.parametrize("name", ["baftd.toml", "layout.toml", "layout.json"])
+def test_invisible_space_is_named(tmp_path: Path, name: str) -> None:
+    with pytest.raises(UsageError, match=r"Line 1 contains U\+00A0 NO-BREAK SPACE"):
+        read(tmp_path / name, FILES[name][0].replace(" ", "\u00a0").encode())
+
+
+def test_aws_values_with_quotes_and_comments(tmp_path: Path) -> None:
+    data = b'[default]\naws_access_key_id = "A"  # staging\naws_secret_access_key = #b;c"\n'
+    assert read(tmp_path / "credentials", data) == Keys("A", '#b;c"')
+
+
+def test_profile_with_title_rows_and_uppercase_header(tmp_path: Path) -> None:
+    path, text = tmp_path / "trace.csv", FILES["trace.csv"][0]
+    edited = "sep=;\nRun 7, rank 0\n" + text.upper().replace(",", ";")
+    assert read(path, edited.encode()) == read(path, text.encode())
+    with pytest.raises(BaftError, match="line 4: Computing is 'x'"):
+        read(path, edited.replace("6", "x").encode())
