@@ -183,6 +183,10 @@ class Both:
         assert self.core.token is not None
         return self.core.token
 
+    def _token(self, c: int) -> Token:
+        """Return the first attempt's token, which is stale after a restart, if `c` is 5; else the current one."""
+        return self.starts[0] if c == 5 else self.token
+
     def _seat(self, rank: int) -> tuple[str, str]:
         node = f"n{rank % 3}"
         return node, self.lives[node]
@@ -310,8 +314,8 @@ class Both:
         parent = self.core.history.head.parent if self.core.history.head else None
         older = CheckpointId(parent.epoch, max(parent.step - 1 - b, 0)) if parent is not None else None
         await self.same(
-            lambda: self.core.reparent(self.token, self._plan(older)),
-            lambda: self.speaker.reparent(self.job, self.token, self._plan(older)),
+            lambda: self.core.reparent(self._token(c), self._plan(older)),
+            lambda: self.speaker.reparent(self.job, self._token(c), self._plan(older)),
         )
 
     async def _quarantine(self, a: int, b: int, c: int) -> None:
@@ -319,8 +323,8 @@ class Both:
         if c % 2:
             bad = BadSource(checkpoint, a % 4, "memory", "n0", "a bit flipped")
             await self.same(
-                lambda: self.core.source_failed(self.token, bad),
-                lambda: self.speaker.source_failed(self.job, self.token, bad),
+                lambda: self.core.source_failed(self._token(c), bad),
+                lambda: self.speaker.source_failed(self.job, self._token(c), bad),
             )
         else:
             await self.same(
@@ -330,10 +334,9 @@ class Both:
 
     async def _propose(self, a: int, b: int, c: int) -> None:
         node = f"n{a % 3}"
-        every = b if c != 5 and node in self.core.nodes else b + 1  # one mistake at a time: any may be named first
         reached, seconds = max(self.passed.values(), default=0), (0.0, 0.1, 1.0)[a % 3]
-        said = CadenceProposal(node, every, (0, 2, 64)[c % 3], a, "it is slow", reached, seconds)
-        token, life = self.starts[0] if c == 5 else self.token, self.lives[node]
+        said = CadenceProposal(node, b, 1 if c == 7 else (0, 2, 64)[c % 3], a, "it is slow", reached, seconds)
+        token, life = self._token(c), self.lives[node]
         self.speaker.speak_for(node, life)
         await self.same(
             lambda: self.core.propose(token, life, said), lambda: self.speaker.propose(self.job, token, said)
@@ -342,8 +345,8 @@ class Both:
     async def _want(self, a: int, b: int, c: int) -> None:
         step = self.passed.get(a % 4, 0) - b % 3
         await self.same(
-            lambda: self.core.want_durable(self.token, step, self.now),
-            lambda: self.speaker.want_durable(self.job, self.token, step),
+            lambda: self.core.want_durable(self._token(c), step, self.now),
+            lambda: self.speaker.want_durable(self.job, self._token(c), step),
         )
 
     async def _write(self, a: int, b: int, c: int) -> None:
@@ -367,8 +370,8 @@ class Both:
     async def _fail(self, a: int, b: int, c: int) -> None:
         step = self.core.view.persist[0] if self.core.view.persist else b
         await self.same(
-            lambda: self.core.durable_failed(self.token, step, a % 4, "disk full", self.now),
-            lambda: self.speaker.durable_failed(self.job, self.token, step, a % 4, "disk full"),
+            lambda: self.core.durable_failed(self._token(c), step, a % 4, "disk full", self.now),
+            lambda: self.speaker.durable_failed(self.job, self._token(c), step, a % 4, "disk full"),
         )
 
     async def _copy(self, a: int, b: int, c: int) -> None:
@@ -377,8 +380,8 @@ class Both:
         world = self.core.history.head.world if self.core.history.head else 0
         if c == 8:
             await self.same(
-                lambda: self.core.copy_failed(self.token, copying, a % 4, "no room", b % 3, self.now),
-                lambda: self.speaker.copy_failed(self.job, self.token, copying, a % 4, "no room", b % 3),
+                lambda: self.core.copy_failed(self._token(a), copying, a % 4, "no room", b % 3, self.now),
+                lambda: self.speaker.copy_failed(self.job, self._token(a), copying, a % 4, "no room", b % 3),
             )
             return
         for rank in range(world) if b % 4 else (a % 4,):
@@ -392,8 +395,8 @@ class Both:
         for rank in range(world) if c % 2 else (a % world,):
             step = self.passed.get(rank, 0)
             await self.same(
-                lambda rank=rank, step=step: self.core.finish(self.token, rank, step, self.now),  # type: ignore[misc]
-                lambda rank=rank, step=step: self.speaker.finish(self.job, self.token, rank, step),  # type: ignore[misc]
+                lambda rank=rank, step=step: self.core.finish(self._token(c), rank, step, self.now),  # type: ignore[misc]
+                lambda rank=rank, step=step: self.speaker.finish(self.job, self._token(c), rank, step),  # type: ignore[misc]
             )
 
     async def _wait(self, a: int, b: int, c: int) -> None:
@@ -442,6 +445,11 @@ RESUMED += [("want", 0, 0, 0), ("write", 0, 0, 3), ("want", 0, 0, 0), ("step", 0
 """What a start begins from becomes durable."""
 ENDED: list[Event] = [("step", 0, 0, 0), ("open", 0, 1, 0), ("finish", 0, 0, 1), ("load", 0, 0, 0)]
 """All ranks have finished before it is known that what they began from is whole."""
+INVALID_FROM_STALE_NODE: list[Event] = [("join", 2, 0, 1), ("lose", 2, 0, 0), ("propose", 2, 0, 0)]
+INVALID_FROM_STALE_NODE += [("lose", 1, 0, 0), ("join", 1, 5, 1), ("propose", 1, 0, 3), ("propose", 1, 2, 7)]
+"""An invalid proposal comes from a node that is lost, or that has joined with another incarnation."""
+INVALID_WITH_STALE_TOKEN: list[Event] = [("open", 3, 0, 0), ("want", 0, 0, 5), ("propose", 0, 0, 5)]
+"""A request is both invalid and fenced. Both coordinators must report the same one of the two errors."""
 FOOLISH = st.sampled_from((0,) * 10 + (1, 2, 3, 4, 5, 6, 7, 8, 1, 3, 3, 3))
 """Mostly not."""
 
@@ -475,6 +483,8 @@ def test_both_decide_the_same(
         @example(AWAY)
         @example(RESUMED)
         @example(ENDED)
+        @example(INVALID_FROM_STALE_NODE)
+        @example(INVALID_WITH_STALE_TOKEN)
         @example([("step", 0, 0, 4), ("teach", 0, 0, 7), ("again", 0, 0, 3)])  # bad, and said to be safe elsewhere
         def check(events: list[Event]) -> None:
             async def play() -> None:
