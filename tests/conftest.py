@@ -3,11 +3,17 @@
 from __future__ import annotations
 
 import os
+import random
+import sys
 import tempfile
+import zlib
 from collections.abc import Generator, Iterator
 from pathlib import Path
 
+import hypothesis
+import numpy as np
 import pytest
+from hypothesis.internal.conjecture import providers
 
 from tests.support.daemon import Daemon, RunDirs
 from tests.support.leaks import Holdings, leaked
@@ -17,12 +23,37 @@ from tests.support.zygote import Zygote
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--full", action="store_true", help="run the larger matrices too (marker: full)")
+    parser.addoption("--full", action="store_true", help="add the larger matrices (marker: full) and random examples")
 
 
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "full: part of a larger matrix; runs only with --full")
     config.addinivalue_line("markers", "leaks(reason): the test may leave things behind, for the reason given")
+    # Test modules are imported later, so their @settings inherit from this profile. The default run tries the same
+    # examples every time. Neither run fails because the machine is slow.
+    hypothesis.settings.register_profile(
+        "baftd",
+        derandomize=not config.getoption("--full"),
+        database=None,
+        deadline=None,
+        print_blob=True,
+        suppress_health_check=[hypothesis.HealthCheck.too_slow],
+    )
+    hypothesis.settings.load_profile("baftd")
+    if not config.getoption("--full"):
+        # Hypothesis also draws literals from the project modules that happen to be imported, so an unrelated edit or
+        # another test selection would change the examples. It has no public switch; test_seeding.py checks this one.
+        providers.is_local_module_file = lambda path: False
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Seed the global random generators from the test's ID, before its fixtures run."""
+    seed = zlib.crc32(item.nodeid.encode())
+    random.seed(seed)
+    np.random.seed(seed)
+    if torch := sys.modules.get("torch"):
+        torch.default_generator.manual_seed(seed)
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:

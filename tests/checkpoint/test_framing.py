@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import os
+import random
 
 import pytest
 from hypothesis import given, settings
@@ -93,7 +93,7 @@ def test_what_cannot_be_data_is_refused() -> None:
         assert "not MessagePack" in found.problem, payload
     other = replay(framed(b"\x01", version=2))
     assert other.problem == "a record has framing version 2, this is 1 at byte 0"
-    assert not replay(encode_record(os.urandom(100))[: HEADER_BYTES + 5] + b"\xff" * 200).torn
+    assert not replay(encode_record(random.Random(0).randbytes(100))[: HEADER_BYTES + 5] + b"\xff" * 200).torn
 
 
 def test_a_manifest_holds_what_it_should_and_nothing_else() -> None:

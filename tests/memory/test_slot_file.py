@@ -5,6 +5,7 @@ from __future__ import annotations
 import ctypes
 import errno
 import os
+import random
 import signal
 import stat
 import subprocess
@@ -332,7 +333,7 @@ def test_prefault_touches_everything_and_changes_nothing(
     slot: SlotFile, kernel: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(slot_file, "PREFAULT_STEP", MIB)
-    content = os.urandom(slot.capacity)
+    content = random.Random(0).randbytes(slot.capacity)
     slot.pwrite(content, 0)
     seen: list[tuple[int, int]] = []
     assert slot.prefault(lambda done, total: seen.append((done, total))) == slot.size

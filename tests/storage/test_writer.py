@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import random
 import threading
 from collections.abc import Callable
 from pathlib import Path
@@ -260,7 +261,7 @@ def test_any_chunk_table(lengths: list[int], block: int, threads: int) -> None:
     """Chunks in any place and number against blocks of any size: what was written is what was there."""
     import tempfile
 
-    image = os.urandom(sum(lengths))
+    image = random.Random(0).randbytes(sum(lengths))
     table = [(sum(lengths[:number]), size) for number, size in enumerate(lengths)]
     digests = b"".join(digest(image[offset : offset + size]) for offset, size in table)
     ops = OsFiles()
