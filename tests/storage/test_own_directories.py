@@ -12,6 +12,7 @@ import pytest
 
 from baftd.checkpoint.commit import Part, WriteManifest
 from baftd.checkpoint.facts import EpochFacts
+from baftd.checkpoint.history import History
 from baftd.daemon.context import Context
 from baftd.daemon.durable_inventory import durable_inventory
 from baftd.daemon.naming import Naming, is_spread
@@ -39,7 +40,7 @@ def name_everywhere(slots: list[Slot], tiers: dict[str, DirectoryTier], away: tu
         asked.append(node)
         if node in away:
             raise Unreachable(f"node {node} does not answer.")
-        await names[node].write(message)
+        await names[node].write(message, History())
         return Ack()
 
     for node, tier in tiers.items():
@@ -53,7 +54,7 @@ def name_everywhere(slots: list[Slot], tiers: dict[str, DirectoryTier], away: tu
     order = WriteManifest("n0", one.checkpoint, one.token, origin, one.updates, PLAN, parts)
     assert is_spread(order) == (len({tier.identity() for tier in tiers.values()}) > 1)
     try:
-        asyncio.run(names["n0"].name("gpt", order))
+        asyncio.run(names["n0"].name("gpt", order, History()))
     finally:
         workers.close()
     return asked
