@@ -532,7 +532,7 @@ class Service:
     def _forget(self, name: str) -> None:
         """Discard what is cached about a removed job, so that a new job can take its name."""
         if self.durable is not None:
-            self.durable.last_failure.pop(name, None)
+            self.durable.forget(name)
 
     def _close(self, job: JobOnNode) -> None:
         for protector in (self.protectors.pop(job.name, None), self.light_protectors.pop(job.name, None)):
