@@ -16,7 +16,7 @@ from baftd.daemon.durable import DurableWriter
 from baftd.daemon.durable_inventory import read_durable
 from baftd.daemon.encoding import Encoder
 from baftd.daemon.exposure import free_memory
-from baftd.daemon.job import JobOnNode
+from baftd.daemon.job import JobOnNode, read_token
 from baftd.daemon.joining import Joining
 from baftd.daemon.keeping import Keeper
 from baftd.daemon.leading import Leading
@@ -158,6 +158,10 @@ class Answers:
         if not self._known(message.job):
             return Holdings(inventories=found, durable_problem=problem, relocated=relocated)
         job = await self._open_job(message.job)
+        if message.report_parent is not None:
+            attempt, ranks = message.report_parent
+            for rank in job.core.tables.keys() & ranks:
+                job.apply(job.core.restored(rank, read_token(attempt)))
         if message.ends and self._durable is not None:
             self._durable.hurry(job)
             self._deaths.hurry(job)

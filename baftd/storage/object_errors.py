@@ -13,7 +13,9 @@ _CODE = re.compile(r"<Code>([^<]{1,100})</Code>")
 _STATUS = re.compile(r"status code: ([0-9]{3} [A-Za-z ]{1,40})")
 _NO_BUCKET = re.compile(r"NoSuchBucket|ContainerNotFound|specified bucket does not exist")
 _FULL = re.compile(r"StorageFull|QuotaExceeded|InsufficientStorage|507 Insufficient|No space left")
-_NO_KEYS = re.compile(r"169\.254\.|metadata\.google|MissingAccount|missing.{0,20}credential|InstanceCredential", re.I)
+_NO_KEYS = re.compile(
+    r"169\.254\.|/latest/api/token|metadata\.google|MissingAccount|missing.{0,20}credential|InstanceCredential", re.I
+)
 
 _REFUSALS = ("PermissionDeniedError", "UnauthenticatedError")
 

@@ -166,7 +166,7 @@ class LocalOperations:
         if job is None:
             return
         job.apply(job.core.take_view(await self._context.coordinator.view(job.name)))
-        if job.view is not None and checkpoint in (newest_whole(job), *job.view.persisting):
+        if job.view is not None and checkpoint in (newest_whole(job), job.view.restored, *job.view.persisting):
             await persist_newest(self._context, job, timeout=self._context.settings.durable_timeout)
 
     def _copy_shard(self, request: CopyShard) -> ShardCopied:

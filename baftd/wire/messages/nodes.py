@@ -150,6 +150,8 @@ class HoldingsRequest(NodeMessage, tag="holdings_request"):
     """Asked to complete the snapshot of a rank that has died: not to wait for others that are being completed."""
     ends: bool = False
     """Processes of the asking node were told to end: what becomes durable now is waited for there."""
+    report_parent: tuple[WireToken, list[Rank]] | None = None
+    """Report these ranks' shards of the checkpoint that the epoch starts from, although no process has loaded them."""
 
 
 class Living(Struct, frozen=True, kw_only=True):
