@@ -25,5 +25,8 @@ def run(arguments: argparse.Namespace) -> int:
         print_json("fork", fields_of(reply))
         return 0
     say(f"Forked step {reply.step} (epoch {reply.epoch}) of job {reply.job} as {reply.new_job} ({size(reply.bytes)}).")
-    say(f'Train with job="{reply.new_job}" to resume from it.')
+    if reply.diverged:
+        say(f"It has diverged. To resume from it anyway: `baftd restore --job {reply.new_job} --step {reply.step}`.")
+    else:
+        say(f'Train with job="{reply.new_job}" to resume from it.')
     return 0

@@ -38,7 +38,7 @@ from baftd.storage.names import CHECKPOINT_MANIFEST, Writer, checkpoint_of, shar
 from baftd.storage.place import LATE, Place
 from baftd.storage.problems import explained
 from baftd.storage.reader import BulkReader
-from baftd.storage.relocated import check_not_relocated
+from baftd.storage.relocated import check_not_relocated, check_verifiable
 from baftd.storage.removal import Removal
 from baftd.storage.tag_files import TagFiles
 from baftd.storage.tags import Tag
@@ -308,6 +308,7 @@ class DirectoryTier:
             found = place.inventory.describe()
         if found is None:
             return [VerifyLine(False, f"{place.path}: there is no such checkpoint.")]
+        check_verifiable(found)
         lines = []
         if found.state != "complete":
             lines.append(VerifyLine(False, f"{found.path} is {found.state}: {found.reason}"))

@@ -348,7 +348,9 @@ class Tier(Protocol):
         cancel: Cancel | None = None,
         progress: Callable[[int], None] | None = None,
     ) -> Sequence[VerifyLine]:
-        """Read every byte again and compare. Damage is a line in the answer, not an exception."""
+        """Read every byte again and compare. Damage is a line in the answer, not an exception.
+
+        Raises `VerificationFailed` for a checkpoint that another job saved."""
         ...
 
     def fetch(

@@ -62,7 +62,7 @@ from baftd.storage.object_inventory import ObjectInventory, Objects
 from baftd.storage.object_leftovers import S3Uploads
 from baftd.storage.object_requests import PATIENCE, ObjectStoreAt
 from baftd.storage.object_upload import STALL, Upload
-from baftd.storage.relocated import JobNameMismatch, check_not_relocated
+from baftd.storage.relocated import JobNameMismatch, check_not_relocated, check_verifiable
 from baftd.storage.tags import MAX_TAG_BYTES, Tag, check_not_pinned, collect_tags, is_tag_file, tag_file_name, tags_of
 from baftd.storage.verify import outcome, tensors_hit
 from baftd.storage.writer import Bounds
@@ -365,6 +365,7 @@ class ObjectTier:
         found = self.describe(job, checkpoint)
         if found is None:
             return [VerifyLine(False, f"{self.url}/{inventory.place(checkpoint)}: there is no such checkpoint.")]
+        check_verifiable(found)
         lines = []
         if found.state != "complete":
             lines.append(VerifyLine(False, f"{found.path} is {found.state}: {found.reason}"))

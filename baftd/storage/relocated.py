@@ -5,10 +5,10 @@ Manifests and shard headers record the job's name, so such a directory cannot be
 
 from __future__ import annotations
 
-from baftd.errors import FormatError, TryAgain
+from baftd.errors import FormatError, TryAgain, VerificationFailed
 from baftd.storage.interface import DurableCheckpoint, Tier
 
-__all__ = ["JobNameMismatch", "check_not_relocated", "relocation_problem"]
+__all__ = ["JobNameMismatch", "check_not_relocated", "check_verifiable", "relocation_problem"]
 
 
 class JobNameMismatch(FormatError):
@@ -28,6 +28,15 @@ def check_not_relocated(found: DurableCheckpoint | None) -> None:
     """Raise `TryAgain` if another job saved the checkpoint: this job's retention does not apply to it."""
     if found is not None and found.saved_as:
         raise TryAgain(f"{found.path} is not deleted because it was saved by job {found.saved_as}.")
+
+
+def check_verifiable(found: DurableCheckpoint) -> None:
+    """Raise `VerificationFailed` if another job saved the checkpoint, so that it is not reported as damaged."""
+    if found.saved_as:
+        raise VerificationFailed(
+            f"{found.checkpoint} cannot be verified as part of job {found.job}: {found.reason}",
+            hint=f"`baftd fork --job {found.job} --step {found.checkpoint.step} --as NEW` makes a verified copy.",
+        )
 
 
 def relocation_problem(tier: Tier, job: str) -> str:

@@ -16,6 +16,7 @@ from baftd.wire.messages import PinReply, PinRequest
 from tests.support.cli import Cli
 from tests.support.cluster import Cluster, Start
 from tests.support.daemon import look_for, wait_until
+from tests.support.deployment import deploy
 from tests.support.object_server import ObjectServer
 from tests.support.zygote import Zygote
 
@@ -171,6 +172,13 @@ def test_pins_survive_the_state_directory_and_a_rollback(site: Site) -> None:
     assert (site.train(6), site.train(6, job="branch")) == (5, 4)
 
 
+def test_fork_keeps_the_divergence_mark(node_zygote: Zygote) -> None:
+    with deploy("single", node_zygote) as deployment:
+        deployment.train(until=5, poison=(0, 4, 99, "nan", None), end="finish")
+        assert "diverged" in deployment.cli("fork", "--step", 5, "--as", "branch")
+        assert deployment.rows("branch")[1, 5]["state"] == "diverged"
+
+
 def test_bad_input_changes_nothing(site: Site) -> None:
     site.train(4, save_at=2)
     (shard,) = look_for(site.disks[0], "step-2.e1/*.safetensors")
@@ -226,6 +234,7 @@ def test_renamed_directory_is_refused_with_a_command_that_works(site: Site) -> N
             assert "renamed or copied" in message
             assert rank.wait() == 2
     site.run("gc")
+    assert "damaged" not in site.refuse("verify --job renamed", 4).lower()
     site.run(message.split("`")[1].removeprefix("baftd "))
     assert site.train(6, job="NEW") == 4
     assert [contents(path) for path in renamed] == before

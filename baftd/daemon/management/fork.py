@@ -58,7 +58,12 @@ async def fork(context: Context, request: ForkRequest) -> ForkReply:
             raise
     context.log.info("forked", job=job, step=checkpoint.step, epoch=checkpoint.epoch, new_job=new_job)
     nbytes = sum(record.nbytes for record in records)
-    return ForkReply(job, checkpoint.step, checkpoint.epoch, new_job, world=len(records), bytes=nbytes)
+    diverged = bool(_divergence_tags(catalog, checkpoint))
+    return ForkReply(job, checkpoint.step, checkpoint.epoch, new_job, len(records), nbytes, diverged)
+
+
+def _divergence_tags(catalog: Catalog, checkpoint: CheckpointId) -> list[WireTag]:
+    return [tag for tag in catalog.tags if tag.kind == DIVERGED and CheckpointId(*tag.checkpoint) == checkpoint]
 
 
 async def _copy(
@@ -91,8 +96,7 @@ async def _copy(
     )
     marks = [
         WireTag(DIVERGED, str(CheckpointId(token.epoch, checkpoint.step)), (token.epoch, checkpoint.step), tag.detail)
-        for tag in catalog.tags
-        if tag.kind == DIVERGED and CheckpointId(*tag.checkpoint) == checkpoint
+        for tag in _divergence_tags(catalog, checkpoint)
     ]
     await broadcast(context, nodes, UpdateTags(node=context.node, job=new_job, put=marks))
     await broadcast(context, nodes, CommitFork(node=context.node, job=new_job, manifest=manifest))

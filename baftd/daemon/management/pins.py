@@ -36,7 +36,7 @@ async def pin(context: Context, request: PinRequest, *, from_trainer: bool) -> P
         async with hold_durable(context, catalog, checkpoint) as catalog:
             await broadcast(context, catalog.stores, UpdateTags(node=context.node, job=job, put=[tag]))
         context.log.info("pinned", job=job, step=checkpoint.step, epoch=checkpoint.epoch, label=label)
-    return PinReply(job, checkpoint.step, checkpoint.epoch, label, previous_step=max(previous, default=None))
+    return PinReply(job, checkpoint.step, checkpoint.epoch, label, previous[0] if len(previous) == 1 else None)
 
 
 async def unpin(context: Context, request: UnpinRequest) -> UnpinReply:

@@ -87,6 +87,8 @@ class ForkReply(Message, tag="fork_reply"):
     new_job: Job
     world: Count
     bytes: Count
+    diverged: bool = False
+    """The checkpoint has non-finite values, so the new job does not resume from it automatically."""
 
 
 class RemoveRequest(Message, tag="remove_request"):
