@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 import threading
 import time
 from collections.abc import AsyncIterator, Iterator
@@ -226,7 +227,10 @@ def test_refusals_are_one_sentence_without_keys(
     assert "cannot be reached" in refused("s3://checkpoints/x", "http://127.0.0.1:9")
     for name in KEYS:
         monkeypatch.delenv(name)
-    assert "there are no keys for the store" in refused("s3://checkpoints/x", object_server.endpoint)
+    with socket.socket() as closed:  # Without keys the client asks the metadata service; keep that on this host.
+        closed.bind(("127.0.0.1", 0))
+        monkeypatch.setenv("AWS_METADATA_ENDPOINT", f"http://127.0.0.1:{closed.getsockname()[1]}")
+        assert "there are no keys for the store" in refused("s3://checkpoints/x", object_server.endpoint)
     for text in said:
         assert len(text) < 300
         assert not any(value in text for name, value in KEYS.items() if name != "AWS_REGION")
