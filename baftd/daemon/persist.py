@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import asyncio
 
+from msgspec import structs
+
 from baftd.checkpoint.identity import CheckpointId
 from baftd.daemon.context import Context
 from baftd.daemon.draining import ASK_WITHIN, LOOK_AGAIN, can_become_durable, newest_whole
-from baftd.daemon.job import JobOnNode
+from baftd.daemon.job import JobOnNode, wire_token
 from baftd.errors import BaftError, Degraded
-from baftd.wire.messages.nodes import HoldingsRequest
+from baftd.wire.messages.nodes import Holdings, HoldingsRequest
+from baftd.wire.records import read_inventory
 
 __all__ = ["persist_newest"]
 
@@ -27,16 +30,19 @@ async def persist_newest(
 
     Returns:
         The newest durable checkpoint, which can be a later step if the job is training. None if there is no durable
-        tier, or if the current attempt has neither committed nor loaded a checkpoint.
+        tier, or if the current attempt has no complete checkpoint of its own world size in memory.
 
     Raises:
         Degraded: The write failed or timed out.
         Fenced: Another attempt has started.
         Unreachable: The coordinator does not respond.
     """
+    if context.tier is None:
+        return None
     await job.caught_up()
+    await _report_parent(context, job)
     token, newest = job.token, newest_whole(job)
-    if context.tier is None or token is None or newest is None:
+    if token is None or newest is None:
         return None
     await context.coordinator.want_durable(job.name, token, newest.step)
     next_check = context.clock()
@@ -62,6 +68,34 @@ async def persist_newest(
         f"step {newest.step} of job {job.name} could not be made durable: {cause}.",
         hint=f"Run `baftd status --job {job.name}` for details.",
     )
+
+
+async def _report_parent(context: Context, job: JobOnNode) -> None:
+    """Commit the checkpoint that the epoch starts from if no process is going to load it.
+
+    That is the state after `baftd restore` or a failed load. Only a committed checkpoint can be made durable.
+    """
+    view = job.view
+    if view is None or view.committed is not None or view.restored is None:
+        return
+    head = view.line[0]
+    nodes = [lease.facts.name for lease in await context.coordinator.nodes() if lease.alive]
+    request = HoldingsRequest(node=context.node, job=job.name, rescue=True)
+    replies = await asyncio.gather(*(context.ask(node, request, timeout=ASK_WITHIN) for node in nodes))
+    holdings = [reply for reply in replies if isinstance(reply, Holdings)]
+    shards = [held for reply in holdings for record in reply.inventories for held in read_inventory(record).shards]
+    holders = {
+        held.shard.rank: held.source.node
+        for held in shards
+        if held.source.tier == "memory" and held.shard.checkpoint == view.restored and held.shard.world == head.world
+    }
+    if len(holders) < head.world or any(reply.living for reply in holdings):
+        return
+    for node in set(holders.values()):
+        ranks = [rank for rank, holder in holders.items() if holder == node]
+        assignment = structs.replace(request, report_parent=(wire_token(head.token), ranks))
+        await context.ask(node, assignment, timeout=ASK_WITHIN)
+    job.apply(job.core.take_view(await context.coordinator.view(job.name)))
 
 
 async def _expedite_writes(context: Context, job: JobOnNode, hold: bool) -> None:

@@ -404,7 +404,7 @@ class Restorer:
             try:
                 timeout = self._context.settings.rendezvous_timeout
                 persisted = await persist_newest(self._context, job, timeout=timeout, hold=True)
-            except Degraded as error:
+            except (Degraded, Unreachable) as error:
                 job.log.warning("abandoned_not_saved", step=newest.step, why=error.message)
             else:
                 if persisted is not None and persisted >= newest:

@@ -38,6 +38,15 @@ def test_fresh_start_is_undone(node_zygote, kind):
         assert site.train().value == 5
 
 
+@pytest.mark.parametrize("kind", ["single", "own_disks"])
+def test_step_that_was_restored_but_never_loaded_is_preserved(node_zygote, kind):
+    with deploy(kind, node_zygote) as site:
+        site.train(until=5, save=[2])
+        site.cli("restore")
+        site.cli("restore", "--step", 2)
+        site.wait_durable((1, 2), (1, 5))
+
+
 def test_epoch_selects_among_branches(node_zygote, tmp_path):
     with deploy("single", node_zygote) as site:
         site.train(until=3, end="finish")
