@@ -132,12 +132,14 @@ class Decisions:
             self._release(job)
             self._waiters.finished(job, Saved(step=step, tier="durable", path=path))
             return
-        if self._durable is None:
+        if news.checkpoint is None:
+            note = "no checkpoint was committed"
+        elif self._durable is None:
             note = "no durable tier is on (set durable_dir)"
         elif failure := self._durable.last_failure.get(job.name, ""):
             note = f"the step could not be made durable ({failure})"
         else:
             note = f"nothing was trained since step {step} was restored from memory, so it was not made durable"
-        note += f"; the slots stay in {job.arena.path} until `baftd gc --job {job.name}`, or for memory_retention."
+        note += f"; the slots stay in {job.arena.path} for memory_retention."
         job.log.warning("finished", step=step, tier="memory", note=note)
         self._waiters.finished(job, Saved(step=step, tier="memory", note=note))

@@ -23,6 +23,9 @@ from baftd.telemetry import get_logger
 
 __all__ = ["LoopCheckpointer", "Updates"]
 
+FENCE_CHECK_STEPS = 100
+"""Steps at the start of a run in which writes after a manual `fence()` are looked for."""
+
 Self = TypeVar("Self", bound="LoopCheckpointer")
 
 
@@ -75,6 +78,7 @@ class LoopCheckpointer(ABC):
         """Of the tensors at the last boundary: where it took no snapshot, it may be taken after all while these are the
         same."""
         self._fenced_by_hand = False
+        self._versions_at_fence: list[tuple[int, ...]] | None = None
         self._pending: BaftError | None = None
         self._said: set[str] = set()
         self._log = get_logger(framework).bind(job=session.job, rank=session.rank)
@@ -177,7 +181,10 @@ class LoopCheckpointer(ABC):
 
         The change must still come before `step()` in the loop body. A change after `step()`, such as a late EMA update,
         is not in that step's checkpoint, and a resumed run does not repeat it."""
+        self._versions_at_fence = None
         self._before_update()
+        if 0 < self._since_resume <= FENCE_CHECK_STEPS and not self._hooks.hooked:
+            self._versions_at_fence = list(self._identities())
         self._fenced_by_hand = True
         self._raise_pending()
 
@@ -296,6 +303,7 @@ class LoopCheckpointer(ABC):
             self._accumulation.record_step(updated=self._moved)
         self._updates_at_boundary = hooks.updates
         self._fenced_by_hand = self._begun = self._fenced = False
+        self._versions_at_fence = None
         hooks.forget()
         self._passing()
         due = force or session.due(self._step)
@@ -308,6 +316,8 @@ class LoopCheckpointer(ABC):
             return
         if reason:
             expected = not interrupted and self._accumulation.explains_skip(self._identities, began)
+            if not (expected or hooks.updates):
+                reason += ". Check that the optimizer passed to attach() is the one that the loop steps"
             self._skip(reason, force=force, expected=expected)
             return
         if due:
@@ -332,6 +342,13 @@ class LoopCheckpointer(ABC):
     def _before_update(self) -> None:
         """An update is about to begin. Called from hooks in the user's loop: raises nothing."""
         self._fence_quietly()
+        before, self._versions_at_fence = self._versions_at_fence, None
+        if before is not None and before != list(self._identities()):
+            self._say_once(
+                "write_after_fence",
+                "weights changed between ckpt.fence() and the optimizer update. If that code follows ckpt.step() in "
+                "the loop body (an EMA update, for example), a resumed run omits it once: move it before ckpt.step()",
+            )
 
     def _fence_quietly(self) -> None:
         """Complete the snapshot under way, and say that the windows of this step are over. Raises nothing."""

@@ -67,3 +67,15 @@ def test_save_raises_after_a_late_write_and_names_the_fix(daemon: Daemon) -> Non
         loop.model[0].weight.data.mul_(0.5)
         with pytest.raises(Degraded, match=r"step 2 was not saved.*EMA.*before ckpt.step\(\)"):
             ckpt.save(durable=False)
+
+
+@pytest.mark.parametrize("writes", [False, True])
+def test_a_fence_does_not_hide_a_late_write(daemon: Daemon, caplog: pytest.LogCaptureFixture, writes: bool) -> None:
+    loop = Loop()
+    with attach(daemon, loop) as ckpt:
+        for _ in range(3):
+            train(ckpt, loop, 1)
+            ckpt.fence()
+            if writes:
+                loop.model[0].weight.detach().mul_(0.5)
+    assert caplog.text.count("write_after_fence") == writes
