@@ -192,7 +192,7 @@ class NodeReports(NodeCopies):
         if self.token != old_token:
             self._change_token(out)
             if before is not None:
-                self._keep_for_undo(before.committed or before.restored, out)
+                self._keep_for_undo(before.last_finite or before.committed, out)
         self._take_persist(view, out)
         self._take_copying(view, out)
         self._take_light(view, out)
