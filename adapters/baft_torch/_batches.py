@@ -225,7 +225,8 @@ class BatchCursor:
                 iter(base_loader(loader))  # starting workers draws a seed, reusing them does not
             if position.index:
                 self._replay(rng)
-        if (seek and getattr(loader, "num_workers", 0)) or (_persistent(loader) and position.epoch):
+        workers = getattr(loader, "num_workers", 0)
+        if (seek and workers) or (_persistent(loader) and position.epoch):
             self._inexact(
                 "the batch order is restored, but the RNG state inside the loader's workers is not, so random "
                 "transforms, if any, differ from an uninterrupted run"
@@ -251,7 +252,7 @@ class BatchCursor:
         if isinstance(state, dict) and state.get("_iterator_finished"):
             state["_iterator_finished"] = False  # otherwise iter() would start the next epoch
         self.loader.load_state_dict(state)
-        return iter(self.loader)  # type: ignore[no-any-return]
+        return iter(self.loader)
 
     def _replay(self, final_rng: Mapping[str, Any]) -> None:
         position = self._position

@@ -65,8 +65,9 @@ class Checkpointer(LoopCheckpointer):
         self._generators = {**(self._data.attached.generators() if self._data.attached else {}), **extra.generators()}
         self._optimizers = optimizers.optimizers
         self._wrappers = optimizers.wrappers
-        self._checked_registration = 0
-        self._next_extra_check = 0
+        self._checked_layout: object = None
+        self._next_check = 0
+        self._check_extras = False
         self._saved_hyperparameters: bytes | None = None
         self._resume_step = 0
         self._agreement = Agreement(group, world=session.world, timeout=session.settings.rendezvous_timeout)
@@ -179,11 +180,13 @@ class Checkpointer(LoopCheckpointer):
 
     def _collect(self) -> Sequence[Source]:
         sources = self._state.refresh()
-        if self._checked_registration != self._state.registrations:
+        layout = (self._state.registrations, [len(tree.params) for tree in self._state.optimizers])
+        # Custom and extra state can also appear while the tensor set stays the same, so check at growing intervals.
+        if layout != self._checked_layout or self._since_resume >= self._next_check:
             with _rng.preserved(self._generators):
                 self._custom.check()
             self._report(self._checks.structure())
-            self._checked_registration = self._state.registrations
+            self._checked_layout, self._next_check, self._check_extras = layout, 16 * self._since_resume, True
         return sources
 
     def _identities(self) -> Iterable[tuple[int, ...]]:
@@ -212,8 +215,8 @@ class Checkpointer(LoopCheckpointer):
         # The loader comes first: asking some for their state draws random numbers.
         small.update(self._data.state())
         small["extra"] = self._extra.state()
-        if self._since_resume >= self._next_extra_check:
-            self._next_extra_check = 16 * self._since_resume
+        if self._check_extras:
+            self._check_extras = False
             with _rng.preserved(self._generators):
                 self._report(self._checks.extras(small["extra"]))
         if custom := self._custom.state():

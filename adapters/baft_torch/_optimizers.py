@@ -146,10 +146,12 @@ class OptimizerTree:
             return True
         if self.whole:
             return False
-        if any(len(state) != count for state, count in self._dicts) or any(
-            state.get(key) is not tensor for state, key, tensor in self._slots
-        ):
-            return True
+        for state, count in self._dicts:  # plain loops: this runs at every snapshot, and generators are slower
+            if len(state) != count:
+                return True
+        for state, key, tensor in self._slots:
+            if state.get(key) is not tensor:
+                return True
         if list(map(id, self.state.values())) != self._state_ids and self._dicts_replaced():
             return True
         if not self._others:
@@ -182,7 +184,7 @@ class OptimizerTree:
             **({"inner": self.kind} if self._zero else {}),
             "params": self._groups,
             "groups": [
-                {key: to_tree(v, f"{where}.param_groups[{g}].{key}") for key, v in group.items() if key != "params"}
+                to_tree({key: v for key, v in group.items() if key != "params"}, f"{where}.param_groups[{g}]")
                 for g, group in enumerate(self.optimizer.param_groups)
             ],
         }

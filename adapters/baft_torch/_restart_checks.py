@@ -105,7 +105,7 @@ class RestartChecks:
 
 def _isolated_copy(value: Any) -> Any:
     """Copy a small object that holds only data. Return None if loading into a copy could affect training."""
-    kind = type(value)
+    kind: Any = type(value)
     if kind.__new__ is not object.__new__ or hasattr(kind, "__del__") or not hasattr(value, "__dict__"):
         return None
     items = [item for _, item in walk_values(vars(value))]

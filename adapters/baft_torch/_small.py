@@ -33,7 +33,8 @@ def to_tree(value: object, path: str = "") -> object:
     if kind in _ATOMS:
         return value
     if kind is dict:
-        return {key: to_tree(item, f"{path}.{key}") for key, item in value.items()}  # type: ignore[attr-defined]
+        items = value.items()  # type: ignore[attr-defined]
+        return {key: item if type(item) in _ATOMS else to_tree(item, f"{path}.{key}") for key, item in items}
     if kind is list:
         return [to_tree(item, f"{path}[{i}]") for i, item in enumerate(value)]  # type: ignore[arg-type,var-annotated]
     if kind is tuple:

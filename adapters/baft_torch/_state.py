@@ -51,7 +51,7 @@ class TrainingState:
         self.items: list[Item] = []
         self._aliases: list[tuple[torch.Tensor, torch.Tensor]] = []
         self.registrations = 0
-        """Number of times the tensor set was rebuilt."""
+        """Number of times the set of tensor names, types or shapes has changed."""
         self._incomplete = False
         self.rebuild()
         models.layout.check_used([item.entry.name for item in self.items])
@@ -108,9 +108,10 @@ class TrainingState:
             kind = "stable" if any(fnmatchcase(named.name, p) for p in self._patterns) else "volatile"
             held = layout.held(named.name, named.tensor, named.origin)
             add(self._place(known, named.name, named.tensor, held, kind))
+        if [item.entry for item in self.items] != [item.entry for item in stable + volatile]:
+            self.registrations += 1
         self.items = stable + volatile
         self._index(len(stable))
-        self.registrations += 1
 
     def _place(self, known: dict[str, Item], name: str, live: torch.Tensor, held: Held, kind: str) -> Sequence[Item]:
         """The items of a tensor; none if its bytes are another item's (a tied tensor, recorded as an alias)."""

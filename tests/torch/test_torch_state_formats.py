@@ -1,0 +1,65 @@
+"""Load version 1 of the data position, sparse tensors, wrapper state and hyperparameters from a golden file.
+
+The file holds auxiliary state after six batches of `make_loader()`, with seed 0, lr=0.1 and `Counting.count == 6`.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+import torch
+from torch.utils.data import DataLoader
+
+from baft_torch._batches import BatchCursor
+from baft_torch._custom_state import CustomState
+from baft_torch._hyperparameters import Hyperparameters
+from baft_torch._small import from_tree
+from baft_torch._unwrap import unwrap_optimizers
+from baftd.checkpoint.state_tree import decode
+from baftd.errors import FormatError
+from tests.support.daemon import ROOT
+from tests.support.torch_fake import state_of
+
+GOLDEN = ROOT / "tests/data/torch/auxiliary-v1.bin"
+
+
+class Counting:
+    def __init__(self, inner: Any) -> None:
+        self.inner, self.count = inner, 0
+
+    def step(self) -> None:
+        self.inner.step()
+        self.count += 1
+
+
+def make_loader() -> Any:
+    return DataLoader(range(8), 2, shuffle=True)
+
+
+def fail(event: str, message: str) -> None:
+    pytest.fail(f"{event}: {message}")
+
+
+def test_data_position() -> None:
+    saved = decode(GOLDEN.read_bytes())
+    torch.manual_seed(0)
+    expected = [batch.tolist() for _ in range(3) for batch in make_loader()]
+    cursor = BatchCursor(fail)
+    cursor.load(saved["batches"], saved["rng"])
+    assert [batch.tolist() for batch in cursor.iterate(make_loader(), 3)] == expected[6:]
+    with pytest.raises(FormatError, match="expected version 1, got 2"):
+        cursor.load({**saved["batches"], "version": 2}, saved["rng"])
+
+
+def test_optimizer_state() -> None:
+    saved = decode(GOLDEN.read_bytes())
+    assert torch.equal(from_tree(saved["extra"])["data"]["sparse"].to_dense(), torch.eye(2))
+    model = torch.nn.Linear(1, 1)
+    wrapper = Counting(torch.optim.SGD(model.parameters(), 0.5))
+    CustomState(state_of(model, [wrapper.inner]), unwrap_optimizers(wrapper), fail).load(saved["custom"])
+    assert wrapper.count == 6
+    hyperparameters = Hyperparameters([wrapper.inner], {}, {}, ())
+    wrapper.inner.param_groups[0]["lr"] = 0.01
+    ((_, message),) = hyperparameters.reconcile(saved["hyperparameters"])
+    assert "lr (script 0.5, checkpoint 0.1)" in message
