@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import struct
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
@@ -25,14 +26,16 @@ if TYPE_CHECKING:
     from baftd.formats.mindspore_cuts import Cut
     from baftd.formats.mindspore_job import JobCuts
 
-__all__ = ["OpenCheckpoint", "find_checkpoints", "opened_checkpoints", "shards_of", "step_of"]
+__all__ = ["OpenCheckpoint", "find_checkpoints", "opened_checkpoints", "shards_of"]
 
 _FORMS = (".ckpt", ".safetensors")
 _RANK = re.compile(r"rank_(0|[1-9][0-9]{0,6})")
 _COUNTERS = frozenset({"epoch_num", "step_num"})
 """What `ModelCheckpoint` saves beside the parameters where `append_info` asks for it."""
+_SCALARS = {"Int32": "<i", "Int64": "<q", "UInt32": "<I", "UInt64": "<Q", "Float32": "<f", "Float64": "<d"}
 _BLOCK = 1 << 20
 _NAMED = 8
+_NAME_HINT = "Pass a file name or a pattern that matches one file per rank, e.g. --name '*-5_100.ckpt'."
 
 
 def find_checkpoints(where: Path, pattern: str) -> list[Path]:
@@ -51,15 +54,27 @@ def find_checkpoints(where: Path, pattern: str) -> list[Path]:
         raise UsageError(
             f"{where} has rank_{max(folders)}, but no rank_{missing}.", hint="Bring the files of all ranks there."
         )
-    return [_only_file(folders[rank], pattern) for rank in sorted(folders)] or [_only_file(where, pattern)]
+    searched = [folders[rank] for rank in sorted(folders)] or [where]
+    parent, name = os.path.split(pattern)
+    if parent and os.path.realpath(parent) in map(os.path.realpath, searched):
+        pattern = name  # the path of one rank's file, as shell completion produces it
+    if os.path.isabs(pattern) or not Path(pattern).parts:
+        raise UsageError(f"--name {pattern!r} does not name a file in {searched[0]}.", hint=_NAME_HINT)
+    return [_only_file(folder, pattern) for folder in searched]
 
 
 def _only_file(folder: Path, pattern: str) -> Path:
-    found = sorted(path for path in folder.glob(pattern) if path.suffix in _FORMS and path.is_file())
+    try:
+        os.scandir(folder).close()  # glob() reports an unreadable directory as empty
+        found = sorted(path for path in folder.glob(pattern) if path.suffix in _FORMS and path.is_file())
+    except ValueError as error:
+        raise UsageError(f"--name {pattern!r} is not a valid pattern: {error}.", hint=_NAME_HINT) from error
+    except OSError as error:
+        raise UsageError(f"{error.filename or folder} cannot be read: {error.strerror}.") from error
     if len(found) == 1:
         return found[0]
     if not found:
-        raise UsageError(f"{folder} has no checkpoint file {pattern} (.ckpt or .safetensors).")
+        raise UsageError(f"{folder} has no checkpoint file {pattern} (.ckpt or .safetensors).", hint=_NAME_HINT)
     names = ", ".join(path.name for path in found[:_NAMED]) + (" ..." if len(found) > _NAMED else "")
     raise UsageError(
         f"{folder} has {len(found)} checkpoint files: {names}.",
@@ -99,19 +114,41 @@ class OpenCheckpoint:
         for start, length in parameter.spans:
             if offset < length and done < len(buffer):
                 part = buffer[done : done + length - offset]
-                if os.preadv(self._fd, [part], start + offset) != len(part):
+                with _reading(self.path):
+                    count = os.preadv(self._fd, [part], start + offset)
+                if count != len(part):
                     raise VerificationFailed(f"{self.path} was cut off while it was read.")
                 done += len(part)
             offset = max(0, offset - length)
         if self._stat() != self._state:
             raise VerificationFailed(f"{self.path} has changed while it was read.", hint="Import it when it is whole.")
 
+    def read_integer(self, name: str) -> int | None:
+        """Return the value of a parameter that holds a single whole number, or None if it holds anything else."""
+        parameter = self.parameters[name]
+        layout = _SCALARS.get(parameter.dtype)
+        if layout is None or parameter.nbytes != struct.calcsize(layout):
+            return None
+        buffer = memoryview(bytearray(parameter.nbytes))
+        self.fill(parameter, 0, buffer)
+        (value,) = struct.unpack(layout, buffer)
+        return int(value) if float(value).is_integer() else None
+
     def _stat(self) -> tuple[int, int]:
         found = os.fstat(self._fd)
         return found.st_size, found.st_mtime_ns
 
     def _read(self, offset: int, length: int) -> bytes:
-        return os.pread(self._fd, length, offset)
+        with _reading(self.path):
+            return os.pread(self._fd, length, offset)
+
+
+@contextmanager
+def _reading(path: Path) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise UsageError(f"{path} cannot be read: {error.strerror}.") from error
 
 
 @contextmanager
@@ -120,12 +157,10 @@ def opened_checkpoints(paths: Sequence[Path]) -> Iterator[list[OpenCheckpoint]]:
     with ExitStack() as stack:
         files = []
         for path in paths:
-            try:
+            with _reading(path):
                 fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
                 stack.callback(os.close, fd)
                 files.append(OpenCheckpoint(path, fd))
-            except OSError as error:
-                raise UsageError(f"{path} cannot be read: {error.strerror}.") from error
         bare = next((file for file in files if file.file.crc is None), None)
         sealed = next((file for file in files if file.file.crc is not None), None)
         if bare is not None and sealed is not None:
@@ -135,17 +170,9 @@ def opened_checkpoints(paths: Sequence[Path]) -> Iterator[list[OpenCheckpoint]]:
         yield files
 
 
-def step_of(file: OpenCheckpoint) -> int | None:
-    """The number of steps that the optimizer has counted (`global_step`); None where the file has none."""
-    counter = file.parameters.get("global_step")
-    if counter is None or counter.dtype not in ("Int32", "Int64"):
-        return None
-    value = memoryview(bytearray(counter.nbytes))
-    file.fill(counter, 0, value)
-    return int.from_bytes(value, "little")
-
-
-def shards_of(files: Sequence[OpenCheckpoint], cuts: JobCuts | None) -> tuple[list[ForeignShard], list[str]]:
+def shards_of(
+    files: Sequence[OpenCheckpoint], cuts: JobCuts | None, epoch_and_batch: tuple[int, int] | None = None
+) -> tuple[list[ForeignShard], list[str]]:
     """The shard of each rank, and the names of what was left out because it is no parameter.
 
     cuts: None where no strategy is known; then each rank's parameters are its own. Raises FormatError naming file and
@@ -169,6 +196,8 @@ def shards_of(files: Sequence[OpenCheckpoint], cuts: JobCuts | None) -> tuple[li
             entries.append(_entry(one, rank, source, named.get(name), 0 if cuts is None else rank % cuts.devices))
             chosen.append((source, one))
         state: dict[str, object] = {"format": 1, "framework": "mindspore", "imported": True}
+        if epoch_and_batch is not None:
+            state["epoch_and_batch"] = epoch_and_batch
         if cuts is not None:
             state["strategy"] = encode_cuts(named, len(cuts.stages))
         shards.append(ForeignShard(entries, _filler(chosen), state_tree.encode(state)))

@@ -4,7 +4,7 @@
     baftd import DIR --job J --strategy STRATEGY   how it is cut: strategy files, or a merged one [DIR/strategy]
 
 With the strategy a job of another layout can start from it, too: resume(reshard=True). Only parameters come with the
-files: random numbers begin anew, and the position in the data follows from the step.
+files: random numbers begin anew, and the data resumes after --step batches. All ranks must have saved the same step.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Arguments of `baftd import`."""
     parser.add_argument("dir", type=Path, metavar="DIR", help="of the checkpoint: rank_<r>/ for each rank")
     parser.add_argument("--job", type=job_name, required=True, help="a new job, or one that has not been as far")
-    parser.add_argument("--step", type=step_number, help="the step that it is [its parameter global_step]")
+    parser.add_argument("--step", type=step_number, help="batches already trained [step_num, file name or global_step]")
     parser.add_argument("--strategy", type=Path, metavar="PATH", help="strategy files: a directory, or a merged one")
     parser.add_argument("--name", metavar="PATTERN", default="*", help="of the files, where ranks have several")
     add_json(parser)
@@ -55,7 +55,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> int:
     """Read and check the files, look how far the job has been, write the step."""
-    from baftd.cli.import_mindspore import find_checkpoints, opened_checkpoints, shards_of, step_of
+    from baftd.cli.import_mindspore import find_checkpoints, opened_checkpoints, shards_of
+    from baftd.cli.import_progress import read_progress
     from baftd.cli.strategy_files import find_strategy
     from baftd.storage.importing import import_checkpoint
     from baftd.storage.opening import open_tier
@@ -68,9 +69,8 @@ def run(arguments: argparse.Namespace) -> int:
     begin = time.monotonic()
     line = ProgressLine(silent=arguments.json)
     with opened_checkpoints(find_checkpoints(arguments.dir, arguments.name)) as files:
-        step = arguments.step if arguments.step is not None else step_of(files[0])
-        if step is None:
-            raise UsageError(f"{files[0].path} does not say which step it is.", hint="Say it with --step.")
+        trained = read_progress(files, arguments.step)
+        step = trained.step
         known = _Known.of(arguments.job, settings, status, tier)
         known.check(arguments.job, step)
         strategy = arguments.strategy or arguments.dir / "strategy"
@@ -78,7 +78,7 @@ def run(arguments: argparse.Namespace) -> int:
         if arguments.strategy is not None or strategy.is_dir():
             parts = {rank: {one.name: one.shape for one in file.file.parameters} for rank, file in enumerate(files)}
             cuts = find_strategy(strategy, "--strategy").cuts(world=len(files), part_shapes=parts)
-        shards, left_out = shards_of(files, cuts)
+        shards, left_out = shards_of(files, cuts, trained.epoch_and_batch)
         total = sum(entry.nbytes for shard in shards for entry in shard.entries)
         try:
             for number, file in enumerate(files):
@@ -93,17 +93,18 @@ def run(arguments: argparse.Namespace) -> int:
                 shards,
                 token=Token(checkpoint.epoch, secrets.token_hex(16)),
                 parent=known.parent,
+                updates=trained.updates,
                 progress=lambda done: line.show("writing", min(done, total), total),
             )
         finally:
             line.close()
-        notes = _notes(left_out, cuts is not None, all(file.file.crc is not None for file in files))
+        notes = _notes(trained.note, left_out, cuts is not None, all(file.file.crc is not None for file in files))
     _say(arguments, found, total, notes, time.monotonic() - begin)
     return 0
 
 
-def _notes(left_out: list[str], cut: bool, sealed: bool) -> list[str]:
-    notes = ["Random numbers begin anew: such files have none. The position in the data follows from the step."]
+def _notes(position: str, left_out: list[str], cut: bool, sealed: bool) -> list[str]:
+    notes = [f"Random numbers begin anew: such files have none. {position}"]
     if left_out:
         notes.append(f"Left out, since they are no parameters that a job needs: {', '.join(left_out[:8])}.")
     if not cut:

@@ -62,6 +62,8 @@ def read_header(read: Reading, size: int, source: str) -> CheckpointFile:
     begin = 8 + length
     found: list[Parameter] = []
     for name, one in sorted(described.items()):
+        if name.encode(errors="replace").decode() != name:
+            refuse(f"parameter name {name!r} is not valid Unicode")
         known = one if isinstance(one, dict) else {}
         tag, shape, offsets = known.get("dtype"), _sizes(known.get("shape")), _sizes(known.get("data_offsets"))
         if not isinstance(tag, str) or shape is None or offsets is None or len(offsets) != 2:

@@ -42,16 +42,19 @@ def import_checkpoint(
     token: Token,
     parent: CheckpointId | None,
     progress: Callable[[int], None],
+    updates: int | None = None,
 ) -> DurableCheckpoint:
     """Write the shards of ranks 0 to n - 1 as `checkpoint` of `job`, and commit it. After an error nothing of it stays.
 
     root: directory of the tier; it must have room for the largest shard once more while that is written. parent: the
     checkpoint that counts as the one before. progress: told the bytes of shards that are durable.
+    updates: number of optimizer updates; defaults to the step.
 
     Raises what `fill` raises, and as `Tier.write_shard` and `Tier.commit` do.
     """
     where = os.fspath(root)
     step, world = checkpoint.step, len(shards)
+    updates = step if updates is None else updates
     done = 0
     records: list[ShardRecord] = []
     try:
@@ -61,7 +64,7 @@ def import_checkpoint(
             with explained(f"importing rank {rank}", where):
                 os.makedirs(where, exist_ok=True)
                 with tempfile.TemporaryFile(dir=where) as file:
-                    digests = _build(file.fileno(), image, shard, token, step)
+                    digests = _build(file.fileno(), image, shard, token, step, updates)
                     record = tier.write_shard(
                         job,
                         checkpoint,
@@ -73,7 +76,7 @@ def import_checkpoint(
                         digests,
                         token=token,
                         tree_digest=image.tree_digest,
-                        updates=step,
+                        updates=updates,
                         world=world,
                         parent=parent,
                         progress=lambda written, before=done: progress(before + written),  # type: ignore[misc]
@@ -82,7 +85,7 @@ def import_checkpoint(
             done += length
         plan = plan_digest([record.tree_digest for record in records])
         return tier.commit(
-            job, checkpoint, records, plan_digest=plan, token=token, updates=step, world=world, parent=parent
+            job, checkpoint, records, plan_digest=plan, token=token, updates=updates, world=world, parent=parent
         )
     except BaseException as error:
         try:
@@ -93,7 +96,7 @@ def import_checkpoint(
         raise
 
 
-def _build(fd: int, image: ImageLayout, shard: ForeignShard, token: Token, step: int) -> bytes:
+def _build(fd: int, image: ImageLayout, shard: ForeignShard, token: Token, step: int, updates: int) -> bytes:
     """Write the image of a shard into an empty file. Returns the digests of its chunks."""
     small = len(shard.small)
     length = image.image_length(small)
@@ -111,7 +114,7 @@ def _build(fd: int, image: ImageLayout, shard: ForeignShard, token: Token, step:
             chunk = buffer[: min(CHUNK, place.nbytes - start)]
             shard.fill(place.index, start, chunk)
             put(number, place.offset + start, chunk)
-    header = image.render_header(token, step=step, updates=step, small_length=small)
+    header = image.render_header(token, step=step, updates=updates, small_length=small)
     for first, offset, data in ((0, 0, header), (image.small_first_chunk, image.small_offset, shard.small)):
         for number, start in enumerate(range(0, len(data), CHUNK), first):
             put(number, offset + start, memoryview(data)[start : start + CHUNK])
