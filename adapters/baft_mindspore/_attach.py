@@ -13,14 +13,17 @@ from mindspore import amp, nn
 from baft_client.extra import ExtraState
 from baft_client.session import Session
 from baft_mindspore._checkpointer import Checkpointer
-from baft_mindspore._framework import OPTIMIZERS
+from baft_mindspore._framework import SCHEDULERS
 from baft_mindspore._group import identify
-from baft_mindspore._layout import lives_here, parts_of
+from baft_mindspore._layout import Parts, lives_here, parts_of
+from baft_mindspore._optimizers import check_optimizer
 from baft_mindspore._parallel import GRAPH_PARALLEL, parallel_of
-from baft_mindspore._parameters import Parameters, find_parameters, parameters_in
+from baft_mindspore._parameters import Named, Parameters, parameters_in
+from baft_mindspore._registry import StateRegistry
 from baft_mindspore._schedule import idle_of_profile, schedule_of
 from baft_mindspore._transport import transport_for
 from baft_mindspore._values import from_tree, to_tree
+from baftd.checkpoint.state_tree import validate
 from baftd.errors import UsageError
 from baftd.formats.mindspore_saved import encode_cuts
 
@@ -49,9 +52,10 @@ def attach(
     """Attach a training loop of your own to the daemon of this node. Call it on every rank, after communication is
     initialised and the optimizer made; in (semi-)auto parallel jobs after the network is compiled.
 
-    network: a cell with all parameters of this rank. optimizer: of MindSpore, or several in a list.
+    network: a cell with all parameters of this rank. optimizer: an optimizer, a cell that wraps one, or a list.
     extra: loss scalers (`amp.DynamicLossScaler`), parameters that no cell holds (one, or a tuple, list or dict of them:
-        gradients accumulated over several steps), objects with state_dict() and load_state_dict(), dicts of data.
+        gradients accumulated over several steps), objects with state_dict() and load_state_dict(), dicts of data,
+        learning rate schedulers, other cells.
     stable: patterns of parameters that no optimizer updates and that never change (frozen weights).
     strategy: strategy file of this rank, the merged one, or one for each stage or rank. Needed only where the compiled
         network does not say how it is cut. profile: what MindSpore's profiler wrote in an earlier run
@@ -68,17 +72,11 @@ def attach(
         raise UsageError(f"network is a {type(network).__name__}, not a mindspore.nn.Cell.")
     optimizers = list(optimizer) if isinstance(optimizer, (list, tuple)) else [optimizer]
     for one in optimizers:
-        if not isinstance(one, OPTIMIZERS):
-            raise UsageError(
-                f"optimizer is a {type(one).__name__}, not a mindspore.nn.Optimizer.",
-                hint="Where weights are updated by other means, give optimizer=[] and call ckpt.fence() before each "
-                "update; the network then holds all parameters.",
-            )
+        check_optimizer(one)
     given = dict(extra or {})
-    others = {name: inner for name, value in given.items() if (inner := parameters_in(value, name))}
-    extras = ExtraState(
-        {name: value for name, value in given.items() if name not in others}, to_tree=to_tree, from_tree=from_tree
-    )
+    others = {name: value for name, value in given.items() if parameters_in(value, name) or _is_walked(value)}
+    by_value = {name: value for name, value in given.items() if name not in others}
+    extras = ExtraState(by_value, to_tree=to_tree, from_tree=from_tree)
     graph = ms.get_context("mode") == ms.GRAPH_MODE
     transport = transport_for(
         str(ms.get_context("device_target")),
@@ -93,34 +91,39 @@ def attach(
     )  # fmt: skip
     try:
         parallel = parallel_of(network)
-        found = find_parameters(network, optimizers, others)
-        parts = parts_of(
-            {one.name: tuple(one.parameter.shape) for one in found},
-            session.rank,
-            session.world,
-            parallel,
-            updated={one.name for one in found if one.updated},
-            layouts=network.parameter_layout_dict,
-            strategy=_paths(strategy),
-        )
+        device = transport.copier is not None
+
+        def layout(found: Sequence[Named]) -> Parts:
+            return parts_of(
+                {one.name: tuple(one.parameter.shape) for one in found},
+                session.rank,
+                session.world,
+                parallel,
+                updated={one.name for one in found if one.updated},
+                layouts=network.parameter_layout_dict,
+                strategy=_paths(strategy),
+            )
+
+        def register(found: Sequence[Named]) -> Parameters:
+            local = [
+                one
+                for one in found
+                if not (one.passing and parallel.mode in GRAPH_PARALLEL)
+                and (not isinstance(one.parameter, ms.Parameter) or lives_here(one.parameter, parallel, graph=graph))
+            ]
+            return Parameters(local, stable=stable, held=layout(found).held, device=device)
+
+        registry = StateRegistry(network, optimizers, others, by_value, register, device=device)
+        validate(registry.state_dict())
+        found = registry.found
+        parts = layout(found)
         session.device = transport.copier
         session.stages, session.coordinates = parts.stages, dict(parts.coordinates)
         idle = 0.0 if profile is None else idle_of_profile(Path(profile), session.rank)
         session.schedule = schedule_of(parallel, session.rank, session.world, idle)
-        parameters = Parameters(
-            [
-                one
-                for one in found
-                if not (one.passing and parallel.mode in GRAPH_PARALLEL)
-                and lives_here(one.parameter, parallel, graph=graph)
-            ],
-            stable=stable,
-            held=parts.held,
-            device=transport.copier is not None,
-        )
         return Checkpointer(
             session,
-            parameters,
+            registry,
             optimizers,
             extras,
             strategy=encode_cuts(parts.cuts, parallel.stages) if parts.cuts else b"",
@@ -132,6 +135,13 @@ def attach(
     except BaseException:
         session.close()
         raise
+
+
+def _is_walked(value: object) -> bool:
+    """Return True for a scheduler or a cell with parameters, unless it defines its own state_dict()."""
+    if isinstance(value, nn.Cell):
+        return type(value).state_dict is nn.Cell.state_dict and bool(value.state_dict())
+    return isinstance(value, SCHEDULERS) and not hasattr(value, "state_dict")
 
 
 def _paths(strategy: str | Path | Sequence[str | Path] | None) -> Path | list[Path] | None:

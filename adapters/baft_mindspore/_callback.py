@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any
@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any
 import mindspore as ms
 from mindspore.train import Callback
 
-from baft_client import random_state
 from baft_client.source import Counters
 from baft_mindspore import _seeds
 from baft_mindspore._attach import attach, scalers_of
@@ -18,6 +17,7 @@ from baft_mindspore._checkpointer import Checkpointer
 from baft_mindspore._counting import CountingCallbacks
 from baft_mindspore._framework import OPTIMIZERS
 from baft_mindspore._gate import insert_gates, remove_gates
+from baft_mindspore._hyperparameters import parse_keep
 from baft_mindspore._parallel import GRAPH_PARALLEL, parallel_of
 from baftd.errors import UsageError
 from baftd.telemetry import get_logger
@@ -47,6 +47,7 @@ class BaftCallback(Callback):  # type: ignore[misc]
         fresh: bool = False,
         takeover: bool = False,
         reshard: bool = False,
+        keep: str | Iterable[str] = (),
         finish: bool = True,
         strict: bool | None = None,
         audit: int | None = None,
@@ -55,7 +56,7 @@ class BaftCallback(Callback):  # type: ignore[misc]
         """job: name of the run. model: the `Model` that trains; needed to go on from a checkpoint.
 
         extra, stable, strategy, profile, strict, audit: as for `baft_mindspore.attach`.
-        fresh, takeover, reshard: as for `resume()`.
+        fresh, takeover, reshard, keep: as for `resume()`.
         finish: the job is done when `train` returns. False where `train` is called several times with this callback;
             call `finish()` then when the last one has returned.
 
@@ -71,18 +72,21 @@ class BaftCallback(Callback):  # type: ignore[misc]
             "settings": settings,
         }  # fmt: skip
         self._resume = {"fresh": fresh, "takeover": takeover, "reshard": reshard}
+        self._keep = parse_keep(keep)
         self._finishes = finish
         self._over = False
         self._counters = Counters()
-        self._done = 0
-        """Steps of the job that coming calls of `train` have behind them already,"""
+        self._calls = 0
+        """Number of `train` calls so far, including those skipped because an earlier run completed them."""
+        self._call_start = self._call_end = 0
+        """The job's batch count at the start and at the planned end of the current call."""
+        self._epoch_offset = 0
+        """Batches of the call's first epoch that the script skipped with `set_init_step`."""
         self._seen = 0
-        """and those that the present one has counted."""
+        """`cur_step_num` at the last boundary."""
         self._unbegun: Callable[[], list[str]] | None = None
         """Undoes what other callbacks do to parameters as a resumed run begins: the run began long ago."""
-        self._positioned: Any = None
-        """A data set that was told where its iterator begins."""
-        self._replay: _seeds.Replay | None = None
+        self._on_first_batch: Callable[[], None] | None = None
         self._network: Any = None
         self._log = get_logger("mindspore").bind(job=job)
         self._runs = model is not None
@@ -95,19 +99,27 @@ class BaftCallback(Callback):  # type: ignore[misc]
         """Attach, where `model` has not told of the run before."""
         params = run_context.original_args()
         if self._runs:
+            if self._on_first_batch is None:
+                raise UsageError(
+                    f"the BaftCallback of job {self.job} was created for another Model and cannot save this one.",
+                    hint="Pass the Model that calls train() as model=. Give each Model its own callback and job name.",
+                )
             self._unbegin()
             return
+        first_call = self.ckpt is None
         self.begin_run(params)
-        if not self._done:
-            note = "snapshots are taken; to go on from one, write BaftCallback(job=..., model=model)"
-            self._log.warning("no_model", note=note)
-        if self._done:
-            done, self._done = self._done, 0
-            assert self.ckpt is not None
+        assert self.ckpt is not None
+        if not first_call:
+            return
+        if self.ckpt.steps:
             raise UsageError(
-                f"job {self.job} goes on from step {done}, and a callback alone cannot bring Model.train there.",
+                f"job {self.job} goes on from step {self.ckpt.steps}, and a callback alone cannot bring Model.train "
+                "there.",
                 hint="Write BaftCallback(job=..., model=model).",
             )
+        self._epoch_offset = self.ckpt.data.pin_origin("init_step", int(params.train_dataset.get_init_step()))
+        note = "checkpoints are saved, but a restart will fail until you write BaftCallback(job=..., model=model)"
+        self._log.warning("no_model", note=note)
 
     def on_train_epoch_begin(self, run_context: Any) -> None:
         """The first epoch of a resumed run may have begun long ago, too."""
@@ -118,13 +130,9 @@ class BaftCallback(Callback):  # type: ignore[misc]
 
     def on_train_step_begin(self, run_context: Any) -> None:
         """The step is launched."""
-        if self._positioned is not None:
-            # Its iterator stands where it should. Others (evaluation, the next call of train) begin at the beginning.
-            self._positioned.set_init_step(0)
-            self._positioned = None
-            if self._replay is not None:
-                self._replay.arrived()
-                self._replay = None
+        if self._on_first_batch is not None:
+            self._on_first_batch()
+            self._on_first_batch = None
         if self.ckpt is not None:
             self.ckpt.launch()
 
@@ -142,7 +150,7 @@ class BaftCallback(Callback):  # type: ignore[misc]
     def _between_epochs(self, params: Any) -> bool:
         # batch_num is the sink size that was asked for, also where nothing sinks (CPU).
         steps = 0 if self.ckpt is None else self.ckpt.epoch_steps
-        return int(params.cur_step_num) % (steps or int(params.batch_num)) == 0
+        return (self._epoch_offset + int(params.cur_step_num)) % (steps or int(params.batch_num)) == 0
 
     def _pass(self, params: Any) -> None:
         now = int(params.cur_step_num)
@@ -205,8 +213,9 @@ class BaftCallback(Callback):  # type: ignore[misc]
                     insert_gates(network, optimizer, ckpt.gate(number))
                 self._network = network
             ckpt.callbacks = CountingCallbacks(params.list_callback)
-            self._done = ckpt.resume(**self._resume)
-            if not self._done and _seeds.fix_data_seed(ckpt.incarnation):
+            if ckpt.resume(keep=self._keep, **self._resume):
+                self._unbegun = ckpt.remember()
+            if _seeds.fix_data_seed(ckpt.incarnation):
                 note = "data sets had no seed: they have one now, so that a resumed run can shuffle alike"
                 self._log.info("data_seed", note=note)
         except BaseException:
@@ -217,7 +226,10 @@ class BaftCallback(Callback):  # type: ignore[misc]
     def nothing_left(self) -> None:
         """All epochs of a call of `train` were trained by earlier starts."""
         step = 0 if self.ckpt is None else self.ckpt.steps
-        self._log.warning("nothing_left", step=step, note="all epochs are trained")
+        note = "all epochs are trained"
+        if self._finishes:
+            note += ". If the script calls train() several times, share one BaftCallback(..., finish=False)"
+        self._log.warning("nothing_left", step=step, note=note)
         if self._finishes:
             self.finish()
 
@@ -226,39 +238,43 @@ class BaftCallback(Callback):  # type: ignore[misc]
         note = f"a snapshot is taken every {steps} steps at the most; train(sink_size=1) makes each step one"
         self._log.warning("sinks", sink_size=steps, note=note)
 
-    def place(self, epochs: int, params: Any, dataset: Any, initial_epoch: int, steps: int) -> int:
-        """Bring a call of `train` to where the job stands; returns the epoch to go on with. `steps`: of an epoch."""
+    def place(
+        self, epochs: int, params: Any, dataset: Any, initial_epoch: int, steps: int, *, sinks: bool = False
+    ) -> int:
+        """Skip the batches of this `train` call that are already trained, and return the epoch to continue with.
+
+        `steps` is the number of steps per epoch. `sinks` is True in dataset sink mode.
+        """
         assert self.ckpt is not None
-        saved, self.ckpt.epoch_steps = self.ckpt.epoch_steps, steps
-        if self._done and saved not in (0, steps):
-            self._log.warning(
-                "other_data", epoch_steps=steps, saved=saved, note="the data set has another length than when the "
-                "checkpoint was saved: the position in it counts in batches",
-            )  # fmt: skip
-        done = min(self._done, (epochs - initial_epoch) * steps)
+        data = self.ckpt.data
+        start = int(dataset.get_init_step())
+        if not self._calls:
+            data.resolve_import(steps)
+            start = data.pin_origin("init_step", start)
+            initial_epoch = data.pin_origin("initial_epoch", initial_epoch)
+        elif data.trained < self._call_end:
+            data.stopped[str(self._calls - 1)] = data.trained - self._call_start
+            self._call_end = data.trained
+        self._epoch_offset = 0 if sinks else start % steps  # MindSpore rounds init_step down to a whole sink
+        length = data.stopped.get(str(self._calls), max(0, (epochs - initial_epoch) * steps - self._epoch_offset))
+        self._calls += 1
+        self._call_start, self._call_end = self._call_end, self._call_end + length
+        done = data.trained - self._call_start
+        if done >= length:
+            self._unbegin()
+            return epochs
+        self._on_first_batch = data.seek(dataset, start, done, steps)
         if done:
-            self._done -= done
-            dataset.set_init_step(done)
-            self._positioned = dataset
-            if not _seeds.drawn_alike(dataset):
-                self._log.warning(
-                    "other_draws", step=done, note="random operations on the data, and samplers written in Python, "
-                    "draw other numbers than they would have; after mindspore.dataset.config.set_fast_recovery(False) "
-                    "they do not, and all data is read again from its beginning",
-                )  # fmt: skip
-            elif self.ckpt.data_random:
-                self._replay = _seeds.Replay(self.ckpt.data_random)
             self._seen = params.cur_step_num = done
-            initial_epoch += done // steps
+            initial_epoch += (self._epoch_offset + done) // steps
             params.epoch_num = epochs - initial_epoch
-            self._unbegun = self.ckpt.remember()
         else:
-            self.ckpt.data_random = random_state.capture()
+            self._unbegun = None
         return initial_epoch
 
     def _unbegin(self) -> None:
         if self._unbegun is not None and (names := self._unbegun()):
-            note = "callbacks changed them as the run began: they have the values of the checkpoint again"
+            note = "the script or a callback changed these after the resume; they were reset to the checkpoint's values"
             self._log.warning("put_back", names=",".join(names), note=note)
 
 
@@ -304,7 +320,7 @@ def _placed(model: Any, process: Callable[..., None], callback: BaftCallback, *,
             steps = more[0]  # so many make an epoch then, whatever the data set has
         if sinks and steps > 1:
             callback.say_sinks(steps)
-        more[at] = callback.place(epoch, cb_params, train_dataset, more[at], steps)
+        more[at] = callback.place(epoch, cb_params, train_dataset, more[at], steps, sinks=sinks)
         if more[at] < epoch:
             process(epoch, train_dataset, list_callback, cb_params, *more)
         else:

@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 
 from baft_client.extra import ExtraState
-from baft_client.loading import Put, copy_tensor, in_host_memory, load_parts, load_same, smalls_of
+from baft_client.loading import Put, check_same, copy_tensor, in_host_memory, load_parts, load_same, smalls_of
 from baft_client.loop import LoopCheckpointer
 from baft_client.saved import SavedShards, split_small
 from baft_client.session import Session
@@ -20,10 +20,14 @@ from baft_client.snapshotting import ScheduleSaid
 from baft_client.source import Outcome, Resumed, Source
 from baft_mindspore import _seeds
 from baft_mindspore._counting import CountingCallbacks
+from baft_mindspore._data import DataPosition
 from baft_mindspore._device import StreamCopier
 from baft_mindspore._framework import settle
+from baft_mindspore._hyperparameters import Hyperparameters, parse_keep
 from baft_mindspore._parameters import Parameters
+from baft_mindspore._registry import StateRegistry
 from baft_mindspore._updates import OptimizerUpdates
+from baftd.checkpoint.shard import TensorEntry
 from baftd.errors import FormatError, ModelMismatch, UsageError
 from baftd.pipeline.events import EventKind
 from baftd.pipeline.schedules import build
@@ -34,10 +38,6 @@ LOAD_TIMEOUT = 60.0
 """Seconds that a device may take for one tensor."""
 FORMAT = 1
 """Of the small state that this adapter writes."""
-_RESHARD_HINT = (
-    "Where only the parts of the ranks are others, say how they are cut (parallel mode or strategy=), on the run that "
-    "saves as well."
-)
 
 
 class Checkpointer(LoopCheckpointer):
@@ -50,7 +50,7 @@ class Checkpointer(LoopCheckpointer):
     def __init__(
         self,
         session: Session,
-        parameters: Parameters,
+        parameters: StateRegistry,
         optimizers: Sequence[Any],
         extra: ExtraState,
         *,
@@ -68,7 +68,14 @@ class Checkpointer(LoopCheckpointer):
             optimizers, self._before_update, hooks=hooks, device=copier is not None
         )
         super().__init__(session, self._hooks, framework="mindspore")
-        self._parameters = parameters
+        self._registry = parameters
+        self._optimizers = optimizers
+        self._hyperparameters = Hyperparameters((), ())
+        self._restorable: dict[str, TensorEntry] = {}
+        """The tensors that existed at `resume()`, which are those that the same script can load."""
+        self._compared: Parameters | None = None
+        self._optional: list[str] = []
+        """Names of saved tensors that a restart may lack."""
         self._extra = extra
         self._strategy = strategy
         self._alike = "\n".join(sorted(alike))
@@ -80,18 +87,60 @@ class Checkpointer(LoopCheckpointer):
         self._seen: list[tuple[int, ...]] = []
         """Identities of the stable sources when the step was launched."""
         self._count = 1
-        self.epoch_steps = 0
-        """Steps that the data has for an epoch; 0: not known. Saved at each boundary, brought back by `resume()`."""
+        self.data = DataPosition(self._log)
         self.callbacks = CountingCallbacks()
-        """The same for what they count,"""
-        self.data_random: dict[str, Any] = {}
-        """and for Python's and NumPy's random numbers when the data was begun."""
-        for name, nbytes in parameters.large_volatile:
+        """Counters of MindSpore's own callbacks. Saved at each boundary and restored by `resume()`."""
+        for name, nbytes in self._parameters.large_volatile:
             self._log.warning(
                 "large_buffer", name=name, bytes=nbytes,
                 note="no optimizer updates it, so it is copied at the boundary, while training waits; stable=[pattern] "
                 "moves it beside the next step if it does not change between two updates",
             )  # fmt: skip
+
+    @property
+    def _parameters(self) -> Parameters:
+        return self._registry.parameters
+
+    @property
+    def epoch_steps(self) -> int:
+        """Batches per epoch; 0 if unknown."""
+        return self.data.epoch_steps
+
+    @epoch_steps.setter
+    def epoch_steps(self, value: int) -> None:
+        self.data.epoch_steps = value
+
+    @property
+    def data_random(self) -> dict[str, Any]:
+        """Python's and NumPy's random state when the first batch was read."""
+        return self.data.initial_rng
+
+    @data_random.setter
+    def data_random(self, value: dict[str, Any]) -> None:
+        self.data.initial_rng = value
+
+    def resume(
+        self,
+        *,
+        fresh: bool = False,
+        takeover: bool = False,
+        reshard: bool = False,
+        timeout: float | None = None,
+        keep: str | Iterable[str] = (),
+    ) -> int:
+        """Load the newest checkpoint and return its step. See `LoopCheckpointer.resume`.
+
+        `keep` names hyperparameters ("lr", "momentum") for which a value changed in the script replaces the saved one.
+        """
+        if self._step is None:
+            settle()
+            self._registry.refresh()
+            self._restorable = {source.entry.name: source.entry for source in self._parameters.sources}
+            self._hyperparameters = Hyperparameters(self._optimizers, self._parameters.named, parse_keep(keep))
+        step = super().resume(fresh=fresh, takeover=takeover, reshard=reshard, timeout=timeout)
+        for event, note in self._hyperparameters.reconcile():
+            self._log.warning(event, note=note)
+        return step
 
     @contextmanager
     def window(self, kind: EventKind = EventKind.WAIT_RECV) -> Iterator[None]:
@@ -128,22 +177,17 @@ class Checkpointer(LoopCheckpointer):
             name=schedule, ranks=stages, place=stage, stages=stages, own=[stage], micro=micro
         )
 
-    def batches(self, dataset: Any, epochs: int) -> Iterator[Any]:
-        """The batches of so many epochs that the job has not seen yet; one `step()` belongs to each. Call it behind
-        `resume()`. Nothing where all of them are done."""
-        done, size = self.steps, int(dataset.get_dataset_size())
-        if not done:
-            _seeds.fix_data_seed(self.incarnation)
-        if done >= epochs * size:
-            return
-        dataset.set_init_step(done)
-        iterator = dataset.create_tuple_iterator(num_epochs=epochs)
-        for _ in range(done // size, epochs):
-            for batch in iterator:
-                if done:  # the iterator stands where it should; others begin at the beginning
-                    dataset.set_init_step(0)
-                    done = 0
-                yield batch
+    def batches(self, dataset: Any, epochs: int, *, prefetch: bool | None = None) -> Iterator[Any]:
+        """Yield the batches that the job has not trained yet. Call it after `resume()`.
+
+        Args:
+            dataset: A MindSpore dataset. The job starts at its `init_step`.
+            epochs: Total number of epochs, counted from the start of the job.
+            prefetch: If False, `step()` marks every batch drawn so far as trained. If True, the loop reads ahead and
+                each step is one batch. By default this is inferred from the first two steps.
+        """
+        _seeds.fix_data_seed(self.incarnation)
+        yield from self.data.batches(dataset, epochs, prefetch)
 
     def launch(self) -> None:
         """The next step begins now. Raises nothing."""
@@ -184,6 +228,10 @@ class Checkpointer(LoopCheckpointer):
     def _pass(self, step: int) -> None:
         settle()
         self._hooks.refresh()
+        if not self._since_resume:  # not at attach(): a scheduler may be created later
+            for event, note in self._registry.find_misuse():
+                self._log.warning(event, note=note)
+        self.data.step(self._count)
         step += self._count - 1
         self._hooks.learn(self._updates_at_boundary)
         if self._hooks.twice:
@@ -207,8 +255,29 @@ class Checkpointer(LoopCheckpointer):
         return self._session.fence(updates)
 
     def _collect(self) -> Sequence[Source]:
+        self._registry.refresh()
+        if self._compared is not self._parameters:
+            self._compare_with_resume()
         self._looked = True
-        return self._parameters.refresh()
+        return self._parameters.sources
+
+    def _compare_with_resume(self) -> None:
+        """Warn now about parameters that a restart of the same script could not load."""
+        self._compared = parameters = self._parameters
+        entries = {source.entry.name: source.entry for source in parameters.sources}
+        self._optional = [
+            one.name
+            for one in parameters.named
+            # A frozen parameter that the network creates on first use is typically a cache.
+            if (one.optional if one.name in self._restorable else one.weight and not one.parameter.requires_grad)
+        ]
+        names = (entries.keys() | self._restorable.keys()) - self._registry.large_buffers.keys()
+        if changed := sorted(name for name in names if entries.get(name) != self._restorable.get(name)):
+            self._say_once(
+                "parameters_changed",
+                f"parameters were added, removed or reshaped after resume(): {', '.join(changed)}. Checkpoints hold "
+                "the new set; to load it, a restart must make the same change before it calls resume()",
+            )
 
     def _identities(self) -> Iterable[tuple[int, ...]]:
         # Within a launch MindSpore would wait for that launch. Nobody can give parameters other memory there.
@@ -227,6 +296,10 @@ class Checkpointer(LoopCheckpointer):
             **({"strategy": self._strategy} if self._strategy else {}),
             "alike": self._alike,
             "epoch_steps": self.epoch_steps,
+            "data": self.data.state_dict(),
+            "cells": self._registry.state_dict(),
+            "optional": self._optional,
+            "hyperparameters": self._hyperparameters.initial,
             "callbacks": self.callbacks.state(),
             "data_random": self.data_random,
             "extra": self._extra.state(),
@@ -239,38 +312,40 @@ class Checkpointer(LoopCheckpointer):
     # ------------------------------------------------------------ restore
 
     def _load(self, resumed: Resumed) -> None:
-        settle()
-        sources = self._parameters.refresh()
         shards, image = resumed.shards, resumed.image
         if shards is not None and shards.world == self.world:
             mine = shards.image(self.rank)
-            if {name: source.entry for name, source in self._parameters.stored.items()} == mine.entries:
+            sources, ignored = self._select(_known(mine.small), mine.entries)
+            saved = {name: entry for name, entry in mine.entries.items() if name not in ignored}
+            if {name: source.entry for name, source in sources.items()} == saved:
                 image = mine
         if image is not None:
             small = _known(image.small)
-            if small.get("imported"):
-                load_same(image, self._in_import(set(image.entries)), self._put, partly=True)
-            else:
-                load_same(image, self._parameters.stored, self._put)
-            self._load_small(small)
+            sources, ignored = self._select(small, image.entries)
+            saved = {name: entry for name, entry in image.entries.items() if name not in ignored}
+            check_same({name: source.entry for name, source in sources.items()}, saved, image.step)
+            load_same(image, sources, self._put, partly=True)
+            self._report_unloaded(small, sources, ignored)
+            self._load_small(small, resumed.step)
             return
         assert shards is not None
-        self._load_shards(shards, sources)
+        self._load_shards(shards)
 
-    def _load_shards(self, shards: SavedShards, sources: Sequence[Source]) -> None:
+    def _load_shards(self, shards: SavedShards) -> None:
         """What other ranks saved, or these in another layout, cut for this rank."""
         smalls = smalls_of(shards)
         first = _known(smalls[0])
         alike = set(str(first.get("alike", "")).split("\n"))
-        if first.get("imported"):
-            saved = {name for rank in range(shards.world) for name in shards.entries(rank)}
-            sources = list(self._in_import(saved).values())
+        saved = {name: entry for rank in range(shards.world) for name, entry in shards.entries(rank).items()}
+        selected, ignored = self._select(first, saved)
+        sources = list(selected.values())
         load_parts(shards, [one for one in sources if one.entry.name not in alike], self.rank, self._put)
         one_rank = shards.image(self.rank % shards.world)
         for source in sources:
             name, nbytes = source.entry.name, source.entry.nbytes
             if name in alike:
                 self._put(source.address, nbytes, partial(copy_tensor, one_rank, name, nbytes))
+        self._report_unloaded(first, selected, ignored)
         carried, dropped = split_small({rank: _flat(small) for rank, small in smalls.items()})
         small: dict[str, Any] = {"imported": first.get("imported", False), "extra": {}}
         for name, value in carried.items():
@@ -278,33 +353,51 @@ class Checkpointer(LoopCheckpointer):
                 small["extra"][name.removeprefix("extra.")] = value
             else:
                 small[name] = value
-        self._not_carried = tuple(name for name in dropped if name not in ("strategy", "alike"))
+        if shards.world != self.world:
+            small.pop("epoch_and_batch", None)  # an epoch had a different number of batches
+        bookkeeping = ("strategy", "alike", "optional", "hyperparameters")
+        self._not_carried = tuple(name for name in dropped if name not in bookkeeping)
         if self._not_carried:
             self._log.warning(
                 "not_carried", step=shards.step, names=",".join(self._not_carried),
                 note=f"saved by {shards.world} ranks, loaded by {self.world}: each had its own, and begins anew",
             )  # fmt: skip
-        self._load_small(small, partly=True)
+        self._load_small(small, shards.step, partly=True)
 
-    def _in_import(self, saved: set[str]) -> dict[str, Source]:
-        """What is loaded of a checkpoint of another program: it may have weights alone, or more than the job."""
-        found = self._parameters.found_in(saved)
+    def _select(self, small: Mapping[str, Any], saved: Mapping[str, TensorEntry]) -> tuple[dict[str, Source], set[str]]:
+        """Return the sources that must be loaded, by stored name, and the saved names that may be left unused."""
+        parameters, imported = self._parameters, small.get("imported")
+        kept = self._hyperparameters.select_kept(small.get("hyperparameters", {}))
+        optional = {one.name for one in parameters.named if one.optional}
+        sources = {
+            name: source
+            for name, source in (parameters.found_in(saved) if imported else parameters.stored).items()
+            if source.entry.name not in kept
+            and (source.entry.name not in optional or (name in saved and saved[name].shape == source.entry.shape))
+        }
+        dispensable = {*kept, *small.get("optional", ())}
+        return sources, {name for name in saved.keys() - sources.keys() if imported or saved[name].name in dispensable}
+
+    def _report_unloaded(self, small: Mapping[str, Any], loaded: Collection[str], ignored: set[str]) -> None:
+        kept = self._hyperparameters.select_kept(small.get("hyperparameters", {}))
+        missing = self._parameters.stored.keys() - {*loaded, *kept, *small.get("cells", ())}
         for event, names, note in (
-            ("begins_anew", self._parameters.stored.keys() - found.keys(), "the imported checkpoint does not have it"),
-            ("not_taken", saved - found.keys(), "the imported checkpoint has it, and nothing here is called so"),
+            ("begins_anew", missing, "not in the checkpoint; these keep their initial values"),
+            ("not_taken", ignored - kept, "in the checkpoint, but the job has no matching parameter"),
         ):
             if names:
                 self._log.warning(event, names=",".join(sorted(names)), note=note)
-        return found
 
-    def _load_small(self, small: Mapping[str, Any], *, partly: bool = False) -> None:
+    def _load_small(self, small: Mapping[str, Any], step: int, *, partly: bool = False) -> None:
+        self.data.load(small, step)
         if small.get("imported"):
-            self._log.warning("imported", note="seeds begin anew; the position in the data follows from the step")
+            self._log.warning("imported", note="an imported checkpoint has no random state; the script's seeds apply")
             return
         self._extra.load(small.get("extra", {}), partly=partly)
-        self.epoch_steps = int(small.get("epoch_steps", 0))
         self.callbacks.load(small.get("callbacks", {}))
-        self.data_random = dict(small.get("data_random", {}))
+        if unexpected := self._registry.load_state_dict(small.get("cells", {})):
+            note = "in the checkpoint, but the job has no matching buffer"
+            self._log.warning("not_taken", names=",".join(unexpected), note=note)
         if "rng" in small:
             _seeds.restore(small["rng"])
 
@@ -329,7 +422,7 @@ def _flat(small: Mapping[str, Any]) -> dict[str, object]:
 def _known(small: Any) -> dict[str, Any]:
     """Small state that this adapter can read."""
     if not isinstance(small, dict) or small.get("framework") != "mindspore":
-        raise ModelMismatch("the checkpoint was not saved by a MindSpore program.", hint=_RESHARD_HINT)
+        raise ModelMismatch("the checkpoint was not saved by a MindSpore program.", hint="Use another job name.")
     if small.get("format") != FORMAT:
         known = small.get("format")
         raise FormatError(f"the small state of the checkpoint has format {known!r}, this adapter reads {FORMAT}.")

@@ -8,6 +8,7 @@ from typing import Any
 import mindspore as ms
 from mindspore import nn
 from mindspore.experimental import optim as experimental
+from mindspore.experimental.optim import lr_scheduler
 from mindspore.ops.primitive import constexpr
 
 try:
@@ -15,10 +16,11 @@ try:
 except ImportError:  # before 2.9
     from mindspore.common.api import _pynative_executor
 
-__all__ = ["OPTIMIZERS", "in_compiled", "settle"]
+__all__ = ["OPTIMIZERS", "SCHEDULERS", "in_compiled", "settle"]
 
 OPTIMIZERS = (nn.Optimizer, experimental.Optimizer)
 """Those of `mindspore.nn`, and those of `mindspore.experimental.optim` and `mindspore.mint.optim`."""
+SCHEDULERS = (lr_scheduler.LRScheduler, lr_scheduler.SequentialLR, lr_scheduler.ReduceLROnPlateau)
 
 
 def settle() -> None:

@@ -44,13 +44,38 @@ class GatedOptimizer(nn.Cell):  # type: ignore[misc]
                 raise
             return getattr(self.optimizer, name)
 
-    def construct(self, gradients: Any) -> Any:
-        """Gradients, then the gate, then the update."""
-        passed = self.gate(ops.depend(self.token, gradients))
-        behind: Any = ()
-        for gradient in gradients:
-            behind = behind + (ops.depend(gradient, passed),)  # noqa: RUF005  the graph compiler knows no unpacking
-        return self.optimizer(behind)
+    def construct(self, *args: Any, **kwargs: Any) -> Any:
+        """Compute the arguments, run the gate, then call the optimizer with the same arguments.
+
+        In a call without tensors nothing depends on the gate, so it never fires and is not relied on.
+        """
+        passed = self.gate(ops.depend(self.token, _tensors(args) + _tensors(kwargs)))
+        return self.optimizer(*_after(args, passed), **_after(kwargs, passed))
+
+
+def _tensors(value: Any) -> Any:
+    """Flatten the tensors in `value`. A None among the gate's dependencies would fail at run time."""
+    if isinstance(value, dict):
+        return _tensors(value.values())
+    found: Any = ()
+    if isinstance(value, (tuple, list)):
+        for item in value:
+            found = found + _tensors(item)
+    elif isinstance(value, Tensor):
+        found = (value,)
+    return found
+
+
+def _after(value: Any, passed: Any) -> Any:
+    """Make everything in `value` depend on the gate, except constants that the optimizer may branch on."""
+    if isinstance(value, dict):
+        return {key: _after(item, passed) for key, item in value.items()}
+    if isinstance(value, (tuple, list)):
+        items = [_after(item, passed) for item in value]
+        return tuple(items) if isinstance(value, tuple) else items
+    if value is None or isinstance(value, (bool, int, float, str)):
+        return value
+    return ops.depend(value, passed)
 
 
 def insert_gates(network: Any, optimizer: Any, fire: Callable[[], None]) -> int:
@@ -61,7 +86,7 @@ def insert_gates(network: Any, optimizer: Any, fire: Callable[[], None]) -> int:
             continue
         for name, child in list(cell.name_cells().items()):
             if child is optimizer:
-                setattr(cell, name, GatedOptimizer(optimizer, fire))
+                cell.insert_child_to_cell(name, GatedOptimizer(optimizer, fire))  # setattr() would rename parameters
                 gates += 1
             elif isinstance(child, GatedOptimizer) and child.optimizer is optimizer:
                 child.fire = fire  # of an earlier run: the network may be compiled with it

@@ -13,8 +13,12 @@ from fnmatch import fnmatchcase
 from functools import partial
 from typing import Any
 
+from mindspore import Parameter, amp
+
 from baft_client.loading import Put
 from baft_client.source import Source
+from baft_mindspore._framework import OPTIMIZERS
+from baft_mindspore._optimizers import unwrap
 from baftd.checkpoint.ranges import Box
 from baftd.checkpoint.shard import Kind, TensorEntry, check_entries
 from baftd.errors import UnsupportedTensor, UsageError
@@ -47,6 +51,8 @@ class Named:
     """An optimizer updates it, or it is the optimizer's own: constant between two updates."""
     weight: bool = True
     """The network is not the same without it: neither state of an optimizer nor of the user's own objects."""
+    optional: bool = False
+    """`get_parameters()` does not list it, so imported checkpoints and those of earlier versions lack it."""
 
     @property
     def passing(self) -> bool:
@@ -55,12 +61,16 @@ class Named:
 
 
 def find_parameters(
-    network: Any, optimizers: Sequence[Any], others: Mapping[str, Mapping[str, Any]] | None = None
+    network: Any,
+    optimizers: Sequence[Any],
+    others: Mapping[str, Mapping[str, Any]] | None = None,
+    names: Mapping[int, str] | None = None,
 ) -> list[Named]:
     """Every parameter once, in a fixed order.
 
     network: a cell, or None. others: parameters that no cell holds, by owner and name: they are saved as
     "<owner>.<name>". Parameters of several optimizers that share a name get the optimizer's number before it.
+    names: names to keep, by id of the parameter.
     """
     found: dict[int, Named] = {}
     taken: set[str] = set()
@@ -68,16 +78,15 @@ def find_parameters(
     def add(name: str, parameter: Any, updated: bool, owner: str) -> None:
         if id(parameter) in found:
             return
-        if name in taken:
+        name = (names or {}).get(id(parameter), name)
+        while name in taken:
             name = f"{owner}.{name}"
-        if name in taken:
-            raise UsageError(f"two parameters are called {name!r}.", hint="Give them names of their own.")
         taken.add(name)
         weight = id(parameter) in trained if updated else owner == "network"
         found[id(parameter)] = Named(name, parameter, updated, weight)
 
     updated = {id(parameter) for optimizer in optimizers for parameter in _parameters_of(optimizer)}
-    trained = {id(parameter) for optimizer in optimizers for parameter in optimizer.parameters}
+    trained = {id(parameter) for outer in optimizers for inner in unwrap(outer) for parameter in inner.parameters}
     for parameter in [] if network is None else network.get_parameters():
         add(parameter.name, parameter, id(parameter) in updated, "network")
     for number, optimizer in enumerate(optimizers):
@@ -91,6 +100,8 @@ def find_parameters(
 
 def _parameters_of(optimizer: Any) -> list[Any]:
     """What an optimizer updates, and its own state. Those with `param_groups` keep their learning rates only there."""
+    if not isinstance(optimizer, OPTIMIZERS):  # a wrapper may write its own parameters at any time
+        return [parameter for inner in unwrap(optimizer) for parameter in _parameters_of(inner)]
     rates = [group["lr"] for group in getattr(optimizer, "param_groups", ()) if hasattr(group.get("lr"), "_data_ptr")]
     return [*optimizer.parameters, *optimizer.get_parameters(), *rates]
 
@@ -101,8 +112,6 @@ def parameters_in(value: object, name: str) -> dict[str, Any]:
 
     Raises UsageError for a dict that holds other things, too: `name` says which.
     """
-    from mindspore import Parameter, amp
-
     if isinstance(value, Parameter):
         return {value.name: value}
     if isinstance(value, amp.LossScaler):
@@ -158,6 +167,8 @@ class Parameters:
         self._stable = [index for index, source in enumerate(self.sources) if source.entry.kind == "stable"]
         self.addresses: list[int] = []
         """Of all parameters, at the last `refresh`."""
+        self.stale = False
+        """A parameter changed its shape or type, or lost its memory: the sources must be created again."""
 
     @property
     def large_volatile(self) -> list[tuple[str, int]]:
@@ -181,6 +192,9 @@ class Parameters:
             before = self.addresses or [0] * len(addresses)
             for source, parameter, old, new in zip(self.sources, self._parameters, before, addresses, strict=True):
                 if old != new or source.keep is None:
+                    if not _describes(source.entry, parameter):
+                        self.stale = True
+                        return self.sources
                     source.address, source.identity = new, (new,)
                     # The view owns the memory, even when the parameter is given another; of a device it is a copy.
                     source.keep = parameter if self._device else parameter.asnumpy()
@@ -213,6 +227,11 @@ class Parameters:
             return names
 
         return give_back
+
+
+def _describes(entry: TensorEntry, parameter: Any) -> bool:
+    same = (entry.shape, entry.dtype) == (tuple(parameter.shape), tag_of(str(parameter.dtype)))
+    return same and bool(parameter._data_ptr() or not entry.nbytes)
 
 
 def _source(

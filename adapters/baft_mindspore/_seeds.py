@@ -18,7 +18,7 @@ from baft_client import random_state
 from baftd.checkpoint import state_tree
 from baftd.errors import FormatError
 
-__all__ = ["DEFAULT_SEED", "Replay", "capture", "drawn_alike", "fix_data_seed", "restore"]
+__all__ = ["DEFAULT_SEED", "Replay", "capture", "drawn_alike", "fix_data_seed", "rereads", "restore"]
 
 DEFAULT_SEED = 5489
 """What the data sets' seed reads where nobody has set one: each iterator then draws its own."""
@@ -46,10 +46,15 @@ def restore(state: Mapping[str, Any]) -> None:
         raise FormatError(f"the saved state of the random number generators cannot be used: {problem}.") from problem
 
 
+def rereads() -> bool:
+    """Return True if MindSpore reaches a position by reading all the data before it."""
+    return not dataset.config.get_fast_recovery()
+
+
 def drawn_alike(data: Any) -> bool:
     """Whether random operations and Python's samplers in a data set's pipeline draw the same numbers where it begins in
     the middle. MindSpore passes over what was read before, unless `set_fast_recovery(False)` has it all read again."""
-    return not dataset.config.get_fast_recovery() or not _computes(data)
+    return rereads() or not _computes(data)
 
 
 def _computes(data: Any) -> bool:

@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from baft_mindspore._framework import in_compiled
+from baft_mindspore._optimizers import unwrap
 
 __all__ = ["OptimizerUpdates"]
 
@@ -30,12 +31,14 @@ class OptimizerUpdates:
         """A gate has fired twice since `forget()`: nobody knows what it stands in front of. Hooks fire before each
         update; how many of those a loop has between two boundaries is its own business."""
         self._fence = fence
-        self._steps = [getattr(one, name) for one in optimizers for name in COUNTS if hasattr(one, name)]
+        inner = [one for optimizer in optimizers for one in unwrap(optimizer)]
+        counts = [getattr(one, name) for one in inner for name in COUNTS if hasattr(one, name)]
+        self._steps = list({id(count): count for count in counts}.values())  # a wrapper may share its optimizer's
         self._device = device
         self._views: list[Any] = []
         """Of the counts, in host memory: reading a parameter waits for all that was launched, and within a launch for
         ever."""
-        self.uncounted = not self._steps or len(self._steps) < len(optimizers)
+        self.uncounted = not counts or len(counts) < len(inner)
         """Some optimizer has no such count. Then nobody can tell a step without an update from one whose update no hook
         saw."""
         self.counting = not self.uncounted and all(_of_mindspore(optimizer) for optimizer in optimizers)

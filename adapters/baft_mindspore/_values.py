@@ -16,7 +16,7 @@ __all__ = ["from_tree", "to_tree"]
 def to_tree(value: object, path: str = "") -> object:
     """Plain data for `value`, sharing nothing with it. What is no data is left for the tree to refuse by its path."""
     if isinstance(value, ms.Tensor):  # a Parameter is one
-        return TreeTensor(str(value.dtype), tuple(value.shape), value.get_bytes())
+        return TreeTensor(str(value.dtype), tuple(value.shape), _bytes_of(value))
     if isinstance(value, np.ndarray):
         return value.copy()
     if type(value) is dict:
@@ -26,6 +26,12 @@ def to_tree(value: object, path: str = "") -> object:
     if type(value) is tuple:
         return tuple(to_tree(item, f"{path}[{i}]") for i, item in enumerate(value))
     return value
+
+
+def _bytes_of(tensor: Any) -> bytes:
+    """Return the elements in row-major order, also for a view of another tensor."""
+    is_view = not tensor.is_contiguous() or tensor.storage_offset()
+    return bytes((tensor.copy() if is_view else tensor).get_bytes())
 
 
 def from_tree(value: object) -> Any:

@@ -14,7 +14,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from baftd.checkpoint import state_tree
 from baftd.checkpoint.ranges import Box, row_major_parts, whole
@@ -38,6 +38,8 @@ if TYPE_CHECKING:
 
 __all__ = ["export_mindspore"]
 
+_STEP_NUM = ("step_num", "Int64", (), 8)
+"""Name, type, shape and size of the batch count, as `ModelCheckpoint` saves it."""
 _SAID = 5
 """Tensors named in a note."""
 
@@ -61,7 +63,8 @@ def export_mindspore(
         saved = _Saved(export)
         cuts, ranks = saved.as_it_was() if target is None else saved.cut_anew(target)
         make = _safetensors if safetensors else _ckpt
-        planned = [make(f"rank_{rank}/{name}", tensors) for rank, tensors in enumerate(ranks) if tensors]
+        batches = saved.step_num()
+        planned = [make(f"rank_{rank}/{name}", tensors, batches) for rank, tensors in enumerate(ranks) if tensors]
         written = sum(len(tensors) for tensors in ranks)
         nbytes = sum(tensor.part.nbytes for tensors in ranks for tensor in tensors)
         if all(cuts.stages):  # a strategy file without parameters is none
@@ -113,6 +116,17 @@ class _Saved:
             more = f" and {len(names) - _SAID} more" if len(names) > _SAID else ""
             yield f"{what}: {', '.join(list(names)[:_SAID])}{more}."
         yield "Small state (random generators, schedulers, data position) is not part of it."
+
+    def step_num(self) -> bytes:
+        """Return the data position of a MindSpore job as an Int64, or b"" if it equals the update count."""
+        first = self.export.images[0]
+        image = first.image
+        state = _mindspore_state(bytes(first.read(image.small_offset, image.small_length)))
+        if not state or "step_num" in self._names:
+            return b""
+        data = state.get("data", {})
+        position = int(data.get("origin", {}).get("init_step", 0) + data.get("trained", image.step))
+        return b"" if position == image.updates else position.to_bytes(8, "little")
 
     def as_it_was(self) -> tuple[JobCuts, _Ranks]:
         """What each rank had, and how it is cut."""
@@ -238,8 +252,9 @@ class _Saved:
         by_rank: list[dict[str, Cut]] = []
         stages = 1
         for image in self.export.images:
-            strategy = _strategy_in(bytes(image.read(image.image.small_offset, image.image.small_length)))
-            if strategy is None:
+            state = _mindspore_state(bytes(image.read(image.image.small_offset, image.image.small_length)))
+            strategy = state.get("strategy")
+            if not isinstance(strategy, bytes) or not strategy:
                 return None
             cuts, stages = decode_cuts(strategy)
             by_rank.append(
@@ -262,21 +277,20 @@ class _Saved:
         self._notes.setdefault(what, {})[name] = None
 
 
-def _strategy_in(small: bytes) -> bytes | None:
-    """The strategy in the small state of a rank, if MindSpore's adapter has put one there."""
+def _mindspore_state(small: bytes) -> dict[str, Any]:
+    """Decode the small state of a rank. Return {} unless the MindSpore adapter wrote it."""
     try:
         state = state_tree.decode(small)
     except FormatError:
-        return None  # the digest of the image is right, so it is of another client
-    strategy = state.get("strategy") if isinstance(state, dict) and state.get("framework") == "mindspore" else None
-    return strategy if isinstance(strategy, bytes) and strategy else None
+        return {}  # the digest of the image is right, so it is of another client
+    return state if isinstance(state, dict) and state.get("framework") == "mindspore" else {}
 
 
 # ---------------------------------------------------------------------------------------------- files
 
 
-def _ckpt(name: str, tensors: Sequence[_Tensor]) -> PlannedFile:
-    content: list[bytes | Part] = []
+def _ckpt(name: str, tensors: Sequence[_Tensor], step_num: bytes) -> PlannedFile:
+    content: list[bytes | Part] = [record_beginning(*_STEP_NUM) + step_num] if step_num else []
     for tensor in tensors:
         source = tensor.part.tensor
         for box in row_major_parts(tensor.part.box, RECORD_BYTES // source.itemsize):
@@ -285,8 +299,9 @@ def _ckpt(name: str, tensors: Sequence[_Tensor]) -> PlannedFile:
     return PlannedFile(f"{name}.ckpt", content, crc_ending)
 
 
-def _safetensors(name: str, tensors: Sequence[_Tensor]) -> PlannedFile:
+def _safetensors(name: str, tensors: Sequence[_Tensor], step_num: bytes) -> PlannedFile:
     # By falling size of an element everything is aligned.
     ordered = sorted(tensors, key=lambda tensor: (-(element_bytes(tensor.dtype) or 1), tensor.name))
-    header = render_header([(one.name, one.dtype, one.shape, one.part.nbytes) for one in ordered])
+    described = [(one.name, one.dtype, one.shape, one.part.nbytes) for one in ordered]
+    header = render_header([_STEP_NUM, *described] if step_num else described) + step_num
     return PlannedFile(f"{name}.safetensors", [header, *(tensor.part for tensor in ordered)])

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import tempfile
+import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
@@ -114,7 +115,7 @@ def _build(fd: int, image: ImageLayout, shard: ForeignShard, token: Token, step:
             chunk = buffer[: min(CHUNK, place.nbytes - start)]
             shard.fill(place.index, start, chunk)
             put(number, place.offset + start, chunk)
-    header = image.render_header(token, step=step, updates=updates, small_length=small)
+    header = image.render_header(token, step=step, updates=updates, small_length=small, saved_at=int(time.time()))
     for first, offset, data in ((0, 0, header), (image.small_first_chunk, image.small_offset, shard.small)):
         for number, start in enumerate(range(0, len(data), CHUNK), first):
             put(number, offset + start, memoryview(data)[start : start + CHUNK])

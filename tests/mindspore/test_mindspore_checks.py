@@ -1,4 +1,4 @@
-"""Runs every check of two modules of `tests.support` in a process of its own, with a daemon."""
+"""Runs every check of the MindSpore modules of `tests.support` in a process of its own, with a daemon."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.support.rank_launch import Launcher
 
 CHECKS = [
     (program, name)
-    for program in ("mindspore_checks", "mindspore_train_checks")
+    for program in ("mindspore_checks", "mindspore_train_checks", "mindspore_data_checks", "mindspore_state_checks")
     for name in re.findall(r"^def check_(\w+)", (ROOT / f"tests/support/{program}.py").read_text(), re.MULTILINE)
 ]
 

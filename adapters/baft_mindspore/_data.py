@@ -1,0 +1,181 @@
+"""Track a job's position in its data, and start datasets there."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from threading import get_ident
+from typing import Any
+
+from baft_client import random_state
+from baft_mindspore import _seeds
+from baftd.telemetry import Logger
+
+__all__ = ["DataPosition"]
+
+
+class DataPosition:
+    """The number of batches that a job has trained, and where in the data it started."""
+
+    def __init__(self, log: Logger) -> None:
+        self.trained = 0
+        """Batches consumed up to the last step."""
+        self.origin: dict[str, int] = {}
+        """The `init_step` and `initial_epoch` of the job's first run."""
+        self.stopped: dict[str, int] = {}
+        """Batches trained by each `Model.train` call that was stopped early, by the index of the call."""
+        self.epoch_steps = 0
+        self.initial_rng: dict[str, Any] = {}
+        """Python's and NumPy's random state when the first batch was read."""
+        self._log = log
+        self._imported: tuple[int, int] | None = None
+        self._resuming = False
+        self._prefetch: bool | None = None
+        """Whether the loop reads ahead of what it trains; None until that is known."""
+        self._surplus = 0
+        """Batches that the first step drew beyond its own, while `_prefetch` is None."""
+        self._drawn = 0
+        self._reader: int | None = None
+        """The thread that drew the last batch from `batches`."""
+        self._exhausted_at = 0
+
+    def state_dict(self) -> dict[str, object]:
+        """Return the position as plain data."""
+        return {
+            "trained": self.trained,
+            "origin": dict(self.origin),
+            "stopped": dict(self.stopped),
+            "prefetch": self._prefetch,
+            "surplus": self._surplus,
+        }
+
+    def load(self, small: Mapping[str, Any], step: int) -> None:
+        """Load the position from a checkpoint's small state. Without a saved position, each step was one batch."""
+        saved = small.get("data", {})
+        origin = {"init_step": 0, "initial_epoch": 0} if small.get("imported") else {"init_step": 0}
+        self.trained = int(saved.get("trained", step))
+        self.origin = dict(saved.get("origin", origin))
+        self.stopped = dict(saved.get("stopped", {}))
+        self.epoch_steps = int(small.get("epoch_steps", 0))
+        self.initial_rng = dict(small.get("data_random", {}))
+        self._prefetch = saved.get("prefetch")
+        self._imported = small.get("epoch_and_batch")
+        self._resuming = True
+        if surplus := saved.get("surplus"):
+            self._log.warning(
+                "data_position", batch=self.trained,
+                note=f"the first step drew {surplus} additional batches, which are assumed to be trained. Pass "
+                "prefetch=True to ckpt.batches() if the loop reads ahead, or prefetch=False if it does not",
+            )  # fmt: skip
+
+    def pin_origin(self, name: str, value: int) -> int:
+        """Record where the script starts the data, or return what the job's first run recorded."""
+        origin = self.origin.setdefault(name, value)
+        if origin != value:
+            note = f"the script sets {name}={value}; the checkpoint's position counts from {origin} and is used instead"
+            self._log.warning("data_position", note=note)
+        return origin
+
+    def resolve_import(self, epoch_steps: int) -> None:
+        """Correct the position of an imported checkpoint by its file name, now that the epoch length is known."""
+        if self._imported is None:
+            return
+        (epoch, batch), self._imported = self._imported, None
+        updates, position = self.trained, (epoch - 1) * epoch_steps + batch
+        if position == updates:
+            return
+        # With data sinking, an "epoch" in the file name is one sink of `batch` steps, whatever the dataset's size.
+        if position > updates and batch <= epoch_steps and epoch * batch != updates:
+            self.trained = position
+        self._log.warning(
+            "data_position", batch=self.trained,
+            note=f"the imported file is named for batch {position} and counts {updates} updates; resuming after batch "
+            f"{self.trained}. If that is wrong, import it under a new job name with --step",
+        )  # fmt: skip
+
+    def seek(self, dataset: Any, start: int, done: int, epoch_steps: int) -> Callable[[], None]:
+        """Make the next iterator of `dataset` begin `done` batches after batch `start`.
+
+        Call the returned function when the first batch has arrived; later iterators then begin at `start`.
+        """
+        if self._resuming and done:
+            self._warn_if_inexact(dataset, done, epoch_steps)
+        self._resuming, self.epoch_steps = False, epoch_steps
+        replay = None
+        if not done:
+            self.initial_rng = random_state.capture()
+        elif self.initial_rng and _seeds.rereads():
+            replay = _seeds.Replay(self.initial_rng)
+        dataset.set_init_step(start + done)
+
+        def arrived() -> None:
+            dataset.set_init_step(start)
+            if replay is not None:
+                replay.arrived()
+
+        return arrived
+
+    def _warn_if_inexact(self, dataset: Any, done: int, epoch_steps: int) -> None:
+        if self.epoch_steps not in (0, epoch_steps):
+            note = "the dataset's length differs from the checkpoint's; the position is counted in batches"
+            self._log.warning("other_data", epoch_steps=epoch_steps, saved=self.epoch_steps, note=note)
+        if not _seeds.drawn_alike(dataset):
+            self._log.warning(
+                "other_draws", step=done, note="random transforms and Python samplers draw different numbers after a "
+                "restart. To reproduce them, call mindspore.dataset.config.set_fast_recovery(False), which reads the "
+                "data again from its beginning",
+            )  # fmt: skip
+
+    def batches(self, dataset: Any, epochs: int, prefetch: bool | None) -> Iterator[Any]:
+        """Yield the untrained batches of the first `epochs` epochs. See `Checkpointer.batches`."""
+        size = int(dataset.get_dataset_size())
+        if prefetch is not None:
+            self._prefetch = prefetch
+        self.resolve_import(size)
+        start = self.pin_origin("init_step", int(dataset.get_init_step()))
+        end = epochs * size - start
+        # Batches drawn since the last step count only if a gradient accumulation continues into this call's epochs.
+        if self._prefetch or self._drawn >= size or not self.trained + self._drawn == self._exhausted_at < end:
+            self._drawn = 0
+        done = self.trained + self._drawn
+        if done and self._exhausted_at and (size != self.epoch_steps or done >= end):
+            self._log.warning(
+                "batches_skipped", batches=min(done, end),
+                note="ckpt.batches() counts from the start of the job, so this call skips as many batches as earlier "
+                "calls yielded. Use one dataset and pass the total number of epochs",
+            )  # fmt: skip
+        if done >= end:
+            return
+        arrived: Callable[[], None] | None = self.seek(dataset, start, done, size)
+        iterator = dataset.create_tuple_iterator(num_epochs=epochs)
+        for _ in range((start + done) // size, epochs):
+            for batch in iterator:
+                if arrived is not None:
+                    arrived()
+                    arrived = None
+                self._drawn += 1
+                self._reader = get_ident()
+                yield batch
+        self._exhausted_at = end
+
+    def step(self, count: int) -> None:
+        """Advance past the batches of `count` completed steps."""
+        drawn, self._drawn = self._drawn, 0
+        if self._reader is not None and self._prefetch is None:
+            self._detect_prefetch(drawn, count)
+        self.trained += count if self._reader is None or self._prefetch else drawn
+
+    def _detect_prefetch(self, drawn: int, count: int) -> None:
+        """Tell gradient accumulation, which draws several batches in every step, from filling a queue in the first."""
+        surplus, self._surplus = self._surplus, 0
+        read_all = not surplus and drawn > count and self.trained + drawn == self._exhausted_at
+        if read_all or self._reader != get_ident() or (surplus and drawn <= count):
+            self._prefetch = True
+            self.trained -= surplus
+            self._log.warning(
+                "data_position", note="the loop appears to read ahead, so each step is counted as one batch. Pass "
+                "prefetch=True to ckpt.batches() to confirm, or prefetch=False if it skips or accumulates batches",
+            )  # fmt: skip
+        elif surplus or drawn <= count:
+            self._prefetch = False
+        else:
+            self._surplus = drawn - count

@@ -1,0 +1,102 @@
+"""Compare the script's hyperparameters with a checkpoint's.
+
+MindSpore stores learning rates and momentum as parameters, so loading a checkpoint replaces them. Other options, such
+as betas and weight decay, are constants that always come from the script.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from typing import Any
+
+from mindspore import Parameter, nn, ops
+
+from baft_mindspore._optimizers import unwrap
+from baft_mindspore._parameters import Named
+from baftd.errors import UsageError
+
+__all__ = ["Hyperparameters", "parse_keep"]
+
+_OPTIONS = {"lr": "lr", "learning_rate": "lr", "momentum": "momentum"}
+
+
+def parse_keep(keep: str | Iterable[str]) -> frozenset[str]:
+    """Return the options that `keep=` names. Raise UsageError for an unknown one."""
+    names = [keep] if isinstance(keep, str) or not isinstance(keep, Iterable) else list(keep)
+    for name in names:
+        if not isinstance(name, str) or name not in _OPTIONS:
+            raise UsageError(
+                f"keep accepts 'lr' and 'momentum', got {name!r}.",
+                hint="Other options of a MindSpore optimizer are not saved: the script's values always apply.",
+            )
+    return frozenset(_OPTIONS[name] for name in names)
+
+
+class Hyperparameters:
+    """The hyperparameters of some optimizers. Create it before a checkpoint is loaded."""
+
+    def __init__(self, optimizers: Sequence[Any], named: Sequence[Named], keep: Collection[str] = ()) -> None:
+        unwrapped = [inner for outer in optimizers for inner in unwrap(outer)]
+        options = {id(one): option for optimizer in unwrapped for option, one in _find(optimizer)}
+        groups = [group for optimizer in unwrapped for group in getattr(optimizer, "param_groups", ())]
+        self._scheduled = {id(group["lr"]) for group in groups if "initial_lr" in group}
+        self._parameters = {one.name: one.parameter for one in named if id(one.parameter) in options}
+        self._options = {name: options[id(parameter)] for name, parameter in self._parameters.items()}
+        self._keep = keep
+        self._kept: set[str] = set()
+        self._factors: dict[str, float] = {}
+        self._script = {name: _format(parameter) for name, parameter in self._parameters.items()}
+        self.initial = dict(self._script)
+        """The values that the job started with. They are saved, to tell an edited script from a schedule at work."""
+
+    def select_kept(self, saved_initial: Mapping[str, str]) -> set[str]:
+        """Return the names of the parameters that must not be loaded.
+
+        A value is kept only if the script changed it, so `keep=` does not reset a schedule at every restart. A rate
+        that a scheduler drives is loaded, and `reconcile` scales it.
+        """
+        # "" stands for unknown: imported checkpoints and those of earlier versions do not record initial values.
+        edited = {name: old for name, new in self._script.items() if (old := saved_initial.get(name, "")) != new}
+        self._kept = {name for name in edited if self._options[name] in self._keep}
+        self._factors = {
+            name: float(self._script[name]) / float(edited[name])
+            for name in self._kept
+            if id(self._parameters[name]) in self._scheduled and float(edited[name] or 0)
+        }
+        self.initial |= {name: old for name, old in edited.items() if name not in self._kept}
+        return self._kept - self._factors.keys()
+
+    def reconcile(self) -> Iterator[tuple[str, str]]:
+        """Finish applying `keep` after the load. Yield a log event and a message for each edited value."""
+        for name, factor in self._factors.items():
+            ops.assign(self._parameters[name], self._parameters[name] * factor)
+        for name, script in self._script.items():
+            loaded = _format(self._parameters[name])
+            if name in self._kept:
+                yield "hyperparameters_kept", f"{name} follows the script and is now {loaded}"
+            elif self.initial[name] != script and loaded != script:
+                yield "hyperparameters_overridden", (
+                    f"{name} is {loaded} from the checkpoint, not {script} from the script. To use the script's "
+                    f"value, pass keep=({self._options[name]!r},) to resume() or BaftCallback"
+                )
+
+
+def _find(optimizer: Any) -> Iterator[tuple[str, Any]]:
+    for attribute, option in _OPTIONS.items():
+        values = [group.get(attribute) for group in getattr(optimizer, "param_groups", ())]
+        value = getattr(optimizer, attribute, None)
+        if isinstance(value, nn.Cell):  # a table of rates, or one schedule per group
+            values += [getattr(cell, attribute, None) for _, cell in value.cells_and_names()]
+        elif option == "lr" and isinstance(value, tuple):  # a tuple called momentum holds moments
+            values += value
+        else:
+            values.append(value)
+        yield from ((option, one) for one in values if isinstance(one, Parameter))
+
+
+def _format(parameter: Any) -> str:
+    values = parameter.asnumpy().reshape(-1)
+    if len(values) == 1:
+        return str(values[0])
+    return f"a table of {len(values)} values (CRC {zlib.crc32(values.tobytes()):08x})"

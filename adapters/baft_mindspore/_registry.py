@@ -1,0 +1,153 @@
+"""Keep the set of saved tensors equal to what the network, the optimizers and `extra` hold."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any
+
+from mindspore import Tensor, nn
+
+from baft_mindspore._optimizers import find_unsaved
+from baft_mindspore._parameters import Named, Parameters, find_parameters, parameters_in
+from baft_mindspore._values import from_tree, to_tree
+from baft_mindspore._walk import StateWalk
+
+__all__ = ["StateRegistry"]
+
+LARGE_BUFFER = 64 << 10
+"""Buffers of at least this many bytes are copied by pointer while they keep the shape they had at attach(). All others
+are saved by value, which also restores buffers that are created or resized during training."""
+
+
+class StateRegistry:
+    """The registered state of one rank.
+
+    Args:
+        network: The cell that is trained.
+        optimizers: Optimizers, or cells that wrap them.
+        extra: The values of `attach(extra=)` that hold parameters.
+        by_value: The other values of `extra`. They are only checked for misuse.
+        register: Turns the tensors that were found into sources.
+        device: The parameters are in device memory.
+    """
+
+    def __init__(
+        self,
+        network: Any,
+        optimizers: Sequence[Any],
+        extra: Mapping[str, Any],
+        by_value: Mapping[str, Any],
+        register: Callable[[list[Named]], Parameters],
+        *,
+        device: bool,
+    ) -> None:
+        self._network = network
+        self._optimizers = optimizers
+        self._extra = extra
+        self._by_value = by_value
+        self._register = register
+        self._device = device
+        self._roots = {f"optimizer{number}": optimizer for number, optimizer in enumerate(optimizers)}
+        self._roots |= {"network": network} | {f"extra.{name}": value for name, value in extra.items()}
+        self._walk = StateWalk(self._roots)
+        self.found: list[Named] = []
+        self.large_buffers = {
+            path: (buffer.shape, buffer.dtype)
+            for path, buffer in _buffers(self._walk.cells)
+            if buffer is not None and buffer.nbytes >= LARGE_BUFFER
+        }
+        self._rebuild(self._walk)
+
+    def refresh(self) -> None:
+        """Update `parameters`. After a failure nothing is replaced, so the next call checks everything again."""
+        if self._walk.changed() or self._buffer_replaced():
+            self._rebuild(StateWalk(self._roots))
+        self.parameters.refresh()
+        if self.parameters.stale:
+            self._rebuild(self._walk)
+            self.parameters.refresh()
+
+    def find_misuse(self) -> Iterator[tuple[str, str]]:
+        """Yield a log event and a message for each thing that a restart would not restore."""
+        saved = {*self._walk.visited, *map(id, self._by_value.values())}
+        yield from find_unsaved(self._network, self._optimizers, saved)
+        dicts = {f"extra.{name}": value for name, value in self._by_value.items() if isinstance(value, dict)}
+        for path in StateWalk(dicts).parameters:
+            yield "nested_parameter", (
+                f"{path} is a Parameter inside plain data, so a restart would replace it with a new Tensor. "
+                "Give it its own entry in extra= to restore it in place"
+            )
+
+    def state_dict(self) -> dict[str, object]:
+        """Return the part of the cells' `state_dict()` that is not in `parameters`, as plain data."""
+        state = {path: buffer for path, buffer in _buffers(self._with_buffers) if path not in self._by_pointer}
+        state |= {f"{path}._extra_state": cell.get_extra_state() for path, cell in self._with_extra_state.items()}
+        return {path: to_tree(value, path) for path, value in state.items()}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> list[str]:
+        """Load what `state_dict` returned. Return the paths whose cell no longer exists."""
+        unexpected = []
+        for path, saved in state.items():
+            owner, _, name = path.rpartition(".")
+            cell = (self._with_extra_state if name == "_extra_state" else self._walk.cells).get(owner)
+            if cell is None:
+                unexpected.append(path)
+            elif name == "_extra_state":
+                cell.set_extra_state(from_tree(saved))
+            elif name not in cell._buffers and hasattr(cell, name):
+                unexpected.append(path)
+            elif to_tree(cell._buffers.get(name)) != saved:
+                _load_buffer(cell, name, from_tree(saved))
+        return unexpected
+
+    def _buffer_replaced(self) -> bool:
+        buffers = dict(_buffers(self._with_buffers)) if self._by_pointer else {}
+        return any(buffers.get(path) is not buffer for path, buffer in self._by_pointer.items())
+
+    def _rebuild(self, walk: StateWalk) -> None:
+        # MindSpore renames parameters when a cell is wrapped or a parameter replaced. A restart sees the first names.
+        names = {id(one.parameter): one.name for one in self.found}
+        for path, old in self._walk.parameters.items():
+            if path in walk.parameters and id(old) in names:
+                names.setdefault(id(walk.parameters[path]), names[id(old)])
+        others = {name: parameters_in(value, name) for name, value in self._extra.items()}
+        found = find_parameters(self._network, self._optimizers, others, names)
+        listed = {id(one.parameter) for one in found}
+        unlisted = {path: one for path, one in walk.parameters.items() if id(one) not in listed and one._data_ptr()}
+        by_pointer = {path: buffer for path, buffer in _buffers(walk.cells) if self._can_point_at(path, buffer)}
+        found += [
+            Named(path, tensor, updated=False, weight=False, optional=True)
+            for path, tensor in (unlisted | by_pointer).items()
+        ]
+        self.parameters = self._register(found)
+        self._walk, self.found, self._by_pointer = walk, found, by_pointer
+        self._with_buffers = {path: cell for path, cell in walk.cells.items() if cell._buffers}
+        self._with_extra_state = {
+            path: cell for path, cell in walk.cells.items() if type(cell).get_extra_state is not nn.Cell.get_extra_state
+        }
+
+    def _can_point_at(self, path: str, buffer: Any) -> bool:
+        if buffer is None or self.large_buffers.get(path) != (buffer.shape, buffer.dtype):
+            return False
+        on_host = str(buffer.device).startswith("CPU")
+        return on_host != self._device and _is_dense(buffer) and bool(buffer._data_ptr())
+
+
+def _buffers(cells: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
+    for path, cell in cells.items():
+        for name, buffer in cell._buffers.items():
+            if name not in cell._non_persistent_buffers_set:
+                yield f"{path}.{name}", buffer
+
+
+def _is_dense(tensor: Tensor) -> bool:
+    return bool(tensor.is_contiguous()) and not tensor.storage_offset()
+
+
+def _load_buffer(cell: Any, name: str, value: Tensor | None) -> None:
+    """Write in place where possible, so that other references to the buffer see the value."""
+    old = cell._buffers.get(name)
+    if old is not None and value is not None and (old.shape, old.dtype) == (value.shape, value.dtype):
+        old.assign_value(value)
+    else:
+        cell.register_buffer(name, value)
