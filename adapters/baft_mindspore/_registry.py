@@ -50,6 +50,7 @@ class StateRegistry:
         self._roots = {f"optimizer{number}": optimizer for number, optimizer in enumerate(optimizers)}
         self._roots |= {"network": network} | {f"extra.{name}": value for name, value in extra.items()}
         self._walk = StateWalk(self._roots)
+        self.parameters: Parameters
         self.found: list[Named] = []
         self.large_buffers = {
             path: (buffer.shape, buffer.dtype)
@@ -119,7 +120,8 @@ class StateRegistry:
             Named(path, tensor, updated=False, weight=False, optional=True)
             for path, tensor in (unlisted | by_pointer).items()
         ]
-        self.parameters = self._register(found)
+        if not self.found or self.parameters.stale or _identify(found) != _identify(self.found):
+            self.parameters = self._register(found)
         self._walk, self.found, self._by_pointer = walk, found, by_pointer
         self._with_buffers = {path: cell for path, cell in walk.cells.items() if cell._buffers}
         self._with_extra_state = {
@@ -131,6 +133,10 @@ class StateRegistry:
             return False
         on_host = str(buffer.device).startswith("CPU")
         return on_host != self._device and _is_dense(buffer) and bool(buffer._data_ptr())
+
+
+def _identify(found: Sequence[Named]) -> list[tuple[str, int, bool]]:
+    return [(one.name, id(one.parameter), one.updated) for one in found]
 
 
 def _buffers(cells: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
