@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -27,7 +28,7 @@ from baft_torch._restore import differences, load
 from baft_torch._schedulers import saved_schedulers
 from baft_torch._state import TrainingState
 from baft_torch._tensors import is_dtensor
-from baft_torch._unwrap import OptimizerSet
+from baft_torch._unwrap import OptimizerSet, merges_states
 from baft_torch._waits import Waits
 from baftd.errors import FormatError, ModelMismatch, UsageError
 
@@ -65,6 +66,7 @@ class Checkpointer(LoopCheckpointer):
         self._generators = {**(self._data.attached.generators() if self._data.attached else {}), **extra.generators()}
         self._optimizers = optimizers.optimizers
         self._wrappers = optimizers.wrappers
+        self._given = optimizers.given
         self._checked_layout: object = None
         self._next_check = 0
         self._check_extras = False
@@ -234,9 +236,27 @@ class Checkpointer(LoopCheckpointer):
 
     def _load(self, resumed: Resumed) -> None:
         if resumed.shards is not None:
-            self._load_shards(resumed.shards)
-        else:
-            self._load_image(resumed.image)
+            with self._optimizers_as_saved(resumed.shards.small(0)):
+                self._load_shards(resumed.shards)
+        elif resumed.image is not None:
+            with self._optimizers_as_saved(resumed.image.small):
+                self._load_image(resumed.image)
+
+    @contextmanager
+    def _optimizers_as_saved(self, small: Any) -> Iterator[None]:
+        """Load through the outer objects if release 0.1.0 saved a container's merged state as one optimizer."""
+        state = self._state
+        if "hyperparameters" in _known_format(small) or not any(map(merges_states, self._given)):
+            yield
+            return
+        self._state = TrainingState(state.models, self._given)
+        try:
+            yield
+        finally:
+            self._state = state
+        for tree in state.optimizers:
+            tree.walk()
+        state.rebuild()
 
     def _load_image(self, image: Any) -> None:
         """What this rank saved, as it is."""

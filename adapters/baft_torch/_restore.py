@@ -349,6 +349,9 @@ def install(
 def preserve_containers(optimizer: Any) -> Iterator[None]:
     """Keep the identity of `state` and `param_groups`: `load_state_dict()` replaces them, but wrappers alias them."""
     state, groups = optimizer.state, optimizer.param_groups
+    own = {param for group in groups for param in group["params"]}
+    # The optimizers of a container can share one `state`.
+    siblings = {key: value for key, value in state.items() if isinstance(key, torch.Tensor) and key not in own}
     yield
     if "state" not in vars(optimizer) or "param_groups" not in vars(optimizer):
         return
@@ -356,6 +359,7 @@ def preserve_containers(optimizer: Any) -> Iterator[None]:
         if old is not new:
             old.clear()
             old.update(new)
+    state.update(siblings)
     optimizer.state, optimizer.param_groups = state, groups
 
 

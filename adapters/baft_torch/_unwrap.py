@@ -11,7 +11,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from baftd.errors import UsageError
 
-__all__ = ["OptimizerSet", "inner_optimizers", "is_zero", "unwrap_optimizers"]
+__all__ = ["OptimizerSet", "inner_optimizers", "is_zero", "merges_states", "unwrap_optimizers"]
 
 
 @dataclass
@@ -60,6 +60,11 @@ def is_zero(optimizer: Any) -> bool:
     return any(kind.__name__ == "ZeroRedundancyOptimizer" for kind in type(optimizer).__mro__)
 
 
+def merges_states(container: Any) -> bool:
+    """Return True if `state` is a property that builds a new mapping from the inner optimizers' states."""
+    return getattr(container, "state", None) is not getattr(container, "state", None)
+
+
 def inner_optimizers(wrapper: Any) -> Iterator[Any]:
     """Yield the optimizer-like attributes of `wrapper`, including those in lists and dicts."""
     for value in getattr(wrapper, "__dict__", {}).values():
@@ -90,6 +95,6 @@ def _owns_state(value: Any, inner: Sequence[Any]) -> bool:
         inherited = type(value).load_state_dict is Optimizer.load_state_dict
         return not inherited or hasattr(value, "_optimizer_load_state_dict_pre_hooks")
     state, groups = value.state, list(map(id, value.param_groups))
-    if state is not value.state:  # a property that merges the inner states
+    if merges_states(value):
         return False
     return not any(state is each.state and groups == list(map(id, each.param_groups)) for each in inner)

@@ -85,6 +85,25 @@ class Container(Optimizer):
             each.step()
 
 
+class SharedStateContainer(Container):
+    def __init__(self, params):
+        super().__init__(params)
+        for each in self.optimizers:
+            each.state = self.state
+
+
+class MergedStateContainer(Container):
+    def __init__(self, params):
+        super().__init__(params)
+        self.param_groups = [each.param_groups[0] for each in self.optimizers]
+
+    state = property(lambda self: {k: v for each in self.optimizers for k, v in each.state.items()}, lambda *_: None)
+
+    def load_state_dict(self, saved):
+        for each, group in zip(self.optimizers, saved["param_groups"], strict=True):
+            each.load_state_dict({"state": {i: saved["state"][i] for i in group["params"]}, "param_groups": [group]})
+
+
 class Decaying(Optimizer):
     """Adds an entry to `state_dict()` that `load_state_dict()` requires."""
 
@@ -151,6 +170,7 @@ class RunningSum(nn.Module):
         self.total = state[f"{prefix}total"]
 
 
+NOT_RESHARDABLE = ("own_state", "shared_state")
 SETUPS: dict[str, tuple[Callable[[], nn.Module], Callable[[list[Any]], Any]]] = {
     "sparse_momentum": (SparseEmbedding, lambda params: SGD(params, 0.01, 0.9)),
     "custom_module": (RunningSum, Adam),
@@ -161,12 +181,35 @@ SETUPS: dict[str, tuple[Callable[[], nn.Module], Callable[[list[Any]], Any]]] = 
     "own_state": (nn.Identity, lambda params: LookaheadOptimizer(Adam(params))),
     "nested": (nn.Identity, lambda params: Accelerator(cpu=True).prepare(Container(params))),
     "container": (nn.Identity, Container),
+    "shared_state": (nn.Identity, SharedStateContainer),
+    "merged_state": (nn.Identity, MergedStateContainer),
 }
+
+
+@pytest.mark.parametrize("reshard", [False, True])
+def test_container_saved_as_one_optimizer_resumes(daemon, job, monkeypatch, reshard):
+    """Simulate release 0.1.0, which neither unwrapped optimizers nor recorded hyperparameters."""
+    saved, loaded = make_model(), make_model(1)
+    optimizers = [MergedStateContainer(list(model.parameters())) for model in (saved, loaded)]
+    with monkeypatch.context() as release:
+        release.setattr("baft_torch._unwrap.inner_optimizers", lambda _: ())
+        with attach(daemon, job, saved, optimizers[0]) as ckpt:
+            small = ckpt._small
+            release.setattr(ckpt, "_small", lambda: {k: v for k, v in small().items() if k != "hyperparameters"})
+            ckpt.resume()
+            update(saved, optimizers[0])
+            ckpt.step()
+            ckpt.save(durable=False)
+    update(saved, optimizers[0])
+    with attach(daemon, job, loaded, optimizers[1]) as ckpt:
+        assert ckpt.resume(reshard=reshard) == 1
+        update(loaded, optimizers[1])
+    assert weights(loaded) == weights(saved)
 
 
 @pytest.mark.parametrize(
     ("kind", "reshard"),
-    [(kind, reshard) for kind in SETUPS for reshard in (False, True) if kind != "own_state" or not reshard],
+    [(kind, reshard) for kind in SETUPS for reshard in (False, True) if not (reshard and kind in NOT_RESHARDABLE)],
 )
 def test_resume_is_exact(
     daemon: Daemon, job: str, kind: str, reshard: bool, caplog: pytest.LogCaptureFixture, monkeypatch: Any
@@ -189,7 +232,9 @@ def test_resume_is_exact(
                 ckpt.step()
             ckpt.save(durable=False)
     assert weights(model) == weights(reference)
-    assert [each.getMessage() for each in caplog.records if "torch" in each.name] == []
+    events = {each.getMessage().split()[1] for each in caplog.records if "torch" in each.name}
+    # torch's own state_dict() fails on an optimizer whose state has a sibling's parameters.
+    assert events == ({"event=state_not_checked"} if kind == "shared_state" else set())
 
 
 def test_grad_scaler_of_a_wrapper_is_saved(daemon: Daemon, job: str) -> None:
