@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 
 from baftd.storage.files import FileOps
@@ -39,6 +40,10 @@ def make_job(ops: FileOps, root: str, job: str) -> None:
                 ops.fsync_directory(path)
             except PermissionError:
                 break  # not ours to read, so it was not we who made anything in it
+            except OSError as error:
+                if error.errno not in (errno.EINVAL, errno.EROFS):
+                    raise
+                break  # An automounter or a read-only container image above the mount point cannot sync.
         make_directory(ops, f"{root}/{job}")
     ops.fsync_directory(root)
 
