@@ -31,7 +31,7 @@ def test_training_goes_on_without_redis(run_dirs: RunDirs, server: RedisServer, 
 
     with (
         Daemon(run_dirs, redis=server.url) as daemon,
-        TrainerProcess(run_dirs, steps=200, pause=0.02, settle=False, wait_at="end") as trainer,
+        TrainerProcess(run_dirs, steps=400, pause=0.02, settle=False, wait_at="end") as trainer,
     ):
         wait_until(lambda: committed() >= 3, "steps are committed in Redis")
         server.kill()
@@ -40,12 +40,12 @@ def test_training_goes_on_without_redis(run_dirs: RunDirs, server: RedisServer, 
         daemon.process.wait()  # type: ignore[union-attr]
         daemon.start()
         server.restart(empty=empty)
-        wait_until(lambda: committed() == 199, "steps are committed again", timeout=60)
+        wait_until(lambda: committed() == 399, "steps are committed again", timeout=60)
         trainer.go_on()  # the last step is sealed at the end
         assert trainer.wait() == 0, trainer.events
         finished = trainer.last("finished")
         assert finished is not None
-        assert finished["digest"] == state_digest(200)
+        assert finished["digest"] == state_digest(400)
 
 
 @pytest.mark.parametrize(
