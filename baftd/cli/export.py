@@ -114,7 +114,7 @@ def _plan(arguments: argparse.Namespace, settings: Settings) -> RestoreReply | N
         with connect(settings) as connection:
             return ask(connection, request, RestoreReply, timeout=120)
     except Unreachable:
-        if not settings.durable_place:
+        if not settings.durable_place and arguments.epoch is None:
             raise
         return None
 
