@@ -67,6 +67,8 @@ class BatchCursor:
     def __init__(self, warn: Callable[[str, str], None]) -> None:
         self.loader: Any = None
         self.has_position = False
+        self.saved_rng: Mapping[str, Any] | None = None
+        """RNG state in the snapshot that the current pass through the loop body took, if any."""
         self._warn = warn
         self._position = _Position()
         self._rewind: _Position | None = None
@@ -182,7 +184,19 @@ class BatchCursor:
             position.index += 1
             position.prefetch_rng = rng if prefetches else None
             self._yielded = True
+            self.saved_rng = None
             yield batch
+            self._check_rng_unused()
+
+    def _check_rng_unused(self) -> None:
+        """Warn if the rest of the loop body, which a resumed run skips, drew random numbers after a snapshot."""
+        if self.saved_rng is not None and self.saved_rng["torch"] != _rng.capture_cpu():
+            self._warn(
+                "rng_used_after_step",
+                "code after ckpt.step() drew random numbers (iterating over a validation DataLoader does), so a run "
+                "that resumes from this step gets different dropout and shuffling. Move that code before ckpt.step(), "
+                "or run it inside torch.random.fork_rng()",
+            )
 
     def _set_epoch(self, epoch: int) -> None:
         for part in components(self.loader).values():

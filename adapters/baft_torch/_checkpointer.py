@@ -224,7 +224,7 @@ class Checkpointer(LoopCheckpointer):
         if custom := self._custom.state():
             small["custom"] = custom
         small["hyperparameters"] = self._hyperparameters.record
-        small["rng"] = _rng.capture(self._generators)
+        small["rng"] = self._data.cursor.saved_rng = _rng.capture(self._generators)
         return small
 
     def _small_in_between(self) -> dict[str, object]:

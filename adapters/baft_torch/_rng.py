@@ -12,7 +12,7 @@ import torch
 from baft_client import random_state
 from baftd.errors import FormatError
 
-__all__ = ["capture", "capture_generators", "preserved", "restore"]
+__all__ = ["capture", "capture_cpu", "capture_generators", "preserved", "restore"]
 
 
 def capture(generators: dict[str, torch.Generator]) -> dict[str, Any]:
@@ -21,12 +21,17 @@ def capture(generators: dict[str, torch.Generator]) -> dict[str, Any]:
     Drawn from nothing: calling it changes no generator.
     """
     state = random_state.capture()
-    state["torch"] = torch.get_rng_state().numpy().tobytes()
+    state["torch"] = capture_cpu()
     if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
         state["cuda"] = [each.numpy().tobytes() for each in torch.cuda.get_rng_state_all()]
     if generators:
         state["generators"] = capture_generators(generators)
     return state
+
+
+def capture_cpu() -> bytes:
+    """Return the state of torch's default CPU generator."""
+    return torch.get_rng_state().numpy().tobytes()
 
 
 def capture_generators(generators: dict[str, torch.Generator]) -> dict[str, bytes]:

@@ -321,6 +321,8 @@ class ArrayCheckpointer:
     def save(self, *, durable: bool = True, timeout: float | None = None, pin: str | None = None) -> Saved:
         """Save the current step now, on all ranks. See `Session.save` for arguments and errors."""
         check_pin(pin, durable=durable)
+        if pin is not None and self.session.taken(self._step):
+            self.session.update_small(self._small())
         self._take_last(timeout)
         return self.session.save(durable=durable, timeout=timeout, pin=pin)
 

@@ -203,11 +203,14 @@ class LoopCheckpointer(ABC):
     def save(self, *, durable: bool = True, timeout: float | None = None, pin: str | None = None) -> str:
         """Make the state of the last boundary durable now; returns its directory. Call it on all ranks, right after
         `step()`. `durable=False` waits for the commit in memory only, and returns "". `pin` is a label, such as "best",
-        that moves to this checkpoint and exempts it from retention.
+        that moves to this checkpoint and exempts it from retention. With `pin`, `extra` and the RNG state are saved as
+        they are at this call, so that the checkpoint includes the metric that earned it the label.
 
         Raises UsageError without a durable tier, Degraded where the step was skipped, Unreachable without a daemon.
         """
         check_pin(pin, durable=durable)
+        if pin is not None and self._session.taken(self.steps):
+            self._session.update_small(self._small_in_between())
         self._force(timeout)
         return self._session.save(durable=durable, timeout=timeout, pin=pin).path
 

@@ -531,6 +531,15 @@ class Session(Described):
                 raise
         return saved
 
+    def update_small(self, small: object) -> None:
+        """Replace the auxiliary state in this step's snapshot, for values that were set between the step and `save`."""
+        if not self._snapshots.update_small(small):
+            self._log.warning(
+                "stale_state", step=self._step,
+                why="`extra` or the RNG state changed after ckpt.step(), and the snapshot can no longer be updated",
+                hint="Evaluate and update the best metric before ckpt.step(), then call ckpt.save() after it.",
+            )  # fmt: skip
+
     def _wait_for_commit(self, timeout: float) -> None:
         """Wait until the current step is committed in memory. Raise as soon as that has become impossible."""
         standing, step, deadline = self._standing, self._step, self._clock() + timeout

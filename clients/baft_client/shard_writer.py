@@ -10,7 +10,7 @@ import contextlib
 import mmap
 import time
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Protocol
 
 import numpy as np
@@ -287,6 +287,14 @@ class ShardWriter:
         self._copy_volatile(place, snapshot)
         self._mark_boundary(place, snapshot)
         return snapshot
+
+    def replace_small(self, snapshot: Snapshot, small: bytes) -> None:
+        """Replace the auxiliary state of a snapshot that is not sealed yet. `small` must fit the reserved space."""
+        self.forget(snapshot)  # The daemon must not salvage a half-written slot.
+        place, length = self._slots[snapshot.slot], self.layout.image_length(len(small))
+        snapshot.header = replace(snapshot.header, image_length=length, small_length=len(small))
+        self._fill_small(place, snapshot, snapshot.header.token, small)
+        self._mark_boundary(place, snapshot)
 
     def flush(self, deadline: float) -> bool:
         """Finish copying the tensors in host memory now. Return False if that takes over `deadline` seconds."""

@@ -81,6 +81,8 @@ class Snapshotting:
         """In progress."""
         self.taken = -1
         """Step of the newest snapshot that was begun and not dropped."""
+        self._small = b""
+        """The encoded auxiliary state of that snapshot."""
         self.last_sealed = 0
         self.plan: CopyPlan | None = None
         """The copy plan in force in this period; None: none yet."""
@@ -219,7 +221,7 @@ class Snapshotting:
                 raise Degraded(f"the blocking copy of step {step} timed out.")
             if pace is not None:
                 self._windows.arm(*writer.gates())
-            self.taken = step
+            self.taken, self._small = step, encoded
             self._forced = force
             self._allowance.begun()
             self._layout.page(step=step, updates=updates)
@@ -326,6 +328,17 @@ class Snapshotting:
         if limited:
             self._allowance.waited(snapshot.waited)
         return outcome
+
+    def update_small(self, small: object) -> bool:
+        """Put newer auxiliary state into the latest snapshot. Return False if it is too late or too large for that."""
+        encoded = state_tree.encode(small)
+        with self._turn:
+            writer = self._layout.writer
+            fits = len(encoded) <= self._layout.small_room
+            if self.snapshot is not None and writer is not None and fits and not self._standing.fenced:
+                writer.replace_small(self.snapshot, encoded)
+                self._small = encoded
+            return encoded == self._small
 
     def require(self) -> None:
         """Let the fence of the snapshot in progress wait for the whole copy, regardless of the overhead budget."""

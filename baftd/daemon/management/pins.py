@@ -31,12 +31,14 @@ async def pin(context: Context, request: PinRequest, *, from_trainer: bool) -> P
     else:
         checkpoint = catalog.resolve(request.step, request.epoch)
     tag = WireTag(PIN, label or str(checkpoint), (checkpoint.epoch, checkpoint.step))
-    previous = [one.step for one, name in catalog.pins if name == tag.name and one != checkpoint]
+    previous = [one for one, name in catalog.pins if name == tag.name and one != checkpoint]
+    # A trainer compares only with its own branch, so an abandoned branch's checkpoint stays pinned, without the label.
+    kept = [WireTag(PIN, str(c), (c.epoch, c.step)) for c in previous if from_trainer and history.is_abandoned(c)]
     if not (catalog.is_durable(checkpoint) and all(tag in catalog.nodes[node].tags for node in catalog.stores)):
         async with hold_durable(context, catalog, checkpoint) as catalog:
-            await broadcast(context, catalog.stores, UpdateTags(node=context.node, job=job, put=[tag]))
+            await broadcast(context, catalog.stores, UpdateTags(node=context.node, job=job, put=[*kept, tag]))
         context.log.info("pinned", job=job, step=checkpoint.step, epoch=checkpoint.epoch, label=label)
-    return PinReply(job, checkpoint.step, checkpoint.epoch, label, previous[0] if len(previous) == 1 else None)
+    return PinReply(job, checkpoint.step, checkpoint.epoch, label, previous[0].step if len(previous) == 1 else None)
 
 
 async def unpin(context: Context, request: UnpinRequest) -> UnpinReply:

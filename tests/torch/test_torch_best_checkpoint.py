@@ -1,0 +1,54 @@
+"""Evaluating after a step and pinning the best checkpoint, across restarts."""
+
+from contextlib import nullcontext
+
+import pytest
+import torch
+
+from baftd.wire.messages import ListRequest
+from tests.support.torch_jobs import attach, make_model, update, weights
+
+
+def train(daemon, job, losses, *, stop=None, pause=False, **resume):
+    """Train one step per validation loss. Return the metrics at resume and the final weights."""
+    model, metrics = make_model(), {"best": 9.0, "history": []}
+    optimizer = torch.optim.Adam(model.parameters())
+    with attach(daemon, job, model, optimizer, extra={"metrics": metrics}) as ckpt:
+        ckpt.resume(**resume)
+        resumed = metrics["best"]
+        for loss in ckpt.batches(losses, 1):
+            update(model, optimizer)
+            ckpt.step()
+            with ckpt.paused() if pause else nullcontext():
+                metrics["history"].append(torch.rand(1).item())
+            if loss < metrics["best"]:
+                metrics["best"] = loss
+                ckpt.save(pin="best")
+            if ckpt.steps == stop:
+                break
+    return resumed, weights(model)
+
+
+def pins(daemon, job):
+    return {(row.epoch, row.step): row.pins for row in daemon.request(ListRequest(job=job)).rows if row.pins}
+
+
+def test_pinned_save_includes_the_evaluation(daemon, caplog):
+    losses = [0.9, 0.1, 0.5, 0.4]
+    train(daemon, "job", losses, stop=2)
+    assert "rng_used_after_step" not in caplog.text
+    assert train(daemon, "job", losses) == (0.1, train(daemon, "reference", losses)[1])
+    assert pins(daemon, "job") == {(1, 2): ["best"]}
+    assert "stale_state" not in caplog.text
+
+
+@pytest.mark.parametrize(("loss", "pause", "event"), [(10.0, False, "rng_used_after_step"), (0.1, True, "stale_state")])
+def test_evaluation_that_the_checkpoint_misses_is_reported(daemon, caplog, loss, pause, event):
+    train(daemon, "job", [loss], pause=pause)
+    assert f"event={event}" in caplog.text
+
+
+def test_fresh_run_leaves_the_previous_best_pinned(daemon):
+    train(daemon, "job", [0.9, 0.1])
+    train(daemon, "job", [0.9, 0.8, 0.7], fresh=True)
+    assert pins(daemon, "job") == {(1, 2): ["step-2.e1"], (2, 3): ["best"]}
