@@ -130,7 +130,7 @@ class Decisions:
             path = self._durable.path(job, news.checkpoint) if self._durable and news.checkpoint else ""
             job.log.info("finished", step=step, tier="durable", path=path)
             self._release(job)
-            self._waiters.finished(job, Saved(step=step, tier="durable", path=path))
+            self._waiters.finished(job, Saved(step=step, tier="durable", path=path, note=job.divergence.problem))
             return
         if news.checkpoint is None:
             note = "no checkpoint was committed"
@@ -139,7 +139,7 @@ class Decisions:
         elif failure := self._durable.last_failure.get(job.name, ""):
             note = f"the step could not be made durable ({failure})"
         else:
-            note = f"nothing was trained since step {step} was restored from memory, so it was not made durable"
-        note += f"; the slots stay in {job.arena.path} for memory_retention."
+            note = f"nothing was trained since step {step} was restored, so nothing new was written"
+        note += f"; the slots stay in {job.arena.path} for memory_retention. {job.divergence.problem}".rstrip()
         job.log.warning("finished", step=step, tier="memory", note=note)
         self._waiters.finished(job, Saved(step=step, tier="memory", note=note))

@@ -87,8 +87,9 @@ class DivergenceMonitor:
             return ""
         target = f"step {mark.last_finite.step}" if mark.last_finite is not None else "the newest finite checkpoint"
         return (
-            f"training has diverged: {mark}. A restart resumes from {target}. If these values are intended, restart "
-            "the daemon with divergence_check = false."
+            f"training has diverged: {mark}. A restart resumes from {target}. If that diverges again, select an "
+            f"earlier step with `baftd restore --job {self._core.job} --step N` or use a new job name. If these values "
+            "are intended, restart the daemon with divergence_check = false."
         )
 
     def passes(self, slot: int, shard: ShardFacts) -> bool:

@@ -55,12 +55,13 @@ def _durable_problems(job: JobOnNode, durable: DurableWriter | None) -> Iterator
     ]
     if failures:
         last = failures[-1]
+        finished = any(client.state == "finished" for client in job.clients.of_job(job.name))
         if last.fenced:
             hint = "If that is a different experiment, give each its own job name."
             yield Problem("durable", f"durable writes are fenced by another run of this job: {last.reason} {hint}")
         elif len(failures) > 1:
             yield Problem("durable", f"durable writes keep failing, last at step {last.checkpoint.step}: {last.reason}")
-        elif view.finished or job.context.clock() - last.time >= DURABLE_GRACE:
+        elif finished or job.context.clock() - last.time >= DURABLE_GRACE:
             message = f"the durable write of step {last.checkpoint.step} failed: {last.reason}"
             yield Problem("durable", message, fatal=False)
     elif (hang := durable.problem(job.name)) != durable.last_failure.get(job.name, ""):

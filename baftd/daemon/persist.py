@@ -10,11 +10,11 @@ from baftd.checkpoint.identity import CheckpointId
 from baftd.daemon.context import Context
 from baftd.daemon.draining import ASK_WITHIN, LOOK_AGAIN, can_become_durable, newest_whole
 from baftd.daemon.job import JobOnNode, wire_token
-from baftd.errors import BaftError, Degraded
+from baftd.errors import BaftError, Degraded, UsageError
 from baftd.wire.messages.nodes import Holdings, HoldingsRequest
 from baftd.wire.records import read_inventory
 
-__all__ = ["persist_newest"]
+__all__ = ["persist_newest", "persist_parent"]
 
 POLL_INTERVAL = 0.05
 
@@ -68,6 +68,29 @@ async def persist_newest(
         f"step {newest.step} of job {job.name} could not be made durable: {cause}.",
         hint=f"Run `baftd status --job {job.name}` for details.",
     )
+
+
+async def persist_parent(context: Context, job: JobOnNode, parent: CheckpointId) -> str:
+    """Make the checkpoint that the running attempt resumed from durable, if it is not yet, and return its path.
+
+    Raises `UsageError` without a durable tier, and otherwise as `persist_newest`.
+    """
+    if context.tier is None:
+        raise UsageError("no durable tier is on.", hint="Set durable_dir in baftd.toml.")
+    stored = await context.workers.asking(context.tier.describe, job.name, parent)
+    if stored is None or stored.state != "complete":
+        for _ in range(round(ASK_WITHIN / POLL_INTERVAL)):  # Other nodes may still be reporting that they loaded it.
+            if newest_whole(job) is not None:
+                break
+            await asyncio.sleep(POLL_INTERVAL)
+        await persist_newest(context, job, timeout=context.settings.durable_timeout)
+        stored = await context.workers.asking(context.tier.describe, job.name, parent)
+    if stored is None or stored.state != "complete":
+        raise Degraded(
+            f"job {job.name} resumed from step {parent.step} in memory, which its current ranks cannot persist.",
+            hint="After changing the number of ranks, train one step before calling save().",
+        )
+    return stored.path
 
 
 async def _report_parent(context: Context, job: JobOnNode) -> None:

@@ -17,6 +17,7 @@ from baftd.daemon.clients import Client
 from baftd.daemon.context import Context
 from baftd.daemon.division import Divisions
 from baftd.daemon.job import JobOnNode, read_token, wire_cadence, wire_token
+from baftd.daemon.persist import persist_parent
 from baftd.daemon.said_schedules import schedule_record, schedule_said
 from baftd.daemon.said_steps import check_step, is_near
 from baftd.daemon.waiting import Waiters
@@ -36,6 +37,7 @@ from baftd.wire.messages import (
     Grant,
     Leave,
     Save,
+    Saved,
     ScheduleSaid,
     Seal,
     Share,
@@ -461,6 +463,10 @@ class Trainer:
         await job.caught_up()
         token = self.admit(job, client, message.token, message.rank)
         view, table = job.view, job.core.tables.get(client.rank)
+        if view is not None and view.restored is not None and view.restored.step == message.step:
+            path = await persist_parent(self._context, job, view.restored)
+            self._context.server.send(client.peer, Saved(id=message.id, step=message.step, tier="durable", path=path))
+            return
         committed = view.committed if view is not None else None
         reached = committed is not None and committed.epoch == token.epoch and committed.step >= message.step
         if not reached and (table is None or message.step not in table.held(token)):

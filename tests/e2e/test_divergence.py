@@ -29,7 +29,8 @@ def test_restart_resumes_from_the_last_finite_step(node_zygote, kind, value, siz
 
 def test_marks_survive_the_loss_of_memory_and_history(node_zygote, tmp_path):
     with deploy("single", node_zygote, durable_keep="1") as site:
-        site.train(until=9, save=[2, 4, 5, 7], poison=(0, 4, 99, "nan", None), end="finish")
+        run = site.train(until=9, save=[2, 4, 5, 7], poison=(0, 4, 99, "nan", None), end="finish")
+        assert "training has diverged" in run.log
         site.wait_durable((1, 3), (1, 9))
         site.nodes[0].daemon.terminate()
         assert "step 3 " in site.cli("restore", "--to", tmp_path / "out")

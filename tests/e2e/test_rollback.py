@@ -47,6 +47,22 @@ def test_step_that_was_restored_but_never_loaded_is_preserved(node_zygote, kind)
         site.wait_durable((1, 2), (1, 5))
 
 
+@pytest.mark.parametrize("kind", ["single", "own_disks"])
+def test_save_directly_after_resume(node_zygote, kind):
+    with deploy(kind, node_zygote) as site:
+        site.train(until=3)
+        for _ in range(2):  # Only in memory, then already durable.
+            assert site.train(save=[3]).start == 3
+            assert "durable" in site.rows()[1, 3]["tiers"]
+
+
+def test_failed_final_write_is_reported_at_once(node_zygote):
+    with deploy("single", node_zygote) as site:
+        (site.nodes[0].dirs.durable / "job").write_text("not a directory")
+        site.train(until=2, end="finish")
+        assert "unprotected" in site.cli("status", code=5)
+
+
 def test_epoch_selects_among_branches(node_zygote, tmp_path):
     with deploy("single", node_zygote) as site:
         site.train(until=3, end="finish")

@@ -24,6 +24,8 @@ def train(job="job", until=0, seed=0, save=(), end="crash", size=64, poison=(), 
     with attach_arrays(job, arrays, rank=rank, world=world) as ckpt:
         start = ckpt.resume(**resume)
         print(json.dumps({"start": start, "value": float(weight.mean(dtype=np.float64))}), flush=True)
+        if start in save:
+            ckpt.save(timeout=60)
         for step in range(start + 1, until + 1):
             with ckpt.update():
                 weight[:] = seed + step
@@ -33,8 +35,7 @@ def train(job="job", until=0, seed=0, save=(), end="crash", size=64, poison=(), 
             if end == "before_commit":
                 time.sleep(0.3)  # Lets the daemon learn that a step was reached.
                 break
-            ckpt._take_last(60)  # Waits for a slot, so that no step is skipped.
-            ckpt.session.save(durable=step in save, timeout=60)
+            ckpt.save(durable=step in save, timeout=60)
         if end != "finish":
             os.kill(os.getpid(), signal.SIGKILL)
 
