@@ -20,7 +20,7 @@ from baftd.errors import BaftError, Degraded, Fenced, JobNameError, ProtocolErro
 from baftd.wire.keys import AllowList, make_keys
 from baftd.wire.links import Links
 from baftd.wire.messages.common import WireToken
-from baftd.wire.messages.nodes import NodeReply, NodeRequest
+from baftd.wire.messages.nodes import NameCheckpoint, NodeReply, NodeRequest
 from tests.support.cluster import Cluster, Start
 from tests.support.daemon import wait_until
 from tests.support.zygote import Zygote
@@ -61,8 +61,16 @@ FIELDS: dict[str, dict[str, Any]] = {
     "keep": {"token": TOKEN, "shards": b"\x90"},
     "encode": {"token": TOKEN, "group": ["node-a", "node-x"], "shards": b"\x90"},
     "rebuild": {"rank": 0, "epoch": 1, "step": 3, "root": bytes(16), "group": ["node-a", "node-x"], "start": 1},
+    "catalog_request": {"durable": True},
+    "forwarded_pin": {"step": 3},
+    "update_tags": {"unpin": ["best"]},
+    "persist_checkpoint": {"checkpoint": (1, 3)},
+    "copy_shard": {"checkpoint": (1, 3), "rank": 0, "new_job": "copy", "token": TOKEN},
+    "drop_memory": {"forget": True},
+    "delete_durable": {},
 }
 """What each request about a job needs; one that is new must be tried here as well."""
+FIELDS["commit_fork"] = {"manifest": NameCheckpoint(node="node-x", job="copy", **FIELDS["name_checkpoint"])}
 REQUESTS = {kind.__struct_config__.tag: kind for kind in get_args(NodeRequest) if "job" in kind.__struct_fields__}
 
 
