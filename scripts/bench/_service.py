@@ -24,9 +24,10 @@ ROOT = Path(__file__).resolve().parents[2]
 class Service:
     """`baftd start --foreground`; everything is removed at the end."""
 
-    def __init__(self, *, durable: Path, settings: Mapping[str, str] | None = None) -> None:
+    def __init__(self, *, durable: Path, settings: Mapping[str, str] | None = None, root: Path = ROOT) -> None:
         """`durable`: where to make the directory of the durable tier, on the disk that is measured. `settings`: others
-        than the default, by name."""
+        than the default, by name. `root`: the checkout whose code runs."""
+        self._root = root
         self._settings = dict(settings or {})
         self.base = Path(tempfile.mkdtemp(prefix="baftd-bench-", dir="/tmp"))
         self.shm = Path(tempfile.mkdtemp(prefix="baftd-bench-", dir="/dev/shm"))
@@ -34,10 +35,10 @@ class Service:
         self._process: subprocess.Popen[bytes] | None = None
 
     @staticmethod
-    def plain_environ() -> dict[str, str]:
+    def plain_environ(root: Path = ROOT) -> dict[str, str]:
         """For processes that know the project and no daemon."""
         environ = {key: value for key, value in os.environ.items() if not key.startswith("BAFTD_")}
-        ours = [str(ROOT / part) for part in ("", "clients", "adapters")]
+        ours = [str(root / part) for part in ("", "clients", "adapters")]
         environ["PYTHONPATH"] = os.pathsep.join([*ours, *filter(None, [environ.get("PYTHONPATH")])])
         return environ
 
@@ -49,7 +50,7 @@ class Service:
     @property
     def environ(self) -> dict[str, str]:
         """For every process that belongs to it."""
-        environ = self.plain_environ()
+        environ = self.plain_environ(self._root)
         environ.update(
             BAFTD_RUN_DIR=str(self.base / "run"),
             BAFTD_STATE_DIR=str(self.base / "state"),

@@ -279,7 +279,7 @@ def restore(ckpt: ArrayCheckpointer, arrays: Arrays, spec: dict[str, Any]) -> No
 
 
 def main() -> None:
-    """Do what the JSON argument says: mode train or restore."""
+    """Do what the JSON argument says: mode train, restore or steps (one for each line of input)."""
     os.setpgid(0, 0)  # with all that peers start, so that the parent can end them
     spec = json.loads(sys.argv[1])
     arrays = make_arrays(spec["nbytes"])
@@ -289,6 +289,14 @@ def main() -> None:
         ckpt.finish()
         return
     ckpt.resume()
+    if spec["mode"] == "steps":
+        turn = baftd_turn(ckpt, Work(spec["work"]))
+        for _ in sys.stdin:
+            stall = turn()
+            with ckpt.session.paused():  # The planner must not take the wait for the other trainer for step time.
+                change(arrays)
+            say(stall=stall)
+        return
     held(ckpt, arrays, spec)
     durable(ckpt, arrays, {**spec, "rounds": spec["durable_rounds"]})
     say(idle=True)

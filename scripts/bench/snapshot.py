@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from _baseline import compare_stall
 from _copying import copying
 from _report import Report, arguments
 from _training import training
@@ -16,18 +17,24 @@ def main() -> None:
     parser = arguments(__doc__ or "")
     parser.add_argument("--disk", type=Path, default=Path("/var/tmp"), help="directory on the disk to measure")
     parser.add_argument("--only", choices=["copying", "training"], help="one half of the figures")
+    parser.add_argument("--baseline", type=Path, help="only compare the stall with this other, built checkout")
     options = parser.parse_args()
     quick: bool = options.quick
     report = Report("snapshot")
-    if options.only != "training":
+    nbytes, work = (24 * MIB, 0.05) if quick else (10**9, 1.0)
+    if options.baseline is not None:
+        if not (options.baseline / "clients" / "baft_client").is_dir():
+            parser.error(f"--baseline: {options.baseline} is not a checkout of baftd")
+        compare_stall(report, options.baseline, nbytes=nbytes, rounds=3 if quick else 100, work=work, disk=options.disk)
+    elif options.only != "training":
         copying(report, nbytes=(32 if quick else 1024) * MIB, rounds=3 if quick else 15)
-    if options.only != "copying":
+    if options.baseline is None and options.only != "copying":
         training(
             report,
-            nbytes=24 * MIB if quick else 10**9,
+            nbytes=nbytes,
             rounds=3 if quick else 12,
             durable_rounds=2 if quick else 8,
-            work=0.05 if quick else 1.0,
+            work=work,
             idle=0.4 if quick else 10.0,
             disk=options.disk,
         )

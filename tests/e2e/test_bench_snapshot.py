@@ -7,11 +7,18 @@ from pathlib import Path
 import pytest
 
 from tests.support.bench import quick
+from tests.support.daemon import ROOT
 
 FIGURES = {
     "copy_ratio", "digest_gbps", "held_ms_per_gb", "durable_ratio", "restore_ratio", "daemon_rss_mb",
     "daemon_idle_cpu_percent",
 }  # fmt: skip
+
+
+def test_stall_is_compared_with_a_baseline(tmp_path):
+    report = quick("snapshot", "--disk", str(tmp_path), "--baseline", str(ROOT), timeout=100)
+    values = {figure["name"]: figure["value"] for figure in report["figures"]}
+    assert values["stall_ratio"] == pytest.approx(values["current_median"] / values["baseline_median"])
 
 
 @pytest.mark.timeout(180)
