@@ -179,9 +179,7 @@ class BaftCallback(Callback):  # type: ignore[misc]
         """The job is done: its last step is made durable, where there is a durable tier, and the slots are freed."""
         self._end(None, None, None)
 
-    def _end(
-        self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def _end(self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None) -> None:
         ckpt, self.ckpt = self.ckpt, None
         if self._network is not None:
             remove_gates(self._network)

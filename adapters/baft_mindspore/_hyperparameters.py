@@ -76,9 +76,12 @@ class Hyperparameters:
             if name in self._kept:
                 yield "hyperparameters_kept", f"{name} follows the script and is now {loaded}"
             elif self.initial[name] != script and loaded != script:
-                yield "hyperparameters_overridden", (
-                    f"{name} is {loaded} from the checkpoint, not {script} from the script. To use the script's "
-                    f"value, pass keep=({self._options[name]!r},) to resume() or BaftCallback"
+                yield (
+                    "hyperparameters_overridden",
+                    (
+                        f"{name} is {loaded} from the checkpoint, not {script} from the script. To use the script's "
+                        f"value, pass keep=({self._options[name]!r},) to resume() or BaftCallback"
+                    ),
                 )
 
 

@@ -55,12 +55,18 @@ def find_unsaved(network: Any, optimizers: Sequence[Any], saved: Collection[int]
             continue
         name = type(one).__name__
         if isinstance(one, SCHEDULERS) and id(getattr(one, "optimizer", None)) in scheduled:
-            yield "scheduler_not_saved", (
-                f"{name} sets the learning rate but is not saved, so a restart would begin its schedule again. "
-                "Pass it to attach(extra={'scheduler': scheduler})"
+            yield (
+                "scheduler_not_saved",
+                (
+                    f"{name} sets the learning rate but is not saved, so a restart would begin its schedule again. "
+                    "Pass it to attach(extra={'scheduler': scheduler})"
+                ),
             )
         elif unclaimed.intersection(map(id, getattr(one, "parameters", ()))):
-            yield "optimizer_not_saved", (
-                f"{name} updates parameters of the network but is not saved, so a restart would lose its state. "
-                "Pass it to attach(extra={'optimizer': optimizer}), or, in a new job, pass all optimizers in a list"
+            yield (
+                "optimizer_not_saved",
+                (
+                    f"{name} updates parameters of the network but is not saved, so a restart would lose its state. "
+                    "Pass it to attach(extra={'optimizer': optimizer}), or, in a new job, pass all optimizers in a list"
+                ),
             )

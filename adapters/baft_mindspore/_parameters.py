@@ -132,8 +132,7 @@ def _matches(name: str, patterns: Iterable[str]) -> bool:
 
 
 class Parameters:
-    """The sources of one rank. Pointers are taken afresh at each boundary: `set_data` gives a parameter other memory.
-    """
+    """The sources of one rank. Pointers are taken afresh at each boundary: `set_data` gives a parameter other memory."""
 
     def __init__(
         self,
@@ -234,9 +233,7 @@ def _describes(entry: TensorEntry, parameter: Any) -> bool:
     return same and bool(parameter._data_ptr() or not entry.nbytes)
 
 
-def _source(
-    one: Named, part: tuple[tuple[int, ...], Box] | None, *, constant: bool, device: bool
-) -> Source:
+def _source(one: Named, part: tuple[tuple[int, ...], Box] | None, *, constant: bool, device: bool) -> Source:
     parameter = one.parameter
     shape, nbytes = tuple(int(size) for size in parameter.shape), int(parameter.nbytes)
     if nbytes and not parameter._data_ptr():

@@ -74,9 +74,12 @@ class StateRegistry:
         yield from find_unsaved(self._network, self._optimizers, saved)
         dicts = {f"extra.{name}": value for name, value in self._by_value.items() if isinstance(value, dict)}
         for path in StateWalk(dicts).parameters:
-            yield "nested_parameter", (
-                f"{path} is a Parameter inside plain data, so a restart would replace it with a new Tensor. "
-                "Give it its own entry in extra= to restore it in place"
+            yield (
+                "nested_parameter",
+                (
+                    f"{path} is a Parameter inside plain data, so a restart would replace it with a new Tensor. "
+                    "Give it its own entry in extra= to restore it in place"
+                ),
             )
 
     def state_dict(self) -> dict[str, object]:

@@ -1,10 +1,10 @@
 """baftd for PyTorch: a snapshot of the training state at every step.
 
-    with baft_torch.attach(model, optimizer, job="gpt", dataloader=loader, extra={"lr": scheduler}) as ckpt:
-        for step in range(ckpt.resume(), steps):
-            loss = train(...)
-            optimizer.step(); scheduler.step(); optimizer.zero_grad()
-            ckpt.step()
+with baft_torch.attach(model, optimizer, job="gpt", dataloader=loader, extra={"lr": scheduler}) as ckpt:
+    for step in range(ckpt.resume(), steps):
+        loss = train(...)
+        optimizer.step(); scheduler.step(); optimizer.zero_grad()
+        ckpt.step()
 """
 
 from __future__ import annotations

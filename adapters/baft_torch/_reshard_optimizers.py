@@ -254,9 +254,7 @@ def _said_apart(a: Place, b: Place) -> str:
     """Which options of two saved groups differ."""
     one, other = _told(a), _told(b)
     keys = [
-        key
-        for key in {**one, **other}
-        if key not in one or key not in other or encode(one[key]) != encode(other[key])
+        key for key in {**one, **other} if key not in one or key not in other or encode(one[key]) != encode(other[key])
     ]
     said = ", ".join(f"{key} ({one.get(key)!r} and {other.get(key)!r})" for key in keys[:4])
     return f"its parameters came from groups whose options differ: {said} ({a}; {b})"

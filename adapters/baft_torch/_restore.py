@@ -289,9 +289,7 @@ def _fresh(saved: _Saved, rows: _Rows, device: torch.device) -> torch.Tensor:
 # ---------------------------------------------------------------- optimizers
 
 
-def _load_optimizer(
-    saved: _Saved, tree: OptimizerTree, described: Mapping[str, Any], live: Mapping[str, Item]
-) -> None:
+def _load_optimizer(saved: _Saved, tree: OptimizerTree, described: Mapping[str, Any], live: Mapping[str, Item]) -> None:
     """Give an optimizer its options and its state, made where it is missing, in place where it exists."""
     state = tree.state
     odd = described.get("odd", {})

@@ -112,9 +112,7 @@ class SavedState:
         for rank, at, param, key, like in self._local:
             if param.local[key] and like not in self._equal:
                 self._cut(entries[rank], at, like)
-        self.tensors = SavedSet.of(
-            entries, shards.same_bytes, base=self.base, exact=exact
-        )
+        self.tensors = SavedSet.of(entries, shards.same_bytes, base=self.base, exact=exact)
 
     def base(self, name: str) -> str:
         """Base name of a saved name, or of a base name."""

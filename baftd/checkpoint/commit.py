@@ -118,9 +118,7 @@ class JobCoordinator(DurableCommits):
         self._changed()
         return Ready(records, (Publish(self.view),))
 
-    def propose(
-        self, token: Token, incarnation: str, proposal: CadenceProposal
-    ) -> Ready[CoordinatorInstruction]:
+    def propose(self, token: Token, incarnation: str, proposal: CadenceProposal) -> Ready[CoordinatorInstruction]:
         """A node says which cadence its ranks need; the longest of all live nodes becomes the job's.
 
         Saying it again changes nothing. Where the interval is fixed by the settings it is ignored. `NotJoined` for a

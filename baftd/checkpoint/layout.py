@@ -127,18 +127,14 @@ class LayoutBuilder:
 
     def take(self, tensor: TensorLayout) -> None:
         """Add a tensor of another layout. Raises LayoutError as `add` does."""
-        self._put(
-            tensor.name, tensor.dtype, tensor.itemsize, tensor.kind, tensor.holding, tensor.owner, tensor.aliases
-        )
+        self._put(tensor.name, tensor.dtype, tensor.itemsize, tensor.kind, tensor.holding, tensor.owner, tensor.aliases)
 
     def _shared(self, holding: Holding) -> Holding:
         """The holding, or an equal one that is known already; of known patterns in any case."""
         known = self._holdings.get(holding)
         if known is None:
             pattern = self._patterns.setdefault(holding.pattern, holding.pattern)
-            known = self._holdings[holding] = (
-                holding if pattern is holding.pattern else Holding(pattern, holding.ranks)
-            )
+            known = self._holdings[holding] = holding if pattern is holding.pattern else Holding(pattern, holding.ranks)
         return known
 
     def build(self) -> Layout:

@@ -259,9 +259,7 @@ class _Reader:
         found = []
         rows = zip(self._numbers(ranks), self._numbers(stage_of), self._numbers(node_of), strict=True)
         for row, (rank, stage, node) in enumerate(rows):
-            where = {
-                axis: column[row] - 1 for axis, column in zip(names, columns, strict=True) if column[row]
-            }
+            where = {axis: column[row] - 1 for axis, column in zip(names, columns, strict=True) if column[row]}
             found.append(RankPlace(rank, _at(known_stages, stage), where, _at(known_nodes, node)))
         return found
 

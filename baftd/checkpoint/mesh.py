@@ -277,4 +277,3 @@ class ParallelDescription:
     def expert_data_parallel_groups(self) -> tuple[tuple[int, ...], ...]:
         """Ranks that hold the same expert parameters: those that differ in edp alone."""
         return self.expert.groups("edp")
-

@@ -206,9 +206,7 @@ class Holding:
     @cached_property
     def held(self) -> Mapping[int, tuple[Box, ...]]:
         """The boxes of each rank, in storage order; ranks ascending."""
-        pairs = [
-            (rank, boxes) for ranks, boxes in zip(self.ranks, self.pattern.parts, strict=True) for rank in ranks
-        ]
+        pairs = [(rank, boxes) for ranks, boxes in zip(self.ranks, self.pattern.parts, strict=True) for rank in ranks]
         return dict(sorted(pairs))
 
     @cached_property

@@ -1,7 +1,7 @@
 """Print every setting, its value and where the value comes from.
 
-    baftd config show              values
-    baftd config show --origin     values, and the flag, variable or file:line each one comes from
+baftd config show              values
+baftd config show --origin     values, and the flag, variable or file:line each one comes from
 """
 
 from __future__ import annotations

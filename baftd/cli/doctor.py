@@ -28,10 +28,21 @@ _OURSELVES = re.compile(r" `baftd doctor` \w+ [^`.]*\.")
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Arguments of `baftd doctor`."""
     add_json(parser)
-    add_settings(parser, [
-        "run_dir", "state_dir", "shm_dir", "durable_dir", "durable_url", "durable_endpoint", "keys_dir",
-        "redis", "redis_password_file", "redis_ca",
-    ])
+    add_settings(
+        parser,
+        [
+            "run_dir",
+            "state_dir",
+            "shm_dir",
+            "durable_dir",
+            "durable_url",
+            "durable_endpoint",
+            "keys_dir",
+            "redis",
+            "redis_password_file",
+            "redis_ca",
+        ],
+    )
 
 
 def run(arguments: argparse.Namespace) -> int:

@@ -155,9 +155,7 @@ class Bubbles:
     schedules: tuple[ScheduleBubbles, ...]
 
 
-def read_bubbles(
-    arguments: argparse.Namespace, layout: Layout, saved: Assignment, pacing: JobPacing
-) -> Bubbles | None:
+def read_bubbles(arguments: argparse.Namespace, layout: Layout, saved: Assignment, pacing: JobPacing) -> Bubbles | None:
     """What the flags ask for; None where they ask for nothing. pacing: how often there are to be snapshots. Raises
     UsageError for flags that miss or contradict each other."""
     given = [f"--{name.replace('_', '-')}" for name in _FLAGS if getattr(arguments, name) is not None]
@@ -265,9 +263,7 @@ def _many(count: int, what: str) -> str:
     return f"{count} {what}" if count == 1 else f"{count} {what}{'es' if what.endswith('ch') else 's'}"
 
 
-def _times(
-    arguments: argparse.Namespace, ranks: int, first: _Made
-) -> tuple[tuple[float, ...], tuple[float, ...]]:
+def _times(arguments: argparse.Namespace, ranks: int, first: _Made) -> tuple[tuple[float, ...], tuple[float, ...]]:
     """Seconds of forward and backward of each rank of the pipeline."""
     if arguments.step_ms is None:
         forward = _each("--forward-ms", arguments.forward_ms, ranks)

@@ -122,10 +122,7 @@ def _print_nodes(reply: StatusReply) -> None:
 def _print_job(job: JobStatus, away: list[str], *, known: bool) -> None:
     """`away`: nodes whose daemons are lost or stopped. `known`: the coordinator says what is committed."""
     ranks = f"{job.world} rank{'s' if job.world != 1 else ''}" if job.world else "ranks not known yet"
-    say(
-        f"job {job.job}: epoch {job.epoch}, {ranks}, "
-        f"highest step {job.highest_step}, slots {size(job.slot_bytes)}"
-    )
+    say(f"job {job.job}: epoch {job.epoch}, {ranks}, highest step {job.highest_step}, slots {size(job.slot_bytes)}")
     for problem in job.problems:
         say(f"  unprotected: {problem}")
     for tier in _TIERS:

@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from baftd.wire.client import Connection
     from baftd.wire.messages import TraceReply
 
+
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Arguments of `baftd trace`."""
     parser.add_argument("--job", type=job_name, help="[the only one]")

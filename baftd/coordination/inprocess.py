@@ -192,9 +192,7 @@ class InProcessCoordinator:
         """See `Coordinator.durable_failed`."""
         await self._do(job, lambda core: core.durable_failed(token, step, rank, reason, self._clock()))
 
-    async def copy_failed(
-        self, job: str, token: Token, step: int, rank: int, reason: str, pause: float = 0.0
-    ) -> None:
+    async def copy_failed(self, job: str, token: Token, step: int, rank: int, reason: str, pause: float = 0.0) -> None:
         """See `Coordinator.copy_failed`."""
         await self._do(job, lambda core: core.copy_failed(token, step, rank, reason, pause, self._clock()))
 

@@ -37,6 +37,7 @@ class Health:
     waiting: int = 0
     """Reports that wait for it."""
 
+
 Listener: TypeAlias = Callable[[str, CoordinatorInstruction], None]
 """Called with (job, instruction) on the event loop's thread, in the order of the decisions. Must not block or raise.
 
@@ -141,9 +142,7 @@ class Coordinator(Protocol):
         """A part of the step cannot be written: the step is given up, the next one that is due is taken."""
         ...
 
-    async def copy_failed(
-        self, job: str, token: Token, step: int, rank: int, reason: str, pause: float = 0.0
-    ) -> None:
+    async def copy_failed(self, job: str, token: Token, step: int, rank: int, reason: str, pause: float = 0.0) -> None:
         """No other node keeps a copy of the rank's shard: the step is given up, and the next one that is committed
         in `pause` seconds is copied."""
         ...

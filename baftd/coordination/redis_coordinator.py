@@ -242,9 +242,7 @@ class RedisCoordinator:
         proposal.validate()
         incarnation = self._facts.incarnation
         said = wire.pack_proposal(incarnation, proposal)
-        done = await self._with_token(
-            job, "propose", token, node=proposal.node, incarnation=incarnation, proposal=said
-        )
+        done = await self._with_token(job, "propose", token, node=proposal.node, incarnation=incarnation, proposal=said)
         if done == b"not joined":
             raise TryAgain(f"job {job}: node {proposal.node} has not joined, so it cannot propose an interval.")
         return self._jobs.view(job)
@@ -266,9 +264,7 @@ class RedisCoordinator:
         said = {"step": step, "rank": rank, "reason": reason}
         await self._call(job, "durable_failed", epoch=token.epoch, start=token.incarnation, **said)
 
-    async def copy_failed(
-        self, job: str, token: Token, step: int, rank: int, reason: str, pause: float = 0.0
-    ) -> None:
+    async def copy_failed(self, job: str, token: Token, step: int, rank: int, reason: str, pause: float = 0.0) -> None:
         """See `Coordinator.copy_failed`."""
         said = {"step": step, "rank": rank, "reason": reason, "pause": pause}
         await self._call(job, "copy_failed", epoch=token.epoch, start=token.incarnation, **said)

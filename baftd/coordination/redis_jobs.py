@@ -85,9 +85,7 @@ class RedisJobs:
             view = self.take(job, known, store.decode(), shown, int(lineage), records, int(highest))
             return Decided(result, view, since.decode(), told.decode() if told else "")
 
-    def take(
-        self, job: str, asked: Known, store: str, shown: Any, lineage: int, records: Any, highest: int
-    ) -> JobView:
+    def take(self, job: str, asked: Known, store: str, shown: Any, lineage: int, records: Any, highest: int) -> JobView:
         """Keep what an answer or an entry says, unless something newer is known. The view that it speaks of."""
         history = asked.history if records is False else wire.history_of(records, highest)
         assert history is not None

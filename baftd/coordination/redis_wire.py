@@ -117,14 +117,17 @@ def said(messages: Sequence[Said]) -> Iterator[tuple[int, dict[str, Any]]]:
 
     for (node, incarnation, store, token), group in groupby(messages, header):
         packed = [_said(message) for message in group]
-        yield len(packed), {
-            "node": node,
-            "incarnation": incarnation,
-            "store": store,
-            "epoch": token.epoch,
-            "start": token.incarnation,
-            "said": packed,
-        }
+        yield (
+            len(packed),
+            {
+                "node": node,
+                "incarnation": incarnation,
+                "store": store,
+                "epoch": token.epoch,
+                "start": token.incarnation,
+                "said": packed,
+            },
+        )
 
 
 def _said(message: Said) -> dict[str, Any]:

@@ -197,9 +197,6 @@ class Divisions:
 def fullest(nbytes: Sequence[int], capacity: Mapping[int, int]) -> float:
     """Bytes to save over bytes that can be copied in the windows of a step, of the fullest rank."""
     return max(
-        (
-            (nbytes[rank] / can if can else math.inf if nbytes[rank] else 0.0)
-            for rank, can in capacity.items()
-        ),
+        ((nbytes[rank] / can if can else math.inf if nbytes[rank] else 0.0) for rank, can in capacity.items()),
         default=0.0,
     )

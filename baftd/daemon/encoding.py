@@ -108,9 +108,7 @@ class Encoder:
             task.result()
         return Kept(complete=task.done(), fetched=work.fetched)
 
-    async def _work(
-        self, job: JobOnNode, token: Token, checkpoint: CheckpointId, said: _Said, node: str
-    ) -> _Work:
+    async def _work(self, job: JobOnNode, token: Token, checkpoint: CheckpointId, said: _Said, node: str) -> _Work:
         """That of this checkpoint, with what `node` says. One at a time: whoever names a newer one has been told that
         the other was given up. Who names another group than before ends what was made for that."""
         work = self._works.get(job.name)

@@ -464,9 +464,7 @@ class JobOnNode:
             if not self.core.is_joined:  # an epoch began meanwhile, and the coordinator has lost it
                 self._resend_later()
         elif isinstance(order, SendPersistFailed):
-            await self.context.coordinator.durable_failed(
-                self.name, order.token, order.step, order.rank, order.reason
-            )
+            await self.context.coordinator.durable_failed(self.name, order.token, order.step, order.rank, order.reason)
         elif isinstance(order, SendCopyFailed):
             await self.context.coordinator.copy_failed(
                 self.name, order.token, order.step, order.rank, order.reason, order.pause

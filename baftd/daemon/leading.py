@@ -36,9 +36,7 @@ PATIENCE = 2.0
 class Leading:
     """Answers `StartNews` for all jobs whose starts this daemon leads."""
 
-    def __init__(
-        self, context: Context, restorer: Restorer, open_job: Callable[[str], Awaitable[JobOnNode]]
-    ) -> None:
+    def __init__(self, context: Context, restorer: Restorer, open_job: Callable[[str], Awaitable[JobOnNode]]) -> None:
         self._context = context
         self._restorer = restorer
         self._open_job = open_job

@@ -23,6 +23,7 @@ from baftd.wire.server import Peer
 
 __all__ = ["Operator"]
 
+
 class Operator:
     """Answers `RestoreRequest`."""
 
@@ -108,9 +109,7 @@ class Operator:
             updates=plan.updates,
             world=plan.world,
             sources=[
-                RestoreSource(
-                    rank, held.source.tier, _rebuilt(held) or self._where(job, held), held.shard.image_length
-                )
+                RestoreSource(rank, held.source.tier, _rebuilt(held) or self._where(job, held), held.shard.image_length)
                 for rank, held in sorted(plan.sources.items())
             ],
             passed_over=[text[:4000] for text in plan.passed_over],

@@ -266,9 +266,7 @@ def _in_order(portions: Sequence[Portion]) -> bytes:
     return b"".join(portion.digests for portion in portions)
 
 
-async def _ask(
-    context: Context, job: JobOnNode, shard: ShardFacts, way: Rebuilding, node: str, chunk: int
-) -> Portion:
+async def _ask(context: Context, job: JobOnNode, shard: ShardFacts, way: Rebuilding, node: str, chunk: int) -> Portion:
     """The next portion, once the node has rebuilt it. Raises `PartFailed` where it lacks another node, else as
     `ask_until_done`."""
     message = Rebuild(

@@ -273,9 +273,7 @@ class Rendezvous:
                 continue
             if start.world != world:
                 rank, (other, known) = next(iter(start.members.items()), (0, (self.node, Member(0, 0))))
-                raise _two_worlds(
-                    self.job, who, world, f"rank {rank} (pid {known.pid} on node {other})", start.world
-                )
+                raise _two_worlds(self.job, who, world, f"rank {rank} (pid {known.pid} on node {other})", start.world)
             place = start.members.get(member.rank)
             if place is not None and place[0] != node:
                 one, other = f"pid {place[1].pid} on node {place[0]}", f"pid {member.pid} on node {node}"

@@ -174,9 +174,7 @@ class _Rescue:
         for rank, _, _ in pinned:
             core.send(rank, self._shard.checkpoint)
         try:
-            files = {
-                rank: (job.files.get(rank, slot.index), shard.digests) for rank, (slot, shard) in sources.items()
-            }
+            files = {rank: (job.files.get(rank, slot.index), shard.digests) for rank, (slot, shard) in sources.items()}
             return await self._copy(complete_from, begun, plan, files)
         finally:
             for rank, slot, generation in pinned:

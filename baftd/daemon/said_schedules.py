@@ -61,9 +61,7 @@ def _schedule(family: _Family, said: Mapping[int, ScheduleSaid]) -> Schedule:
         raise UsageError(f"a pipeline of {family.ranks} ranks and {family.stages} stages is none.")
     if family.stages * max(1, family.micro) * max(1, family.pieces) * 3 > MOST:
         raise UsageError(f"{family.stages} stages and {family.micro} micro-batches are too many to be looked at.")
-    places = {
-        one.place: one for _, one in sorted(said.items(), reverse=True) if _family(one) == family and one.order
-    }
+    places = {one.place: one for _, one in sorted(said.items(), reverse=True) if _family(one) == family and one.order}
     if any(place not in places for place in range(family.ranks)):
         return _named(family)
     stage_rank = [-1] * family.stages

@@ -261,8 +261,5 @@ class Journal:
 
     def _full(self, error: OSError) -> Exception:
         if error.errno in _FULL:
-            return NoRoom(
-                f"journal {self.path} cannot grow: {error.strerror}.", hint="Make room on its file system."
-            )
+            return NoRoom(f"journal {self.path} cannot grow: {error.strerror}.", hint="Make room on its file system.")
         return error
-

@@ -103,9 +103,7 @@ def believe(
         through_inner, through_outer = inner_error**2 * paired.inside, outer_error**2 * paired.outside
         all_of_it = through_inner * paired.inside + through_outer * paired.outside + fixed_error**2 + noise
         surprise = paired.seconds - inner * paired.inside - outer * paired.outside - fixed
-        gain_inner, gain_outer, gain_fixed = (
-            one / all_of_it for one in (through_inner, through_outer, fixed_error**2)
-        )
+        gain_inner, gain_outer, gain_fixed = (one / all_of_it for one in (through_inner, through_outer, fixed_error**2))
         inner += gain_inner * surprise
         outer += gain_outer * surprise
         fixed += gain_fixed * surprise

@@ -332,9 +332,7 @@ class Governor:
         else:
             self._interval.to(choice.interval, step)
         keep = {
-            known.setup.rank: known.plan.rung
-            for known in measured
-            if known.plan is not None and known.rung.wait(step)
+            known.setup.rank: known.plan.rung for known in measured if known.plan is not None and known.rung.wait(step)
         }
         choice = choose(every, self._budget, belief.costs, Interval(steps=self._interval.level), keep=keep)
         for known in measured:

@@ -1,7 +1,7 @@
 """How many steps from one snapshot to the next, and how many seconds from one durable checkpoint to the next.
 
-    steps_for    enough steps that what a snapshot costs stays within the budget
-    young, daly  the optimum between the cost of checkpoints and the work that a failure loses
+steps_for    enough steps that what a snapshot costs stays within the budget
+young, daly  the optimum between the cost of checkpoints and the work that a failure loses
 """
 
 from __future__ import annotations

@@ -164,9 +164,7 @@ class _Linker:
                 self._asked[action.message] = rank.at
                 news.append(action.message)
                 continue
-            needs, there = (
-                (action.needs, self._sent) if isinstance(action, _Run) else (action.message, self._asked)
-            )
+            needs, there = (action.needs, self._sent) if isinstance(action, _Run) else (action.message, self._asked)
             if needs is not None and needs not in there:
                 rank.held = action
                 self._waiting[needs] = rank.number

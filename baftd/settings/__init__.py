@@ -1,9 +1,9 @@
 """Settings: one table, five sources, the origin of every value.
 
-    flag > BAFTD_* variable > ./baftd.toml > /etc/baftd/baftd.toml > default
+flag > BAFTD_* variable > ./baftd.toml > /etc/baftd/baftd.toml > default
 
-    settings = load_settings(flags={"durable_dir": "/ckpt"})
-    settings.durable_dir, settings.origin("durable_dir")        # PosixPath('/ckpt'), '--durable-dir'
+settings = load_settings(flags={"durable_dir": "/ckpt"})
+settings.durable_dir, settings.origin("durable_dir")        # PosixPath('/ckpt'), '--durable-dir'
 """
 
 from baftd.settings.load import FILES, OTHER_VARIABLES, load_settings

@@ -232,7 +232,7 @@ def _parallel(value: object) -> str:
     if _keyword(value) in ("", "off", None):
         return ""
     if not isinstance(value, str):
-        raise ValueError(f"{value!r} is not a text such as \"tp=2,pp=2,dp=2\"")
+        raise ValueError(f'{value!r} is not a text such as "tp=2,pp=2,dp=2"')
     words = [word.strip() for word in value.lower().replace(";", ",").split(",") if word.strip()]
     for word in words:
         if not _DEGREE.fullmatch(word.replace(" ", "")):
@@ -432,7 +432,9 @@ class Settings:
         kind="steps or off", show=lambda steps: str(Every(steps=steps)) if steps else "off",
     )  # fmt: skip
     slots: int | str = _setting(
-        _slots, "auto", "slots of each rank; auto: 3, with a durable tier 4, with copies on other nodes 5",
+        _slots,
+        "auto",
+        "slots of each rank; auto: 3, with a durable tier 4, with copies on other nodes 5",
         kind="auto or number",
     )
     redundancy: str = _setting(

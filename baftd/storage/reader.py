@@ -27,9 +27,7 @@ RUN = 8 << 20
 THREADS = 2
 
 
-def damaged(
-    table: ChunkTable, digests: bytes, first: int, last: int, start: int, data: memoryview
-) -> Iterator[int]:
+def damaged(table: ChunkTable, digests: bytes, first: int, last: int, start: int, data: memoryview) -> Iterator[int]:
     """Numbers of the chunks from `first` to `last` that are not what their digests say. `data` begins at byte `start`
     of the shard."""
     for number in range(first, last + 1):

@@ -115,9 +115,7 @@ class Session(Described):
             identity, settings, self, layout=self._layout, standing=self._standing, link=self._link, skips=self._skips,
             counters=self._counters, windows=self.windows, periods=self._periods, audit=audit, clock=clock,
         )  # fmt: skip
-        self.clock_windows = ClockWindows(
-            self._snapshots, self._layout, self.windows, self._periods, log=self._log
-        )
+        self.clock_windows = ClockWindows(self._snapshots, self._layout, self.windows, self._periods, log=self._log)
         """The same by the clock, where a step is one opaque launch."""
         self._reporter = ProblemReporter(self._log)
         self._step = self._resumed_step = 0

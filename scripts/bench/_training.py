@@ -89,9 +89,7 @@ def training(
     """Add held_ms_per_gb and its peers, durable_ratio, restore_ratio, daemon_rss_mb, daemon_idle_cpu_percent."""
     with Service(durable=disk) as service, tempfile.TemporaryDirectory(prefix="baftd-bench-", dir=disk) as scratch:
         spec: dict[str, object] = {"nbytes": nbytes, "durable": str(service.durable), "scratch": scratch}
-        trainer = Trainer(
-            service, mode="train", rounds=rounds, durable_rounds=durable_rounds, work=work, **spec
-        )
+        trainer = Trainer(service, mode="train", rounds=rounds, durable_rounds=durable_rounds, work=work, **spec)
         try:
             for line in trainer.lines():
                 if "absent" in line:

@@ -168,6 +168,7 @@ def xor(report: Report, options: Options) -> None:
 
 # ---------------------------------------------------------------------------------------------- all of them
 
+
 def _copies(report: Report, options: Options) -> None:
     copies(report, nbytes=(16 if options.quick else options.mb) * 10**6, rounds=2 if options.quick else 25)
 

@@ -56,9 +56,7 @@ class SimNode:
     async def report(self, step: int, world: int) -> bool:
         """All ranks hold a step. Whether it is committed by that."""
         store, held = self.jobs.known("scale").store, tuple(range(max(step - 1, 1), step + 1))
-        said = [
-            Said(store, self.name, LIFE, shard(rank, step, world), "memory", step, held) for rank in self.ranks
-        ]
+        said = [Said(store, self.name, LIFE, shard(rank, step, world), "memory", step, held) for rank in self.ranks]
         ((_, group),) = wire.said(said)
         verdicts = (await self.jobs.ask("scale", "report", group)).result
         assert {verdict for verdict, _ in verdicts} <= {b"pending", b"committed"}, verdicts

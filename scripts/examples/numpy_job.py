@@ -1,6 +1,6 @@
 """Linear regression with momentum in plain numpy, checkpointed at every step.
 
-    baftd start && python scripts/examples/numpy_job.py     kill it at any moment and start it again
+baftd start && python scripts/examples/numpy_job.py     kill it at any moment and start it again
 """
 
 import sys

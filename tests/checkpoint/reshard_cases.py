@@ -160,7 +160,5 @@ def _grids(draw: st.DrawFn, shape: tuple[int, ...], most: int) -> list[Box]:
 def wanted_of(tensor: Tensor, held: Sequence[Held]) -> list[Wanted]:
     """What a rank with these holdings needs."""
     return [
-        one
-        for part in held
-        for one in Wanted.of(tensor.name, tensor.dtype, tensor.shape, part.ranges, tensor.itemsize)
+        one for part in held for one in Wanted.of(tensor.name, tensor.dtype, tensor.shape, part.ranges, tensor.itemsize)
     ]

@@ -120,9 +120,7 @@ def tilings(draw: st.DrawFn) -> tuple[tuple[int, ...], list[Box]]:
         box = boxes.pop(draw(st.integers(0, len(boxes) - 1)))
         axis = draw(st.integers(0, len(shape) - 1))
         at = draw(st.integers(*box[axis]))
-        boxes += [
-            (*box[:axis], part, *box[axis + 1 :]) for part in ((box[axis][0], at), (at, box[axis][1]))
-        ]
+        boxes += [(*box[:axis], part, *box[axis + 1 :]) for part in ((box[axis][0], at), (at, box[axis][1]))]
     return shape, draw(st.permutations(boxes))
 
 
@@ -211,9 +209,7 @@ def test_an_arrangement_finds_overlaps_and_crossings(drawn: tuple[tuple[int, ...
     pairs = list(itertools.combinations(range(len(boxes)), 2))
     meeting = [(i, j) for i, j in pairs if intersection(boxes[i], boxes[j]) is not None]
     assert list(zip(*(column.tolist() for column in arrangement.overlaps), strict=True)) == meeting
-    crossing = [
-        (i, j) for i, j in meeting if not contains(boxes[i], boxes[j]) and not contains(boxes[j], boxes[i])
-    ]
+    crossing = [(i, j) for i, j in meeting if not contains(boxes[i], boxes[j]) and not contains(boxes[j], boxes[i])]
     assert arrangement.first_crossing == (crossing[0] if crossing else None)
     hole = arrangement.hole(shape)
     free = counted(shape, boxes) == 0

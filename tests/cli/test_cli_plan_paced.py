@@ -123,9 +123,7 @@ def test_a_daemon_tells_its_settings_and_what_it_measured(run_dirs: RunDirs) -> 
 
 
 @pytest.mark.parametrize("name", ["one", "four"])
-def test_an_interval_that_is_set_is_kept_and_what_it_costs_is_said(
-    cli: Cli, files: dict[str, str], name: str
-) -> None:
+def test_an_interval_that_is_set_is_kept_and_what_it_costs_is_said(cli: Cli, files: dict[str, str], name: str) -> None:
     given = ("--layout", files[name], "--redundancy", "replicas", *STEP, "--micro", "4")
     for interval, within in (("2 steps", False), ("100000 steps", True)):
         found = bubbles_of(cli, *given, "--interval", interval)

@@ -300,8 +300,16 @@ def test_an_opened_window_goes_before_one_by_the_clock(rig: Rig) -> None:
 
 @pytest.mark.parametrize(
     "windows",
-    [[(5, 5, 1)], [(5, 4, 1)], [(1, 5, 1), (4, 9, 1)], [(5, 9, 1), (1, 2, 1)], [(-1, 5, 1)], [(1, 2)],
-     [(1, 1 << 65, 1)], [(1.5, 2, 1)]],
+    [
+        [(5, 5, 1)],
+        [(5, 4, 1)],
+        [(1, 5, 1), (4, 9, 1)],
+        [(5, 9, 1), (1, 2, 1)],
+        [(-1, 5, 1)],
+        [(1, 2)],
+        [(1, 1 << 65, 1)],
+        [(1.5, 2, 1)],
+    ],
 )
 def test_windows_out_of_order_are_refused(rig: Rig, windows: Any) -> None:
     rig.start(rig.table([noise(10)]))

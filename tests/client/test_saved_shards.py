@@ -273,5 +273,3 @@ def test_images_that_are_not_those_of_the_plan_are_refused(tmp_path: Path, pytho
         file.write(b"\xff")
     with pytest.raises(VerificationFailed, match="the small state"):
         opened(slots, python_engine)
-
-

@@ -249,9 +249,7 @@ class Both:
         step = self.passed[rank] = self.passed.get(rank, 0) + 1
         self.held[rank] = self.held.get(rank, ())[: b % 3]
         token = self.starts[0] if c == 1 else self.token
-        await self._say(
-            Skipped(self.core.store, *self._seat(rank), token, rank, step, "torn", step, self.held[rank])
-        )
+        await self._say(Skipped(self.core.store, *self._seat(rank), token, rank, step, "torn", step, self.held[rank]))
 
     async def _join(self, a: int, b: int, c: int) -> None:
         node = f"n{a % 3}"
@@ -261,9 +259,7 @@ class Both:
         elif b == 5:
             life = next_incarnation(None, 0)
         self.speaker.speak_for(node, life)
-        await self.same(
-            lambda: self.core.join(node, life, None, self.now), lambda: self.speaker.join(self.job, None)
-        )
+        await self.same(lambda: self.core.join(node, life, None, self.now), lambda: self.speaker.join(self.job, None))
 
     async def _teach(self, a: int, b: int, c: int) -> None:
         """A node joins again, and says which checkpoint it has heard to be safe on other nodes."""
@@ -466,15 +462,14 @@ def running_loop() -> Iterator[asyncio.AbstractEventLoop]:
 @pytest.mark.parametrize(
     "policy", POLICIES, ids=["free cadence", "durable by steps", "durable by time", "copies", "copies, seldom"]
 )
-def test_both_decide_the_same(
-    policy: Policy, redis_server: RedisServer, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_both_decide_the_same(policy: Policy, redis_server: RedisServer, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("hypothesis.internal.conjecture.engine.MAX_SHRINKING_SECONDS", SHRINK_WITHIN)
     redis_server.empty()
     with running_loop() as loop, redis_server.client() as client:
         address = Address(redis_server.url)
-        speaker = Speaker(address, policy=policy, lease=10.0, random_bits=lambda: 1, clock=lambda: 0.0,
-            time=lambda: speaker.clock.now)
+        speaker = Speaker(
+            address, policy=policy, lease=10.0, random_bits=lambda: 1, clock=lambda: 0.0, time=lambda: speaker.clock.now
+        )
 
         @settings(max_examples=60, deadline=None, suppress_health_check=list(HealthCheck))
         @given(st.lists(st.tuples(st.sampled_from(KINDS), SMALL, SMALL, FOOLISH), min_size=20, max_size=50))

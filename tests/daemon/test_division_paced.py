@@ -84,5 +84,3 @@ def again(rank: PacedRank, held: list[TensorEntry]) -> None:
             continue
         return
     raise AssertionError(f"rank {rank.rank} was not divided")
-
-

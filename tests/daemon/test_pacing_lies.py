@@ -152,8 +152,9 @@ def test_a_jump_counts_once_a_next_step_confirms_it(run_dirs: RunDirs) -> None:
             for rank in ranks:
                 rank.say(rank.timings(step, copied=True))
             wait_until(
-                lambda: job_of(daemon).counters["timings"] + job_of(daemon).counters["timings_refused"]
-                == counted + refused,
+                lambda: (
+                    job_of(daemon).counters["timings"] + job_of(daemon).counters["timings_refused"] == counted + refused
+                ),
                 lambda: f"step {step}: {job_of(daemon)}",
             )
             assert job_of(daemon).counters["timings_refused"] == refused

@@ -33,9 +33,7 @@ def skip(rank: WireRank, step: int) -> Message:
 def skip_of_a_slot(rank: WireRank, step: int) -> Message:
     assert rank.token is not None
     grant = take_grant(rank)
-    return Skip(
-        token=rank.token, rank=rank.rank, step=step, reason="nonsense", slot=grant[0], generation=grant[1]
-    )
+    return Skip(token=rank.token, rank=rank.rank, step=step, reason="nonsense", slot=grant[0], generation=grant[1])
 
 
 def seal_of_nothing(rank: WireRank, step: int) -> Message:

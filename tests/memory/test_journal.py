@@ -392,4 +392,3 @@ def test_killed_or_failing_at_every_operation(path: Path, at: int, fault: str) -
         assert found.problem is None or found.torn
         journal.append({"n": -1})
     assert read_journal(path).problem is None
-

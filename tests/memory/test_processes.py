@@ -217,9 +217,7 @@ def test_a_holder_in_another_pid_namespace_is_seen_without_its_pid(lock_path: Pa
         assert said == "held 1\n"
         assert lock_holder(lock_path) is not None  # from the outer namespace even the PID can be seen
         # Asked from a namespace beside it, where the holder has no PID:
-        ask = (
-            "import sys; from baftd.memory.processes import lock_holder; print(lock_holder(sys.argv[1]))"
-        )
+        ask = "import sys; from baftd.memory.processes import lock_holder; print(lock_holder(sys.argv[1]))"
         asked = subprocess.run(
             ["unshare", "--pid", "--fork", sys.executable, "-c", ask, str(lock_path)],
             capture_output=True, text=True, timeout=60, check=True,

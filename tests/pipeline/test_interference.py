@@ -64,6 +64,7 @@ def test_nothing_is_said_before_there_are_steps_of_both_kinds() -> None:
 
 def test_few_undisturbed_runs_make_a_large_error() -> None:
     """However many steps are copied: what they are compared with is not known better."""
+
     def after(copied: list[bool]) -> float:
         job = Job(2, 500_000_000, 0.07, 0.035, machine=Machine(scatter=0.03), seed=3)
         found = _learn(job, 100, copied).cost(EventKind.COPY_INSIDE)

@@ -13,9 +13,7 @@ from baftd.pipeline.interval import LONGEST, Interval, daly, steps_for, young
 
 
 @settings(deadline=None)
-@given(
-    cost=st.floats(0, 1e4, allow_nan=False), budget=st.floats(1e-4, 0.5), step=st.floats(1e-4, 1e3, allow_nan=False)
-)
+@given(cost=st.floats(0, 1e4, allow_nan=False), budget=st.floats(1e-4, 0.5), step=st.floats(1e-4, 1e3, allow_nan=False))
 def test_the_fewest_steps_that_stay_within_the_budget(cost: float, budget: float, step: float) -> None:
     steps = steps_for(cost, budget, step)
     assert 1 <= steps <= LONGEST

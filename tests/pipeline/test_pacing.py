@@ -45,9 +45,7 @@ _windows = st.lists(st.floats(0, 0.5), max_size=12).map(tuple)
 
 
 @settings(deadline=None)
-@given(
-    windows=_windows, nbytes=st.integers(1, 10**10), rate=st.floats(1e6, 2e10), spend=st.floats(0.1, 0.95)
-)
+@given(windows=_windows, nbytes=st.integers(1, 10**10), rate=st.floats(1e6, 2e10), spend=st.floats(0.1, 0.95))
 def test_no_window_is_given_more_than_its_part_and_all_are_in_blocks(
     windows: tuple[float, ...], nbytes: int, rate: float, spend: float
 ) -> None:

@@ -99,9 +99,7 @@ class Job:
                     if window > 0:
                         budget = self.budget(rank, ordinal)
                         events[rank].append(Event(EventKind.WAIT_RECV, -1, -1, at, until))
-                        events[rank].append(
-                            Event(EventKind.WINDOW, EventKind.WAIT_RECV, ordinal, at, until, budget)
-                        )
+                        events[rank].append(Event(EventKind.WINDOW, EventKind.WAIT_RECV, ordinal, at, until, budget))
                     if (copy := copies[rank]) is not None:
                         events[rank] += copy.spans(EventKind.COPY_INSIDE, ordinal, at)
                 at = max(end, until)

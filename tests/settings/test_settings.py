@@ -85,7 +85,7 @@ def test_tables_are_another_way_to_write_names(machine: Machine) -> None:
     [
         ('nod = "x"', ["./baftd.toml:1", "'nod'", "Did you mean 'node'?"]),
         ('\n\n[durable]\nevry = "1 min"', ["./baftd.toml:4", "'durable_evry'", "Did you mean 'durable_every'?"]),
-        ('[zebra]\nstripes = 3', ["./baftd.toml:2", "'zebra_stripes'", "baftd config show"]),
+        ("[zebra]\nstripes = 3", ["./baftd.toml:2", "'zebra_stripes'", "baftd config show"]),
         ('durable_every = "10 parsecs"', ["./baftd.toml:1", "durable_every", "'parsecs'", "10 min"]),
         ("durable_every = 10", ["./baftd.toml:1", "no unit"]),
         ("interval = 3", ["./baftd.toml:1", "interval", "no unit", '"auto"']),
@@ -119,7 +119,7 @@ def test_tables_are_another_way_to_write_names(machine: Machine) -> None:
         ("listen = 7411", ["listen", "7411", "neither"]),
         ("origins = 1", ["'origins'"]),
         ('node = "a"\n[durable]\nkeep = 2\n', []),
-        ('durable_keep = 2\n[durable]\nkeep = 2\n', ["second time", "./baftd.toml:1", "./baftd.toml:3"]),
+        ("durable_keep = 2\n[durable]\nkeep = 2\n", ["second time", "./baftd.toml:1", "./baftd.toml:3"]),
         ("node = a", ["./baftd.toml:1", "not TOML", "quotes"]),
         ("x = 1\ny = [1,\n", ["./baftd.toml", "not TOML"]),
         ('node = "a"\nnode = "b"\n', ["./baftd.toml:2", "not TOML"]),

@@ -414,9 +414,7 @@ BROKEN: Mapping[str, Broken] = {
     "a silent start at step 0": Broken(Rules(coordinator=SilentZero), "invariant 15", ("_machine", "_all")),
     "durable before the manifest is written": Broken(Rules(coordinator=ManifestEarly), "invariant 4"),
     "reports are not repeated": Broken(Rules(node=ForgetfulNode), _STUCK, ("loss",)),
-    "a changed cadence holds at once": Broken(
-        Rules(coordinator=_coordinator(AtOnce)), "ranks disagree", ("_cadence",)
-    ),
+    "a changed cadence holds at once": Broken(Rules(coordinator=_coordinator(AtOnce)), "ranks disagree", ("_cadence",)),
     "a changed cadence comes without what holds until then": Broken(
         Rules(coordinator=_coordinator(NothingUntilThen)), "ranks disagree", ("_cadence",)
     ),

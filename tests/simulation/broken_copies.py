@@ -79,9 +79,7 @@ class NobodyTeaches(NodeJob):
 class SomeCopies(JobCoordinator):
     """A step is safe when the copies of all ranks but one are."""
 
-    def _take_copy(
-        self, report: Report, records: list[Record], announce: list[Any], now: float
-    ) -> tuple[Verdict, str]:
+    def _take_copy(self, report: Report, records: list[Record], announce: list[Any], now: float) -> tuple[Verdict, str]:
         if report.shard.checkpoint == self._copying and self._world > 1:
             missing = set(range(self._world)) - set(self._copied) - {report.shard.rank}
             if len(missing) == 1:
@@ -102,9 +100,7 @@ class CopiesOfTheGone(JobCoordinator):
 class CopiesByStepNumber(JobCoordinator):
     """Copies of one step count for the one that is being copied."""
 
-    def _take_copy(
-        self, report: Report, records: list[Record], announce: list[Any], now: float
-    ) -> tuple[Verdict, str]:
+    def _take_copy(self, report: Report, records: list[Record], announce: list[Any], now: float) -> tuple[Verdict, str]:
         if self._copying is not None:
             report = replace(report, shard=replace(report.shard, step=self._copying.step))
         return super()._take_copy(report, records, announce, now)

@@ -203,9 +203,7 @@ class Copying:
         took = cluster.sched.rng.uniform(0.05, cluster.transfer)
         cluster.sched.at(took, self._fetched, sender, sender.life, work, shard, (slot.index, slot.generation))
 
-    def _fetched(
-        self, sender: SimNode, life: int, work: _Work, shard: ShardFacts, slot: tuple[int, int]
-    ) -> None:
+    def _fetched(self, sender: SimNode, life: int, work: _Work, shard: ShardFacts, slot: tuple[int, int]) -> None:
         node, cluster = self._node, self._node.cluster
         content = None
         if sender.core is not None and sender.life == life:

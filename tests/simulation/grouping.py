@@ -269,9 +269,7 @@ class Grouping:
         took = cluster.sched.rng.uniform(0.05, cluster.transfer)
         cluster.sched.at(took, self._fetched, work, sender, sender.life, shard, (slot.index, slot.generation))
 
-    def _fetched(
-        self, work: _Work, sender: SimNode, life: int, shard: ShardFacts, slot: tuple[int, int]
-    ) -> None:
+    def _fetched(self, work: _Work, sender: SimNode, life: int, shard: ShardFacts, slot: tuple[int, int]) -> None:
         cluster, content = self._node.cluster, None
         if sender.core is not None and sender.life == life:
             held = sender.machine.slots.get((shard.rank, slot[0]))

@@ -33,9 +33,7 @@ def two_ranks(shm: Path, step: int, epoch: int = 1) -> list[Slot]:
 
 def commit(tier: DirectoryTier, slots: list[Slot], records: list[ShardRecord]) -> None:
     one = slots[0]
-    tier.commit(
-        "gpt", one.checkpoint, records, plan_digest=PLAN, token=one.token, updates=one.updates, world=one.world
-    )
+    tier.commit("gpt", one.checkpoint, records, plan_digest=PLAN, token=one.token, updates=one.updates, world=one.world)
 
 
 def fetch(tier: DirectoryTier, slot: Slot) -> bytes:

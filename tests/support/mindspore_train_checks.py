@@ -1,6 +1,6 @@
 """Checks of `BaftCallback` that need MindSpore and a daemon, each run in a process of its own.
 
-    python -m tests.support.mindspore_train_checks --kind NAME
+python -m tests.support.mindspore_train_checks --kind NAME
 """
 
 from __future__ import annotations

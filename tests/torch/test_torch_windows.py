@@ -309,6 +309,7 @@ def test_recomputed_activations(watching: Callable[..., Watch], reentrant: bool)
         watch.fence()
         watch.step()
 
+
 # ---------------------------------------------------------------- data
 
 
