@@ -132,7 +132,7 @@ def _matches(name: str, patterns: Iterable[str]) -> bool:
 
 
 class Parameters:
-    """The sources of one rank. Pointers are taken afresh at each boundary: `set_data` gives a parameter other memory."""
+    """Track one rank's parameters. Pointers are reread at each step boundary because `set_data` reallocates."""
 
     def __init__(
         self,

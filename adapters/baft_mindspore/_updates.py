@@ -63,7 +63,7 @@ class OptimizerUpdates:
         return sum(int(view.reshape(-1)[0]) for view in views)
 
     def refresh(self) -> None:
-        """Find the counts again: whoever assigns to a parameter may give it other memory. Waits for what was launched."""
+        """Locate the step counters again, since assignment may reallocate them. Waits for launched kernels."""
         if not self._device:
             self._views = [step.asnumpy() for step in self._steps]
 

@@ -112,7 +112,7 @@ def sure_bytes(facts: RankFacts, spend: float) -> int:
 
 
 def expected_left(facts: RankFacts, spend: float, carried: float = 0.0) -> float:
-    """Bytes that the windows of the newest steps would not have held, on average, where `carried` are copied besides."""
+    """Return the mean bytes that recent steps' windows could not hold, given `carried` bytes copied elsewhere."""
     if not facts.usable:
         return max(0.0, facts.bytes - carried)
     rate = facts.inside * spend

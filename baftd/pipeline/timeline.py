@@ -133,7 +133,7 @@ class Step:
 def _windows(
     granted: list[tuple[float, float, EventKind, int]], operations: list[Timed]
 ) -> tuple[tuple[Window, ...], int]:
-    """Windows in order, none over another. Their numbers are those that were reported if these rise, else their order."""
+    """Return ordered, disjoint windows. Keep the reported indices if they increase; otherwise renumber."""
     begins = [one.begin for one in operations]
     kinds = gap_kinds([one.operation for one in operations])
     numbers = [number for _, _, _, number in granted]
