@@ -74,7 +74,7 @@ prepare_venv() {
         "$python" -m venv .venv
     fi
     # Anything that changes what is installed or built changes this line, a compiler that was not there before included.
-    inputs=$(cat pyproject.toml scripts/constraints.txt clients/baft_client/*.[ch] | cksum)
+    inputs=$(cat pyproject.toml scripts/constraints.txt clients/baft_client/csrc/*.[ch] | cksum)
     can_build && inputs+=" compiler" && has_xxhash && inputs+=" xxhash"
     if [ -e "$stamp" ]; then
         { read -r had_extras && read -r had_inputs; } <"$stamp" || true

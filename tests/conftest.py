@@ -15,11 +15,11 @@ import numpy as np
 import pytest
 from hypothesis.internal.conjecture import providers
 
-from tests.support.daemon import Daemon, RunDirs
+from scripts.harness.daemon import Daemon, RunDirs
+from scripts.harness.redis_server import RedisServer
+from scripts.harness.zygote import Zygote
 from tests.support.leaks import Holdings, leaked
 from tests.support.object_server import KEYS, ObjectServer
-from tests.support.redis_server import RedisServer
-from tests.support.zygote import Zygote
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.daemon import ROOT, RunDirs
+from scripts.harness.daemon import ROOT, RunDirs
 
 if sys.version_info >= (3, 11):
     import tomllib
@@ -172,7 +172,7 @@ def test_help_is_fast(run_dirs: RunDirs) -> None:
 
 
 def test_no_framework_is_loaded_by_daemon_or_client(run_dirs: RunDirs) -> None:
-    statement = "import baftd.daemon.service, baft_client.session, baftd.cli.start, baftd.cli.status"
+    statement = "import baftd.daemon.service, baft_client.session, baftd.cli.commands.start, baftd.cli.commands.status"
     assert loaded_by(statement, run_dirs)[1].isdisjoint(FRAMEWORKS)
 
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import mindspore as ms
 from mindspore import amp, nn
 
-from baft_client.extra import ExtraState
+from baft_client.adapter.extra import ExtraState
 from baft_client.session import Session
 from baft_mindspore._checkpointer import Checkpointer
 from baft_mindspore._framework import SCHEDULERS
@@ -23,7 +23,7 @@ from baft_mindspore._registry import StateRegistry
 from baft_mindspore._schedule import idle_of_profile, schedule_of
 from baft_mindspore._transport import transport_for
 from baft_mindspore._values import from_tree, to_tree
-from baftd.checkpoint.state_tree import validate
+from baftd.checkpoint.serialization.state_tree import validate
 from baftd.errors import UsageError
 from baftd.formats.mindspore_saved import encode_cuts
 

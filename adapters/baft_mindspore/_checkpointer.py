@@ -11,12 +11,12 @@ from typing import Any
 
 import numpy as np
 
-from baft_client.extra import ExtraState
-from baft_client.loading import Put, check_same, copy_tensor, in_host_memory, load_parts, load_same, smalls_of
+from baft_client.adapter.extra import ExtraState
+from baft_client.adapter.loading import Put, check_same, copy_tensor, in_host_memory, load_parts, load_same, smalls_of
 from baft_client.loop import LoopCheckpointer
-from baft_client.saved import SavedShards, split_small
+from baft_client.restore.checkpoint_reader import SavedShards, split_small
 from baft_client.session import Session
-from baft_client.snapshotting import ScheduleSaid
+from baft_client.snapshot.controller import ScheduleSaid
 from baft_client.source import Outcome, Resumed, Source
 from baft_mindspore import _seeds
 from baft_mindspore._counting import CountingCallbacks
@@ -27,7 +27,7 @@ from baft_mindspore._hyperparameters import Hyperparameters, parse_keep
 from baft_mindspore._parameters import Parameters
 from baft_mindspore._registry import StateRegistry
 from baft_mindspore._updates import OptimizerUpdates
-from baftd.checkpoint.shard import TensorEntry
+from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.errors import FormatError, ModelMismatch, UsageError
 from baftd.pipeline.events import EventKind
 from baftd.pipeline.schedules import build

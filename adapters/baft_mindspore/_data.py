@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Mapping
 from threading import get_ident
 from typing import Any
 
-from baft_client import random_state
+from baft_client.adapter import rng
 from baft_mindspore import _seeds
 from baftd.telemetry import Logger
 
@@ -102,7 +102,7 @@ class DataPosition:
         self._resuming, self.epoch_steps = False, epoch_steps
         replay = None
         if not done:
-            self.initial_rng = random_state.capture()
+            self.initial_rng = rng.capture()
         elif self.initial_rng and _seeds.rereads():
             replay = _seeds.Replay(self.initial_rng)
         dataset.set_init_step(start + done)

@@ -4,7 +4,7 @@ At the boundary the copy stream waits for the stream that the framework computes
 Without windows it then copies everything beside the next step; with windows (`gated`) each `anchor` lets a share travel
 in the gap behind what was launched last. `rest` at the fence enqueues what is left and has the next update wait for the
 last copy. What is volatile, and the canary's samples, are copied on the computing stream itself, before anything can
-change them. How gaps share the bytes is said in `baft_client.portions`.
+change them. How gaps share the bytes is said in `baft_client.adapter.device_budget`.
 
 Two things may be missing, and cost time, never bytes:
 
@@ -26,7 +26,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
-from baft_client.portions import PIECE, Gaps, Remainder
+from baft_client.adapter.device_budget import PIECE, Gaps, Remainder
 from baft_client.source import Source
 from baft_mindspore._runtime import Computing, DeviceRuntime
 from baftd.errors import Degraded
@@ -71,7 +71,7 @@ class StreamCopier:
         clock: Callable[[], float] = time.monotonic,
         pause: Callable[[float], None] = time.sleep,
     ) -> None:
-        """`piece`: see `baft_client.portions`; `clock` gives monotonic seconds, `pause` lets some of them pass."""
+        """`piece`: see `baft_client.adapter.device_budget`; `clock` gives monotonic seconds, `pause` lets some of them pass."""
         self.lost = ""
         """Why nobody knows whether the device still writes to a slot; empty while it is known."""
         self._runtime = runtime

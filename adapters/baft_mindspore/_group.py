@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 
-from baft_client.group import GroupIdentity, agree
+from baft_client.process.group import GroupIdentity, agree
 
 __all__ = ["identify"]
 

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from baft_mindspore._parallel import GRAPH_PARALLEL, Parallel
-from baftd.checkpoint.ranges import Box, whole
+from baftd.checkpoint.sharding.ranges import Box, whole
 from baftd.errors import UsageError
 from baftd.formats.mindspore_cuts import Cut
 from baftd.formats.mindspore_layout import devices_of_stage

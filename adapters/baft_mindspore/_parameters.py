@@ -15,12 +15,12 @@ from typing import Any
 
 from mindspore import Parameter, amp
 
-from baft_client.loading import Put
+from baft_client.adapter.loading import Put
 from baft_client.source import Source
 from baft_mindspore._framework import OPTIMIZERS
 from baft_mindspore._optimizers import unwrap
-from baftd.checkpoint.ranges import Box
-from baftd.checkpoint.shard import Kind, TensorEntry, check_entries
+from baftd.checkpoint.serialization.shard import Kind, TensorEntry, check_entries
+from baftd.checkpoint.sharding.ranges import Box
 from baftd.errors import UnsupportedTensor, UsageError
 from baftd.formats.mindspore_types import tag_of
 

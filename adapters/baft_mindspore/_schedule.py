@@ -20,7 +20,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from baft_client.snapshotting import ScheduleSaid
+from baft_client.snapshot.controller import ScheduleSaid
 from baft_mindspore._parallel import GRAPH_PARALLEL, Parallel
 from baftd.errors import UsageError
 from baftd.formats.mindspore_layout import devices_of_stage

@@ -14,8 +14,8 @@ import numpy as np
 from mindspore import dataset
 from mindspore.dataset.engine.datasets import MapDataset
 
-from baft_client import random_state
-from baftd.checkpoint import state_tree
+from baft_client.adapter import rng
+from baftd.checkpoint.serialization import state_tree
 from baftd.errors import FormatError
 
 __all__ = ["DEFAULT_SEED", "Replay", "capture", "drawn_alike", "fix_data_seed", "rereads", "restore"]
@@ -26,7 +26,7 @@ DEFAULT_SEED = 5489
 
 def capture() -> dict[str, Any]:
     """Python, NumPy, MindSpore's seed and default generator, and the data sets' seed."""
-    state = random_state.capture()
+    state = rng.capture()
     state["seed"] = ms.get_seed()
     state["generator"] = np.asarray(ms.get_rng_state().asnumpy()).tobytes()
     state["data_seed"] = int(dataset.config.get_seed())
@@ -36,10 +36,10 @@ def capture() -> dict[str, Any]:
 def restore(state: Mapping[str, Any]) -> None:
     """Set everything to what `capture` saw. Raises FormatError."""
     try:
-        random_state.restore(state)
+        rng.restore(state)
         if state["seed"] is not None:
             ms.set_seed(int(state["seed"]))  # sets the others too, so it comes first
-            random_state.restore(state)
+            rng.restore(state)
         ms.set_rng_state(ms.Tensor(np.frombuffer(state["generator"], np.uint8).copy()))
         dataset.config.set_seed(int(state["data_seed"]))
     except (KeyError, TypeError, ValueError, RuntimeError) as problem:
@@ -73,14 +73,14 @@ class Replay:
 
     def __init__(self, begun: Mapping[str, Any]) -> None:
         """`begun`: as `random_state.capture` gave it then."""
-        self._now = random_state.capture()
-        random_state.restore(begun)
-        self._begun = state_tree.encode(random_state.capture())
+        self._now = rng.capture()
+        rng.restore(begun)
+        self._begun = state_tree.encode(rng.capture())
 
     def arrived(self) -> None:
         """The first batch has come."""
-        if state_tree.encode(random_state.capture()) == self._begun:
-            random_state.restore(self._now)
+        if state_tree.encode(rng.capture()) == self._begun:
+            rng.restore(self._now)
 
 
 def fix_data_seed(incarnation: str) -> bool:

@@ -7,7 +7,7 @@ from typing import Any
 import mindspore as ms
 import numpy as np
 
-from baftd.checkpoint.state_tree import TreeTensor
+from baftd.checkpoint.serialization.state_tree import TreeTensor
 from baftd.errors import FormatError
 
 __all__ = ["from_tree", "to_tree"]

@@ -21,7 +21,7 @@ from baft_torch._layout import Declared, JobLayout, LayoutSource
 from baft_torch._models import ModelLike, ModelTree
 from baft_torch._state import TrainingState
 from baft_torch._unwrap import unwrap_optimizers
-from baftd.checkpoint.mesh import ParallelDescription
+from baftd.checkpoint.sharding.mesh import ParallelDescription
 from baftd.errors import UsageError
 from baftd.telemetry import get_logger
 

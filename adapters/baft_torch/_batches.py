@@ -26,7 +26,7 @@ from baft_torch._loader import (
     unsaved_sampler,
 )
 from baft_torch._small import from_tree, to_tree, walk_values
-from baftd.checkpoint.state_tree import encode
+from baftd.checkpoint.serialization.state_tree import encode
 from baftd.errors import FormatError, StateTreeError, UnsupportedTensor, UsageError
 
 __all__ = ["BatchCursor"]

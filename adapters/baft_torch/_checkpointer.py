@@ -10,7 +10,7 @@ from typing import Any
 import torch
 
 from baft_client.loop import LoopCheckpointer
-from baft_client.saved import SavedShards
+from baft_client.restore.checkpoint_reader import SavedShards
 from baft_client.session import Session
 from baft_client.source import Resumed, Source
 from baft_torch import _rng

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from baftd.checkpoint.state_tree import encode
+from baftd.checkpoint.serialization.state_tree import encode
 
 __all__ = ["Common", "agreed", "common_state"]
 

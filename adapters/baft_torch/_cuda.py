@@ -28,7 +28,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from baft_client.portions import PIECE, Gaps, Remainder
+from baft_client.adapter.device_budget import PIECE, Gaps, Remainder
 from baft_client.source import Source
 from baftd.telemetry import get_logger
 

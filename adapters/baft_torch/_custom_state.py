@@ -18,7 +18,7 @@ from baft_torch._small import from_tree, to_tree, walk_values
 from baft_torch._state import LARGE_BUFFER, TrainingState
 from baft_torch._tensors import is_dtensor, is_sparse
 from baft_torch._unwrap import OptimizerSet, is_zero
-from baftd.checkpoint.state_tree import encode
+from baftd.checkpoint.serialization.state_tree import encode
 from baftd.errors import StateTreeError, UnsupportedTensor
 
 __all__ = ["CustomState"]

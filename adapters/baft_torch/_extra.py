@@ -7,7 +7,7 @@ from typing import Any
 
 import torch
 
-from baft_client.extra import ExtraState as PlainExtraState
+from baft_client.adapter.extra import ExtraState as PlainExtraState
 from baft_torch._small import from_tree, to_tree
 from baftd.errors import UsageError
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 
-from baft_client.group import GroupIdentity, agree
+from baft_client.process.group import GroupIdentity, agree
 from baftd.errors import RankError, UsageError
 
 __all__ = ["identify"]

@@ -18,7 +18,7 @@ import numpy as np
 import torch
 from torch.optim import lr_scheduler
 
-from baftd.checkpoint.state_tree import decode, encode
+from baftd.checkpoint.serialization.state_tree import decode, encode
 from baftd.errors import UsageError
 
 __all__ = ["Hyperparameters"]

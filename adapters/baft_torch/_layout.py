@@ -20,8 +20,8 @@ import torch
 
 from baft_torch._placements import Part, Runs, parts_of, runs_of, strided_runs
 from baft_torch._tensors import is_dtensor, plain
-from baftd.checkpoint.mesh import ParallelDescription
-from baftd.checkpoint.ranges import Box, flat_boxes, outside, said, said_all, volume
+from baftd.checkpoint.sharding.mesh import ParallelDescription
+from baftd.checkpoint.sharding.ranges import Box, flat_boxes, outside, said, said_all, volume
 from baftd.errors import FormatError, LayoutError, UsageError
 
 __all__ = [

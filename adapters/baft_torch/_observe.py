@@ -31,9 +31,9 @@ from baftd.pipeline.events import EventKind
 from baftd.telemetry import get_logger
 
 if TYPE_CHECKING:
-    from baft_client.recorder import Recorder
     from baft_client.session import Session
-    from baft_client.windows import Windows
+    from baft_client.windows.recorder import Recorder
+    from baft_client.windows.tracker import Windows
     from baft_torch._waits import Waits
 
 __all__ = ["PipelineObserver"]

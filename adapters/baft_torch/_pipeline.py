@@ -9,7 +9,7 @@ from typing import Any
 
 from torch import nn
 
-from baft_client.snapshotting import ScheduleSaid
+from baft_client.snapshot.controller import ScheduleSaid
 from baft_torch._layout import JobLayout
 from baftd.errors import UsageError
 from baftd.pipeline.events import EventKind, pack_order

@@ -14,7 +14,7 @@ from itertools import product
 from math import prod
 from typing import Any, NamedTuple, TypeAlias
 
-from baftd.checkpoint.ranges import Box
+from baftd.checkpoint.sharding.ranges import Box
 
 __all__ = ["Cutting", "Part", "Runs", "parts_of", "runs_of", "strided_runs"]
 

@@ -1,7 +1,7 @@
 """Loading what other ranks saved, in another layout, into live models and optimizers.
 
 The new layout is the live one: each tensor knows which part of which whole it is. Every saved rank's image is open;
-`baftd.checkpoint.reshard` says which of its bytes belong into which tensor, and only those are copied, straight into
+`baftd.checkpoint.planning.reshard` says which of its bytes belong into which tensor, and only those are copied, straight into
 the tensor's memory where that is in order. Tensors are found by their base names (`_saved_state`), optimizer state by
 the base name of its parameter. Of the small state goes on what all saved ranks agree on (`_common`).
 
@@ -25,8 +25,8 @@ from baft_torch._small import from_tree
 from baft_torch._state import Item, TrainingState
 from baft_torch._targets import Target
 from baft_torch._tensors import is_dtensor
-from baftd.checkpoint.ranges import whole
-from baftd.checkpoint.reshard import find_reads
+from baftd.checkpoint.planning.reshard import find_reads
+from baftd.checkpoint.sharding.ranges import whole
 from baftd.errors import ModelMismatch
 
 __all__ = ["ReshardPlan", "Shards", "plan_reshard"]

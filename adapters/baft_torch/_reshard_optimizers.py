@@ -25,8 +25,8 @@ from baft_torch._small import from_tree
 from baft_torch._state import TrainingState
 from baft_torch._targets import Reader, Target
 from baft_torch._tensors import is_dtensor, plain
-from baftd.checkpoint.reshard import Problem, WholeTensor
-from baftd.checkpoint.state_tree import encode
+from baftd.checkpoint.planning.reshard import Problem, WholeTensor
+from baftd.checkpoint.serialization.state_tree import encode
 
 __all__ = ["TreePlan", "plan_tree"]
 

@@ -17,7 +17,7 @@ from baft_torch._schedulers import live_schedulers, saved_schedulers
 from baft_torch._small import from_tree, to_tree, walk_values
 from baft_torch._state import LARGE_BUFFER, TrainingState
 from baft_torch._tensors import is_dtensor
-from baftd.checkpoint.state_tree import decode, encode
+from baftd.checkpoint.serialization.state_tree import decode, encode
 
 __all__ = ["RestartChecks"]
 

@@ -23,8 +23,8 @@ from baft_torch._optimizers import OptimizerTree
 from baft_torch._small import KIND, from_tree
 from baft_torch._state import Item, TrainingState
 from baft_torch._tensors import is_dtensor, plain, reduced
-from baftd.checkpoint.ranges import row_major
-from baftd.checkpoint.shard import TensorEntry
+from baftd.checkpoint.serialization.shard import TensorEntry
+from baftd.checkpoint.sharding.ranges import row_major
 from baftd.errors import FormatError, ModelMismatch
 
 __all__ = [
@@ -34,7 +34,7 @@ __all__ = [
 
 
 class Image(Protocol):
-    """What is needed of `baft_client.restore.RestoredImage`."""
+    """What is needed of `baft_client.restore.shard_reader.RestoredImage`."""
 
     @property
     def entries(self) -> Mapping[str, TensorEntry]:

@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from baft_client import random_state
+from baft_client.adapter import rng
 from baftd.errors import FormatError
 
 __all__ = ["capture", "capture_cpu", "capture_generators", "preserved", "restore"]
@@ -20,7 +20,7 @@ def capture(generators: dict[str, torch.Generator]) -> dict[str, Any]:
 
     Drawn from nothing: calling it changes no generator.
     """
-    state = random_state.capture()
+    state = rng.capture()
     state["torch"] = capture_cpu()
     if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
         state["cuda"] = [each.numpy().tobytes() for each in torch.cuda.get_rng_state_all()]
@@ -43,7 +43,7 @@ def restore(state: dict[str, Any], generators: dict[str, torch.Generator]) -> li
     """Set every generator to what `capture` saw. Returns one sentence for each that could not be set."""
     missed: list[str] = []
     try:
-        random_state.restore(state)
+        rng.restore(state)
         torch.set_rng_state(_tensor(state["torch"]))
     except (KeyError, TypeError, ValueError, RuntimeError) as problem:
         raise FormatError(f"the saved state of the random number generators cannot be used: {problem}.") from problem

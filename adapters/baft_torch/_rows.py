@@ -11,7 +11,7 @@ from baft_client.source import Source
 from baft_torch._layout import Held
 from baft_torch._placements import Part
 from baft_torch._tensors import Extent, is_dtensor, plain
-from baftd.checkpoint.shard import TensorEntry, check_entries
+from baftd.checkpoint.serialization.shard import TensorEntry, check_entries
 
 __all__ = ["Item", "rows_of"]
 

@@ -16,9 +16,9 @@ from baft_torch._layout import base_name, parts_of_small
 from baft_torch._restore import owner_of
 from baft_torch._small import KIND
 from baft_torch._targets import Reader
-from baftd.checkpoint.ranges import Box, intersection
-from baftd.checkpoint.reshard import Problem, SavedSet, SavedTensor
-from baftd.checkpoint.shard import TensorEntry
+from baftd.checkpoint.planning.reshard import Problem, SavedSet, SavedTensor
+from baftd.checkpoint.serialization.shard import TensorEntry
+from baftd.checkpoint.sharding.ranges import Box, intersection
 from baftd.errors import FormatError
 
 __all__ = ["Place", "SavedParam", "SavedState", "Shards", "by_ranks"]
@@ -28,7 +28,7 @@ _UNNAMED = re.compile(r"group\d+\.\d+")
 
 
 class Shards(Reader, Protocol):
-    """What is needed of `baft_client.saved.SavedShards`: every saved rank's image."""
+    """What is needed of `baft_client.restore.checkpoint_reader.SavedShards`: every saved rank's image."""
 
     @property
     def world(self) -> int:

@@ -2,7 +2,7 @@
 
 The tree holds plain data. What it has no type for is wrapped in a dict with one reserved key, "baft.kind": an element
 type, a device, a tensor that was not on the CPU, a Counter, an OrderedDict, a deque, the state of a Generator. A
-value that is none of these goes through unchanged, and `baftd.checkpoint.state_tree` refuses it with its path if it
+value that is none of these goes through unchanged, and `baftd.checkpoint.serialization.state_tree` refuses it with its path if it
 is not data.
 """
 
@@ -18,7 +18,7 @@ import torch
 from baft_torch._dtypes import dtype_of, tag_of
 from baft_torch._resume_step import ResumeStep
 from baft_torch._tensors import is_sparse, plain
-from baftd.checkpoint.state_tree import MAX_DEPTH, TreeTensor
+from baftd.checkpoint.serialization.state_tree import MAX_DEPTH, TreeTensor
 from baftd.errors import FormatError, StateTreeError
 
 __all__ = ["KIND", "from_tree", "tensor_from_tree", "tensor_to_tree", "to_tree", "walk_values"]

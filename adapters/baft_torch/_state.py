@@ -22,7 +22,7 @@ from baft_torch._optimizers import OptimizerTree
 from baft_torch._rows import Item, rows_of
 from baft_torch._small import to_tree
 from baft_torch._tensors import freeze_storage, is_dtensor, plain, reduced
-from baftd.checkpoint.shard import TensorEntry
+from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.errors import UsageError
 
 __all__ = ["LARGE_BUFFER", "Item", "TrainingState"]

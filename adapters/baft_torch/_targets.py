@@ -12,14 +12,14 @@ from torch.autograd.graph import increment_version
 
 from baft_torch._placements import Part
 from baft_torch._tensors import plain, reduced
-from baftd.checkpoint.ranges import volume
-from baftd.checkpoint.reshard import Fill, Wanted
+from baftd.checkpoint.planning.reshard import Fill, Wanted
+from baftd.checkpoint.sharding.ranges import volume
 
 __all__ = ["Reader", "Target"]
 
 
 class Reader(Protocol):
-    """What is needed of `baft_client.saved.SavedShards`."""
+    """What is needed of `baft_client.restore.checkpoint_reader.SavedShards`."""
 
     def read(self, fill: Fill, address: int) -> None:
         """Copy what `fill` names into the row-major buffer of its box at `address`."""

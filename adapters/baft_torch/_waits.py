@@ -25,14 +25,14 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import nn
 
-from baft_client.windows import from_outside
+from baft_client.windows.tracker import from_outside
 from baft_torch._tail import BackwardEnd, ForwardBegin
 from baftd.pipeline.events import EventKind
 from baftd.telemetry import get_logger
 
 if TYPE_CHECKING:
-    from baft_client.recorder import Recorder
-    from baft_client.windows import Windows
+    from baft_client.windows.recorder import Recorder
+    from baft_client.windows.tracker import Windows
 
 __all__ = ["Waits"]
 

@@ -18,7 +18,7 @@ from collections.abc import Sequence
 from typing import NoReturn
 
 from baftd import __version__
-from baftd.cli.common import print_error
+from baftd.cli.common.options import print_error
 from baftd.errors import BaftError, UsageError
 
 __all__ = ["build_parser", "main"]
@@ -47,7 +47,7 @@ VERBS = {
 }
 """Each one is a module of this package with `add_arguments(parser)` and `run(arguments) -> exit code`."""
 
-_MODULES = {"list": "listing", "import": "importing"}
+_MODULES = {"list": "list_", "import": "import_"}
 """Modules of verbs whose names mean something in Python."""
 
 _EPILOG = """\
@@ -78,7 +78,7 @@ def build_parser(verb: str | None = None) -> argparse.ArgumentParser:
     for name, text in VERBS.items():
         added = verbs.add_parser(name, help=text, allow_abbrev=False)
         if name == verb:
-            module = importlib.import_module(f"baftd.cli.{_MODULES.get(name, name)}")
+            module = importlib.import_module(f"baftd.cli.commands.{_MODULES.get(name, name)}")
             added.description = module.__doc__
             added.formatter_class = argparse.RawDescriptionHelpFormatter
             module.add_arguments(added)

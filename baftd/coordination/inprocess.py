@@ -16,8 +16,18 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TypeVar
 
-from baftd.checkpoint.commit import CoordinatorInstruction, JobCoordinator, Joined, NotJoined, Policy, WriteManifest
-from baftd.checkpoint.facts import (
+from baftd.checkpoint.commit.machine import (
+    CoordinatorInstruction,
+    JobCoordinator,
+    Joined,
+    NotJoined,
+    Policy,
+    WriteManifest,
+)
+from baftd.checkpoint.model.history import BadSource, History
+from baftd.checkpoint.model.ids import CheckpointId, Token, check_job_name
+from baftd.checkpoint.model.membership import NodeFacts, NodeLease
+from baftd.checkpoint.model.metadata import (
     Answer,
     CadenceProposal,
     Inventory,
@@ -28,10 +38,7 @@ from baftd.checkpoint.facts import (
     needs_fsync,
     next_incarnation,
 )
-from baftd.checkpoint.history import BadSource, History
-from baftd.checkpoint.identity import CheckpointId, Token, check_job_name
-from baftd.checkpoint.nodes import NodeFacts, NodeLease
-from baftd.checkpoint.recovery import RestorePlan
+from baftd.checkpoint.recovery.planner import RestorePlan
 from baftd.coordination.files import RecordLog, StateFiles
 from baftd.coordination.interface import Health, Listener
 from baftd.coordination.owner import Owner

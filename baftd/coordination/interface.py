@@ -2,7 +2,7 @@
 
 A coordinator decides for a whole job: who may write (tokens, lineage), which steps are snapshot (cadence), which
 steps are complete at which tier, which are made durable, and from which step the next start goes on. The decisions
-themselves are `baftd.checkpoint.commit.JobCoordinator`; an implementation gives them a place to live.
+themselves are `baftd.checkpoint.commit.machine.JobCoordinator`; an implementation gives them a place to live.
 
 Everything here is idempotent: a daemon that did not see an answer asks again. Nothing is announced, neither as an
 answer nor to the listener, before what it rests on is stored.
@@ -16,12 +16,12 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Protocol, TypeAlias
 
-from baftd.checkpoint.commit import CoordinatorInstruction, Joined
-from baftd.checkpoint.facts import Answer, CadenceProposal, Inventory, JobView, Said
-from baftd.checkpoint.history import BadSource, History
-from baftd.checkpoint.identity import CheckpointId, Token
-from baftd.checkpoint.nodes import NodeFacts, NodeLease
-from baftd.checkpoint.recovery import RestorePlan
+from baftd.checkpoint.commit.machine import CoordinatorInstruction, Joined
+from baftd.checkpoint.model.history import BadSource, History
+from baftd.checkpoint.model.ids import CheckpointId, Token
+from baftd.checkpoint.model.membership import NodeFacts, NodeLease
+from baftd.checkpoint.model.metadata import Answer, CadenceProposal, Inventory, JobView, Said
+from baftd.checkpoint.recovery.planner import RestorePlan
 
 __all__ = ["Coordinator", "Health", "Listener"]
 

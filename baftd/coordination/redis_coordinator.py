@@ -14,8 +14,11 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from baftd.checkpoint.commit import Joined, NotJoined, Policy, Publish, WriteManifest, plan_digest
-from baftd.checkpoint.facts import (
+from baftd.checkpoint.commit.machine import Joined, NotJoined, Policy, Publish, WriteManifest, plan_digest
+from baftd.checkpoint.model.history import BadSource, EpochConflict, History
+from baftd.checkpoint.model.ids import CheckpointId, Copied, Token, is_job_name
+from baftd.checkpoint.model.membership import NodeFacts, NodeLease, disagreement
+from baftd.checkpoint.model.metadata import (
     Answer,
     CadenceProposal,
     Inventory,
@@ -27,10 +30,7 @@ from baftd.checkpoint.facts import (
     Verdict,
     checkpoint_from,
 )
-from baftd.checkpoint.history import BadSource, EpochConflict, History
-from baftd.checkpoint.identity import CheckpointId, Copied, Token, is_job_name
-from baftd.checkpoint.nodes import NodeFacts, NodeLease, disagreement
-from baftd.checkpoint.recovery import RestorePlan, plan_restore
+from baftd.checkpoint.recovery.planner import RestorePlan, plan_restore
 from baftd.coordination import redis_wire as wire
 from baftd.coordination.interface import Health, Listener
 from baftd.coordination.owner import Owner

@@ -8,9 +8,9 @@ from functools import cache
 from importlib.resources import files
 from typing import Any
 
-from baftd.checkpoint.commit import Policy
-from baftd.checkpoint.facts import JobView
-from baftd.checkpoint.identity import check_job_name
+from baftd.checkpoint.commit.machine import Policy
+from baftd.checkpoint.model.ids import check_job_name
+from baftd.checkpoint.model.metadata import JobView
 from baftd.coordination import redis_wire as wire
 from baftd.coordination.redis_link import RedisLink, Script, readable
 from baftd.coordination.redis_wire import Known

@@ -11,7 +11,7 @@ from typing import Any
 
 import msgpack
 
-from baftd.checkpoint.nodes import NodeFacts, NodeLease
+from baftd.checkpoint.model.membership import NodeFacts, NodeLease
 from baftd.coordination.redis_link import LONGEST_PAUSE, RedisLink, Script, readable
 from baftd.errors import FormatError, TryAgain
 from baftd.telemetry import get_logger

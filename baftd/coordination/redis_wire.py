@@ -13,7 +13,7 @@ from typing import Any
 
 import msgpack
 
-from baftd.checkpoint.commit import (
+from baftd.checkpoint.commit.machine import (
     Committed,
     CoordinatorInstruction,
     Dead,
@@ -25,8 +25,10 @@ from baftd.checkpoint.commit import (
     Retain,
     Withdrawn,
 )
-from baftd.checkpoint.commit_copies import AGAIN, LIGHT_SECONDS
-from baftd.checkpoint.facts import (
+from baftd.checkpoint.commit.peer import AGAIN, LIGHT_SECONDS
+from baftd.checkpoint.model.history import History
+from baftd.checkpoint.model.ids import CheckpointId, Copied, Token
+from baftd.checkpoint.model.metadata import (
     Cadence,
     CadenceProposal,
     JobView,
@@ -37,8 +39,6 @@ from baftd.checkpoint.facts import (
     ShardFacts,
     Tier,
 )
-from baftd.checkpoint.history import History
-from baftd.checkpoint.identity import CheckpointId, Copied, Token
 
 __all__ = [
     "Known",

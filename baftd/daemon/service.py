@@ -18,47 +18,47 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from baftd import __version__
-from baftd.checkpoint.identity import check_job_name
-from baftd.checkpoint.nodes import NodeFacts
-from baftd.daemon.answering import Answers
-from baftd.daemon.bringing import Bringer
-from baftd.daemon.clients import Client, ClientTable
-from baftd.daemon.cluster import make_coordinator, policy_in_words
-from baftd.daemon.context import Context
-from baftd.daemon.crashed import Crashed
-from baftd.daemon.deaths import Deaths
-from baftd.daemon.decisions import Decisions
-from baftd.daemon.durable import DurableWriter
-from baftd.daemon.ending import GRACE, Endings
-from baftd.daemon.grouping import GroupProtector
-from baftd.daemon.housekeeping import Housekeeping
-from baftd.daemon.inspect import Inspector
-from baftd.daemon.job import JobOnNode
-from baftd.daemon.joining import Joining
-from baftd.daemon.leading import Leading
-from baftd.daemon.light_copies import LightProtector
-from baftd.daemon.links import open_links
+from baftd.checkpoint.model.ids import check_job_name
+from baftd.checkpoint.model.membership import NodeFacts
+from baftd.daemon.durable.crash_flush import Crashed
+from baftd.daemon.durable.writer import DurableWriter
+from baftd.daemon.gc import Housekeeping
+from baftd.daemon.handlers.coordinator import Decisions
+from baftd.daemon.handlers.join import Joining
+from baftd.daemon.handlers.peer import Answers
+from baftd.daemon.handlers.snapshot import Trainer
+from baftd.daemon.handlers.termination import GRACE, Endings
+from baftd.daemon.job.local_job import JobOnNode
+from baftd.daemon.job.waiters import Waiters
 from baftd.daemon.management.local import LocalOperations
 from baftd.daemon.management.manager import CheckpointManager
-from baftd.daemon.operator import Operator
-from baftd.daemon.priority import make_way
-from baftd.daemon.protecting import Protector
-from baftd.daemon.rebuild import open_job
-from baftd.daemon.restore import Restorer
-from baftd.daemon.sending import open_bulk
-from baftd.daemon.training import Trainer
-from baftd.daemon.waiting import Waiters
-from baftd.daemon.workers import SILENCE, Workers
+from baftd.daemon.recovery.leader import Leading
+from baftd.daemon.recovery.manual_restore import Operator
+from baftd.daemon.recovery.rank_failures import Deaths
+from baftd.daemon.recovery.reopen import open_job
+from baftd.daemon.recovery.restore import Restorer
+from baftd.daemon.recovery.shard_loader import Bringer
+from baftd.daemon.replication.aux_replicator import LightProtector
+from baftd.daemon.replication.parity_group import GroupProtector
+from baftd.daemon.replication.replicator import Protector
+from baftd.daemon.replication.shard_server import open_bulk
+from baftd.daemon.runtime.clients import Client, ClientTable
+from baftd.daemon.runtime.context import Context
+from baftd.daemon.runtime.coordinator_factory import make_coordinator, policy_in_words
+from baftd.daemon.runtime.peer_links import open_links
+from baftd.daemon.runtime.priority import make_way
+from baftd.daemon.runtime.workers import SILENCE, Workers
+from baftd.daemon.status.queries import Inspector
 from baftd.errors import BaftError, TryAgain, Unreachable, UsageError
 from baftd.memory.arena import ArenaRoot
 from baftd.memory.journal import FileOps
 from baftd.memory.manifest import node_identity
 from baftd.settings import Settings
-from baftd.storage.files import FileOps as StorageOps
-from baftd.storage.files import OsFiles, telling
-from baftd.storage.interface import Tier
-from baftd.storage.limiter import TokenBucket
-from baftd.storage.opening import open_tier
+from baftd.storage.base.interface import Tier
+from baftd.storage.base.limiter import TokenBucket
+from baftd.storage.factory import open_tier
+from baftd.storage.io.file_ops import FileOps as StorageOps
+from baftd.storage.io.file_ops import OsFiles, telling
 from baftd.telemetry import get_logger
 from baftd.wire.codec import error_reply
 from baftd.wire.messages import (

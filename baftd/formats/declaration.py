@@ -53,7 +53,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
-from baftd.checkpoint.identity import MAX_WORLD
+from baftd.checkpoint.model.ids import MAX_WORLD
 from baftd.errors import UsageError
 from baftd.formats.strict_table import StrictTable, named, nearest
 from baftd.limits import LARGEST

@@ -8,9 +8,9 @@ from itertools import product
 from math import prod
 from typing import Literal, TypeAlias
 
-from baftd.checkpoint.layout import Holding, Layout, LayoutBuilder, RankPlace
-from baftd.checkpoint.mesh import Mesh
-from baftd.checkpoint.ranges import Box, outside, said, volume, whole
+from baftd.checkpoint.sharding.layout import Holding, Layout, LayoutBuilder, RankPlace
+from baftd.checkpoint.sharding.mesh import Mesh
+from baftd.checkpoint.sharding.ranges import Box, outside, said, volume, whole
 from baftd.errors import LayoutError, UsageError
 from baftd.formats.declaration import Declaration, OptimizerRule, Split, TensorRule, parse_declaration
 from baftd.formats.megatron import flat_parts

@@ -24,9 +24,9 @@ from dataclasses import dataclass, replace
 from math import lcm, prod
 from typing import TypeAlias
 
-from baftd.checkpoint.layout import Holding, Layout, LayoutBuilder, RankPlace
-from baftd.checkpoint.mesh import ParallelDescription
-from baftd.checkpoint.ranges import Box, flat_boxes, volume
+from baftd.checkpoint.sharding.layout import Holding, Layout, LayoutBuilder, RankPlace
+from baftd.checkpoint.sharding.mesh import ParallelDescription
+from baftd.checkpoint.sharding.ranges import Box, flat_boxes, volume
 from baftd.errors import UsageError
 from baftd.formats.transformer import Parameter, TransformerShape
 

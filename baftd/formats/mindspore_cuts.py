@@ -18,14 +18,14 @@ from dataclasses import dataclass, replace
 from math import prod
 from typing import TYPE_CHECKING, NoReturn
 
-from baftd.checkpoint.ranges import said
+from baftd.checkpoint.sharding.ranges import said
 from baftd.errors import LayoutError
 from baftd.formats.mindspore_strategy import TensorStrategy
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
-    from baftd.checkpoint.ranges import Box
+    from baftd.checkpoint.sharding.ranges import Box
 
 __all__ = ["Cut", "coordinates", "cuts_of_tensors"]
 

@@ -14,7 +14,7 @@ from itertools import pairwise
 from math import prod
 from typing import TypeAlias
 
-from baftd.checkpoint.ranges import Box
+from baftd.checkpoint.sharding.ranges import Box
 from baftd.formats.mindspore_cuts import Cut
 from baftd.formats.mindspore_strategy import render_strategy
 

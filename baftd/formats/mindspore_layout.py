@@ -23,9 +23,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, NoReturn
 
-from baftd.checkpoint.layout import Layout, LayoutBuilder
-from baftd.checkpoint.ranges import said_all
-from baftd.checkpoint.tensor_layout import Holding, RankPlace
+from baftd.checkpoint.sharding.layout import Layout, LayoutBuilder
+from baftd.checkpoint.sharding.ranges import said_all
+from baftd.checkpoint.sharding.tensor_layout import Holding, RankPlace
 from baftd.errors import LayoutError
 from baftd.formats.mindspore_cuts import Cut, coordinates, cuts_of_tensors
 from baftd.formats.mindspore_groups import parse_groups
@@ -35,7 +35,7 @@ from baftd.formats.mindspore_strategy import StrategyFile, TensorStrategy, parse
 from baftd.formats.mindspore_types import tag_of
 
 if TYPE_CHECKING:
-    from baftd.checkpoint.ranges import Box
+    from baftd.checkpoint.sharding.ranges import Box
 
 __all__ = [
     "TRANSIENT",

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
-from baftd.checkpoint.ranges import said
+from baftd.checkpoint.sharding.ranges import said
 from baftd.errors import LayoutError
 from baftd.formats.mindspore_layout import TRANSIENT, Job
 from baftd.formats.mindspore_parameters import cut_of_entry
@@ -23,7 +23,7 @@ from baftd.formats.mindspore_strategy import parse_strategy
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from baftd.checkpoint.ranges import Box
+    from baftd.checkpoint.sharding.ranges import Box
     from baftd.formats.mindspore_cuts import Cut
 
 __all__ = ["File", "check_redundancy", "cuts_of_rank"]

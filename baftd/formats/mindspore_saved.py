@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated
 import msgspec
 from msgspec import Meta
 
-from baftd.checkpoint.identity import MAX_WORLD
+from baftd.checkpoint.model.ids import MAX_WORLD
 from baftd.errors import FormatError, UsageError
 from baftd.formats.mindspore_cuts import Cut
 from baftd.formats.mindspore_strategy import checked_tensor

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from baftd.checkpoint.shard import NATIVE_DTYPES
+from baftd.checkpoint.serialization.shard import NATIVE_DTYPES
 
 __all__ = ["element_bytes", "tag_of", "type_of"]
 

@@ -21,7 +21,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from enum import Enum
 
-from baftd.checkpoint.identity import check_job_name
+from baftd.checkpoint.model.ids import check_job_name
 from baftd.errors import JobNameError, UsageError
 from baftd.memory import acl, freeing
 from baftd.memory.processes import lock_holder

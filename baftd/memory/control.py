@@ -79,7 +79,7 @@ FIELDS: dict[str, Field] = {
     "bytes_total": Field(0x148, 8, "of the armed copy"),
     "chunks_done": Field(0x150, 8, "digest chunks finished"),
     "copies": Field(0x158, 8, "copies armed since the engine began"),
-    "engine": Field(0x160, 4, "EngineState of baft_client.engine"),
+    "engine": Field(0x160, 4, "EngineState of baft_client.engine.base"),
     "bytes_inside": Field(0x168, 8, "of the newest copy, copied in windows"),
     "bytes_outside": Field(0x170, 8, "of the newest copy, copied outside of them; the rest: at the fence"),
     "spent": Field(0x178, 8, "bytes copied in the newest window that had a budget and was seen by the engine"),

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 
 import msgpack
 
-from baftd.checkpoint.facts import ShardFacts
+from baftd.checkpoint.model.metadata import ShardFacts
 from baftd.errors import FormatError
 from baftd.memory import freeing
 from baftd.memory.arena import JobArena

@@ -19,11 +19,11 @@ from typing import TYPE_CHECKING
 
 import xxhash
 
-from baftd.checkpoint.identity import CheckpointId, Token, check_job_name
+from baftd.checkpoint.model.ids import CheckpointId, Token, check_job_name
 from baftd.errors import FormatError, UsageError
 
 if TYPE_CHECKING:
-    from baftd.checkpoint.shard import BytesLike
+    from baftd.checkpoint.serialization.shard import BytesLike
 
 __all__ = [
     "HEADER_BYTES",

@@ -15,7 +15,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final, TypeAlias
 
-from baftd.checkpoint.framing import encode_record, replay, salvage
+from baftd.checkpoint.serialization.framing import encode_record, replay, salvage
 from baftd.errors import BaftError, NoRoom
 
 __all__ = ["REWRITE_BYTES", "FileOps", "Journal", "Record", "Replay", "read_journal"]

@@ -23,7 +23,8 @@ import os
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from baftd.checkpoint.facts import (
+from baftd.checkpoint.model.ids import CheckpointId, check_incarnation
+from baftd.checkpoint.model.metadata import (
     EpochFacts,
     Held,
     Inventory,
@@ -35,7 +36,6 @@ from baftd.checkpoint.facts import (
     newer_incarnation,
     next_incarnation,
 )
-from baftd.checkpoint.identity import CheckpointId, check_incarnation
 from baftd.errors import BaftError, FormatError, UsageError
 from baftd.memory.arena import ArenaRoot
 from baftd.memory.journal import FileOps, Journal

@@ -14,8 +14,8 @@ import os
 
 import msgpack
 
-from baftd.checkpoint.copy_places import PLACES
-from baftd.checkpoint.parity import Parity
+from baftd.checkpoint.redundancy.parity import Parity
+from baftd.checkpoint.redundancy.replica_buffers import PLACES
 from baftd.errors import FormatError
 from baftd.memory import freeing
 from baftd.memory.arena import JobArena

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 import xxhash
 
-from baftd.checkpoint.shard import CHUNK, DIGEST_BYTES, PAGE, Chunk
+from baftd.checkpoint.serialization.shard import CHUNK, DIGEST_BYTES, PAGE, Chunk
 from baftd.errors import FormatError, NoRoom, UsageError
 from baftd.memory.header import (
     CHECKSUM_OFFSET,

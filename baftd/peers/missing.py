@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Container, Sequence
 from itertools import accumulate
 
-from baftd.checkpoint.shard import DIGEST_BYTES
+from baftd.checkpoint.serialization.shard import DIGEST_BYTES
 from baftd.errors import ProtocolError, VerificationFailed
 
 __all__ = ["Missing", "Run"]

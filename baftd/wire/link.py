@@ -16,7 +16,7 @@ import zmq
 import zmq.asyncio
 from zmq.utils.monitor import recv_monitor_message
 
-from baftd.checkpoint.nodes import NodeFacts
+from baftd.checkpoint.model.membership import NodeFacts
 from baftd.errors import ProtocolError, Unreachable
 from baftd.telemetry import get_logger
 from baftd.wire import codec

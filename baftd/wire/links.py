@@ -19,7 +19,7 @@ import msgspec
 import zmq
 import zmq.asyncio
 
-from baftd.checkpoint.nodes import NodeFacts
+from baftd.checkpoint.model.membership import NodeFacts
 from baftd.errors import BaftError, Fenced, FormatError, JobNameError, ProtocolError, TryAgain, Unreachable, UsageError
 from baftd.settings.addresses import is_loopback, join_address, parse_address
 from baftd.telemetry import get_logger

@@ -11,9 +11,9 @@ from typing import Annotated, Any, Literal, TypedDict, TypeVar
 import msgspec
 from msgspec import Meta
 
-from baftd.checkpoint.facts import Inventory, ShardFacts
-from baftd.checkpoint.plan_records import inventory_from, plan_from
-from baftd.checkpoint.recovery import RestorePlan
+from baftd.checkpoint.model.metadata import Inventory, ShardFacts
+from baftd.checkpoint.recovery.codec import inventory_from, plan_from
+from baftd.checkpoint.recovery.planner import RestorePlan
 from baftd.errors import ProtocolError
 from baftd.wire.messages.common import Count, Epoch, Incarnation, Rank, Text, World
 

@@ -29,14 +29,14 @@ from typing import Any, cast
 
 import numpy.typing as npt
 
-from baft_client.loading import load_parts, load_same, smalls_of
-from baft_client.restore import RestoredImage
-from baft_client.saved import SavedShards, split_small
+from baft_client.adapter.loading import load_parts, load_same, smalls_of
+from baft_client.restore.checkpoint_reader import SavedShards, split_small
+from baft_client.restore.dedup_reader import WholeImage
+from baft_client.restore.shard_reader import RestoredImage
 from baft_client.session import Session, check_pin
 from baft_client.source import Counters, Outcome, Source
-from baft_client.whole import WholeImage
-from baft_client.windows import Windows
-from baftd.checkpoint.shard import TensorEntry, check_entries
+from baft_client.windows.tracker import Windows
+from baftd.checkpoint.serialization.shard import TensorEntry, check_entries
 from baftd.errors import LayoutError, UnsupportedTensor, UsageError
 from baftd.pipeline.events import EventKind
 from baftd.settings import Settings

@@ -15,7 +15,7 @@ from time import perf_counter
 from types import TracebackType
 from typing import Protocol, TypeVar
 
-from baft_client.accumulation import AccumulationTracker
+from baft_client.adapter.accumulation import AccumulationTracker
 from baft_client.session import Session, check_pin
 from baft_client.source import Counters, Outcome, OutcomeKind, Resumed, Source
 from baftd.errors import BaftError, Degraded, UsageError

@@ -12,7 +12,7 @@
 
 Weak by default: `boundary` and `fence` never raise because of the daemon, a full disk or a torn snapshot. They skip,
 count, and warn once for each kind of reason. With `strict=True` the next call raises what was skipped over.
-A job that stays unprotected is reported repeatedly (`baft_client.health`).
+A job that stays unprotected is reported repeatedly (`baft_client.connection.health`).
 """
 
 from __future__ import annotations
@@ -26,24 +26,24 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Literal, cast
 
-from baft_client import lifeline, termination
-from baft_client.clock_windows import ClockWindows
-from baft_client.declared import Layout
-from baft_client.ending import reach_again, say_finished, token_of
-from baft_client.engine import EngineHooks
-from baft_client.health import ProblemReporter
-from baft_client.identity import find_incarnation, find_rank
-from baft_client.io_thread import IoThread, LinkState
-from baft_client.joining import Joining, ask
-from baft_client.periods import Periods
-from baft_client.recorder import Recorder
-from baft_client.shard_writer import ALL_WITNESSES
-from baft_client.skips import Skips
-from baft_client.snapshotting import FORCE_WAIT, Described, Snapshotting
+from baft_client.connection.handshake import Joining, ask
+from baft_client.connection.health import ProblemReporter
+from baft_client.connection.io_thread import IoThread, LinkState
+from baft_client.connection.shutdown import reach_again, say_finished, token_of
+from baft_client.connection.state import Identity, Standing
+from baft_client.engine.base import EngineHooks
+from baft_client.process import fork_hooks, sigterm
+from baft_client.process.launcher import find_incarnation, find_rank
+from baft_client.snapshot.clock_windows import ClockWindows
+from baft_client.snapshot.controller import FORCE_WAIT, Described, Snapshotting
+from baft_client.snapshot.registration import Layout
+from baft_client.snapshot.shard_writer import ALL_WITNESSES
+from baft_client.snapshot.skips import Skips
 from baft_client.source import Counters, Outcome, OutcomeKind, Resumed, Source
-from baft_client.standing import Identity, Standing
-from baft_client.windows import Windows
-from baftd.checkpoint.identity import check_job_name, check_pin_label
+from baft_client.windows.recorder import Recorder
+from baft_client.windows.step_timings import Periods
+from baft_client.windows.tracker import Windows
+from baftd.checkpoint.model.ids import check_job_name, check_pin_label
 from baftd.errors import BaftError, Degraded, Fenced, UsageError
 from baftd.memory.processes import start_time
 from baftd.settings import Settings, load_settings
@@ -99,8 +99,8 @@ class Session(Described):
         # A fenced start may write nothing: the engine is stopped at once, by the I/O thread.
         self._standing = Standing(identity, on_fenced=self._layout.cancel, on_lost=self._rank_lost)
         self._link = IoThread(
-            settings.socket, self._standing, clock=clock, signals=termination.listen(lifeline.living),
-            signalled=termination.woken,
+            settings.socket, self._standing, clock=clock, signals=sigterm.listen(fork_hooks.living),
+            signalled=sigterm.woken,
         )  # fmt: skip
         self._standing.link = self._link
         self._joining = Joining(settings, self._standing, self._link, prefer=self._prefer, clock=clock)
@@ -190,7 +190,7 @@ class Session(Described):
         level = "info" if who.launched else "warning"
         session._log.event("attached", level=level, world=who.world, source=who.source, socket=str(settings.socket))
         session._link.start()
-        lifeline.register(session)
+        fork_hooks.register(session)
         return session
 
     def resume(
@@ -377,7 +377,7 @@ class Session(Described):
             self._hurry_beside()  # the news came before the last boundary that this rank will see
         if not force:  # save() and finish() report their own result
             self._report_problems()
-        termination.pause_if_ending(self)
+        sigterm.pause_if_ending(self)
         return outcome
 
     def _report_problems(self) -> None:
@@ -424,7 +424,7 @@ class Session(Described):
         Raises:
             BaftError: with `strict`, what a former call skipped over.
         """
-        termination.pause_if_ending(self)
+        sigterm.pause_if_ending(self)
         self._skips.close_open()
         self._standing.close_open()
         self._skips.raise_pending()
@@ -613,7 +613,7 @@ class Session(Described):
                 self._check_gate()
                 self.hurry()  # the state is still that of the last boundary, where no update has begun
                 try:
-                    termination.wait_if_told(self)
+                    sigterm.wait_if_told(self)
                 finally:  # a signal's handler may have raised
                     if self._link.state is LinkState.UP:
                         message = Leave(token=self._standing.token, rank=self.rank, reason=reason[:4096])
@@ -624,7 +624,7 @@ class Session(Described):
     def close(self) -> None:
         """`leave` where the session is not over yet. Safe to call twice."""
         self.leave("closed")
-        lifeline.forget(self)  # once more: where another thread has ended it, the signals are still ours
+        fork_hooks.forget(self)  # once more: where another thread has ended it, the signals are still ours
 
     def _end(self) -> None:
         self._phase = "over"
@@ -634,7 +634,7 @@ class Session(Described):
         self._layout.close()
         self._link.close()
         self._standing.release()
-        lifeline.forget(self)
+        fork_hooks.forget(self)
 
     # ------------------------------------------------------------------------------------ the process may end
 

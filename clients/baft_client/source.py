@@ -7,12 +7,12 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import TYPE_CHECKING
 
-from baftd.checkpoint.shard import TensorEntry
+from baftd.checkpoint.serialization.shard import TensorEntry
 
 if TYPE_CHECKING:
-    from baft_client.restore import RestoredImage
-    from baft_client.saved import SavedShards
-    from baft_client.whole import WholeImage
+    from baft_client.restore.checkpoint_reader import SavedShards
+    from baft_client.restore.dedup_reader import WholeImage
+    from baft_client.restore.shard_reader import RestoredImage
 
 __all__ = ["Counters", "Outcome", "OutcomeKind", "Resumed", "Source"]
 

@@ -19,8 +19,8 @@ import numpy as np
 import torch
 import torch.distributed as dist
 
-from baft_client.engine import Segment
-from baft_client.load_engine import load_engine
+from baft_client.engine.base import Segment
+from baft_client.engine.factory import load_engine
 
 __all__ = ["Contestant", "make_contestants", "same_on_all"]
 

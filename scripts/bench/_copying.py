@@ -13,8 +13,8 @@ import numpy as np
 import numpy.typing as npt
 from _report import Report, interleave, median, ratio, timed
 
-from baft_client.engine import CopyEngine, EngineState, Segment
-from baft_client.load_engine import load_engine
+from baft_client.engine.base import CopyEngine, EngineState, Segment
+from baft_client.engine.factory import load_engine
 from baftd.pipeline.events import EventKind, unpack_events
 
 __all__ = ["copying", "pattern", "shared_memory"]

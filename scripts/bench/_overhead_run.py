@@ -90,7 +90,7 @@ def run_job(job: Job, disk: Path) -> Record:
     with contextlib.ExitStack() as stack:
         settings = dict(job.settings or {})
         if job.nodes > 1:
-            from tests.support.redis_server import RedisServer  # other jobs do without
+            from scripts.harness.redis_server import RedisServer  # other jobs do without
 
             server = RedisServer(tcp=True)
             stack.callback(server.close)

@@ -15,9 +15,9 @@ from cluster import bench
 
 from baftd.wire.client import Connection
 from baftd.wire.messages import TraceReply, TraceRequest
-from tests.support.cluster import Cluster
-from tests.support.daemon import wait_until
-from tests.support.zygote import Zygote
+from scripts.harness.cluster import Cluster
+from scripts.harness.daemon import wait_until
+from scripts.harness.zygote import Zygote
 
 __all__ = ["copies", "overhead"]
 

@@ -23,9 +23,9 @@ from typing import Literal
 
 sys.path.append(str(Path(__file__).resolve().parents[2]))
 
-from tests.support.cluster import Cluster, Node
-from tests.support.daemon import look_for
-from tests.support.zygote import Zygote
+from scripts.harness.cluster import Cluster, Node
+from scripts.harness.daemon import look_for
+from scripts.harness.zygote import Zygote
 
 __all__ = ["CASES", "SHARDS", "Case", "Jobs", "Restore", "jobs"]
 

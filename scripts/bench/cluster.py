@@ -18,7 +18,7 @@ from contextlib import contextmanager
 from _report import Report, arguments, interleave, median, ratio
 from _restores import CASES, SHARDS, Case, Restore, jobs
 
-from baftd.checkpoint.shard import CHUNK, digest
+from baftd.checkpoint.serialization.shard import CHUNK, digest
 from baftd.peers import tls
 from baftd.peers.fetch import Peer, fetch
 from baftd.peers.missing import Missing

@@ -17,10 +17,10 @@ from pathlib import Path
 import xxhash
 from _report import Report, arguments, interleave, median, ratio
 
-from baftd.checkpoint.identity import CheckpointId, Token
-from baftd.checkpoint.shard import CHUNK, root_digest
-from baftd.storage.directory import DirectoryTier
-from baftd.storage.interface import FileSink, ShardRecord
+from baftd.checkpoint.model.ids import CheckpointId, Token
+from baftd.checkpoint.serialization.shard import CHUNK, root_digest
+from baftd.storage.base.interface import FileSink, ShardRecord
+from baftd.storage.filesystem.tier import DirectoryTier
 
 MIB = 1 << 20
 BLOCK = 16 * MIB

@@ -18,11 +18,11 @@ from typing import TypeAlias
 
 from _report import Report, arguments, median, timed
 
-from baftd.checkpoint.commit_plan import CommitPlan
-from baftd.checkpoint.layout import Box, Holding, Layout, LayoutBuilder, RankPlace
-from baftd.checkpoint.mesh import ParallelDescription
-from baftd.checkpoint.ranges import flat_boxes
-from baftd.checkpoint.savers import divide
+from baftd.checkpoint.planning.assignment import divide
+from baftd.checkpoint.planning.commit_plan import CommitPlan
+from baftd.checkpoint.sharding.layout import Box, Holding, Layout, LayoutBuilder, RankPlace
+from baftd.checkpoint.sharding.mesh import ParallelDescription
+from baftd.checkpoint.sharding.ranges import flat_boxes
 
 WIDTH = 12288
 STATES = ("exp_avg", "exp_avg_sq", "master")

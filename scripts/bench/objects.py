@@ -22,10 +22,10 @@ import obstore
 import xxhash
 from _report import Report, arguments, interleave, median, ratio, timed
 
-from baftd.checkpoint.identity import CheckpointId, Token
-from baftd.checkpoint.shard import CHUNK
-from baftd.storage.interface import FileSink
-from baftd.storage.object_tier import ObjectTier
+from baftd.checkpoint.model.ids import CheckpointId, Token
+from baftd.checkpoint.serialization.shard import CHUNK
+from baftd.storage.base.interface import FileSink
+from baftd.storage.objectstore.tier import ObjectTier
 
 MIB = 1 << 20
 HEADER = 4096

@@ -27,10 +27,10 @@ from _report import Report, arguments, median
 from torch import nn
 from torch.distributed.pipelining import PipelineStage, schedules
 
-from baft_client.engine import Segment
-from baft_client.load_engine import load_engine
-from baft_client.recorder import Recorder
-from baft_client.windows import NO_LIMIT, Windows
+from baft_client.engine.base import Segment
+from baft_client.engine.factory import load_engine
+from baft_client.windows.recorder import Recorder
+from baft_client.windows.tracker import NO_LIMIT, Windows
 from baft_torch._observe import PipelineObserver
 from baft_torch._waits import Waits
 from baftd.pipeline.events import OPERATIONS, WAITS, EventKind, unpack_events

@@ -17,10 +17,10 @@ import numpy.typing as npt
 from _peers import copies, overhead
 from _report import Report, arguments, interleave, median, ratio, timed
 
-from baftd.checkpoint.facts import ShardFacts
-from baftd.checkpoint.identity import Token
-from baftd.checkpoint.parity import Chunked, Parity, Run
-from baftd.checkpoint.shard import CHUNK, digest
+from baftd.checkpoint.model.ids import Token
+from baftd.checkpoint.model.metadata import ShardFacts
+from baftd.checkpoint.redundancy.parity import Chunked, Parity, Run
+from baftd.checkpoint.serialization.shard import CHUNK, digest
 from baftd.memory.slot_file import IMAGE_OFFSET, SlotFile
 from baftd.peers.fetch import LINES
 from baftd.peers.folding import Fold

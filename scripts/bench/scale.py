@@ -17,16 +17,16 @@ from _report import Report, arguments, median
 
 sys.path.append(str(Path(__file__).resolve().parents[2]))
 
-from baftd.checkpoint.commit import Policy
-from baftd.checkpoint.facts import Held, Inventory, ShardFacts, Source, next_incarnation
-from baftd.checkpoint.facts import Report as Said
-from baftd.checkpoint.history import History
-from baftd.checkpoint.identity import CheckpointId, Token
-from baftd.checkpoint.recovery import plan_restore
+from baftd.checkpoint.commit.machine import Policy
+from baftd.checkpoint.model.history import History
+from baftd.checkpoint.model.ids import CheckpointId, Token
+from baftd.checkpoint.model.metadata import Held, Inventory, ShardFacts, Source, next_incarnation
+from baftd.checkpoint.model.metadata import Report as Said
+from baftd.checkpoint.recovery.planner import plan_restore
 from baftd.coordination import redis_wire as wire
 from baftd.coordination.redis_jobs import RedisJobs
 from baftd.coordination.redis_link import Address, RedisLink
-from tests.support.redis_server import RedisServer
+from scripts.harness.redis_server import RedisServer
 
 RANKS = 8
 CONNECTIONS = 16

@@ -13,9 +13,11 @@ from typing import Any
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from baftd.checkpoint import commit, orders
-from baftd.checkpoint.commit import JobCoordinator, Policy
-from baftd.checkpoint.facts import (
+from baftd.checkpoint.commit import machine
+from baftd.checkpoint.commit.machine import JobCoordinator, Policy
+from baftd.checkpoint.model.history import BadSource, History
+from baftd.checkpoint.model.ids import Token
+from baftd.checkpoint.model.metadata import (
     Answer,
     EpochFacts,
     Held,
@@ -30,10 +32,9 @@ from baftd.checkpoint.facts import (
     is_lasting,
     next_incarnation,
 )
-from baftd.checkpoint.history import BadSource, History
-from baftd.checkpoint.identity import Token
-from baftd.checkpoint.node import NodeJob
-from baftd.checkpoint.slots import DAEMON, HeaderFacts, SlotState, table_records
+from baftd.checkpoint.node import commands
+from baftd.checkpoint.node.machine import NodeJob
+from baftd.checkpoint.node.slots import DAEMON, HeaderFacts, SlotState, table_records
 from baftd.errors import NothingRestorable
 from tests.checkpoint.node_parts import TREE, Process, Was, shard
 
@@ -58,11 +59,11 @@ class NodeMachine(RuleBasedStateMachine):
         self.to_truth: list[Any] = []
         self.to_node: list[tuple[str, Any]] = []
         self.sent: list[tuple[str, Writer, tuple[Any, ...], dict[str, Any]]] = []
-        self.digests: list[orders.Digest] = []
-        self.persists: list[orders.StartPersist] = []
+        self.digests: list[commands.Digest] = []
+        self.persists: list[commands.StartPersist] = []
         self.sends: list[tuple[int, int]] = []
-        self.fetch: orders.ReceiveSlot | None = None
-        self.rescues: list[orders.Rescue] = []
+        self.fetch: commands.ReceiveSlot | None = None
+        self.rescues: list[commands.Rescue] = []
         self.processes: list[Process] = []
         self.others: list[ShardFacts] = []
         self.saved: list[ShardFacts] = []
@@ -129,24 +130,24 @@ class NodeMachine(RuleBasedStateMachine):
                 self.headers[record["slot"]] = replace(found, state=SlotState.VERIFIED)
 
     def carry_out(self, order: Any) -> None:
-        if isinstance(order, orders.FreeSlot):
+        if isinstance(order, commands.FreeSlot):
             self.headers[order.slot] = HeaderFacts(SlotState.FREE, order.generation)
-        elif isinstance(order, orders.RemoveSlot):
+        elif isinstance(order, commands.RemoveSlot):
             del self.headers[order.slot]
-        elif isinstance(order, orders.GrantSlot):
+        elif isinstance(order, commands.GrantSlot):
             slot = self.core.tables[0].slots[order.slot]
             assert (slot.state, slot.writer) == (SlotState.FILLING, order.writer)
             assert (slot.generation, order.token) == (order.generation, self.core.token)
             process = next(p for p in self.processes if p.writer == order.writer)
             if (order.slot, order.generation) not in process.used:
                 process.grant = (order.slot, order.generation)
-        elif isinstance(order, orders.Digest):
+        elif isinstance(order, commands.Digest):
             self.digests.append(order)
-        elif isinstance(order, orders.StartPersist):
+        elif isinstance(order, commands.StartPersist):
             self.persists.append(order)
-        elif isinstance(order, orders.ReceiveSlot):
+        elif isinstance(order, commands.ReceiveSlot):
             self.fetch = order
-        elif isinstance(order, orders.Rescue):
+        elif isinstance(order, commands.Rescue):
             self.rescues.append(order)
         elif type(order).__name__.startswith("Send"):  # to the coordinator
             self.to_truth = [*self.to_truth[-11:], order]
@@ -406,15 +407,15 @@ class NodeMachine(RuleBasedStateMachine):
         for order in ready.announce:
             if isinstance(order, Answer) and order.node == "n0":
                 self.say("take_answer", order)
-            elif isinstance(order, commit.Publish):
+            elif isinstance(order, machine.Publish):
                 self.say("take_view", order.view)
-            elif isinstance(order, commit.Joined) and order.node == "n0":
+            elif isinstance(order, machine.Joined) and order.node == "n0":
                 self.say("joined", order.view)
-            elif isinstance(order, commit.NotJoined):
+            elif isinstance(order, machine.NotJoined):
                 self.say("not_joined", None)
-            elif isinstance(order, commit.WriteManifest):
+            elif isinstance(order, machine.WriteManifest):
                 self.hear(self.truth.manifest_written(order.checkpoint, 0.0))
-            elif isinstance(order, commit.Committed) and order.tier == "memory":
+            elif isinstance(order, machine.Committed) and order.tier == "memory":
                 facts = self.truth.history.find(order.checkpoint.epoch)
                 assert facts is not None
                 place = (facts.token, order.checkpoint.step)
@@ -430,13 +431,13 @@ class NodeMachine(RuleBasedStateMachine):
         return 0 in self.core.tables and self.core.tables[0].content(token, step) is not None
 
     def tell_truth(self, order: Any) -> None:
-        if isinstance(order, orders.SendReport):
+        if isinstance(order, commands.SendReport):
             self.hear(self.truth.report(order.report, 0.0))
-        elif isinstance(order, orders.SendSkip):
+        elif isinstance(order, commands.SendSkip):
             self.hear(self.truth.skip(order.skipped, 0.0))
-        elif isinstance(order, orders.SendRestored):
+        elif isinstance(order, commands.SendRestored):
             self.hear(self.truth.restored(order.restored, 0.0))
-        elif isinstance(order, orders.SendJoin):
+        elif isinstance(order, commands.SendJoin):
             self.hear(self.truth.join("n0", NODE, order.inventory, 0.0))
         else:
             self.hear(self.truth.durable_failed(order.token, order.step, order.rank, order.reason, 0.0))

@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from baftd.checkpoint.facts import ShardFacts, Writer
-from baftd.checkpoint.identity import Token
-from baftd.checkpoint.slots import SlotState
+from baftd.checkpoint.model.ids import Token
+from baftd.checkpoint.model.metadata import ShardFacts, Writer
+from baftd.checkpoint.node.slots import SlotState
 
 __all__ = ["TREE", "Process", "Was", "shard"]
 

@@ -9,8 +9,8 @@ from typing import Any
 
 from hypothesis import strategies as st
 
-from baftd.checkpoint.layout import Box, Layout, LayoutBuilder, RankPlace
-from baftd.checkpoint.ranges import flat_boxes, volume, whole
+from baftd.checkpoint.sharding.layout import Box, Layout, LayoutBuilder, RankPlace
+from baftd.checkpoint.sharding.ranges import flat_boxes, volume, whole
 
 __all__ = ["Declared", "holdings", "layouts", "put_together", "tilings"]
 

@@ -11,9 +11,9 @@ import numpy as np
 import numpy.typing as npt
 from hypothesis import strategies as st
 
-from baftd.checkpoint.ranges import Box
-from baftd.checkpoint.reshard import Fill, Wanted, runs
-from baftd.checkpoint.shard import TensorEntry, check_entries
+from baftd.checkpoint.planning.reshard import Fill, Wanted, runs
+from baftd.checkpoint.serialization.shard import TensorEntry, check_entries
+from baftd.checkpoint.sharding.ranges import Box
 
 ITEMSIZES = {"U8": 1, "BF16": 2, "X3": 3, "F32": 4, "F64": 8, "C128": 16}
 Bytes = npt.NDArray[np.uint8]

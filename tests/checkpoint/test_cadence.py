@@ -11,12 +11,12 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from baftd.checkpoint.cadence import Cadence, CadenceProposal, is_probe
-from baftd.checkpoint.commit import JobCoordinator, NotJoined, Policy, Publish
-from baftd.checkpoint.commit_cadence import CADENCE_MARGIN, CADENCE_SECONDS, CadenceAgreement
-from baftd.checkpoint.facts import JobView, Ready, Record, Report, ShardFacts, next_incarnation
-from baftd.checkpoint.identity import CheckpointId, Token
-from baftd.checkpoint.recovery import RestorePlan, plan_restore
+from baftd.checkpoint.commit.cadence import CADENCE_MARGIN, CADENCE_SECONDS, CadenceAgreement
+from baftd.checkpoint.commit.machine import JobCoordinator, NotJoined, Policy, Publish
+from baftd.checkpoint.model.cadence import Cadence, CadenceProposal, is_probe
+from baftd.checkpoint.model.ids import CheckpointId, Token
+from baftd.checkpoint.model.metadata import JobView, Ready, Record, Report, ShardFacts, next_incarnation
+from baftd.checkpoint.recovery.planner import RestorePlan, plan_restore
 from baftd.errors import Fenced, FormatError, UsageError
 
 STORE = next_incarnation(None, 1)

@@ -6,8 +6,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from baftd.checkpoint.commit import Committed, JobCoordinator, Policy
-from baftd.checkpoint.facts import (
+from baftd.checkpoint.commit.machine import Committed, JobCoordinator, Policy
+from baftd.checkpoint.model.history import BadSource, EpochConflict, History
+from baftd.checkpoint.model.ids import CheckpointId, Token
+from baftd.checkpoint.model.metadata import (
     Answer,
     EpochFacts,
     Held,
@@ -20,9 +22,7 @@ from baftd.checkpoint.facts import (
     newer_incarnation,
     next_incarnation,
 )
-from baftd.checkpoint.history import BadSource, EpochConflict, History
-from baftd.checkpoint.identity import CheckpointId, Token
-from baftd.checkpoint.recovery import plan_restore
+from baftd.checkpoint.recovery.planner import plan_restore
 from baftd.errors import NothingRestorable, UsageError
 
 NODE = next_incarnation(None, 7)

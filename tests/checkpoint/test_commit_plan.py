@@ -6,10 +6,10 @@ from dataclasses import replace
 
 import pytest
 
-from baftd.checkpoint.commit_plan import CommitPlan, PlanPart
-from baftd.checkpoint.layout import Layout, LayoutBuilder
-from baftd.checkpoint.ranges import volume
-from baftd.checkpoint.savers import Piece, divide, everyone
+from baftd.checkpoint.planning.assignment import Piece, divide, everyone
+from baftd.checkpoint.planning.commit_plan import CommitPlan, PlanPart
+from baftd.checkpoint.sharding.layout import Layout, LayoutBuilder
+from baftd.checkpoint.sharding.ranges import volume
 from baftd.errors import LayoutError
 
 

@@ -7,10 +7,11 @@ from itertools import permutations
 
 import pytest
 
-from baftd.checkpoint.commit import JobCoordinator, Policy, Withdrawn
-from baftd.checkpoint.commit_copies import AGAIN
-from baftd.checkpoint.copy_places import are_left, place_for
-from baftd.checkpoint.facts import (
+from baftd.checkpoint.commit.machine import JobCoordinator, Policy, Withdrawn
+from baftd.checkpoint.commit.peer import AGAIN
+from baftd.checkpoint.model.history import History
+from baftd.checkpoint.model.ids import CheckpointId, Copied, Token
+from baftd.checkpoint.model.metadata import (
     Answer,
     EpochFacts,
     Ready,
@@ -21,13 +22,12 @@ from baftd.checkpoint.facts import (
     Writer,
     next_incarnation,
 )
-from baftd.checkpoint.history import History
-from baftd.checkpoint.identity import CheckpointId, Copied, Token
-from baftd.checkpoint.node import NodeJob
-from baftd.checkpoint.orders import GrantSlot, NodeInstruction, SendReport, SendRestored, StartCopies
-from baftd.checkpoint.plan_records import inventory_from, inventory_record
-from baftd.checkpoint.recovery import RestorePlan
-from baftd.checkpoint.slots import HeaderFacts, table_records
+from baftd.checkpoint.node.commands import GrantSlot, NodeInstruction, SendReport, SendRestored, StartCopies
+from baftd.checkpoint.node.machine import NodeJob
+from baftd.checkpoint.node.slots import HeaderFacts, table_records
+from baftd.checkpoint.recovery.codec import inventory_from, inventory_record
+from baftd.checkpoint.recovery.planner import RestorePlan
+from baftd.checkpoint.redundancy.replica_buffers import are_left, place_for
 
 STORE, NODE = next_incarnation(None, 1), next_incarnation(None, 2)
 WRITER = Writer(1, 1)

@@ -10,10 +10,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from baftd.checkpoint.cutting import Cut, cut_entry
-from baftd.checkpoint.division import divide_declared
-from baftd.checkpoint.ranges import Box, volume, whole
-from baftd.checkpoint.shard import NATIVE_DTYPES, TensorEntry
+from baftd.checkpoint.planning.dedup import divide_declared
+from baftd.checkpoint.serialization.shard import NATIVE_DTYPES, TensorEntry
+from baftd.checkpoint.sharding.ranges import Box, volume, whole
+from baftd.checkpoint.sharding.slicing import Cut, cut_entry
 from baftd.errors import LayoutError, UsageError
 
 

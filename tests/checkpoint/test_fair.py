@@ -8,7 +8,7 @@ from itertools import chain, combinations
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from baftd.checkpoint.fair import divide_fairly, water_fill
+from baftd.checkpoint.planning.balance import divide_fairly, water_fill
 
 Amounts = list[tuple[list[int], int]]
 

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from baftd.checkpoint.framing import HEADER_BYTES, encode_record, read_manifest, replay, salvage
+from baftd.checkpoint.serialization.framing import HEADER_BYTES, encode_record, read_manifest, replay, salvage
 from baftd.errors import FormatError
 
 scalars = st.none() | st.booleans() | st.integers(-(1 << 63), (1 << 64) - 1) | st.floats(allow_nan=False)

@@ -1,7 +1,7 @@
 """How long no step of a job was complete in memory."""
 
-from baftd.checkpoint.identity import CheckpointId
-from baftd.checkpoint.incomplete import FEW, LATE, Incomplete, IncompleteSteps
+from baftd.checkpoint.health.stalls import FEW, LATE, Incomplete, IncompleteSteps
+from baftd.checkpoint.model.ids import CheckpointId
 
 
 def test_steps_in_a_row_are_counted_until_one_is_complete() -> None:

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from baftd.checkpoint.layout import Box, Holding, Layout, LayoutBuilder, RankPlace
-from baftd.checkpoint.mesh import ParallelDescription
-from baftd.checkpoint.ranges import flat_boxes, whole
-from baftd.checkpoint.shard import TensorEntry
+from baftd.checkpoint.serialization.shard import TensorEntry
+from baftd.checkpoint.sharding.layout import Box, Holding, Layout, LayoutBuilder, RankPlace
+from baftd.checkpoint.sharding.mesh import ParallelDescription
+from baftd.checkpoint.sharding.ranges import flat_boxes, whole
 from baftd.errors import LayoutError, UsageError
 
 

@@ -12,10 +12,10 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from baftd.checkpoint.layout import Box, Layout, LayoutBuilder, RankPlace
-from baftd.checkpoint.layout_wire import MAX_LAYOUT_BYTES
-from baftd.checkpoint.mesh import Mesh
-from baftd.checkpoint.ranges import contains, volume
+from baftd.checkpoint.sharding.codec import MAX_LAYOUT_BYTES
+from baftd.checkpoint.sharding.layout import Box, Layout, LayoutBuilder, RankPlace
+from baftd.checkpoint.sharding.mesh import Mesh
+from baftd.checkpoint.sharding.ranges import contains, volume
 from baftd.errors import FormatError, LayoutError
 
 from .random_layouts import Declared, holdings, layouts, put_together, tilings

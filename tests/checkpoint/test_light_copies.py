@@ -6,10 +6,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from baftd.checkpoint.commit_copies import LIGHT_SECONDS
-from baftd.checkpoint.identity import CheckpointId
-from baftd.checkpoint.orders import SendRestored, StartCopies
-from baftd.daemon.light_copies import copied_every
+from baftd.checkpoint.commit.peer import LIGHT_SECONDS
+from baftd.checkpoint.model.ids import CheckpointId
+from baftd.checkpoint.node.commands import SendRestored, StartCopies
+from baftd.daemon.replication.aux_replicator import copied_every
 from tests.checkpoint.test_copies_core import Job, reports
 
 

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from baftd.checkpoint.mesh import DEFAULT_ORDER, Mesh, ParallelDescription
+from baftd.checkpoint.sharding.mesh import DEFAULT_ORDER, Mesh, ParallelDescription
 from baftd.errors import UsageError
 
 sizes = st.integers(1, 3)

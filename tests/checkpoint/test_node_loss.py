@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from baftd.checkpoint.cadence import Cadence
-from baftd.checkpoint.facts import EpochFacts, JobView
-from baftd.checkpoint.identity import CheckpointId, Copied, Token
-from baftd.checkpoint.node_loss import FAILING, SLOW, SOON, CopyWatch, NodeLoss, cost_of_a_node
+from baftd.checkpoint.health.node_loss import FAILING, SLOW, SOON, CopyWatch, NodeLoss, cost_of_a_node
+from baftd.checkpoint.model.cadence import Cadence
+from baftd.checkpoint.model.ids import CheckpointId, Copied, Token
+from baftd.checkpoint.model.metadata import EpochFacts, JobView
 
 
 def view(committed: int | None, peer: int | None = None, durable: int | None = None, *, epoch: int = 1) -> JobView:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from baftd.checkpoint.nodes import NodeFacts, NodeLease, disagreement
+from baftd.checkpoint.model.membership import NodeFacts, NodeLease, disagreement
 
 
 def lease(name: str, policy: str, *, alive: bool = True) -> NodeLease:

@@ -8,15 +8,15 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from baftd.checkpoint.commit import Dead, JobCoordinator, Policy
-from baftd.checkpoint.facts import Held, Inventory, Report, ShardFacts, Source, Verdict, next_incarnation
-from baftd.checkpoint.history import History
-from baftd.checkpoint.identity import CheckpointId, Token
-from baftd.checkpoint.image import ImageLayout, parse_image_header, plan_image
-from baftd.checkpoint.recovery import plan_restore
-from baftd.checkpoint.shard import TensorEntry
+from baftd.checkpoint.commit.machine import Dead, JobCoordinator, Policy
+from baftd.checkpoint.model.history import History
+from baftd.checkpoint.model.ids import CheckpointId, Token
+from baftd.checkpoint.model.metadata import Held, Inventory, Report, ShardFacts, Source, Verdict, next_incarnation
+from baftd.checkpoint.recovery.planner import plan_restore
+from baftd.checkpoint.serialization.header import ImageLayout, parse_image_header, plan_image
+from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.errors import FormatError, UsageError
-from baftd.storage.interface import ShardRecord
+from baftd.storage.base.interface import ShardRecord
 from tests.checkpoint.test_commit_core import NODE, STORE, verdict
 from tests.support.entries import entry_lists
 

@@ -9,15 +9,15 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from baftd.checkpoint.copy_places import place_for
-from baftd.checkpoint.facts import Held, Inventory, ShardFacts, Source, next_incarnation
-from baftd.checkpoint.history import History
-from baftd.checkpoint.identity import CheckpointId, Copied, Token
-from baftd.checkpoint.parity import Chunked, Parity, Run, counting, cut
-from baftd.checkpoint.placement import Seat, grouped
-from baftd.checkpoint.rebuilding import Rebuilding, with_parity
-from baftd.checkpoint.recovery import plan_restore, what_remains
-from baftd.checkpoint.survival import parity_groups
+from baftd.checkpoint.model.history import History
+from baftd.checkpoint.model.ids import CheckpointId, Copied, Token
+from baftd.checkpoint.model.metadata import Held, Inventory, ShardFacts, Source, next_incarnation
+from baftd.checkpoint.recovery.parity_sources import Rebuilding, with_parity
+from baftd.checkpoint.recovery.planner import plan_restore, what_remains
+from baftd.checkpoint.redundancy.fault_tolerance import parity_groups
+from baftd.checkpoint.redundancy.parity import Chunked, Parity, Run, counting, cut
+from baftd.checkpoint.redundancy.placement import Seat, grouped
+from baftd.checkpoint.redundancy.replica_buffers import place_for
 from baftd.errors import FormatError, NothingRestorable, UsageError
 
 PROFILE = settings(max_examples=60, deadline=None, derandomize=True)

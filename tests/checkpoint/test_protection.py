@@ -7,10 +7,10 @@ from collections.abc import Iterator
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from baftd.checkpoint.layout import Layout, LayoutBuilder
-from baftd.checkpoint.protection import NodeRanges, Protection
-from baftd.checkpoint.savers import everyone
-from baftd.checkpoint.shard import TensorEntry
+from baftd.checkpoint.planning.assignment import everyone
+from baftd.checkpoint.redundancy.replica_plan import NodeRanges, Protection
+from baftd.checkpoint.serialization.shard import TensorEntry
+from baftd.checkpoint.sharding.layout import Layout, LayoutBuilder
 
 HALVES = (((0, 8), (0, 4)), ((8, 16), (0, 4)))
 

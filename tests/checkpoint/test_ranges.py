@@ -12,8 +12,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from baftd.checkpoint.arrangement import Arrangement
-from baftd.checkpoint.ranges import (
+from baftd.checkpoint.sharding.overlap import Arrangement
+from baftd.checkpoint.sharding.ranges import (
     Box,
     contains,
     flat_boxes,

@@ -9,11 +9,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from baftd.checkpoint.divergence import Divergence
-from baftd.checkpoint.facts import Held, Inventory, ShardFacts, Source, next_incarnation
-from baftd.checkpoint.history import BadSource, History
-from baftd.checkpoint.identity import CheckpointId, Token
-from baftd.checkpoint.recovery import name_ranks, plan_restore, what_remains
+from baftd.checkpoint.model.divergence import Divergence
+from baftd.checkpoint.model.history import BadSource, History
+from baftd.checkpoint.model.ids import CheckpointId, Token
+from baftd.checkpoint.model.metadata import Held, Inventory, ShardFacts, Source, next_incarnation
+from baftd.checkpoint.recovery.planner import name_ranks, plan_restore, what_remains
 from baftd.errors import NothingRestorable, UsageError
 
 PROFILE = settings(max_examples=120, deadline=None, derandomize=True)

@@ -6,14 +6,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from baftd.checkpoint.image import plan_image
-from baftd.checkpoint.layout import Layout, LayoutBuilder
-from baftd.checkpoint.protection import NodeRanges, Protection
-from baftd.checkpoint.ranges import Box
-from baftd.checkpoint.redundancy import MODES, Choice, Offer, choose
-from baftd.checkpoint.savers import divide, everyone
-from baftd.checkpoint.shard import TensorEntry
-from baftd.checkpoint.slot_memory import (
+from baftd.checkpoint.planning.assignment import divide, everyone
+from baftd.checkpoint.redundancy.memory_estimate import (
     NodeMemory,
     memory_per_node,
     room_problem,
@@ -21,9 +15,15 @@ from baftd.checkpoint.slot_memory import (
     slot_bytes,
     slots_per_rank,
 )
-from baftd.daemon.context import Context
+from baftd.checkpoint.redundancy.modes import MODES, Choice, Offer, choose
+from baftd.checkpoint.redundancy.replica_plan import NodeRanges, Protection
+from baftd.checkpoint.serialization.header import plan_image
+from baftd.checkpoint.serialization.shard import TensorEntry
+from baftd.checkpoint.sharding.layout import Layout, LayoutBuilder
+from baftd.checkpoint.sharding.ranges import Box
+from baftd.daemon.runtime.context import Context
 from baftd.errors import UsageError
-from tests.support.daemon import RunDirs
+from scripts.harness.daemon import RunDirs
 
 MIB = 1 << 20
 NODES = {rank: f"node{rank // 2}" for rank in range(8)}

@@ -6,9 +6,9 @@ from dataclasses import replace
 
 import pytest
 
-from baftd.checkpoint.image import ImageLayout, plan_image
-from baftd.checkpoint.rescue import boundary_chunks, plan_rescue
-from baftd.checkpoint.shard import CHUNK, TensorEntry
+from baftd.checkpoint.recovery.salvage import boundary_chunks, plan_rescue
+from baftd.checkpoint.serialization.header import ImageLayout, plan_image
+from baftd.checkpoint.serialization.shard import CHUNK, TensorEntry
 
 SIZE = CHUNK + 100
 

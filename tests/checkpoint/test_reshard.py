@@ -12,9 +12,18 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from baftd.checkpoint.ranges import whole
-from baftd.checkpoint.reshard import Fill, SavedSet, SavedTensor, Wanted, find_reads, geometry, plan_reads, runs
-from baftd.checkpoint.shard import TensorEntry
+from baftd.checkpoint.planning.reshard import (
+    Fill,
+    SavedSet,
+    SavedTensor,
+    Wanted,
+    find_reads,
+    geometry,
+    plan_reads,
+    runs,
+)
+from baftd.checkpoint.serialization.shard import TensorEntry
+from baftd.checkpoint.sharding.ranges import whole
 from baftd.errors import LayoutError
 from tests.checkpoint.reshard_cases import (
     ITEMSIZES,

@@ -7,11 +7,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from baftd.checkpoint.layout import Layout, LayoutBuilder
-from baftd.checkpoint.mesh import ParallelDescription
-from baftd.checkpoint.ranges import volume, whole
-from baftd.checkpoint.reshard import Fill, reshard, runs
-from baftd.checkpoint.savers import Assignment, divide, everyone
+from baftd.checkpoint.planning.assignment import Assignment, divide, everyone
+from baftd.checkpoint.planning.reshard import Fill, reshard, runs
+from baftd.checkpoint.sharding.layout import Layout, LayoutBuilder
+from baftd.checkpoint.sharding.mesh import ParallelDescription
+from baftd.checkpoint.sharding.ranges import volume, whole
 from baftd.errors import LayoutError
 from baftd.formats.megatron import megatron_layout
 from baftd.formats.transformer import TransformerShape

@@ -12,9 +12,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from baftd.checkpoint.layout import Holding, Layout, LayoutBuilder
-from baftd.checkpoint.ranges import Box, contains, tiling_problem, volume
-from baftd.checkpoint.savers import Assignment, Piece, Share, coverage_problem, divide, everyone, written
+from baftd.checkpoint.planning.assignment import Assignment, Piece, Share, coverage_problem, divide, everyone, written
+from baftd.checkpoint.sharding.layout import Holding, Layout, LayoutBuilder
+from baftd.checkpoint.sharding.ranges import Box, contains, tiling_problem, volume
 from baftd.errors import UsageError
 
 from . import random_layouts

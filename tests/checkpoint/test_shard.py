@@ -10,8 +10,8 @@ import xxhash
 from hypothesis import given
 from hypothesis import strategies as st
 
-from baftd.checkpoint.image import plan_image
-from baftd.checkpoint.shard import (
+from baftd.checkpoint.serialization.header import plan_image
+from baftd.checkpoint.serialization.shard import (
     CHUNK,
     DIGEST_BYTES,
     LARGE,

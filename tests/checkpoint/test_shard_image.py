@@ -15,9 +15,9 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from safetensors import safe_open
 
-from baftd.checkpoint import image as image_module
-from baftd.checkpoint.identity import Token
-from baftd.checkpoint.image import (
+from baftd.checkpoint.model.ids import Token
+from baftd.checkpoint.serialization import header as image_module
+from baftd.checkpoint.serialization.header import (
     MAX_HEADER,
     ImageLayout,
     ParsedImage,
@@ -25,7 +25,7 @@ from baftd.checkpoint.image import (
     parse_image_header,
     plan_image,
 )
-from baftd.checkpoint.shard import SMALL_STATE, TensorEntry
+from baftd.checkpoint.serialization.shard import SMALL_STATE, TensorEntry
 from baftd.errors import FormatError, UsageError
 from tests.support.entries import entry_lists
 

@@ -8,10 +8,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from baftd.checkpoint.facts import Cadence, JobView, Record, ShardFacts, Writer
-from baftd.checkpoint.history import History
-from baftd.checkpoint.identity import CheckpointId, Token
-from baftd.checkpoint.slots import (
+from baftd.checkpoint.model.history import History
+from baftd.checkpoint.model.ids import CheckpointId, Token
+from baftd.checkpoint.model.metadata import Cadence, JobView, Record, ShardFacts, Writer
+from baftd.checkpoint.node.slots import (
     DAEMON,
     Fate,
     HeaderFacts,

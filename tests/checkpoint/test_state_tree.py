@@ -20,8 +20,8 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as hnp
 
-from baftd.checkpoint import state_tree
-from baftd.checkpoint.state_tree import MAGIC, MAX_DEPTH, TreeTensor, decode, encode, validate
+from baftd.checkpoint.serialization import state_tree
+from baftd.checkpoint.serialization.state_tree import MAGIC, MAX_DEPTH, TreeTensor, decode, encode, validate
 from baftd.errors import FormatError, StateTreeError
 
 
@@ -369,7 +369,7 @@ def test_garbage_is_an_error_or_a_tree_that_can_be_encoded(data: bytes, tree: An
 
 def test_numpy_is_imported_only_for_arrays() -> None:
     script = (
-        "import sys; from baftd.checkpoint.state_tree import encode, decode; "
+        "import sys; from baftd.checkpoint.serialization.state_tree import encode, decode; "
         "decode(encode({'a': (1, {2.0, 'x'}, 2**99, 1j)})); assert 'numpy' not in sys.modules"
     )
     subprocess.run([sys.executable, "-c", script], check=True, timeout=60)

@@ -8,10 +8,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from baftd.checkpoint.layout import LayoutBuilder
-from baftd.checkpoint.protection import NodeRanges, Protection, Redundancy
-from baftd.checkpoint.savers import everyone
-from baftd.checkpoint.survival import Survival, parity_groups, survivability
+from baftd.checkpoint.planning.assignment import everyone
+from baftd.checkpoint.redundancy.fault_tolerance import Survival, parity_groups, survivability
+from baftd.checkpoint.redundancy.replica_plan import NodeRanges, Protection, Redundancy
+from baftd.checkpoint.sharding.layout import LayoutBuilder
 from baftd.errors import UsageError
 
 MODES: list[Redundancy] = ["auto", "replicas", "peer", "parity", "none"]

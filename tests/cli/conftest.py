@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from tests.support.answers import AnsweringServer
+from scripts.harness.daemon import RunDirs
 from tests.support.cli import Cli, Serve
-from tests.support.daemon import RunDirs
+from tests.support.fakes.canned_server import AnsweringServer
 
 
 @pytest.fixture

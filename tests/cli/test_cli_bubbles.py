@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from baftd.cli.pacing_text import percent, seconds
+from baftd.cli.common.pacing_text import percent, seconds
 from baftd.pipeline.events import Event, EventKind, pack_event
 from baftd.wire.messages import (
     BubbleRow,

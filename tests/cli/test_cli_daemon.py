@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from baftd import __version__
-from tests.support.daemon import Daemon, RunDirs, processes_with, wait_until
+from scripts.harness.daemon import Daemon, RunDirs, processes_with, wait_until
 
 
 class Shell:

@@ -12,12 +12,12 @@ from pathlib import Path
 
 import pytest
 
-from baftd.cli.check_redis import COMMANDS, Readings, check_redis, judge
-from baftd.cli.checks import Finding
+from baftd.cli.doctor.host import Finding
+from baftd.cli.doctor.redis_server import COMMANDS, Readings, check_redis, judge
 from baftd.coordination.redis_link import Address
+from scripts.harness.daemon import RunDirs
+from scripts.harness.redis_server import RedisServer, free_port
 from tests.support.cli import Cli
-from tests.support.daemon import RunDirs
-from tests.support.redis_server import RedisServer, free_port
 
 HEALTHY = Readings(
     info={

@@ -10,13 +10,13 @@ from typing import Literal
 import pytest
 from safetensors import safe_open
 
-from baftd.checkpoint.shard import root_digest
+from baftd.checkpoint.serialization.shard import root_digest
 from baftd.memory.header import SlotHeader, SlotState
 from baftd.memory.slot_file import SlotFile
-from baftd.storage.directory import DirectoryTier
+from baftd.storage.filesystem.tier import DirectoryTier
 from baftd.wire.messages import ErrorReply, RestoreReply, RestoreRequest, RestoreSource
+from scripts.harness.daemon import RunDirs
 from tests.support.cli import Cli, Serve
-from tests.support.daemon import RunDirs
 from tests.support.images import Slot, make_slot, save, token
 
 

@@ -7,10 +7,10 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from baftd.checkpoint.shard import TensorEntry
-from baftd.cli.import_mindspore import find_checkpoints, opened_checkpoints, shards_of
-from baftd.cli.strategy_files import find_strategy
-from baftd.storage.directory import DirectoryTier
+from baftd.checkpoint.serialization.shard import TensorEntry
+from baftd.convert.mindspore.importer import find_checkpoints, opened_checkpoints, shards_of
+from baftd.convert.mindspore.strategy_files import find_strategy
+from baftd.storage.filesystem.tier import DirectoryTier
 from tests.support.cli import Cli
 from tests.support.images import make_slot, save
 from tests.support.mindspore_samples import sample

@@ -16,18 +16,18 @@ from pathlib import Path
 
 import pytest
 
-from baftd.cli import checks
-from baftd.cli.aside import aside
+from baftd.cli.doctor import host
+from baftd.cli.doctor.child_process import aside
 from baftd.daemon import service
+from baftd.daemon.runtime.workers import Workers
 from baftd.daemon.service import Seams, Service
-from baftd.daemon.workers import Workers
 from baftd.errors import Degraded
 from baftd.memory import preflight
-from baftd.storage.files import OsFiles, telling
+from baftd.storage.io.file_ops import OsFiles, telling
+from scripts.harness.daemon import Daemon, RunDirs, wait_until
 from tests.support.cli import Cli
-from tests.support.daemon import Daemon, RunDirs, wait_until
+from tests.support.fakes.wire_rank import start_of, train
 from tests.support.own_daemon import own_daemon
-from tests.support.wire_rank import start_of, train
 
 
 @pytest.fixture
@@ -189,9 +189,9 @@ def test_the_doctor_waits_for_no_file_system(run_dirs: RunDirs, monkeypatch: pyt
         time.sleep(60)
         raise AssertionError
 
-    monkeypatch.setattr(checks.preflight, "read", hang)
-    monkeypatch.setattr(checks, "LOOK_WITHIN", 0.2)
-    found = checks.check_durable_tier(run_dirs.settings(durable_dir=str(run_dirs.durable)))
+    monkeypatch.setattr(host.preflight, "read", hang)
+    monkeypatch.setattr(host, "LOOK_WITHIN", 0.2)
+    found = host.check_durable_tier(run_dirs.settings(durable_dir=str(run_dirs.durable)))
     assert (found.state, "has not answered for 0.2 s" in found.text) == ("fail", True)
 
 
@@ -199,6 +199,6 @@ def test_the_doctor_sees_that_the_durable_directory_is_full(run_dirs: RunDirs, m
     from dataclasses import replace
 
     full = replace(preflight.read(run_dirs.durable), fs_free=0)
-    monkeypatch.setattr(checks.preflight, "read", lambda directory: full)
-    found = checks.check_durable(run_dirs.durable)
+    monkeypatch.setattr(host.preflight, "read", lambda directory: full)
+    found = host.check_durable(run_dirs.durable)
     assert (found.state, "full" in found.text, "durable_keep" in found.advice) == ("fail", True, True)

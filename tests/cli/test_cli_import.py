@@ -10,17 +10,17 @@ from pathlib import Path
 import pytest
 from safetensors.numpy import load_file, save_file
 
-from baftd.checkpoint import state_tree
-from baftd.checkpoint.image import ParsedImage, parse_image_header
+from baftd.checkpoint.serialization import state_tree
+from baftd.checkpoint.serialization.header import ParsedImage, parse_image_header
 from baftd.formats.mindspore_saved import decode_cuts
-from baftd.storage.directory import DirectoryTier
+from baftd.storage.filesystem.tier import DirectoryTier
+from scripts.harness.daemon import Daemon, look_for
+from scripts.harness.zygote import Zygote
 from tests.support.cli import Cli
-from tests.support.daemon import Daemon, look_for
-from tests.support.faulty_daemon import FaultyDaemon
+from tests.support.fakes.faulty_daemon import FaultyDaemon
+from tests.support.fakes.wire_rank import JOB, WireRank, image_bytes, start_of, together, train
 from tests.support.mindspore_samples import sample
 from tests.support.mindspore_saved import held, read_back, save_job, wholes
-from tests.support.wire_rank import JOB, WireRank, image_bytes, start_of, together, train
-from tests.support.zygote import Zygote
 
 SAMPLE = sample("dp2mp2pp2_opt_all_zero1")
 
@@ -28,8 +28,8 @@ SAMPLE = sample("dp2mp2pp2_opt_all_zero1")
 @pytest.fixture(scope="module")
 def exported(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A job of eight ranks, saved at step 7, as MindSpore's files; each test that changes them takes a copy."""
-    from baftd.cli.export_mindspore import export_mindspore
-    from baftd.storage.image_files import durable_images
+    from baftd.convert.mindspore.exporter import export_mindspore
+    from baftd.convert.shard_files import durable_images
 
     base = tmp_path_factory.mktemp("exported")
     tier = DirectoryTier(base / "durable", node="n0")

@@ -13,9 +13,9 @@ import numpy as np
 import pytest
 from safetensors.numpy import save_file
 
-from baftd.cli.export_mindspore import export_mindspore
-from baftd.storage.directory import DirectoryTier
-from baftd.storage.image_files import durable_images
+from baftd.convert.mindspore.exporter import export_mindspore
+from baftd.convert.shard_files import durable_images
+from baftd.storage.filesystem.tier import DirectoryTier
 from tests.support.cli import Cli
 from tests.support.mindspore_samples import sample
 from tests.support.mindspore_saved import save_job

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
+from scripts.harness.daemon import ROOT, Daemon, RunDirs, look_for, wait_until
 from tests.support.cli import Cli
-from tests.support.daemon import ROOT, Daemon, RunDirs, look_for, wait_until
 
 JOB = "numpy-job"
 

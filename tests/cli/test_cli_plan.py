@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 
-from baftd.checkpoint.layout import Layout, LayoutBuilder, RankPlace
-from baftd.checkpoint.ranges import whole
+from baftd.checkpoint.sharding.layout import Layout, LayoutBuilder, RankPlace
+from baftd.checkpoint.sharding.ranges import whole
 from baftd.wire.messages import LayoutReply, LayoutRequest, RankLayout
+from scripts.harness.daemon import ROOT
 from tests.support.cli import Cli, Serve
-from tests.support.daemon import ROOT
 
 MIB = 1 << 20
 

@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
-from baftd.cli import plan_bubbles
+from baftd.cli.plan import bubbles as plan_bubbles
 from baftd.pipeline.schedules import NAMES
+from scripts.harness.daemon import ROOT
 from tests.support.cli import Cli
-from tests.support.daemon import ROOT
 
 MIB = 1 << 20
 FOUR_STAGES = {

@@ -11,11 +11,11 @@ import msgspec
 import pytest
 
 from baftd.wire.messages import LayoutReply, LayoutRequest
+from scripts.harness.daemon import Daemon, RunDirs, wait_until
 from tests.cli.test_cli_plan import running
 from tests.cli.test_cli_plan_bubbles import FOUR_STAGES
 from tests.daemon.test_pacing import job_of, paced
 from tests.support.cli import Cli, Serve
-from tests.support.daemon import Daemon, RunDirs, wait_until
 
 ONE_STAGE = {"world": 2, "order": ["dp"], "axes": {"dp": 2}, "tensors": [{"name": "w", "shape": [1 << 20]}]}
 STEP = ("--step-ms", "100", "--copy-rate", "10 MB")

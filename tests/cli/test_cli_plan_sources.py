@@ -12,10 +12,10 @@ from pathlib import Path
 import pytest
 
 from baftd.cli.main import main
-from baftd.cli.plan_sources import whole_numbers
+from baftd.cli.plan.sources import whole_numbers
 from baftd.errors import UsageError
+from scripts.harness.daemon import RunDirs
 from tests.support.cli import Cli
-from tests.support.daemon import RunDirs
 from tests.support.mindspore_samples import DATA, first_sample
 
 GPT = ("plan", "--layers", "4", "--hidden", "64", "--heads", "4", "--vocab", "256", "--seq", "32")

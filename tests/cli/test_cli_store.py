@@ -7,16 +7,16 @@ import sys
 
 import pytest
 
-from baftd.cli import checks
-from baftd.storage import object_leftovers
-from baftd.storage.object_tier import ObjectTier
-from tests.support.bad_wire import BadWire
+from baftd.cli.doctor import host
+from baftd.storage.objectstore import multipart_gc
+from baftd.storage.objectstore.tier import ObjectTier
+from scripts.harness.daemon import ROOT, Daemon
+from scripts.harness.redis_server import free_port
+from scripts.harness.zygote import Zygote
 from tests.support.cli import Cli
-from tests.support.daemon import ROOT, Daemon
+from tests.support.fakes.faulty_proxy import BadWire
 from tests.support.images import make_slot, save
 from tests.support.object_server import KEYS, ObjectServer
-from tests.support.redis_server import free_port
-from tests.support.zygote import Zygote
 
 
 @pytest.fixture
@@ -65,14 +65,14 @@ def test_the_doctor_tries_the_store(
     cli: Cli, url: str, object_server: ObjectServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     settings = cli.dirs.settings()
-    found = checks.check_durable_tier(settings)
+    found = host.check_durable_tier(settings)
     assert (found.state, "create and remove" in found.text) == ("ok", True)
     assert found.advice == ""
     with monkeypatch.context() as role:
-        role.setattr(object_leftovers, "find_keys", lambda: None)
-        assert "AbortIncompleteMultipartUpload" in checks.check_durable_tier(settings).advice
+        role.setattr(multipart_gc, "find_keys", lambda: None)
+        assert "AbortIncompleteMultipartUpload" in host.check_durable_tier(settings).advice
     assert object_server.names(url) == []
-    found = checks.check_durable_tier(cli.dirs.settings(durable_url="s3://no-such-bucket/x"))
+    found = host.check_durable_tier(cli.dirs.settings(durable_url="s3://no-such-bucket/x"))
     assert (found.state, "the bucket does not exist" in found.text) == ("fail", True)
 
 
@@ -82,7 +82,7 @@ import baftd, baftd.cli.main, baftd.daemon.service
 with contextlib.suppress(SystemExit):
     baftd.cli.main.main(["--help"])
 assert not [name for name in sys.modules if "obstore" in name]
-from baftd.storage.object_tier import ObjectTier
+from baftd.storage.objectstore.tier import ObjectTier
 ObjectTier(f"file://{os.environ['HERE']}/store", node="n0").jobs()
 tasks = [open(f"/proc/self/task/{task}/stat").read() for task in os.listdir("/proc/self/task")]
 nice = [int(task.rpartition(")")[2].split()[16]) for task in tasks if "tokio" in task]

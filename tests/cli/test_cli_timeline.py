@@ -6,10 +6,10 @@ import json
 from pathlib import Path
 from typing import Any
 
+from scripts.harness.daemon import Daemon, RunDirs, wait_until
+from scripts.harness.numpy_trainer import TrainerProcess
 from tests.daemon.test_pacing_life import pipeline, stages, trained_past
 from tests.support.cli import Cli
-from tests.support.daemon import Daemon, RunDirs, wait_until
-from tests.support.numpy_trainer import TrainerProcess
 
 
 def test_a_timeline_of_a_pipeline_that_trains(run_dirs: RunDirs, cli: Cli, tmp_path: Path) -> None:

@@ -13,7 +13,7 @@ import msgspec
 import pytest
 
 from baftd import __version__
-from baftd.cli import start
+from baftd.cli.commands import start
 from baftd.settings import Settings
 from baftd.wire.messages import (
     Ack,
@@ -38,8 +38,8 @@ from baftd.wire.messages import (
     VerifyReply,
     VerifyRequest,
 )
+from scripts.harness.daemon import RunDirs
 from tests.support.cli import Cli, Serve
-from tests.support.daemon import RunDirs
 
 ROWS = [
     CheckpointRow(

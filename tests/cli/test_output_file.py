@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from baftd.cli import output_file
-from baftd.cli.output_file import check_output, is_standard_output, write_output
+from baftd.cli.common import output_file
+from baftd.cli.common.output_file import check_output, is_standard_output, write_output
 from baftd.errors import UsageError
 
 
@@ -159,7 +159,7 @@ def test_what_names_no_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
 
 
 def test_standard_output_is_recognized(tmp_path: Path) -> None:
-    code = "import sys; from baftd.cli.output_file import is_standard_output as f; print([f(x) for x in sys.argv[1:]])"
+    code = "import sys; from baftd.cli.common.output_file import is_standard_output as f; print([f(x) for x in sys.argv[1:]])"
     path, other = tmp_path / "t.json", tmp_path / "other"
     other.write_text("")
     command = [sys.executable, "-c", code, "/proc/self/fd/1", str(path), str(other), str(tmp_path / "none")]

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import re
 
-from baftd.cli.config import markdown
+from baftd.cli.commands.config import markdown
 from baftd.cli.main import VERBS
-from tests.support.daemon import ROOT
+from scripts.harness.daemon import ROOT
 
 
 def readme() -> str:

@@ -7,9 +7,9 @@ import socket
 
 import pytest
 
+from scripts.harness.daemon import Daemon, RunDirs, wait_until
+from scripts.harness.redis_server import RedisServer, free_port
 from tests.support.cli import Cli
-from tests.support.daemon import Daemon, RunDirs, wait_until
-from tests.support.redis_server import RedisServer, free_port
 
 EXPECTED = {"cluster": ("Redis Cluster", "standalone"), "sentinel": ("Redis Sentinel", "primary")}
 """Words of the cause and of the hint."""

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from baft_client.source import OutcomeKind
-from tests.support.scripted_daemon import ScriptedDaemon
+from tests.support.fakes.scripted_daemon import ScriptedDaemon
 from tests.support.trainer import Places, Trainer, places
 
 

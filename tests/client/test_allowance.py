@@ -10,12 +10,12 @@ from typing import Any
 import numpy as np
 import pytest
 
-from baft_client.allowance import LENGTHS, PERIODS, Allowance
-from baft_client.engine import EngineHooks
+from baft_client.engine.base import EngineHooks
+from baft_client.snapshot.stall_budget import LENGTHS, PERIODS, Allowance
 from baft_client.source import Outcome, OutcomeKind
 from baftd.wire.messages import CopyPlan
 from tests.support.engines import soon
-from tests.support.scripted_daemon import ScriptedDaemon
+from tests.support.fakes.scripted_daemon import ScriptedDaemon
 from tests.support.trainer import Places, Trainer
 
 STEP = 100_000_000

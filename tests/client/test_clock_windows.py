@@ -10,7 +10,7 @@ from baft_client.source import OutcomeKind
 from baftd.pipeline.events import EventKind, unpack_events
 from baftd.wire.messages import CopyPlan, Skip, Timings
 from tests.support.engines import soon
-from tests.support.scripted_daemon import ScriptedDaemon
+from tests.support.fakes.scripted_daemon import ScriptedDaemon
 from tests.support.trainer import Trainer
 
 BLOCK = 256 << 10

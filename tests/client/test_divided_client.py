@@ -11,15 +11,15 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from baft_client.cutting import Cutting
-from baft_client.engine import CopyEngine
-from baft_client.load_engine import load_engine
-from baft_client.saved import SavedShards
+from baft_client.engine.base import CopyEngine
+from baft_client.engine.factory import load_engine
+from baft_client.restore.checkpoint_reader import SavedShards
+from baft_client.snapshot.dedup import Cutting
 from baft_client.source import OutcomeKind, Source
-from baftd.checkpoint.cutting import cut_entry
-from baftd.checkpoint.division import divide_declared
-from baftd.checkpoint.ranges import whole
-from baftd.checkpoint.shard import TensorEntry
+from baftd.checkpoint.planning.dedup import divide_declared
+from baftd.checkpoint.serialization.shard import TensorEntry
+from baftd.checkpoint.sharding.ranges import whole
+from baftd.checkpoint.sharding.slicing import cut_entry
 from baftd.errors import FormatError, LayoutError, ModelMismatch, ProtocolError, TryAgain, VerificationFailed
 from baftd.wire.messages import Declare, Seal, Share, Skip
 from tests.checkpoint.reshard_cases import Held, Tensor, dtypes, entry_of, layouts, shapes, tensor_of

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from baft_client.ending import say_finished
+from baft_client.connection.shutdown import say_finished
 from baftd.telemetry import get_logger
 from baftd.wire.messages import Saved
 

@@ -15,9 +15,9 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from baft_client import load_engine as load_engine_module
-from baft_client import native_engine
-from baft_client.engine import (
+from baft_client.engine import factory as load_engine_module
+from baft_client.engine import native
+from baft_client.engine.base import (
     CHUNK,
     EngineHooks,
     EngineState,
@@ -25,7 +25,7 @@ from baft_client.engine import (
     copy_verify,
     first_difference,
 )
-from baft_client.load_engine import load_engine
+from baft_client.engine.factory import load_engine
 from baftd.errors import UsageError
 from baftd.memory.control import ControlPage, Gate
 from tests.support.engines import MIB, Rig, expected_digests, noise, soon
@@ -38,7 +38,7 @@ def name(request: pytest.FixtureRequest) -> Name:
     """Both legs, always: a checkout without the extension does not pass for one with it."""
     chosen: Name = request.param
     if chosen == "native":
-        assert native_engine.AVAILABLE, f"the extension was not built: {native_engine.WHY_NOT}"
+        assert native.AVAILABLE, f"the extension was not built: {native.WHY_NOT}"
     return chosen
 
 
@@ -520,8 +520,8 @@ def test_hold_needs_a_page() -> None:
 def test_without_the_extension_the_fallback_says_so_once(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(native_engine, "AVAILABLE", False)
-    monkeypatch.setattr(native_engine, "WHY_NOT", "No module named 'baft_client._engine'")
+    monkeypatch.setattr(native, "AVAILABLE", False)
+    monkeypatch.setattr(native, "WHY_NOT", "No module named 'baft_client._engine'")
     monkeypatch.setattr(load_engine_module, "_said_python", False)
     for _ in range(2):
         engine = load_engine(None)

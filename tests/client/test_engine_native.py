@@ -16,7 +16,7 @@ import pytest
 
 import baft_client
 from baft_client import _engine
-from baft_client.engine import CHUNK, SPANS, EngineState
+from baft_client.engine.base import CHUNK, SPANS, EngineState
 from baftd.memory import control
 from baftd.memory.control import FIELDS, ControlPage, Gate
 from baftd.pipeline.events import EventKind
@@ -255,7 +255,7 @@ def test_it_is_not_bound_to_the_training_threads_core() -> None:
         other.join()
 
 
-SOURCES = Path(baft_client.__file__).parent
+SOURCES = Path(baft_client.__file__).parent / "csrc"
 
 
 @pytest.mark.skipif(shutil.which("gcc") is None, reason="no gcc")

@@ -15,7 +15,7 @@ from typing import Literal
 
 import pytest
 
-from baft_client.engine import EngineHooks, EngineState
+from baft_client.engine.base import EngineHooks, EngineState
 from baftd.errors import UsageError
 from tests.support.engines import MIB, Rig, noise, soon
 
@@ -163,8 +163,8 @@ def run_script(tmp_path: Path, body: str, name: Name) -> subprocess.CompletedPro
     import ctypes, faulthandler, mmap, os, sys, threading, time
     from pathlib import Path
     faulthandler.enable()
-    from baft_client.engine import EngineHooks, EngineState, Segment
-    from baft_client.load_engine import load_engine
+    from baft_client.engine.base import EngineHooks, EngineState, Segment
+    from baft_client.engine.factory import load_engine
     from tests.support.engines import MIB, Rig, noise, soon
     rig = Rig(Path({str(tmp_path)!r}), {name!r}, hooks=EngineHooks(throttle=8 * MIB))
     engine = rig.engine

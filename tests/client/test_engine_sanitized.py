@@ -10,7 +10,7 @@ import pytest
 
 import baft_client
 
-SOURCES = Path(baft_client.__file__).parent
+SOURCES = Path(baft_client.__file__).parent / "csrc"
 PROGRAM = Path(__file__).with_name("engine_torture.c")
 
 

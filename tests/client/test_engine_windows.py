@@ -12,7 +12,7 @@ from typing import Any, Literal
 import numpy as np
 import pytest
 
-from baft_client.engine import NO_LIMIT, SPANS, EngineHooks, EngineState
+from baft_client.engine.base import NO_LIMIT, SPANS, EngineHooks, EngineState
 from baftd.errors import UsageError
 from baftd.memory.control import Gate
 from baftd.pipeline.events import Event, EventKind, unpack_events

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from baft_client.accumulation import UPDATE_TIMEOUT, AccumulationTracker
-from baft_client.audit import BUDGET_SHARE, AuditPolicy
-from baft_client.health import ProblemReporter, StallDetector
+from baft_client.adapter.accumulation import UPDATE_TIMEOUT, AccumulationTracker
+from baft_client.connection.health import ProblemReporter, StallDetector
+from baft_client.snapshot.audit import BUDGET_SHARE, AuditPolicy
 from baftd.telemetry import get_logger
 from baftd.wire.messages.training import Problem
 

@@ -6,7 +6,7 @@ import logging
 
 import pytest
 
-from baft_client.joining import Teller
+from baft_client.connection.handshake import Teller
 from baftd.telemetry import get_logger
 from baftd.wire.messages import Progress, ResumeProgress
 

@@ -7,7 +7,7 @@ import random
 
 import pytest
 
-from baft_client.meeting import LONGEST, Meeting
+from baft_client.snapshot.backoff import LONGEST, Meeting
 
 
 def commits(ranks: int, step: float, answer: float, steps: int, *, seed: int = 0, meet: bool = True) -> list[int]:

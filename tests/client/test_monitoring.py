@@ -13,13 +13,14 @@ from typing import Any
 import numpy as np
 import pytest
 
-from baft_client import attach_arrays, health
-from baft_client.engine import EngineHooks
-from baftd.checkpoint.identity import Token
-from baftd.checkpoint.image import parse_image_header, plan_image
+from baft_client import attach_arrays
+from baft_client.connection import health
+from baft_client.engine.base import EngineHooks
+from baftd.checkpoint.model.ids import Token
+from baftd.checkpoint.serialization.header import parse_image_header, plan_image
 from baftd.errors import Degraded, Fenced, ModelMismatch, NothingRestorable, TryAgain, UsageError
 from baftd.wire.messages import ListReply, ListRequest
-from tests.support.daemon import Daemon, RunDirs, look_for, wait_until
+from scripts.harness.daemon import Daemon, RunDirs, look_for, wait_until
 
 
 class Run:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from baft_client.portions import Gaps, Remainder
+from baft_client.adapter.device_budget import Gaps, Remainder
 
 sizes = st.lists(st.integers(0, 5000), max_size=8)
 budgets = st.lists(st.integers(0, 6000), max_size=12)

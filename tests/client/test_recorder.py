@@ -8,8 +8,8 @@ import threading
 
 import pytest
 
-from baft_client.python_recorder import PythonRecorder
-from baft_client.recorder import Recorder
+from baft_client.windows.fallback import PythonRecorder
+from baft_client.windows.recorder import Recorder
 from baftd.pipeline.events import EVENT_BYTES, Event, EventKind, unpack_events
 
 

@@ -14,14 +14,14 @@ import numpy as np
 import pytest
 
 from baft_client import ArrayCheckpointer, Part, attach_arrays
-from baftd.checkpoint.shard import TensorEntry
+from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.errors import FormatError, LayoutError, UsageError
 from baftd.wire.messages import Declare, Restored, Resume, ResumePlan, Seal, WireToken
+from scripts.harness.daemon import ROOT, Daemon, RunDirs
+from scripts.harness.zygote import Zygote
 from tests.checkpoint.reshard_cases import Held, entry_of, tensor_of
 from tests.client.test_saved_shards import slot_of
-from tests.support.daemon import ROOT, Daemon, RunDirs
 from tests.support.trainer import INCARNATION, Places, places
-from tests.support.zygote import Zygote
 
 
 @pytest.fixture(scope="module")
@@ -50,7 +50,7 @@ class Starts:
                 log = stack.enter_context((self.dirs.base / f"rank-{self.number}-{rank}.log").open("ab"))
                 ranks.append(
                     self.zygote.start(
-                        "tests.support.array_job", arguments, env=env, cwd=ROOT, stdin=subprocess.DEVNULL,
+                        "tests.support.programs.array_job", arguments, env=env, cwd=ROOT, stdin=subprocess.DEVNULL,
                         stdout=subprocess.PIPE, stderr=log,
                     )
                 )  # fmt: skip

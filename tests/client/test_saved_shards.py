@@ -13,14 +13,14 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from baft_client.engine import CopyEngine
-from baft_client.load_engine import load_engine
-from baft_client.saved import SavedShards, split_small
-from baftd.checkpoint import state_tree
-from baftd.checkpoint.identity import Token
-from baftd.checkpoint.image import ImageLayout, plan_image
-from baftd.checkpoint.reshard import Fill, SavedTensor, Wanted, geometry, plan_reads
-from baftd.checkpoint.shard import CHUNK, TensorEntry, digest_chunks, root_digest
+from baft_client.engine.base import CopyEngine
+from baft_client.engine.factory import load_engine
+from baft_client.restore.checkpoint_reader import SavedShards, split_small
+from baftd.checkpoint.model.ids import Token
+from baftd.checkpoint.planning.reshard import Fill, SavedTensor, Wanted, geometry, plan_reads
+from baftd.checkpoint.serialization import state_tree
+from baftd.checkpoint.serialization.header import ImageLayout, plan_image
+from baftd.checkpoint.serialization.shard import CHUNK, TensorEntry, digest_chunks, root_digest
 from baftd.errors import FormatError, ModelMismatch, UsageError, VerificationFailed
 from baftd.memory.slot_file import IMAGE_OFFSET
 from baftd.wire.messages import RankImage, SlotImage

@@ -17,8 +17,8 @@ from baft_client import ArrayCheckpointer, OutcomeKind, attach_arrays
 from baftd.errors import JobNameError, ModelMismatch, Unreachable, UnsupportedTensor, UsageError
 from baftd.pipeline.events import EventKind
 from baftd.wire.messages import Finish, Leave, Restored, ResumePlan, Save, Seal, Timings, WireToken
-from tests.support.daemon import ROOT, Daemon, wait_until
-from tests.support.scripted_daemon import ScriptedDaemon
+from scripts.harness.daemon import ROOT, Daemon, wait_until
+from tests.support.fakes.scripted_daemon import ScriptedDaemon
 from tests.support.trainer import INCARNATION, Places
 
 Array = npt.NDArray[Any]

@@ -12,7 +12,7 @@ from baft_client.source import OutcomeKind
 from baftd.errors import BaftError, LayoutError, NoRoom, TryAgain, Unreachable
 from baftd.wire.messages import Begin, Cadence, Declare, Seal, Skip, Timings
 from tests.support.engines import soon
-from tests.support.scripted_daemon import ScriptedDaemon
+from tests.support.fakes.scripted_daemon import ScriptedDaemon
 from tests.support.trainer import Places, Trainer
 
 

@@ -11,8 +11,8 @@ from typing import Any
 import numpy as np
 import pytest
 
-from baft_client.engine import EngineHooks
-from baft_client.shard_writer import ALL_WITNESSES
+from baft_client.engine.base import EngineHooks
+from baft_client.snapshot.shard_writer import ALL_WITNESSES
 from baft_client.source import OutcomeKind
 from baftd.errors import (
     BaftError,
@@ -25,7 +25,7 @@ from baftd.errors import (
 )
 from baftd.memory.header import SlotState
 from baftd.wire.messages import Begin, Committed, Declare, Fence, Grant, Hello, NoGrant, RankLost, Seal, Skip, WireToken
-from tests.support.scripted_daemon import ScriptedDaemon
+from tests.support.fakes.scripted_daemon import ScriptedDaemon
 from tests.support.trainer import INCARNATION, Places, Trainer
 
 
@@ -144,7 +144,7 @@ def test_recheck_reads_all_identities_at_once(where: Places, daemon: ScriptedDae
 def test_a_copy_that_does_not_end_in_time_is_dropped(
     where: Places, daemon: ScriptedDaemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("baft_client.snapshotting.FLUSH_TIMEOUT", 0.2)
+    monkeypatch.setattr("baft_client.snapshot.controller.FLUSH_TIMEOUT", 0.2)
     with Trainer(where, engine_hooks=EngineHooks(hold=True)) as trainer:
         trainer.join()
         trainer.boundary()
@@ -366,7 +366,7 @@ def test_strict_raises_at_the_next_call(
             daemon.stop()
             wait_for(lambda: trainer.session._standing.outages)
         elif fault == "bug":
-            monkeypatch.setattr("baftd.checkpoint.state_tree.encode", lambda value: 1 // 0)
+            monkeypatch.setattr("baftd.checkpoint.serialization.state_tree.encode", lambda value: 1 // 0)
         outcome = trainer.boundary()
         if fault == "torn":
             trainer.updates += 1
@@ -507,8 +507,8 @@ def test_a_daemon_that_forgot_the_connection_is_greeted_again(where: Places, dae
 
 
 def test_a_frozen_daemon_is_given_up_and_found_again(where: Places, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("baft_client.io_thread.SILENCE", 0.5)
-    monkeypatch.setattr("baft_client.io_thread.PING_EVERY", 0.1)
+    monkeypatch.setattr("baft_client.connection.io_thread.SILENCE", 0.5)
+    monkeypatch.setattr("baft_client.connection.io_thread.PING_EVERY", 0.1)
     with where.daemon() as daemon, Trainer(where) as trainer:
         trainer.session._link._silence, trainer.session._link._ping_every = 0.5, 0.1
         trainer.join()

@@ -11,7 +11,7 @@ import pytest
 from msgspec import structs
 from safetensors.numpy import load_file
 
-from baft_client.restore import RestoredImage
+from baft_client.restore.shard_reader import RestoredImage
 from baft_client.source import OutcomeKind
 from baftd.errors import (
     Degraded,
@@ -42,7 +42,7 @@ from baftd.wire.messages import (
     SlotImage,
     WireToken,
 )
-from tests.support.scripted_daemon import ScriptedDaemon
+from tests.support.fakes.scripted_daemon import ScriptedDaemon
 from tests.support.trainer import INCARNATION, Places, Trainer
 
 
@@ -98,7 +98,7 @@ class RestoredImageOf:
     """The newest committed image, read through the client's own reader and through the safetensors library."""
 
     def __init__(self, daemon: ScriptedDaemon) -> None:
-        from baft_client.load_engine import load_engine
+        from baft_client.engine.factory import load_engine
 
         source = daemon.image()
         self.digest = source.digest
@@ -293,7 +293,7 @@ def test_a_flipped_bit_is_found_whatever_it_hit(where: Places, daemon: ScriptedD
     if not chunks:
         assert source.chunk_digests
         source = structs.replace(source, chunk_digests=b"")
-    from baft_client.load_engine import load_engine
+    from baft_client.engine.factory import load_engine
 
     engine = load_engine(None, prefer="python")
     try:

@@ -20,7 +20,7 @@ from baft_client.source import OutcomeKind
 from baftd.errors import UsageError
 from baftd.memory.processes import lock_holder
 from baftd.wire.messages import Seal
-from tests.support.scripted_daemon import ScriptedDaemon
+from tests.support.fakes.scripted_daemon import ScriptedDaemon
 from tests.support.trainer import Places, Trainer
 
 

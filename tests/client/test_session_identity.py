@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from baft_client.identity import INCARNATION_VARIABLE, draw_incarnation, find_incarnation, find_rank
+from baft_client.process.launcher import INCARNATION_VARIABLE, draw_incarnation, find_incarnation, find_rank
 from baftd.errors import RankError, UsageError
 
 

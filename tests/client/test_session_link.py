@@ -14,7 +14,7 @@ import msgspec
 import pytest
 import zmq
 
-from baft_client.io_thread import MAX_OWED, MAX_TOLD, Handler, IoThread, LinkState
+from baft_client.connection.io_thread import MAX_OWED, MAX_TOLD, Handler, IoThread, LinkState
 from baftd.errors import BaftError, Degraded, ProtocolError, Unreachable
 from baftd.wire import codec
 from baftd.wire.messages import (

@@ -10,14 +10,14 @@ from typing import Any
 import numpy as np
 import pytest
 
-from baft_client.periods import Copied, overruns
 from baft_client.source import OutcomeKind
-from baft_client.windows import NO_LIMIT
+from baft_client.windows.step_timings import Copied, overruns
+from baft_client.windows.tracker import NO_LIMIT
 from baftd.memory.control import Gate
 from baftd.pipeline.events import Event, EventKind, pack_event, unpack_events
 from baftd.wire.messages import Begin, CopyPlan, Declare, Declared, Fence, ScheduleSaid, Seal, Timings, WireToken
 from tests.support.engines import soon
-from tests.support.scripted_daemon import ScriptedDaemon
+from tests.support.fakes.scripted_daemon import ScriptedDaemon
 from tests.support.trainer import INCARNATION, Places, Trainer
 
 BLOCK = 256 << 10

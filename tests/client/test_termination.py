@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from baft_client import termination
+from baft_client.process import sigterm
 
 
 class _Ends:
@@ -44,13 +44,13 @@ def test_a_thread_that_is_only_about_to_start_is_waited_for(monkeypatch: pytest.
         waits.wait(0.2)  # for as long as nobody else can go on, or the other thread has found it not started
         return start_new_thread(*given)
 
-    process = termination._Process(lambda: [session])
-    monkeypatch.setattr(termination, "_process", process)
-    monkeypatch.setattr(termination, "start_new_thread", late)
-    woken = threading.Timer(0, termination._begin, (process,))
+    process = sigterm._Process(lambda: [session])
+    monkeypatch.setattr(sigterm, "_process", process)
+    monkeypatch.setattr(sigterm, "start_new_thread", late)
+    woken = threading.Timer(0, sigterm._begin, (process,))
     woken.start()
     assert made.wait(10)
-    termination.wait_if_told(session)
+    sigterm.wait_if_told(session)
     waits.set()
     assert session.safe.is_set()
     woken.join(10)
@@ -59,8 +59,8 @@ def test_a_thread_that_is_only_about_to_start_is_waited_for(monkeypatch: pytest.
 def test_an_error_that_a_handler_raises_does_not_end_the_wait(monkeypatch: pytest.MonkeyPatch) -> None:
     """Workers of a loader are told to end as well, and for each that has the loader's handler raises one."""
     session = _Ends(0.5)
-    process = termination._Process(lambda: [session])
-    monkeypatch.setattr(termination, "_process", process)
+    process = sigterm._Process(lambda: [session])
+    monkeypatch.setattr(sigterm, "_process", process)
     raised: list[int] = []
 
     def handler(number: int, frame: object) -> None:
@@ -72,11 +72,11 @@ def test_an_error_that_a_handler_raises_does_not_end_the_wait(monkeypatch: pytes
     assert main is not None
     timers = [threading.Timer(seconds, signal.pthread_kill, (main, signal.SIGUSR1)) for seconds in (0.1, 0.2)]
     try:
-        termination._begin(process)
+        sigterm._begin(process)
         for timer in timers:
             timer.start()
         with pytest.raises(RuntimeError, match="worker 1 "):
-            termination.wait_if_told(session)
+            sigterm.wait_if_told(session)
         assert (session.safe.is_set(), len(raised)) == (True, 2)
     finally:
         for timer in timers:

@@ -9,11 +9,11 @@ from collections.abc import Callable, Iterator
 import numpy as np
 import pytest
 
-from baft_client.engine import CopyEngine, Segment
-from baft_client.load_engine import load_engine
-from baft_client.python_recorder import PythonRecorder
-from baft_client.recorder import Recorder
-from baft_client.windows import NO_LIMIT, Windows
+from baft_client.engine.base import CopyEngine, Segment
+from baft_client.engine.factory import load_engine
+from baft_client.windows.fallback import PythonRecorder
+from baft_client.windows.recorder import Recorder
+from baft_client.windows.tracker import NO_LIMIT, Windows
 from baftd.pipeline.events import Event, EventKind, unpack_events
 from tests.support.engines import noise, soon
 

@@ -10,7 +10,7 @@ import pytest
 
 from baft_client import OutcomeKind, attach_arrays
 from baftd.pipeline.events import EventKind
-from tests.support.daemon import Daemon, RunDirs, wait_until
+from scripts.harness.daemon import Daemon, RunDirs, wait_until
 
 NBYTES = 1 << 20
 

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import msgpack
 
-from tests.support.daemon import RunDirs, look_for
-from tests.support.redis_server import RedisServer
+from scripts.harness.daemon import RunDirs, look_for
+from scripts.harness.redis_server import RedisServer
 
 
 def _roots(dirs: RunDirs) -> dict[str, Path]:

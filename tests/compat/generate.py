@@ -11,10 +11,10 @@ import shutil
 from pathlib import Path
 from typing import Any
 
+from scripts.harness.daemon import wait_until
 from tests.compat import archive
 from tests.compat.documents import collect_documents
 from tests.compat.node import PROGRAMS, SCENARIOS, Node, States
-from tests.support.daemon import wait_until
 
 NAMES = (*SCENARIOS, "api-core", "api-torch", "api-mindspore", "wire", "documents")
 NEUTRAL_BASE = Path("/tmp/baftd-golden")

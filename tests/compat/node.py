@@ -14,9 +14,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from scripts.harness.daemon import ROOT, Daemon, RunDirs, wait_until
+from scripts.harness.redis_server import RedisServer, free_port
 from tests.compat import archive
-from tests.support.daemon import ROOT, Daemon, RunDirs, wait_until
-from tests.support.redis_server import RedisServer, free_port
 
 GOLDEN = Path(__file__).parent / "golden" / "0.1.0"
 PROGRAMS = Path(__file__).parent / "programs"

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from scripts.harness.redis_server import RedisServer
 from tests.contract.stage import FACTORIES, Stage
-from tests.support.redis_server import RedisServer
 
 
 @pytest.fixture(scope="session")

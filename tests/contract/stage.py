@@ -10,8 +10,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, TypeVar
 
-from baftd.checkpoint.commit import Policy, Publish
-from baftd.checkpoint.facts import (
+from baftd.checkpoint.commit.machine import Policy, Publish
+from baftd.checkpoint.model.ids import Token
+from baftd.checkpoint.model.membership import NodeFacts
+from baftd.checkpoint.model.metadata import (
     Answer,
     EpochFacts,
     Held,
@@ -22,13 +24,11 @@ from baftd.checkpoint.facts import (
     ShardFacts,
     Source,
 )
-from baftd.checkpoint.identity import Token
-from baftd.checkpoint.nodes import NodeFacts
 from baftd.coordination.inprocess import InProcessCoordinator
 from baftd.coordination.interface import Coordinator
 from baftd.coordination.redis_coordinator import RedisCoordinator
 from baftd.coordination.redis_link import Address
-from baftd.daemon.state_files import JournalFiles
+from baftd.daemon.runtime.state_files import JournalFiles
 from baftd.memory.journal import FileOps
 
 __all__ = ["FACTORIES", "LIFE", "NODE", "Stage", "begin", "holding", "in_process", "report", "run", "say", "shard"]

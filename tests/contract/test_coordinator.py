@@ -8,8 +8,19 @@ from __future__ import annotations
 
 import pytest
 
-from baftd.checkpoint.commit import Committed, Dead, Finished, Policy, Publish, Quarantined, Retain, WriteManifest
-from baftd.checkpoint.facts import (
+from baftd.checkpoint.commit.machine import (
+    Committed,
+    Dead,
+    Finished,
+    Policy,
+    Publish,
+    Quarantined,
+    Retain,
+    WriteManifest,
+)
+from baftd.checkpoint.model.history import BadSource, EpochConflict
+from baftd.checkpoint.model.ids import CheckpointId, Token
+from baftd.checkpoint.model.metadata import (
     Answer,
     CadenceProposal,
     EpochFacts,
@@ -19,8 +30,6 @@ from baftd.checkpoint.facts import (
     Skipped,
     Verdict,
 )
-from baftd.checkpoint.history import BadSource, EpochConflict
-from baftd.checkpoint.identity import CheckpointId, Token
 from baftd.errors import Fenced, NothingRestorable, TryAgain, UsageError
 from baftd.memory.journal import FileOps
 from tests.contract.stage import LIFE, NODE, Stage, begin, holding, in_process, report, run, say, shard

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from baftd.checkpoint.commit import Policy
-from baftd.checkpoint.nodes import NodeFacts
+from baftd.checkpoint.commit.machine import Policy
+from baftd.checkpoint.model.membership import NodeFacts
 from baftd.coordination.inprocess import InProcessCoordinator
-from baftd.daemon.state_files import JournalFiles
+from baftd.daemon.runtime.state_files import JournalFiles
 from baftd.errors import UsageError
 
 

@@ -12,11 +12,11 @@ from pathlib import Path
 
 import pytest
 
-from baftd.checkpoint.identity import CheckpointId
+from baftd.checkpoint.model.ids import CheckpointId
 from baftd.errors import Degraded, Fenced, JobNameError, NoRoom, UsageError, VerificationFailed
-from baftd.storage.directory import DirectoryTier
-from baftd.storage.interface import BufferSink, FileSink, ShardRecord, Tier
-from baftd.storage.object_tier import ObjectTier
+from baftd.storage.base.interface import BufferSink, FileSink, ShardRecord, Tier
+from baftd.storage.filesystem.tier import DirectoryTier
+from baftd.storage.objectstore.tier import ObjectTier
 from tests.support.images import PLAN, Slot, make_slot, save, token
 from tests.support.object_server import ObjectServer
 

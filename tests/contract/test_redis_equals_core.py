@@ -21,7 +21,7 @@ import redis
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
-from baftd.checkpoint.commit import (
+from baftd.checkpoint.commit.machine import (
     Committed,
     CoordinatorInstruction,
     Finished,
@@ -32,8 +32,11 @@ from baftd.checkpoint.commit import (
     Publish,
     WriteManifest,
 )
-from baftd.checkpoint.commit import Joined as HasJoined
-from baftd.checkpoint.facts import (
+from baftd.checkpoint.commit.machine import Joined as HasJoined
+from baftd.checkpoint.model.history import BadSource
+from baftd.checkpoint.model.ids import CheckpointId, Copied, Token
+from baftd.checkpoint.model.membership import NodeFacts
+from baftd.checkpoint.model.metadata import (
     Answer,
     CadenceProposal,
     Inventory,
@@ -46,15 +49,12 @@ from baftd.checkpoint.facts import (
     Skipped,
     next_incarnation,
 )
-from baftd.checkpoint.history import BadSource
-from baftd.checkpoint.identity import CheckpointId, Copied, Token
-from baftd.checkpoint.nodes import NodeFacts
-from baftd.checkpoint.recovery import RestorePlan
+from baftd.checkpoint.recovery.planner import RestorePlan
 from baftd.coordination import redis_wire as wire
 from baftd.coordination.redis_coordinator import RedisCoordinator
 from baftd.coordination.redis_link import Address
 from baftd.errors import BaftError, TryAgain
-from tests.support.redis_server import RedisServer
+from scripts.harness.redis_server import RedisServer
 
 SHRINK_WITHIN = 10.0
 """Seconds in which a difference is made smaller before it is shown."""

@@ -15,17 +15,17 @@ from typing import Any, TypeVar
 
 import pytest
 
-from baftd.checkpoint.commit import Committed, CoordinatorInstruction, NotJoined, Policy, Publish, Withdrawn
-from baftd.checkpoint.facts import Inventory, JobView, Report, ShardFacts, Verdict, checkpoint_record
-from baftd.checkpoint.identity import CheckpointId, Token
-from baftd.checkpoint.nodes import NodeFacts
+from baftd.checkpoint.commit.machine import Committed, CoordinatorInstruction, NotJoined, Policy, Publish, Withdrawn
+from baftd.checkpoint.model.ids import CheckpointId, Token
+from baftd.checkpoint.model.membership import NodeFacts
+from baftd.checkpoint.model.metadata import Inventory, JobView, Report, ShardFacts, Verdict, checkpoint_record
 from baftd.coordination.inprocess import InProcessCoordinator
 from baftd.coordination.owner import Owner
 from baftd.coordination.redis_coordinator import RedisCoordinator
 from baftd.coordination.redis_link import Address
-from baftd.daemon.state_files import JournalFiles
+from baftd.daemon.runtime.state_files import JournalFiles
 from baftd.errors import BaftError, TryAgain, Unreachable, UsageError
-from tests.support.redis_server import RedisServer
+from scripts.harness.redis_server import RedisServer
 
 T = TypeVar("T")
 START = "a" * 32

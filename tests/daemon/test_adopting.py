@@ -6,15 +6,15 @@ import asyncio
 import errno
 import json
 
-from baftd.checkpoint.commit import Policy
-from baftd.checkpoint.nodes import NodeFacts
+from baftd.checkpoint.commit.machine import Policy
+from baftd.checkpoint.model.membership import NodeFacts
 from baftd.coordination.inprocess import InProcessCoordinator
-from baftd.daemon.adopting import Adopted, adopt
-from baftd.daemon.state_files import JournalFiles
+from baftd.daemon.migrate import Adopted, adopt
+from baftd.daemon.runtime.state_files import JournalFiles
 from baftd.memory.journal import FileOps
 from baftd.settings import Settings
-from tests.support.daemon import RunDirs
-from tests.support.redis_server import RedisServer
+from scripts.harness.daemon import RunDirs
+from scripts.harness.redis_server import RedisServer
 
 
 class DiesAtTheEnd(FileOps):

@@ -13,10 +13,10 @@ from baftd.wire.messages import (
     TraceReply,
     TraceRequest,
 )
+from scripts.harness.daemon import Daemon, RunDirs, wait_until
 from tests.daemon.test_pacing import AUTO, B, job_of, paced, train
-from tests.support.daemon import Daemon, RunDirs, wait_until
-from tests.support.paced_rank import PacedRank
-from tests.support.wire_rank import WireRank, together
+from tests.support.fakes.paced_rank import PacedRank
+from tests.support.fakes.wire_rank import WireRank, together
 
 
 def bubbles(daemon: Daemon) -> BubblesReply:

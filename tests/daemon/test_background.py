@@ -17,11 +17,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from baftd.daemon.background import MOST_SPREAD, PART, SPREAD, Spread, Work
-from baftd.daemon.priority import Priorities, io_class, make_way
-from baftd.daemon.workers import Workers
-from baftd.storage.limiter import TokenBucket
-from tests.support.daemon import ROOT
+from baftd.daemon.runtime.priority import Priorities, io_class, make_way
+from baftd.daemon.runtime.throttle import MOST_SPREAD, PART, SPREAD, Spread, Work
+from baftd.daemon.runtime.workers import Workers
+from baftd.storage.base.limiter import TokenBucket
+from scripts.harness.daemon import ROOT
 from tests.support.scheduling import slice_of
 
 MiB = 1 << 20
@@ -262,7 +262,7 @@ def test_small_pieces_are_held_back_together() -> None:
 
 _BACKGROUND = """
 import os, sys
-from baftd.daemon.priority import Priorities
+from baftd.daemon.runtime.priority import Priorities
 os.sched_setaffinity(0, {int(sys.argv[1])})
 Priorities().lower()
 print("ready", flush=True)

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from baftd.daemon.clients import Client, ClientTable
+from baftd.daemon.runtime.clients import Client, ClientTable
 from baftd.errors import RankError
 from baftd.memory.processes import start_time
 from baftd.wire.server import Peer

@@ -11,8 +11,8 @@ import pytest
 from baftd.pipeline.foretell import clock_gaps
 from baftd.pipeline.schedules import build
 from baftd.wire.messages import ScheduleSaid
-from tests.support.daemon import Daemon, RunDirs
-from tests.support.paced_rank import Machine, PacedRank
+from scripts.harness.daemon import Daemon, RunDirs
+from tests.support.fakes.paced_rank import Machine, PacedRank
 
 SAID = ScheduleSaid(name="SeqPipe", ranks=4, place=2, stages=4, own=[2], micro=4, pieces=2)
 STEP = Machine(busy=20.0, windows=(4.0, 4.0))

@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from baftd.checkpoint.nodes import NodeFacts, NodeLease
-from baftd.daemon.links import Registry, open_links, where_to_listen
+from baftd.checkpoint.model.membership import NodeFacts, NodeLease
+from baftd.daemon.runtime.peer_links import Registry, open_links, where_to_listen
 from baftd.errors import Unreachable, UsageError
 from baftd.settings import Settings
 from baftd.wire.keys import make_keys
-from tests.support.linked_node import question, refusal, run, say_who_asks
+from tests.support.fakes.linked_node import question, refusal, run, say_who_asks
 
 
 async def nobody() -> list[NodeLease]:

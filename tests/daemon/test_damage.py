@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from baftd.wire.messages import ListReply, ListRequest, RestoreReply, RestoreRequest
-from tests.support.daemon import Daemon, RunDirs, look_for, wait_until
-from tests.support.numpy_trainer import TrainerProcess, state_digest
+from scripts.harness.daemon import Daemon, RunDirs, look_for, wait_until
+from scripts.harness.numpy_trainer import TrainerProcess, state_digest
 
 INCARNATIONS = ["1" * 32, "2" * 32]
 

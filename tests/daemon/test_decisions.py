@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from baftd.checkpoint.commit import JobCoordinator, Policy, Publish
-from baftd.checkpoint.facts import RestoredRank
-from baftd.checkpoint.identity import CheckpointId, Copied
-from baftd.checkpoint.recovery import RestorePlan
-from baftd.daemon.decisions import Decisions
+from baftd.checkpoint.commit.machine import JobCoordinator, Policy, Publish
+from baftd.checkpoint.model.ids import CheckpointId, Copied
+from baftd.checkpoint.model.metadata import RestoredRank
+from baftd.checkpoint.recovery.planner import RestorePlan
+from baftd.daemon.handlers.coordinator import Decisions
 
 
 @pytest.mark.parametrize("before", [True, False], ids=["copied before", "never copied"])

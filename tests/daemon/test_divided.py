@@ -15,12 +15,12 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
-from baftd.checkpoint.layout import Layout
+from baftd.checkpoint.sharding.layout import Layout
 from baftd.wire.messages import LayoutReply, LayoutRequest
+from scripts.harness.daemon import ROOT, Daemon, RunDirs, wait_until
+from scripts.harness.zygote import Zygote
 from tests.support.cli import Cli
-from tests.support.daemon import ROOT, Daemon, RunDirs, wait_until
-from tests.support.divided_job import REPLICATED, ROWS, state_of
-from tests.support.zygote import Zygote
+from tests.support.programs.dedup_job import REPLICATED, ROWS, state_of
 
 
 @pytest.fixture(scope="module")
@@ -42,7 +42,7 @@ class Start:
             env |= {"RANK": str(rank), "WORLD_SIZE": str(world), "BAFTD_INCARNATION": f"{number:032x}"}
             log = self._stack.enter_context((dirs.base / f"rank-{number}-{rank}.log").open("ab"))
             process = zygote.start(
-                "tests.support.divided_job", [json.dumps(options)], env=env, cwd=ROOT, stdin=subprocess.PIPE,
+                "tests.support.programs.dedup_job", [json.dumps(options)], env=env, cwd=ROOT, stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE, stderr=log,
             )  # fmt: skip
             assert process.stdout is not None

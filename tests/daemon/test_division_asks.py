@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from baftd.checkpoint.shard import TensorEntry
+from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.errors import TryAgain
-from tests.support.daemon import Daemon, RunDirs
-from tests.support.wire_rank import WireRank, start_of, together
+from scripts.harness.daemon import Daemon, RunDirs
+from tests.support.fakes.wire_rank import WireRank, start_of, together
 
 A = "a" * 32
 

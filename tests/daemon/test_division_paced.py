@@ -6,12 +6,12 @@ from collections.abc import Mapping
 
 import pytest
 
-from baftd.checkpoint.shard import TensorEntry
-from baftd.daemon.division import fullest
+from baftd.checkpoint.serialization.shard import TensorEntry
+from baftd.daemon.handlers.dedup import fullest
 from baftd.errors import TryAgain
-from tests.support.daemon import Daemon, RunDirs
-from tests.support.paced_rank import Machine, PacedRank
-from tests.support.wire_rank import WireRank, together
+from scripts.harness.daemon import Daemon, RunDirs
+from tests.support.fakes.paced_rank import Machine, PacedRank
+from tests.support.fakes.wire_rank import WireRank, together
 
 A = "a" * 32
 MIB = 1 << 20

@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
-from baftd.daemon.durable import DurableWriter
+from baftd.daemon.durable.writer import DurableWriter
 from baftd.errors import NoRoom
-from tests.support.daemon import Daemon, RunDirs, wait_until
-from tests.support.numpy_trainer import TrainerProcess
+from scripts.harness.daemon import Daemon, RunDirs, wait_until
+from scripts.harness.numpy_trainer import TrainerProcess
 from tests.support.tmpfs import small_tmpfs
 
 

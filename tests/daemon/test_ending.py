@@ -9,12 +9,12 @@ from typing import cast
 
 import pytest
 
-from baftd.checkpoint.nodes import NodeFacts
-from baftd.daemon.clients import Client
-from baftd.daemon.deaths import Deaths
-from baftd.daemon.ending import Endings
-from baftd.daemon.training import Trainer
-from baftd.daemon.waiting import Waiters
+from baftd.checkpoint.model.membership import NodeFacts
+from baftd.daemon.handlers.snapshot import Trainer
+from baftd.daemon.handlers.termination import Endings
+from baftd.daemon.job.waiters import Waiters
+from baftd.daemon.recovery.rank_failures import Deaths
+from baftd.daemon.runtime.clients import Client
 from baftd.wire.messages.nodes import Holdings, NodeReply, NodeRequest
 from tests.support.bulk_nodes import two_nodes
 from tests.support.images import make_slot

@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
-from baftd.checkpoint.identity import Token
-from baftd.checkpoint.recovery import RestorePlan
-from baftd.daemon.restore import Found, Restorer
-from baftd.daemon.workers import Workers
+from baftd.checkpoint.model.ids import Token
+from baftd.checkpoint.recovery.planner import RestorePlan
+from baftd.daemon.recovery.restore import Found, Restorer
+from baftd.daemon.runtime.workers import Workers
 from baftd.errors import Fenced
 from baftd.wire.messages.nodes import BringReply
 

@@ -12,8 +12,8 @@ from typing import Any
 import msgspec
 import pytest
 
-from baftd.checkpoint.facts import Held
-from baftd.daemon.fetching import fetch_shard
+from baftd.checkpoint.model.metadata import Held
+from baftd.daemon.slots.fetch import fetch_shard
 from baftd.errors import BaftError, Degraded, ProtocolError, Unreachable, VerificationFailed
 from baftd.memory.header import SlotState
 from baftd.peers.server import BulkServer

@@ -12,8 +12,8 @@ import numpy as np
 
 from baft_client import ArrayCheckpointer, attach_arrays
 from baftd.wire.messages import RestoreReply, RestoreRequest
-from tests.support.daemon import Daemon, RunDirs, look_for
-from tests.support.numpy_trainer import TrainerProcess
+from scripts.harness.daemon import Daemon, RunDirs, look_for
+from scripts.harness.numpy_trainer import TrainerProcess
 
 
 def test_a_daemon_that_was_away_at_the_end_gets_the_last_step(run_dirs: RunDirs) -> None:

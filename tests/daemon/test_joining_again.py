@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from baftd.checkpoint.commit import JobCoordinator, Joined, Policy
-from baftd.checkpoint.facts import Inventory, next_incarnation
-from baftd.checkpoint.recovery import RestorePlan
+from baftd.checkpoint.commit.machine import JobCoordinator, Joined, Policy
+from baftd.checkpoint.model.metadata import Inventory, next_incarnation
+from baftd.checkpoint.recovery.planner import RestorePlan
 from tests.support.bulk_nodes import JOB, two_nodes
 from tests.support.images import make_slot
 

@@ -10,13 +10,13 @@ from pathlib import Path
 import msgpack
 import pytest
 
-from baftd.checkpoint.facts import Held, JobView, ShardFacts
-from baftd.checkpoint.identity import CheckpointId, Copied
-from baftd.daemon import copies
-from baftd.daemon.copies import digests_of
-from baftd.daemon.job import wire_token
-from baftd.daemon.keeping import Keeper
-from baftd.daemon.sending import offer_shard
+from baftd.checkpoint.model.ids import CheckpointId, Copied
+from baftd.checkpoint.model.metadata import Held, JobView, ShardFacts
+from baftd.daemon.job.local_job import wire_token
+from baftd.daemon.replication.receiver import Keeper
+from baftd.daemon.replication.shard_server import offer_shard
+from baftd.daemon.slots import replica_store
+from baftd.daemon.slots.replica_store import digests_of
 from baftd.errors import Degraded, NoRoom, TryAgain
 from baftd.memory.copy_files import Copy
 from baftd.wire.messages.nodes import FetchRequest, Keep, KeeperReply, KeeperRequest, Kept
@@ -214,7 +214,7 @@ def test_hundreds_of_nodes_that_ask_what_is_alike_cost_what_one_does(
         async with two_nodes(shm_path, make_slot(shm_path, step=9)) as (a, _, _):
             (held,) = a.job.core.inventory().shards
             chunks, read = list(digests_of(held.shard)), []
-            monkeypatch.setattr(copies, "digests_of", lambda shard: read.append(shard) or digests_of(shard))
+            monkeypatch.setattr(replica_store, "digests_of", lambda shard: read.append(shard) or digests_of(shard))
             monkeypatch.setattr(a.job.core, "takes_part", lambda token: True)
             token = wire_token(held.shard.token)
             for number in range(512):

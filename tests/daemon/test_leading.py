@@ -10,14 +10,14 @@ from typing import Any, Literal
 import msgpack
 import pytest
 
-from baftd.checkpoint.plan_records import plan_record
-from baftd.daemon.job import wire_token
-from baftd.daemon.leading import PATIENCE
+from baftd.checkpoint.recovery.codec import plan_record
+from baftd.daemon.job.local_job import wire_token
+from baftd.daemon.recovery.leader import PATIENCE
 from baftd.daemon.service import Service
 from baftd.errors import TryAgain, Unreachable
 from baftd.wire.messages.nodes import Bring, NodeReply, NodeRequest, RankHere, StartNews
-from tests.support.daemon import RunDirs, look_for, wait_until
-from tests.support.wire_rank import WireRank, start_of, train
+from scripts.harness.daemon import RunDirs, look_for, wait_until
+from tests.support.fakes.wire_rank import WireRank, start_of, train
 
 
 @pytest.mark.parametrize("method", ["history", "plan", "open_epoch"])

@@ -19,8 +19,8 @@ from baftd.wire.messages import (
     VerifyReply,
     VerifyRequest,
 )
-from tests.support.daemon import Daemon, RunDirs, look_for, wait_until
-from tests.support.numpy_trainer import TrainerProcess, state_digest
+from scripts.harness.daemon import Daemon, RunDirs, look_for, wait_until
+from scripts.harness.numpy_trainer import TrainerProcess, state_digest
 
 INCARNATIONS = ["1" * 32, "2" * 32, "3" * 32]
 

@@ -7,14 +7,14 @@ from typing import Any, cast
 
 import pytest
 
-from baftd.checkpoint.facts import Cadence
-from baftd.checkpoint.identity import Token
-from baftd.daemon.training import TELL_AGAIN, Trainer
+from baftd.checkpoint.model.ids import Token
+from baftd.checkpoint.model.metadata import Cadence
+from baftd.daemon.handlers.snapshot import TELL_AGAIN, Trainer
 from baftd.telemetry import get_logger
 from baftd.telemetry.counters import JOB_COUNTERS, Counters
 from baftd.wire import messages
+from scripts.harness.daemon import Daemon, RunDirs
 from tests.daemon.test_pacing import AUTO, SLOW, A, job_of, paced, until
-from tests.support.daemon import Daemon, RunDirs
 
 
 def test_a_rank_that_lost_the_word_of_an_interval_takes_the_same_steps_again(run_dirs: RunDirs) -> None:

@@ -13,12 +13,12 @@ import pytest
 
 from baftd.errors import NoRoom, NothingRestorable
 from baftd.wire.messages import GcReply, GcRequest
-from tests.support.cluster import Cluster
-from tests.support.daemon import Daemon, RunDirs, look_for, wait_until
+from scripts.harness.cluster import Cluster
+from scripts.harness.daemon import Daemon, RunDirs, look_for, wait_until
+from scripts.harness.zygote import Zygote
+from tests.support.fakes.wire_rank import WireRank, start_of, together, train
 from tests.support.idle_job import MIB, attempt, resumed_step, run_job, slot_files, start_daemon
 from tests.support.tmpfs import small_tmpfs
-from tests.support.wire_rank import WireRank, start_of, together, train
-from tests.support.zygote import Zygote
 
 
 @contextlib.contextmanager

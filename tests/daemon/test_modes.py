@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from tests.support.daemon import Daemon, RunDirs, wait_until
-from tests.support.numpy_trainer import TrainerProcess, state_digest
+from scripts.harness.daemon import Daemon, RunDirs, wait_until
+from scripts.harness.numpy_trainer import TrainerProcess, state_digest
 
 
 def test_fresh_begins_without_a_daemon_and_joins_one_later(run_dirs: RunDirs) -> None:

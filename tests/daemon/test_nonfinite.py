@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from baftd.daemon.nonfinite import SAMPLE_BYTES, Region, sample_regions, scan
+from baftd.daemon.slots.nonfinite import SAMPLE_BYTES, Region, sample_regions, scan
 from baftd.memory.slot_file import IMAGE_OFFSET
 
 DTYPES = {

@@ -5,11 +5,11 @@ from __future__ import annotations
 import re
 
 from baftd.errors import Degraded
-from tests.support.bad_wire import BadWire
-from tests.support.daemon import Daemon, RunDirs, look_for, wait_until
-from tests.support.numpy_trainer import TrainerProcess, state_digest
+from scripts.harness.daemon import Daemon, RunDirs, look_for, wait_until
+from scripts.harness.numpy_trainer import TrainerProcess, state_digest
+from scripts.harness.zygote import Zygote
+from tests.support.fakes.faulty_proxy import BadWire
 from tests.support.object_server import ObjectServer
-from tests.support.zygote import Zygote
 
 
 def forget_memory(dirs: RunDirs) -> None:

@@ -21,9 +21,9 @@ from baftd.wire.messages import (
     TraceReply,
     TraceRequest,
 )
-from tests.support.daemon import Daemon, RunDirs, wait_until
-from tests.support.paced_rank import Machine, PacedRank
-from tests.support.wire_rank import WireRank, together
+from scripts.harness.daemon import Daemon, RunDirs, wait_until
+from tests.support.fakes.paced_rank import Machine, PacedRank
+from tests.support.fakes.wire_rank import WireRank, together
 
 A, B = "a" * 32, "b" * 32
 MIB = 1 << 20

@@ -11,19 +11,19 @@ from typing import TYPE_CHECKING, Any, cast
 
 import pytest
 
-from baftd.checkpoint.identity import Token
-from baftd.daemon.pacing import JobPacing
+from baftd.checkpoint.model.ids import Token
+from baftd.daemon.scheduling.planner import JobPacing
 from baftd.pipeline.events import Event, EventKind, pack_event, unpack_events
 from baftd.pipeline.governor import Decision
 from baftd.pipeline.pacing import NO_LIMIT, RankPlan
 from baftd.telemetry.counters import JOB_COUNTERS, Counters
 from baftd.wire.messages import CopyPlan, JobStatus, Ping, Pong, Timings
+from scripts.harness.daemon import Daemon, RunDirs, wait_until
 from tests.daemon.test_pacing import AUTO, job_of, paced
-from tests.support.daemon import Daemon, RunDirs, wait_until
-from tests.support.paced_rank import Machine
+from tests.support.fakes.paced_rank import Machine
 
 if TYPE_CHECKING:
-    from baftd.daemon.clients import Client
+    from baftd.daemon.runtime.clients import Client
 
 FAR = 900_000
 MOST = (1 << 64) - 1

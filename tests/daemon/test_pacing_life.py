@@ -14,8 +14,8 @@ from baftd.pipeline.operations import StageTimes, Times
 from baftd.pipeline.schedules import build
 from baftd.pipeline.simulate import simulate
 from baftd.wire.messages import BubblesReply, BubblesRequest, JobStatus, TraceReply, TraceRequest
-from tests.support.daemon import Daemon, RunDirs, look_for, wait_until
-from tests.support.numpy_trainer import TrainerProcess
+from scripts.harness.daemon import Daemon, RunDirs, look_for, wait_until
+from scripts.harness.numpy_trainer import TrainerProcess
 
 A = "a" * 32
 AUTO = {"interval": "auto", "overhead_probe": "off"}

@@ -9,11 +9,11 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from baftd.checkpoint.identity import Copied, Token
-from baftd.daemon import rebuilding
-from baftd.daemon.job import JobOnNode, wire_token
-from baftd.daemon.parity import KeptParity
-from baftd.daemon.rebuilding import PartFailed
+from baftd.checkpoint.model.ids import Copied, Token
+from baftd.daemon.job.local_job import JobOnNode, wire_token
+from baftd.daemon.replication import parity_decoder
+from baftd.daemon.replication.parity_decoder import PartFailed
+from baftd.daemon.slots.parity_store import KeptParity
 from baftd.errors import Degraded, TryAgain, Unreachable, VerificationFailed
 from baftd.wire.messages.nodes import Kept, NodeReply, NodeRequest, Portion
 from tests.support.parity_nodes import Group, parity_group
@@ -264,7 +264,7 @@ def test_what_was_rebuilt_for_a_node_that_has_gone_is_forgotten(
                 await go_on.wait()
 
             group.before = hold
-            monkeypatch.setattr(rebuilding, "UNWANTED", 0.01)
+            monkeypatch.setattr(parity_decoder, "UNWANTED", 0.01)
             restoring = asyncio.ensure_future(group.restore("a", held, new))
             await asyncio.wait_for(asked.wait(), 10)
             restoring.cancel()

@@ -9,12 +9,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from baftd.checkpoint.facts import Ready
-from baftd.checkpoint.identity import CheckpointId
-from baftd.checkpoint.nodes import NodeFacts
-from baftd.checkpoint.orders import StartCopies
-from baftd.checkpoint.slots import Slot
-from baftd.daemon.protecting import ASK_AGAIN, ASK_WITHIN, LOOK_AGAIN, Protector
+from baftd.checkpoint.model.ids import CheckpointId
+from baftd.checkpoint.model.membership import NodeFacts
+from baftd.checkpoint.model.metadata import Ready
+from baftd.checkpoint.node.commands import StartCopies
+from baftd.checkpoint.node.slots import Slot
+from baftd.daemon.replication.replicator import ASK_AGAIN, ASK_WITHIN, LOOK_AGAIN, Protector
 from baftd.errors import Unreachable
 from baftd.wire.messages.nodes import Keep, KeeperReply, KeeperRequest, Kept, NodeReply, NodeRequest
 from tests.support.bulk_nodes import two_nodes

@@ -9,13 +9,13 @@ from collections.abc import Iterator
 import pytest
 
 from baftd.daemon.service import Seams
-from baftd.storage.files import OsFiles
+from baftd.storage.io.file_ops import OsFiles
+from scripts.harness.daemon import Daemon, RunDirs, wait_until
+from scripts.harness.numpy_trainer import TrainerProcess, state_digest
+from scripts.harness.redis_server import RedisServer
 from tests.support.cli import Cli
-from tests.support.daemon import Daemon, RunDirs, wait_until
-from tests.support.numpy_trainer import TrainerProcess, state_digest
+from tests.support.fakes.wire_rank import start_of, train
 from tests.support.own_daemon import own_daemon
-from tests.support.redis_server import RedisServer
-from tests.support.wire_rank import start_of, train
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from baftd.daemon.rendezvous import (
+from baftd.daemon.job.rendezvous import (
     LOAD_TIMEOUT,
     REMEMBERED,
     SILENT_AFTER,

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from baftd.checkpoint.orders import Rescue
-from baftd.daemon.rescuing import _Rescue
+from baftd.checkpoint.node.commands import Rescue
+from baftd.daemon.job.salvage import _Rescue
 from baftd.errors import Unreachable
 from tests.support.bulk_nodes import two_nodes
 from tests.support.images import make_slot

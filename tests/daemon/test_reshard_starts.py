@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from baftd.checkpoint.layout import Layout
-from baftd.checkpoint.shard import TensorEntry
+from baftd.checkpoint.serialization.shard import TensorEntry
+from baftd.checkpoint.sharding.layout import Layout
 from baftd.errors import BaftError, NoRoom, TryAgain, UsageError
 from baftd.wire.messages import (
     LayoutReply,
@@ -24,11 +24,11 @@ from baftd.wire.messages import (
     ResumePlan,
     SlotImage,
 )
-from tests.support.daemon import Daemon, RunDirs, look_for, wait_until
-from tests.support.faulty_daemon import FaultyDaemon
+from scripts.harness.daemon import Daemon, RunDirs, look_for, wait_until
+from scripts.harness.zygote import Zygote
+from tests.support.fakes.faulty_daemon import FaultyDaemon
+from tests.support.fakes.wire_rank import JOB, WireRank, content_of, image_bytes, start_of, tensors, together, train
 from tests.support.tmpfs import small_tmpfs
-from tests.support.wire_rank import JOB, WireRank, content_of, image_bytes, start_of, tensors, together, train
-from tests.support.zygote import Zygote
 
 A, B, C, D = ("a" * 32, "b" * 32, "c" * 32, "d" * 32)
 

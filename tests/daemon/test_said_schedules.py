@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from baftd.daemon.said_schedules import schedule_record, schedule_said, schedules_of
+from baftd.daemon.scheduling.schedules import schedule_record, schedule_said, schedules_of
 from baftd.errors import FormatError
 from baftd.pipeline.events import pack_order
 from baftd.pipeline.schedules import build

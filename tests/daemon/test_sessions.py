@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from baft_client.arrays import attach_arrays
-from tests.support.daemon import Daemon, RunDirs
+from scripts.harness.daemon import Daemon, RunDirs
 
 
 def test_a_second_session_in_one_process_is_served(run_dirs: RunDirs) -> None:

@@ -6,17 +6,17 @@ import time
 
 import pytest
 
-from baft_client.declared import wire_entry
+from baft_client.snapshot.registration import wire_entry
 from baftd.errors import Degraded, NoRoom
 from baftd.memory.header import SlotState
 from baftd.memory.slot_file import SlotFile
 from baftd.wire.messages import Declare, Declared, Leave, RestoreRequest
-from tests.support.daemon import RunDirs
+from scripts.harness.daemon import RunDirs
+from scripts.harness.numpy_trainer import TrainerProcess
+from scripts.harness.zygote import Zygote
+from tests.support.fakes.wire_rank import tensors
 from tests.support.idle_job import MIB, attempt, run_job, slot_files, start_daemon
-from tests.support.numpy_trainer import TrainerProcess
 from tests.support.tmpfs import small_tmpfs
-from tests.support.wire_rank import tensors
-from tests.support.zygote import Zygote
 
 
 def in_memory(dirs: RunDirs) -> set[str]:

@@ -11,13 +11,13 @@ from typing import cast
 
 import msgpack
 
-from baftd.checkpoint.facts import Source
-from baftd.checkpoint.nodes import NodeFacts, NodeLease
-from baftd.checkpoint.plan_records import plan_from
-from baftd.checkpoint.recovery import RestorePlan
-from baftd.daemon.bringing import Bringer
-from baftd.daemon.context import Context
-from baftd.daemon.restore import Found, Restorer
+from baftd.checkpoint.model.membership import NodeFacts, NodeLease
+from baftd.checkpoint.model.metadata import Source
+from baftd.checkpoint.recovery.codec import plan_from
+from baftd.checkpoint.recovery.planner import RestorePlan
+from baftd.daemon.recovery.restore import Found, Restorer
+from baftd.daemon.recovery.shard_loader import Bringer
+from baftd.daemon.runtime.context import Context
 from baftd.telemetry import get_logger
 from baftd.wire.messages.nodes import BadShard, Bring, BringReply, Holdings, NodeReply, NodeRequest
 from tests.support.bulk_nodes import JOB, two_nodes

@@ -7,11 +7,11 @@ from contextlib import suppress
 
 import pytest
 
-from baftd.daemon.pacing import JUMP, MOST_STEPS_AHEAD
+from baftd.daemon.scheduling.planner import JUMP, MOST_STEPS_AHEAD
 from baftd.errors import FormatError, VerificationFailed
 from baftd.wire.messages import Begin, JobStatus, Message, Ping, Pong, Seal, Skip
-from tests.support.daemon import Daemon, RunDirs
-from tests.support.wire_rank import WireRank, start_of, tensors, together, train
+from scripts.harness.daemon import Daemon, RunDirs
+from tests.support.fakes.wire_rank import WireRank, start_of, tensors, together, train
 
 A = "a" * 32
 FAR = {"a_jump": JUMP + 1, "too_far": MOST_STEPS_AHEAD + 1, "absurd": (1 << 53) - 10}

@@ -12,11 +12,11 @@ import pytest
 
 from baftd.daemon.service import Seams, Service
 from baftd.errors import TryAgain
-from baftd.storage.files import OsFiles
+from baftd.storage.io.file_ops import OsFiles
+from scripts.harness.daemon import RunDirs, wait_until
 from tests.support.cli import Cli
-from tests.support.daemon import RunDirs, wait_until
+from tests.support.fakes.wire_rank import WireRank, start_of, train
 from tests.support.own_daemon import own_daemon
-from tests.support.wire_rank import WireRank, start_of, train
 
 STARTED, LATER = "1" * 32, "2" * 32
 

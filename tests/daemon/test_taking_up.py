@@ -7,13 +7,13 @@ from collections.abc import Iterator
 
 import pytest
 
-from baftd.daemon.job import JobOnNode
+from baftd.daemon.job.local_job import JobOnNode
 from baftd.daemon.service import Service
 from baftd.settings import Settings
 from baftd.wire.messages.nodes import Holdings, HoldingsRequest
-from tests.support.daemon import Daemon, RunDirs
-from tests.support.redis_server import RedisServer
-from tests.support.wire_rank import WireRank, start_of, train
+from scripts.harness.daemon import Daemon, RunDirs
+from scripts.harness.redis_server import RedisServer
+from tests.support.fakes.wire_rank import WireRank, start_of, train
 
 
 class Slow(Service):

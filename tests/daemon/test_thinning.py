@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from baftd.daemon.thinning import APART, CLOSELY, CLOSELY_AGAIN, LOOKED_AT_FIRST, SHARE, Thinning
+from baftd.daemon.scheduling.sampling import APART, CLOSELY, CLOSELY_AGAIN, LOOKED_AT_FIRST, SHARE, Thinning
 
 
 def looked_at(thinning: Thinning, steps: range, apart: float, cost: float, copied: bool = True) -> list[int]:

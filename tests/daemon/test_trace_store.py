@@ -6,8 +6,8 @@ import threading
 
 import pytest
 
-from baftd.daemon import trace_store
-from baftd.daemon.trace_store import KEPT_BYTES, KEPT_STEPS, TraceStore
+from baftd.daemon.scheduling import trace_store
+from baftd.daemon.scheduling.trace_store import KEPT_BYTES, KEPT_STEPS, TraceStore
 from baftd.pipeline.events import EVENT_BYTES, Event, EventKind, pack_event
 from baftd.telemetry.spans import Spans
 from baftd.wire.codec import decode_reply, encode

@@ -8,8 +8,8 @@ from collections.abc import Callable
 
 import pytest
 
-from baftd.daemon.background import AT_ONCE, LOOK_EVERY, STARVED, Yielding
-from baftd.daemon.priority import Priorities
+from baftd.daemon.runtime.priority import Priorities
+from baftd.daemon.runtime.throttle import AT_ONCE, LOOK_EVERY, STARVED, Yielding
 
 
 def in_a_thread(work: Callable[[], None]) -> None:

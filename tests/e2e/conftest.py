@@ -6,8 +6,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.support.daemon import ROOT
-from tests.support.zygote import Zygote
+from scripts.harness.daemon import ROOT
+from scripts.harness.zygote import Zygote
 
 
 @pytest.fixture(scope="session")

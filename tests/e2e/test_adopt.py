@@ -6,9 +6,9 @@ import json
 
 import pytest
 
-from tests.support.cluster import Cluster
-from tests.support.daemon import wait_until
-from tests.support.zygote import Zygote
+from scripts.harness.cluster import Cluster
+from scripts.harness.daemon import wait_until
+from scripts.harness.zygote import Zygote
 
 
 @pytest.mark.parametrize("lost", [False, True], ids=["ranks live on", "all memory is lost"])

@@ -9,9 +9,9 @@ from contextlib import nullcontext
 
 import pytest
 
+from scripts.harness.daemon import ROOT
+from scripts.harness.zygote import Zygote, as_subprocess
 from tests.support.bench import checked, quick
-from tests.support.daemon import ROOT
-from tests.support.zygote import Zygote, as_subprocess
 
 BENCH = ROOT / "scripts" / "bench"
 sys.path.append(str(BENCH))

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from baftd.pipeline.events import Event, EventKind
+from scripts.harness.zygote import Zygote, as_subprocess
 from tests.support.bench import checked
-from tests.support.zygote import Zygote, as_subprocess
 
 ROOT = Path(__file__).resolve().parents[2]
 sys.path.append(str(ROOT / "scripts/bench"))

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from scripts.harness.redis_server import needs_server
 from tests.support.bench import quick
-from tests.support.redis_server import needs_server
 
 
 def test_quick_commits_in_a_real_redis() -> None:

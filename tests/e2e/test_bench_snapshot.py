@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from scripts.harness.daemon import ROOT
 from tests.support.bench import quick
-from tests.support.daemon import ROOT
 
 FIGURES = {
     "copy_ratio", "digest_gbps", "held_ms_per_gb", "durable_ratio", "restore_ratio", "daemon_rss_mb",

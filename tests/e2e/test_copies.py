@@ -10,10 +10,10 @@ from pathlib import Path
 import msgpack
 import pytest
 
-from tests.support.cluster import Cluster
-from tests.support.daemon import look_for, wait_until
+from scripts.harness.cluster import Cluster
+from scripts.harness.daemon import look_for, wait_until
+from scripts.harness.zygote import Zygote
 from tests.support.rank_launch import Ended, Launcher, losses
-from tests.support.zygote import Zygote
 
 FOREVER = 1_000_000
 """Steps of a run that is ended."""

@@ -5,9 +5,9 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from tests.support.cluster import Cluster
-from tests.support.daemon import look_for, wait_until
-from tests.support.zygote import Zygote
+from scripts.harness.cluster import Cluster
+from scripts.harness.daemon import look_for, wait_until
+from scripts.harness.zygote import Zygote
 
 
 def flip(path: Path, offset: int) -> None:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.daemon import ROOT, Daemon, look_for
+from scripts.harness.daemon import ROOT, Daemon, look_for
 
 EXAMPLES = ROOT / "scripts" / "examples"
 

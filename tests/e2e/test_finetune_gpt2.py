@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.daemon import ROOT, Daemon, RunDirs, wait_until
+from scripts.harness.daemon import ROOT, Daemon, RunDirs, wait_until
 
 TEXT = """Four score and seven years ago our fathers brought forth on this continent, a new nation,
 conceived in Liberty, and dedicated to the proposition that all men are created equal.

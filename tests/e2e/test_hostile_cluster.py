@@ -13,7 +13,7 @@ import msgpack
 import pytest
 import redis
 
-from baftd.checkpoint.nodes import NodeFacts
+from baftd.checkpoint.model.membership import NodeFacts
 from baftd.coordination.redis_link import Address, RedisLink
 from baftd.coordination.redis_nodes import NodeRegistry
 from baftd.errors import BaftError, Degraded, Fenced, JobNameError, ProtocolError
@@ -21,9 +21,9 @@ from baftd.wire.keys import AllowList, make_keys
 from baftd.wire.links import Links
 from baftd.wire.messages.common import WireToken
 from baftd.wire.messages.nodes import NameCheckpoint, NodeReply, NodeRequest
-from tests.support.cluster import Cluster, Start
-from tests.support.daemon import wait_until
-from tests.support.zygote import Zygote
+from scripts.harness.cluster import Cluster, Start
+from scripts.harness.daemon import wait_until
+from scripts.harness.zygote import Zygote
 
 T = TypeVar("T")
 

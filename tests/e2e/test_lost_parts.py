@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from tests.support.cluster import Cluster
-from tests.support.daemon import wait_until
-from tests.support.zygote import Zygote
+from scripts.harness.cluster import Cluster
+from scripts.harness.daemon import wait_until
+from scripts.harness.zygote import Zygote
 
 
 def test_a_daemon_does_not_wait_for_shards_that_were_lost(node_zygote: Zygote) -> None:

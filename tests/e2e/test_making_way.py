@@ -8,9 +8,9 @@ import time
 import pytest
 
 from baftd.wire.messages import StopRequest
-from tests.support.cluster import Cluster, Start
-from tests.support.daemon import wait_until
-from tests.support.zygote import Zygote
+from scripts.harness.cluster import Cluster, Start
+from scripts.harness.daemon import wait_until
+from scripts.harness.zygote import Zygote
 
 LAST = 12
 """Step behind which the ranks wait, as in a collective."""

@@ -13,12 +13,12 @@ from typing import Any
 import pytest
 
 from baftd.wire.messages import PinReply, PinRequest
+from scripts.harness.cluster import Cluster, Start
+from scripts.harness.daemon import look_for, wait_until
+from scripts.harness.zygote import Zygote
 from tests.support.cli import Cli
-from tests.support.cluster import Cluster, Start
-from tests.support.daemon import look_for, wait_until
 from tests.support.deployment import deploy
 from tests.support.object_server import ObjectServer
-from tests.support.zygote import Zygote
 
 every_layout = pytest.mark.parametrize("site", ["directory", "s3", "shared", "own disks"], indirect=True)
 

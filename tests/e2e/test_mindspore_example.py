@@ -14,8 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.daemon import ROOT
-from tests.support.zygote import Zygote, as_subprocess
+from scripts.harness.daemon import ROOT
+from scripts.harness.zygote import Zygote, as_subprocess
 
 EXAMPLES = ROOT / "scripts" / "examples"
 pytestmark = pytest.mark.skipif(not [*distributions(name="mindspore")], reason="MindSpore is not installed")

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import re
 
-from tests.support.cluster import Cluster
-from tests.support.daemon import wait_until
+from scripts.harness.cluster import Cluster
+from scripts.harness.daemon import wait_until
+from scripts.harness.zygote import Zygote
 from tests.support.object_server import ObjectServer
-from tests.support.zygote import Zygote
 
 FOREVER = 1_000_000
 PLACES = ["node-a", "node-b"]

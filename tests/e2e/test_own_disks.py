@@ -7,10 +7,10 @@ import re
 import signal
 from pathlib import Path
 
-from tests.support.cluster import Cluster
-from tests.support.daemon import look_for, wait_until
+from scripts.harness.cluster import Cluster
+from scripts.harness.daemon import look_for, wait_until
+from scripts.harness.zygote import Zygote
 from tests.support.tmpfs import small_tmpfs
-from tests.support.zygote import Zygote
 
 FOREVER = 1_000_000
 PLACES = ["node-a", "node-b"]

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.cluster import Cluster
-from tests.support.daemon import look_for, wait_until
-from tests.support.zygote import Zygote
+from scripts.harness.cluster import Cluster
+from scripts.harness.daemon import look_for, wait_until
+from scripts.harness.zygote import Zygote
 
 FOREVER = 1_000_000
 """Steps of a run that is ended."""

@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.daemon import ROOT
-from tests.support.zygote import Zygote, as_subprocess
+from scripts.harness.daemon import ROOT
+from scripts.harness.zygote import Zygote, as_subprocess
 
 
 def run(*arguments: str) -> subprocess.CompletedProcess[str]:

@@ -5,7 +5,7 @@ import time
 import pytest
 from safetensors.numpy import load_file
 
-from tests.support.daemon import wait_until
+from scripts.harness.daemon import wait_until
 from tests.support.deployment import deploy
 
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from tests.support.cluster import Cluster
-from tests.support.zygote import Zygote
+from scripts.harness.cluster import Cluster
+from scripts.harness.zygote import Zygote
 
 
 def test_a_node_with_another_interval_is_told(node_zygote: Zygote) -> None:

@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.cluster import Cluster
-from tests.support.daemon import Daemon, RunDirs, look_for, wait_until
-from tests.support.redis_server import free_port
-from tests.support.zygote import Zygote
+from scripts.harness.cluster import Cluster
+from scripts.harness.daemon import Daemon, RunDirs, look_for, wait_until
+from scripts.harness.redis_server import free_port
+from scripts.harness.zygote import Zygote
 
 pytest.importorskip("torch")
 
@@ -37,7 +37,7 @@ def torchrun(cluster: Cluster, out: Path, *arguments: str) -> Iterator[list[subp
             command = [
                 sys.executable, "-m", "torch.distributed.run", "--nnodes=2", "--nproc-per-node=1", "--max-restarts=4",
                 "--rdzv-backend=c10d", f"--rdzv-endpoint=127.0.0.1:{port}", "--rdzv-id=test", "--monitor-interval=0.1",
-                "-m", "tests.support.torchrun_job", f"--steps={STEPS}", f"--out={out}", *arguments,
+                "-m", "tests.support.programs.torchrun_job", f"--steps={STEPS}", f"--out={out}", *arguments,
             ]  # fmt: skip
             environ = {**node.dirs.environ(), **ENVIRON}
             with (node.dirs.base / f"torchrun-{name}.log").open("wb") as log:
@@ -63,7 +63,7 @@ def losses(out: Path, rank: int) -> dict[int, str]:
 def test_torchrun_restarts_a_job_of_two_nodes(node_zygote: Zygote, tmp_path: Path) -> None:
     """A rank dies while the other waits for it in a collective, then the other one in its update, two steps later: no
     step that both had finished is lost. The variables that count restarts say nothing that could be trusted."""
-    from tests.support.torchrun_job import uninterrupted
+    from tests.support.programs.torchrun_job import uninterrupted
 
     kills = ["--replicas", "--kill=1:7:collective", "--kill=0:9:optimizer"]
     with Cluster(2, zygote=node_zygote) as cluster, torchrun(cluster, tmp_path, *kills) as agents:
@@ -77,7 +77,7 @@ def test_torchrun_restarts_a_job_of_two_nodes(node_zygote: Zygote, tmp_path: Pat
 def test_torchrun_that_is_told_to_end_brings_the_newest_step_to_safety(run_dirs: RunDirs, tmp_path: Path) -> None:
     """As a scheduler does it that takes the node away. Both ranks wait for what never comes."""
     options = {"steps": 9, "job": "ended", "arrays": 2, "elements": 1000, "replicas": True, "stuck_at": 5}
-    program = "from tests.support.numpy_trainer import main; main()"
+    program = "from scripts.harness.numpy_trainer import main; main()"
     command = [
         sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2", "--no-python",
         sys.executable, "-c", program, json.dumps(options),

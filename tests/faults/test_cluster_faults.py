@@ -20,19 +20,19 @@ from pathlib import Path
 
 import pytest
 
-from baftd.daemon.job import RESEND_AFTER
+from baftd.daemon.job.local_job import RESEND_AFTER
 from baftd.errors import TryAgain
 from baftd.memory.header import SlotHeader, SlotState
 from baftd.memory.slot_file import IMAGE_OFFSET
+from scripts.harness.cluster import PATIENCE, Cluster, Node, Start
+from scripts.harness.daemon import look_for, wait_until
+from scripts.harness.numpy_trainer import ARRAYS, ELEMENTS, TrainerProcess
+from scripts.harness.zygote import Zygote
 from tests.faults.test_kill_matrix import SEED
 from tests.peers.test_transfer import test_a_flipped_bit_is_noticed_and_the_chunk_sent_again as flip_on_the_wire
-from tests.support.cluster import PATIENCE, Cluster, Node, Start
-from tests.support.daemon import look_for, wait_until
+from tests.support.fakes.wire_rank import WireRank
 from tests.support.fault_table import Row
-from tests.support.numpy_trainer import ARRAYS, ELEMENTS, TrainerProcess
 from tests.support.tmpfs import small_tmpfs
-from tests.support.wire_rank import WireRank
-from tests.support.zygote import Zygote
 
 FOREVER = 1_000_000
 HOLD = 80
@@ -301,7 +301,7 @@ def test_a_rank_dies_that_has_met_another_daemon_while_it_loaded(node_zygote: Zy
     with Cluster(2, zygote=node_zygote) as cluster:
         other = cluster["node-b"]
         script = node_zygote.start(
-            "tests.support.wire_rank", [str(other.dirs.socket), "1", "2", "1" * 32], env=other.dirs.environ(),
+            "tests.support.fakes.wire_rank", [str(other.dirs.socket), "1", "2", "1" * 32], env=other.dirs.environ(),
             cwd=other.dirs.base, stdin=subprocess.PIPE, stdout=subprocess.PIPE,
         )  # fmt: skip
         rank = WireRank(cluster["node-a"].dirs, 0, 2, "1" * 32)

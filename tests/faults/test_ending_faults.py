@@ -12,11 +12,11 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 
 from baftd.memory.control import ControlPage
+from scripts.harness.cluster import Cluster
+from scripts.harness.daemon import look_for, wait_until
+from scripts.harness.zygote import Zygote
 from tests.faults.test_cluster_faults import PLACES
-from tests.support.cluster import Cluster
-from tests.support.daemon import look_for, wait_until
 from tests.support.fault_table import Row
-from tests.support.zygote import Zygote
 
 STEP = 5
 """All ranks have finished it, and none the next one."""

@@ -16,9 +16,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.daemon import Daemon, RunDirs, look_for, wait_until
-from tests.support.numpy_trainer import TrainerProcess, state_digest
-from tests.support.zygote import Zygote
+from scripts.harness.daemon import Daemon, RunDirs, look_for, wait_until
+from scripts.harness.numpy_trainer import TrainerProcess, state_digest
+from scripts.harness.zygote import Zygote
 
 STEPS = 8
 

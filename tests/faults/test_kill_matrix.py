@@ -20,10 +20,10 @@ from subprocess import TimeoutExpired
 
 import pytest
 
-from tests.support.daemon import Daemon, RunDirs, look_for, wait_until
-from tests.support.faulty_daemon import FaultyDaemon
-from tests.support.numpy_trainer import ARRAYS, TrainerProcess, state_digest
-from tests.support.zygote import Zygote
+from scripts.harness.daemon import Daemon, RunDirs, look_for, wait_until
+from scripts.harness.numpy_trainer import ARRAYS, TrainerProcess, state_digest
+from scripts.harness.zygote import Zygote
+from tests.support.fakes.faulty_daemon import FaultyDaemon
 
 STEPS = 5
 """Of the run that is interrupted; durable at steps 2 and 4."""

@@ -11,13 +11,13 @@ from collections.abc import Iterator
 
 import pytest
 
+from scripts.harness.cluster import PATIENCE, Cluster
+from scripts.harness.daemon import wait_until
+from scripts.harness.zygote import Zygote
 from tests.faults.test_cluster_faults import FOREVER, HOLD, PLACES, TRAINING, in_any_order
-from tests.support.bad_wire import BadWire
-from tests.support.cluster import PATIENCE, Cluster
-from tests.support.daemon import wait_until
+from tests.support.fakes.faulty_proxy import BadWire
 from tests.support.fault_table import Row
 from tests.support.object_server import ObjectServer
-from tests.support.zygote import Zygote
 
 ENDING = "the job ends"
 

@@ -15,7 +15,10 @@ from pathlib import Path
 import msgpack
 import pytest
 
-from baftd.checkpoint.facts import ShardFacts
+from baftd.checkpoint.model.metadata import ShardFacts
+from scripts.harness.cluster import PATIENCE, Cluster, Start
+from scripts.harness.daemon import look_for, wait_until
+from scripts.harness.zygote import Zygote
 from tests.faults import test_cluster_faults, test_ending_faults, test_object_faults
 from tests.faults.test_cluster_faults import (
     FETCHING,
@@ -28,11 +31,8 @@ from tests.faults.test_cluster_faults import (
     flip_bit,
     in_any_order,
 )
-from tests.support.cluster import PATIENCE, Cluster, Start
-from tests.support.daemon import look_for, wait_until
 from tests.support.fault_table import Row, listed
 from tests.support.tmpfs import small_tmpfs
-from tests.support.zygote import Zygote
 
 COPYING = "copies are made"
 
@@ -68,7 +68,7 @@ LIES = {
     "a keeper of copies sends other bytes": "sends other bytes",
     "a bit flips in a copy": "",
 }
-"""What the daemon is told to do, if it is to lie: see `tests.support.lying_daemon`."""
+"""What the daemon is told to do, if it is to lie: see `tests.support.fakes.lying_daemon`."""
 
 NODES = {
     "two nodes with each other's copies die": 2,
@@ -262,7 +262,7 @@ def test_a_keeper_lies(node_zygote: Zygote, rows: list[Row], fault: str, copies:
     settings = {"node_lease": "1 s", "durable_every": "20 steps", "copies": str(copies)}
     cluster = Cluster(copies + 1, zygote=node_zygote, **settings)
     if lie := LIES[fault]:
-        cluster["node-b"].daemon.command = ["tests.support.lying_daemon", lie]
+        cluster["node-b"].daemon.command = ["tests.support.fakes.lying_daemon", lie]
     with cluster:
         places = list(cluster.nodes)
         start = cluster.launch(places, steps=FOREVER, pause=0.02, tell=True)

@@ -9,10 +9,10 @@ import signal
 
 import pytest
 
-from tests.support.cluster import Cluster
-from tests.support.daemon import wait_until
-from tests.support.numpy_trainer import TrainerProcess, state_digest
-from tests.support.zygote import Zygote
+from scripts.harness.cluster import Cluster
+from scripts.harness.daemon import wait_until
+from scripts.harness.numpy_trainer import TrainerProcess, state_digest
+from scripts.harness.zygote import Zygote
 
 ELEMENTS = 200_000
 """Of each of four arrays: 6.4 MB, some seconds on a slow link."""

@@ -17,10 +17,10 @@ from typing import Any
 
 import pytest
 
+from scripts.harness.daemon import ROOT, Daemon, RunDirs, look_for, wait_until
+from scripts.harness.zygote import Forked, Zygote
 from tests.faults.test_kill_matrix import PATIENCE, SEED, every_point, sample
-from tests.support.daemon import ROOT, Daemon, RunDirs, look_for, wait_until
-from tests.support.faulty_daemon import FaultyDaemon
-from tests.support.zygote import Forked, Zygote
+from tests.support.fakes.faulty_daemon import FaultyDaemon
 
 SETTINGS = {"durable_every": "2 steps", "durable_keep": "2", "rendezvous_timeout": "3 s"}
 SAMPLED = {"journal": 5, "storage": 2}
@@ -42,7 +42,7 @@ class Ranks:
             log = self._stack.enter_context((dirs.base / f"rank-{incarnation}-{rank}.log").open("ab"))
             self.processes.append(
                 zygote.start(
-                    "tests.support.array_job",
+                    "tests.support.programs.array_job",
                     arguments,
                     env=env,
                     cwd=ROOT,

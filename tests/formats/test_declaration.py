@@ -11,8 +11,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from baftd.checkpoint.layout import Layout
-from baftd.checkpoint.ranges import whole
+from baftd.checkpoint.sharding.layout import Layout
+from baftd.checkpoint.sharding.ranges import whole
 from baftd.errors import LayoutError, UsageError
 from baftd.formats.declaration import parse_declaration
 from baftd.formats.declared_layout import layout_from_declaration

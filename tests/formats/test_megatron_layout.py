@@ -14,11 +14,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from baftd.checkpoint.layout import Layout
-from baftd.checkpoint.mesh import ParallelDescription
-from baftd.checkpoint.ranges import Box, whole
-from baftd.checkpoint.savers import coverage_problem, divide, everyone
-from baftd.cli.plan_sources import whole_numbers
+from baftd.checkpoint.planning.assignment import coverage_problem, divide, everyone
+from baftd.checkpoint.sharding.layout import Layout
+from baftd.checkpoint.sharding.mesh import ParallelDescription
+from baftd.checkpoint.sharding.ranges import Box, whole
+from baftd.cli.plan.sources import whole_numbers
 from baftd.errors import UsageError
 from baftd.formats.megatron import flat_parts, megatron_layout, stage_runs
 from baftd.formats.presets import PRESETS, preset

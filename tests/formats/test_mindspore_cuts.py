@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from baftd.checkpoint.layout import LayoutBuilder
+from baftd.checkpoint.sharding.layout import LayoutBuilder
 from baftd.errors import LayoutError
 from baftd.formats.mindspore_cuts import Cut, coordinates
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from baftd.checkpoint.layout import Layout
+from baftd.checkpoint.sharding.layout import Layout
 from baftd.formats.mindspore_groups import parse_groups
 from baftd.formats.mindspore_layout import (
     layout_from_merged_strategy,

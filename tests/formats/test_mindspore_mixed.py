@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from baftd.checkpoint.layout import Layout
+from baftd.checkpoint.sharding.layout import Layout
 from baftd.errors import FormatError, LayoutError
 from baftd.formats.mindspore_layout import (
     layout_from_merged_strategy,

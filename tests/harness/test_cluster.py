@@ -8,9 +8,9 @@ import pytest
 
 from baftd.errors import Unreachable
 from baftd.wire.messages import StatusRequest
-from tests.support.cluster import Cluster
-from tests.support.daemon import look_for
-from tests.support.zygote import Zygote
+from scripts.harness.cluster import Cluster
+from scripts.harness.daemon import look_for
+from scripts.harness.zygote import Zygote
 
 
 @pytest.mark.parametrize("network", [False, True], ids=["loopback", "network"])

@@ -8,10 +8,10 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.support.daemon import ROOT
-from tests.support.namespaces import Place, new_clocks
-from tests.support.network import Network, needs_namespaces
-from tests.support.zygote import Forked, Zygote
+from scripts.harness.daemon import ROOT
+from scripts.harness.namespaces import Place, new_clocks
+from scripts.harness.network import Network, needs_namespaces
+from scripts.harness.zygote import Forked, Zygote
 
 HOSTS = ("a", "b", "c")
 

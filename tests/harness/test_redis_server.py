@@ -7,7 +7,7 @@ import time
 import pytest
 import redis
 
-from tests.support.redis_server import RedisServer
+from scripts.harness.redis_server import RedisServer
 
 
 def test_a_restart_keeps_the_data_or_loses_it() -> None:

@@ -7,7 +7,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.support.daemon import ROOT
+from scripts.harness.daemon import ROOT
 
 PROGRAM = """
 import random, numpy, unrelated

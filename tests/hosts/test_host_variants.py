@@ -18,9 +18,9 @@ import pytest
 
 from baftd import syscalls
 from baftd.peers import tls
-from baftd.storage.directory import DirectoryTier
-from baftd.storage.files import OsFiles
-from tests.support.daemon import Daemon, RunDirs
+from baftd.storage.filesystem.tier import DirectoryTier
+from baftd.storage.io.file_ops import OsFiles
+from scripts.harness.daemon import Daemon, RunDirs
 from tests.support.images import default_entries, make_slot, save
 
 # The attributes that conda-forge's Python 3.10 and 3.11 lack in these modules.

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from baftd.cli.checks import check_login
-from baftd.cli.logind import LogoutPolicy
+from baftd.cli.doctor.host import check_login
+from baftd.cli.doctor.logind import LogoutPolicy
 
 UID = 4_000_000
 MAIN = "etc/systemd/logind.conf"

@@ -4,8 +4,8 @@ import errno
 
 import pytest
 
-from baftd.storage.files import OsFiles
-from baftd.storage.making import make_job
+from baftd.storage.io.file_ops import OsFiles
+from baftd.storage.io.mkdir import make_job
 
 
 class RootFails(OsFiles):

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from baftd.errors import Degraded, UsageError
-from baftd.storage.object_leftovers import S3Uploads
-from baftd.storage.object_requests import ObjectStoreAt
+from baftd.storage.objectstore.client import ObjectStoreAt
+from baftd.storage.objectstore.multipart_gc import S3Uploads
 from tests.support.object_server import ObjectServer
 
 obstore = pytest.importorskip("obstore")

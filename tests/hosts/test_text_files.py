@@ -7,15 +7,15 @@ from pathlib import Path
 
 import pytest
 
-from baftd.cli.plan_sources import _shapes, layout_file
+from baftd.cli.plan.sources import _shapes, layout_file
 from baftd.coordination.redis_link import Address
 from baftd.errors import BaftError, UsageError
 from baftd.formats.mindspore_strategy import parse_strategy
 from baftd.formats.step_trace import parse_step_trace
 from baftd.settings import load_settings
-from baftd.storage.object_keys import Keys, find_keys, find_region
+from baftd.storage.objectstore.credentials import Keys, find_keys, find_region
 from baftd.wire.keys import load_keys, read_allowed
-from tests.support.daemon import ROOT
+from scripts.harness.daemon import ROOT
 
 KEY = "5a" * 32
 REDIS = "rediss://127.0.0.1"

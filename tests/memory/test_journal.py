@@ -15,7 +15,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from baftd.checkpoint.framing import encode_record
+from baftd.checkpoint.serialization.framing import encode_record
 from baftd.errors import BaftError, FormatError, NoRoom
 from baftd.memory.journal import FileOps, Journal, read_journal
 from tests.support.tmpfs import small_tmpfs

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from baftd.checkpoint.facts import EpochFacts, Held, ShardFacts, Source, Tier, newer_incarnation
-from baftd.checkpoint.framing import encode_record
-from baftd.checkpoint.identity import CheckpointId, Token
+from baftd.checkpoint.model.ids import CheckpointId, Token
+from baftd.checkpoint.model.metadata import EpochFacts, Held, ShardFacts, Source, Tier, newer_incarnation
+from baftd.checkpoint.serialization.framing import encode_record
 from baftd.errors import FormatError, UsageError
 from baftd.memory import journal as journal_module
 from baftd.memory.arena import ArenaRoot

@@ -19,8 +19,8 @@ import numpy as np
 import pytest
 import xxhash
 
-from baftd.checkpoint.identity import Token
-from baftd.checkpoint.shard import Chunk
+from baftd.checkpoint.model.ids import Token
+from baftd.checkpoint.serialization.shard import Chunk
 from baftd.errors import FormatError, NoRoom, UsageError
 from baftd.memory import slot_file
 from baftd.memory.header import NO_DIGEST, SlotHeader, SlotState

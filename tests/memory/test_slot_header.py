@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from baftd.checkpoint.identity import CheckpointId, Token
+from baftd.checkpoint.model.ids import CheckpointId, Token
 from baftd.errors import FormatError, UsageError
 from baftd.memory.header import (
     CHECKSUM_OFFSET,

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.support.fake_device import built
+from tests.support.fakes.device import built
 from tests.support.rank_launch import Launcher
 
 

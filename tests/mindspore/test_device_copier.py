@@ -11,10 +11,10 @@ from itertools import count
 
 import pytest
 
-from baft_client.windows import NO_LIMIT
+from baft_client.windows.tracker import NO_LIMIT
 from baft_mindspore import _device
 from baftd.errors import Degraded
-from tests.support.fake_device import FACES, PIECE, SIZES, TOTAL, Model, used_rightly
+from tests.support.fakes.device import FACES, PIECE, SIZES, TOTAL, Model, used_rightly
 
 SEEDS = range(8)
 

@@ -13,7 +13,7 @@ import pytest
 from baft_mindspore._ascend import AscendRuntime
 from baft_mindspore._gpu import CudaRuntime
 from baftd.errors import Degraded
-from tests.support.fake_device import FACES, Model, built, used_rightly
+from tests.support.fakes.device import FACES, Model, built, used_rightly
 
 ORDER = [
     "stream", "allocate",

@@ -6,13 +6,13 @@ from collections import Counter
 
 import pytest
 
-from baft_client.load_engine import load_engine
-from baft_client.restore import RestoredImage
+from baft_client.engine.factory import load_engine
+from baft_client.restore.shard_reader import RestoredImage
 from baft_client.source import OutcomeKind
 from baft_mindspore._ascend import AscendRuntime
 from baft_mindspore._device import StreamCopier
-from tests.support.fake_device import FakeDevice
-from tests.support.scripted_daemon import ScriptedDaemon
+from tests.support.fakes.device import FakeDevice
+from tests.support.fakes.scripted_daemon import ScriptedDaemon
 from tests.support.trainer import Trainer, places
 
 

@@ -16,7 +16,7 @@ from baft_mindspore._ascend import AscendRuntime
 from baft_mindspore._gpu import CudaRuntime
 from baft_mindspore._transport import Launched, Span, transport_for
 from baftd.errors import Degraded, UsageError
-from tests.support.fake_device import Model
+from tests.support.fakes.device import Model
 
 
 def test_on_cpu_the_session_copies_by_pointer() -> None:

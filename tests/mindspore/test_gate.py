@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.daemon import Daemon
+from scripts.harness.daemon import Daemon
 from tests.support.rank_launch import Launcher
 
 STEPS = 12

@@ -9,11 +9,11 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from baftd.checkpoint.shard import TensorEntry
-from baftd.cli import export_mindspore as exporter
-from baftd.cli.export_mindspore import export_mindspore
-from baftd.storage.directory import DirectoryTier
-from baftd.storage.image_files import ImageSource, durable_images
+from baftd.checkpoint.serialization.shard import TensorEntry
+from baftd.convert.mindspore import exporter
+from baftd.convert.mindspore.exporter import export_mindspore
+from baftd.convert.shard_files import ImageSource, durable_images
+from baftd.storage.filesystem.tier import DirectoryTier
 from tests.support.images import make_slot, save
 from tests.support.mindspore_samples import sample
 from tests.support.mindspore_saved import held, read_back, save_job, wholes
@@ -90,9 +90,9 @@ ODD = {
 
 def test_all_types_go_both_ways(tmp_path: Path, mindspore: MindSporeTools, monkeypatch: pytest.MonkeyPatch) -> None:
     """What MindSpore saved is read, and written again so that MindSpore loads the same, also in several records."""
-    from baftd.checkpoint.identity import CheckpointId
-    from baftd.cli.import_mindspore import opened_checkpoints, shards_of
-    from baftd.storage.importing import import_checkpoint
+    from baftd.checkpoint.model.ids import CheckpointId
+    from baftd.convert.importer import import_checkpoint
+    from baftd.convert.mindspore.importer import opened_checkpoints, shards_of
     from tests.support.images import token
 
     monkeypatch.setattr(exporter, "RECORD_BYTES", 8)

@@ -7,13 +7,15 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.daemon import ROOT, Daemon
+from scripts.harness.daemon import ROOT, Daemon
 from tests.support.rank_launch import Launcher
 
 CHECKS = [
     (program, name)
     for program in ("mindspore_checks", "mindspore_train_checks", "mindspore_data_checks", "mindspore_state_checks")
-    for name in re.findall(r"^def check_(\w+)", (ROOT / f"tests/support/{program}.py").read_text(), re.MULTILINE)
+    for name in re.findall(
+        r"^def check_(\w+)", (ROOT / f"tests/support/programs/{program}.py").read_text(), re.MULTILINE
+    )
 ]
 
 

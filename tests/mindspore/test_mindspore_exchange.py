@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.daemon import ROOT, Daemon
+from scripts.harness.daemon import ROOT, Daemon
 from tests.support.rank_launch import Launcher, losses, weights
 
 

@@ -9,12 +9,12 @@ import pytest
 
 pytest.importorskip("mindspore")
 
-from baft_client.snapshotting import ScheduleSaid
+from baft_client.snapshot.controller import ScheduleSaid
 from baft_mindspore._layout import Parts, parts_of
 from baft_mindspore._parallel import Parallel
 from baft_mindspore._schedule import idle_of_profile, schedule_of
-from baftd.checkpoint.layout import Layout
-from baftd.daemon.said_schedules import schedules_of
+from baftd.checkpoint.sharding.layout import Layout
+from baftd.daemon.scheduling.schedules import schedules_of
 from baftd.errors import FormatError, LayoutError, UsageError
 from baftd.formats.mindspore_layout import layout_from_parameter_layouts, layout_from_strategy_files
 from tests.formats.test_mindspore_rank import parts

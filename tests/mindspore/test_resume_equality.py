@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.daemon import Daemon
+from scripts.harness.daemon import Daemon
 from tests.support.rank_launch import Ended, Launcher, losses, weights
 
 STEPS, KILLED = 18, 13

@@ -9,7 +9,7 @@ from types import ModuleType
 import pytest
 
 from baftd.errors import UsageError
-from tests.support.daemon import ROOT
+from scripts.harness.daemon import ROOT
 
 
 def versions() -> ModuleType:

@@ -16,8 +16,8 @@ from baftd.errors import TryAgain
 from baftd.peers import server
 from baftd.peers.fetch import fetch
 from baftd.peers.frames import HAS_ALL, REQUEST, Answer, hello
+from scripts.harness.daemon import wait_until
 from tests.support.bulk import Offering, Shard, offering, shard
-from tests.support.daemon import wait_until
 
 MIB = 1 << 20
 

@@ -15,8 +15,8 @@ from baftd.errors import Degraded, Unreachable
 from baftd.peers.fetch import fetch
 from baftd.peers.frames import MOST_ASKED, REQUEST, Answer, hello
 from baftd.peers.server import MOST_CALLERS, BulkServer
+from scripts.harness.daemon import wait_until
 from tests.support.bulk import HASTY, Offering, Shard, offering, shard
-from tests.support.daemon import wait_until
 
 MIB = 1 << 20
 

@@ -14,8 +14,8 @@ from baftd.errors import Degraded, ProtocolError, Unreachable, UsageError, Verif
 from baftd.peers import tls
 from baftd.peers.fetch import fetch
 from baftd.peers.server import MOST_CALLERS
+from scripts.harness.daemon import wait_until
 from tests.support.bulk import HASTY, Offering, Shard, Wire, offering, shard
-from tests.support.daemon import wait_until
 from tests.support.images import IMAGE_OFFSET
 
 MIB = 1 << 20

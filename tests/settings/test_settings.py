@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from baftd.checkpoint.identity import check_job_name
+from baftd.checkpoint.model.ids import check_job_name
 from baftd.errors import JobNameError, SettingsError
 from baftd.settings import SETTINGS, Every, Settings, load_settings
 

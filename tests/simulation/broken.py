@@ -9,14 +9,24 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from baftd.checkpoint.commit import JobCoordinator, Part
-from baftd.checkpoint.commit_cadence import CadenceAgreement
-from baftd.checkpoint.facts import Held, Inventory, JobView, Ready, Record, Report, RestoredRank, ShardFacts, Skipped
-from baftd.checkpoint.history import History
-from baftd.checkpoint.identity import CheckpointId, Token
-from baftd.checkpoint.node import NodeJob
-from baftd.checkpoint.recovery import RestorePlan, plan_restore
-from baftd.checkpoint.slots import Line, Reason, Slot, SlotState, SlotTable
+from baftd.checkpoint.commit.cadence import CadenceAgreement
+from baftd.checkpoint.commit.machine import JobCoordinator, Part
+from baftd.checkpoint.model.history import History
+from baftd.checkpoint.model.ids import CheckpointId, Token
+from baftd.checkpoint.model.metadata import (
+    Held,
+    Inventory,
+    JobView,
+    Ready,
+    Record,
+    Report,
+    RestoredRank,
+    ShardFacts,
+    Skipped,
+)
+from baftd.checkpoint.node.machine import NodeJob
+from baftd.checkpoint.node.slots import Line, Reason, Slot, SlotState, SlotTable
+from baftd.checkpoint.recovery.planner import RestorePlan, plan_restore
 from tests.simulation import broken_copies as copies
 from tests.simulation import broken_parity as parity
 from tests.simulation.cluster import Rules

@@ -9,13 +9,13 @@ from collections.abc import Collection, Mapping
 from dataclasses import replace
 from typing import Any
 
-from baftd.checkpoint.commit import JobCoordinator
-from baftd.checkpoint.copy_places import PLACES
-from baftd.checkpoint.facts import Inventory, JobView, Ready, Record, Report, Verdict
-from baftd.checkpoint.history import History
-from baftd.checkpoint.identity import CheckpointId, Copied, Token
-from baftd.checkpoint.node import NodeJob
-from baftd.checkpoint.slots import Line, Reason, Slot, SlotTable
+from baftd.checkpoint.commit.machine import JobCoordinator
+from baftd.checkpoint.model.history import History
+from baftd.checkpoint.model.ids import CheckpointId, Copied, Token
+from baftd.checkpoint.model.metadata import Inventory, JobView, Ready, Record, Report, Verdict
+from baftd.checkpoint.node.machine import NodeJob
+from baftd.checkpoint.node.slots import Line, Reason, Slot, SlotTable
+from baftd.checkpoint.redundancy.replica_buffers import PLACES
 
 __all__ = [
     "CopiedIsFree",

@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from functools import cached_property
 
-from baftd.checkpoint.identity import CheckpointId, Copied
-from baftd.checkpoint.parity import Parity
+from baftd.checkpoint.model.ids import CheckpointId, Copied
+from baftd.checkpoint.redundancy.parity import Parity
 from tests.simulation.grouping import Agreement
 
 __all__ = ["AnyParity", "AnyStep", "AtOnce", "any_start"]

@@ -7,10 +7,11 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from baftd.checkpoint import commit, orders
-from baftd.checkpoint.commit import CoordinatorInstruction, JobCoordinator, Policy
-from baftd.checkpoint.copy_places import are_left, place_for
-from baftd.checkpoint.facts import (
+from baftd.checkpoint.commit import machine as commit
+from baftd.checkpoint.commit.machine import CoordinatorInstruction, JobCoordinator, Policy
+from baftd.checkpoint.model.history import History
+from baftd.checkpoint.model.ids import CheckpointId, Token
+from baftd.checkpoint.model.metadata import (
     Answer,
     CadenceProposal,
     EpochFacts,
@@ -24,12 +25,12 @@ from baftd.checkpoint.facts import (
     is_lasting,
     next_incarnation,
 )
-from baftd.checkpoint.history import History
-from baftd.checkpoint.identity import CheckpointId, Token
-from baftd.checkpoint.node import NodeJob
-from baftd.checkpoint.orders import NodeInstruction
-from baftd.checkpoint.parity import Parity, counting
-from baftd.checkpoint.slots import HeaderFacts, SlotState
+from baftd.checkpoint.node import commands
+from baftd.checkpoint.node.commands import NodeInstruction
+from baftd.checkpoint.node.machine import NodeJob
+from baftd.checkpoint.node.slots import HeaderFacts, SlotState
+from baftd.checkpoint.redundancy.parity import Parity, counting
+from baftd.checkpoint.redundancy.replica_buffers import are_left, place_for
 from tests.simulation.copying import Copying
 from tests.simulation.grouping import Agreement, Grouping
 from tests.simulation.light import LightCopying
@@ -425,19 +426,19 @@ class SimNode:
                 sched.trace(self.name, show(order))
             _ORDERS[type(order)](self, order)
 
-    def _join(self, order: orders.SendJoin) -> None:
+    def _join(self, order: commands.SendJoin) -> None:
         self.tell("join", self.name, self.machine.incarnation, order.inventory)
 
-    def _report(self, order: orders.SendReport) -> None:
+    def _report(self, order: commands.SendReport) -> None:
         self.tell("report", order.report)
 
-    def _skip(self, order: orders.SendSkip) -> None:
+    def _skip(self, order: commands.SendSkip) -> None:
         self.tell("skip", order.skipped)
 
-    def _restored(self, order: orders.SendRestored) -> None:
+    def _restored(self, order: commands.SendRestored) -> None:
         self.tell("restored", order.restored)
 
-    def _persist_failed(self, order: orders.SendPersistFailed) -> None:
+    def _persist_failed(self, order: commands.SendPersistFailed) -> None:
         self.tell("durable_failed", order.token, order.step, order.rank, order.reason)
 
     def _to_process(self, order: Any) -> None:
@@ -445,29 +446,29 @@ class SimNode:
         if process is not None and process.alive and process.node is self:
             self.cluster.sched.at(0.01, process.hear, order, self.life)
 
-    def _free(self, order: orders.FreeSlot) -> None:
+    def _free(self, order: commands.FreeSlot) -> None:
         held = self.machine.slots[(order.rank, order.slot)]
         held.header = HeaderFacts(SlotState.FREE, order.generation)
 
-    def _remove(self, order: orders.RemoveSlot) -> None:
+    def _remove(self, order: commands.RemoveSlot) -> None:
         del self.machine.slots[(order.rank, order.slot)]
 
-    def _digest(self, order: orders.Digest) -> None:
+    def _digest(self, order: commands.Digest) -> None:
         self.cluster.sched.at(self.cluster.sched.rng.uniform(0.05, 0.4), self._digested, self.life, order)
 
-    def _digested(self, life: int, order: orders.Digest) -> None:
+    def _digested(self, life: int, order: commands.Digest) -> None:
         if life != self.life or self.core is None:
             return
         held = self.machine.slots[(order.rank, order.slot)]
         shard = order.shard.verified(digest(held.content), b"", order.shard.replicas)
         self.execute(self.core.digested(order.rank, order.slot, order.generation, shard))
 
-    def _persist(self, order: orders.StartPersist) -> None:
+    def _persist(self, order: commands.StartPersist) -> None:
         key = (self.name, order.rank, order.slot)
         self.cluster.oracle.reading[key] = order.generation
         self.cluster.sched.at(self.cluster.sched.rng.uniform(0.2, 2.5), self._persisted, self.life, order)
 
-    def _persisted(self, life: int, order: orders.StartPersist) -> None:
+    def _persisted(self, life: int, order: commands.StartPersist) -> None:
         cluster = self.cluster
         if life != self.life or self.core is None:
             return
@@ -483,13 +484,13 @@ class SimNode:
         else:
             self.execute(self.core.persist_failed(order.rank, shard.checkpoint, "disk full or fenced"))
 
-    def _copy(self, order: orders.StartCopies) -> None:
+    def _copy(self, order: commands.StartCopies) -> None:
         if not order.light:
             self.protector.start(order)
         elif self.light is not None:
             self.light.start(order)
 
-    def _copy_failed(self, order: orders.SendCopyFailed) -> None:
+    def _copy_failed(self, order: commands.SendCopyFailed) -> None:
         self.tell("copy_failed", order.token, order.step, order.rank, order.reason, order.pause)
 
     def _nothing(self, order: Any) -> None:
@@ -512,7 +513,7 @@ class SimNode:
                 machine.slots[(rank, slot)] = Bytes()
             ready = core.receive(rank, made or usable, made=made)
             self.execute(ready)
-            place = next((o for o in ready.announce if isinstance(o, orders.ReceiveSlot)), None)
+            place = next((o for o in ready.announce if isinstance(o, commands.ReceiveSlot)), None)
             if self.core is not core:
                 done("gone")
                 return
@@ -527,7 +528,7 @@ class SimNode:
     def _fetched(
         self,
         life: int,
-        place: orders.ReceiveSlot,
+        place: commands.ReceiveSlot,
         shard: ShardFacts,
         source: Source,
         done: Callable[[str], None],
@@ -560,26 +561,26 @@ class SimNode:
 
 
 _ORDERS: dict[type, Callable[[SimNode, Any], None]] = {
-    orders.SendJoin: SimNode._join,
-    orders.SendReport: SimNode._report,
-    orders.SendSkip: SimNode._skip,
-    orders.SendRestored: SimNode._restored,
-    orders.SendPersistFailed: SimNode._persist_failed,
-    orders.GrantSlot: SimNode._to_process,
-    orders.RefuseGrant: SimNode._nothing,
-    orders.TellCommitted: SimNode._to_process,
-    orders.TellCadence: SimNode._to_process,
-    orders.FenceWriter: SimNode._to_process,
-    orders.Refuse: SimNode._to_process,
-    orders.FreeSlot: SimNode._free,
-    orders.RemoveSlot: SimNode._remove,
-    orders.RemoveRank: SimNode._nothing,
-    orders.Digest: SimNode._digest,
-    orders.ReceiveSlot: SimNode._nothing,
-    orders.DropShard: SimNode._nothing,
-    orders.StartPersist: SimNode._persist,
-    orders.CancelPersist: SimNode._nothing,
-    orders.StartCopies: SimNode._copy,
-    orders.SendCopyFailed: SimNode._copy_failed,
-    orders.Superseded: SimNode._nothing,
+    commands.SendJoin: SimNode._join,
+    commands.SendReport: SimNode._report,
+    commands.SendSkip: SimNode._skip,
+    commands.SendRestored: SimNode._restored,
+    commands.SendPersistFailed: SimNode._persist_failed,
+    commands.GrantSlot: SimNode._to_process,
+    commands.RefuseGrant: SimNode._nothing,
+    commands.TellCommitted: SimNode._to_process,
+    commands.TellCadence: SimNode._to_process,
+    commands.FenceWriter: SimNode._to_process,
+    commands.Refuse: SimNode._to_process,
+    commands.FreeSlot: SimNode._free,
+    commands.RemoveSlot: SimNode._remove,
+    commands.RemoveRank: SimNode._nothing,
+    commands.Digest: SimNode._digest,
+    commands.ReceiveSlot: SimNode._nothing,
+    commands.DropShard: SimNode._nothing,
+    commands.StartPersist: SimNode._persist,
+    commands.CancelPersist: SimNode._nothing,
+    commands.StartCopies: SimNode._copy,
+    commands.SendCopyFailed: SimNode._copy_failed,
+    commands.Superseded: SimNode._nothing,
 }

@@ -6,11 +6,11 @@ from collections import deque
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
-from baftd.checkpoint.copy_places import PLACES
-from baftd.checkpoint.facts import Held, Inventory, ShardFacts, Source
-from baftd.checkpoint.identity import CheckpointId
-from baftd.checkpoint.orders import StartCopies
-from baftd.checkpoint.placement import Seat, keepers
+from baftd.checkpoint.model.ids import CheckpointId
+from baftd.checkpoint.model.metadata import Held, Inventory, ShardFacts, Source
+from baftd.checkpoint.node.commands import StartCopies
+from baftd.checkpoint.redundancy.placement import Seat, keepers
+from baftd.checkpoint.redundancy.replica_buffers import PLACES
 from tests.simulation.world import KeptCopy, digest
 
 if TYPE_CHECKING:

@@ -6,11 +6,11 @@ from collections import deque
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, NamedTuple
 
-from baftd.checkpoint.facts import Held, Inventory, ShardFacts, Source
-from baftd.checkpoint.identity import CheckpointId, Token
-from baftd.checkpoint.orders import StartCopies
-from baftd.checkpoint.parity import Parity
-from baftd.checkpoint.placement import Seat, grouped
+from baftd.checkpoint.model.ids import CheckpointId, Token
+from baftd.checkpoint.model.metadata import Held, Inventory, ShardFacts, Source
+from baftd.checkpoint.node.commands import StartCopies
+from baftd.checkpoint.redundancy.parity import Parity
+from baftd.checkpoint.redundancy.placement import Seat, grouped
 from tests.simulation.parity import chunked, folded
 from tests.simulation.world import Content, KeptParity, digest
 

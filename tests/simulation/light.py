@@ -5,10 +5,10 @@ from __future__ import annotations
 import random
 from typing import TYPE_CHECKING
 
-from baftd.checkpoint.copy_places import LIGHT_PLACES, place_for
-from baftd.checkpoint.facts import ShardFacts
-from baftd.checkpoint.identity import Token
-from baftd.checkpoint.orders import StartCopies
+from baftd.checkpoint.model.ids import Token
+from baftd.checkpoint.model.metadata import ShardFacts
+from baftd.checkpoint.node.commands import StartCopies
+from baftd.checkpoint.redundancy.replica_buffers import LIGHT_PLACES, place_for
 from tests.simulation.world import KeptCopy, digest
 
 if TYPE_CHECKING:

@@ -20,11 +20,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from baftd.checkpoint.facts import EpochFacts, JobView, ShardFacts, Writer
-from baftd.checkpoint.identity import CheckpointId, Copied, Token
-from baftd.checkpoint.rebuilding import Rebuilding
-from baftd.checkpoint.recovery import RestorePlan
-from baftd.checkpoint.slots import SlotState
+from baftd.checkpoint.model.ids import CheckpointId, Copied, Token
+from baftd.checkpoint.model.metadata import EpochFacts, JobView, ShardFacts, Writer
+from baftd.checkpoint.node.slots import SlotState
+from baftd.checkpoint.recovery.parity_sources import Rebuilding
+from baftd.checkpoint.recovery.planner import RestorePlan
 from tests.simulation.parity import rebuilt
 from tests.simulation.scheduler import Violation
 from tests.simulation.world import Content, DurableDirectory, KeptParity, Machine

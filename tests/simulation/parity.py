@@ -8,10 +8,10 @@ from functools import lru_cache
 from hashlib import shake_128
 from typing import TYPE_CHECKING
 
-from baftd.checkpoint.facts import ShardFacts, Source
-from baftd.checkpoint.parity import Chunked, Parity, Run
-from baftd.checkpoint.rebuilding import Rebuilding
-from baftd.checkpoint.shard import DIGEST_BYTES
+from baftd.checkpoint.model.metadata import ShardFacts, Source
+from baftd.checkpoint.recovery.parity_sources import Rebuilding
+from baftd.checkpoint.redundancy.parity import Chunked, Parity, Run
+from baftd.checkpoint.serialization.shard import DIGEST_BYTES
 from tests.simulation.world import Content, Machine
 
 if TYPE_CHECKING:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from dataclasses import dataclass, field
 
-from baftd.checkpoint.commit import Policy
+from baftd.checkpoint.commit.machine import Policy
 from tests.simulation.cluster import Cluster, Rules, SimCoordinator, SimNode
 from tests.simulation.oracle import Oracle
 from tests.simulation.scheduler import Scheduler, Violation

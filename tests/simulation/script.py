@@ -25,10 +25,11 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any
 
-from baftd.checkpoint import decisions, orders
-from baftd.checkpoint.commit import JobCoordinator, Policy
-from baftd.checkpoint.copy_places import place_for
-from baftd.checkpoint.facts import (
+from baftd.checkpoint.commit import events
+from baftd.checkpoint.commit.machine import JobCoordinator, Policy
+from baftd.checkpoint.model.history import History
+from baftd.checkpoint.model.ids import Token
+from baftd.checkpoint.model.metadata import (
     Answer,
     Held,
     Inventory,
@@ -40,12 +41,12 @@ from baftd.checkpoint.facts import (
     is_lasting,
     next_incarnation,
 )
-from baftd.checkpoint.history import History
-from baftd.checkpoint.identity import Token
-from baftd.checkpoint.node import NodeJob
-from baftd.checkpoint.placement import Seat, keepers
-from baftd.checkpoint.recovery import RestorePlan
-from baftd.checkpoint.slots import HeaderFacts, SlotState
+from baftd.checkpoint.node import commands
+from baftd.checkpoint.node.machine import NodeJob
+from baftd.checkpoint.node.slots import HeaderFacts, SlotState
+from baftd.checkpoint.recovery.planner import RestorePlan
+from baftd.checkpoint.redundancy.placement import Seat, keepers
+from baftd.checkpoint.redundancy.replica_buffers import place_for
 from baftd.errors import BaftError
 from tests.simulation.cluster import TIMED
 from tests.simulation.world import Bytes, DurableDirectory, KeptCopy, Machine, digest, grow
@@ -87,8 +88,8 @@ class Script:
         self.cores: dict[str, NodeJob] = {}
         self.ranks: dict[int, _Rank] = {}
         self.durable = DurableDirectory()
-        self.persists: list[tuple[str, orders.StartPersist]] = []
-        self.copying: dict[str, orders.StartCopies] = {}
+        self.persists: list[tuple[str, commands.StartPersist]] = []
+        self.copying: dict[str, commands.StartCopies] = {}
         self.deaf: set[str] = set()
         self.held: dict[str, list[tuple[Any, ...]]] = {}
         self.queue: deque[tuple[Callable[..., None], tuple[Any, ...]]] = deque()
@@ -403,31 +404,31 @@ class Script:
         if self.core is not None:
             self._execute(getattr(self.core, method)(*args, *((0.0,) if method in TIMED else ())))
 
-    def _execute(self, ready: Ready[decisions.CoordinatorInstruction]) -> None:
+    def _execute(self, ready: Ready[events.CoordinatorInstruction]) -> None:
         self.journal += ready.records
         for order in ready.announce:
             if isinstance(order, Answer):
                 self.queue.append((self._answered, (order,)))
-            elif isinstance(order, decisions.Publish):
+            elif isinstance(order, events.Publish):
                 for name in self.cores:
                     self.queue.append((self._viewed, (name, order.view)))
-            elif isinstance(order, decisions.Joined):
+            elif isinstance(order, events.Joined):
                 self.queue.append((self._joined, (order,)))
-            elif isinstance(order, decisions.NotJoined):
+            elif isinstance(order, events.NotJoined):
                 self._node(order.node, self.cores[order.node].not_joined())
-            elif isinstance(order, decisions.WriteManifest):
+            elif isinstance(order, events.WriteManifest):
                 assert self.core is not None
                 self.durable.commit(order.checkpoint, order.token, order.origin.world, self.core.history.line)
                 self._to_coordinator(order.node, "manifest_written", order.checkpoint)
-            elif isinstance(order, decisions.Committed):
+            elif isinstance(order, events.Committed):
                 self.said.append(f"coordinator: {order.checkpoint} is committed ({order.tier})")
-            elif isinstance(order, decisions.Dead):
+            elif isinstance(order, events.Dead):
                 self.said.append(f"coordinator: {order.checkpoint} is dead, rank {order.rank}: {order.reason}")
-            elif isinstance(order, decisions.Withdrawn):
+            elif isinstance(order, events.Withdrawn):
                 self.said.append(f"coordinator: {order.checkpoint} has lost ranks {order.ranks}: {order.reason}")
-            elif isinstance(order, decisions.GivenUp) and order.tier == "peer":
+            elif isinstance(order, events.GivenUp) and order.tier == "peer":
                 self.said.append(f"coordinator: {order.checkpoint} is not copied, rank {order.rank}: {order.reason}")
-            elif isinstance(order, decisions.Finished):
+            elif isinstance(order, events.Finished):
                 self.said.append(f"coordinator: finished at {order.checkpoint} ({order.tier})")
 
     def _answered(self, order: Answer) -> None:
@@ -441,58 +442,58 @@ class Script:
         if name in self.cores and name not in self.deaf:
             self._node(name, self.cores[name].take_view(view))
 
-    def _joined(self, order: decisions.Joined) -> None:
+    def _joined(self, order: events.Joined) -> None:
         if order.accepted and self.machines[order.node].incarnation == order.incarnation:
             self._node(order.node, self.cores[order.node].joined(order.view))
 
-    def _node(self, name: str, ready: Ready[orders.NodeInstruction]) -> None:
+    def _node(self, name: str, ready: Ready[commands.NodeInstruction]) -> None:
         machine = self.machines[name]
         for record in ready.records:
             (machine.manifest if is_lasting(record) else machine.journal).append(record)
         for order in ready.announce:
             self._carry_out(name, order)
 
-    def _carry_out(self, name: str, order: orders.NodeInstruction) -> None:
+    def _carry_out(self, name: str, order: commands.NodeInstruction) -> None:
         core, machine = self.cores[name], self.machines[name]
-        if isinstance(order, orders.SendJoin):
+        if isinstance(order, commands.SendJoin):
             self._to_coordinator(name, "join", name, machine.incarnation, order.inventory)
-        elif isinstance(order, orders.SendReport):
+        elif isinstance(order, commands.SendReport):
             self._to_coordinator(name, "report", order.report)
-        elif isinstance(order, orders.SendSkip):
+        elif isinstance(order, commands.SendSkip):
             self._to_coordinator(name, "skip", order.skipped)
-        elif isinstance(order, orders.SendRestored):
+        elif isinstance(order, commands.SendRestored):
             self._to_coordinator(name, "restored", order.restored)
-        elif isinstance(order, orders.SendPersistFailed):
+        elif isinstance(order, commands.SendPersistFailed):
             self._to_coordinator(name, "durable_failed", order.token, order.step, order.rank, order.reason)
-        elif isinstance(order, orders.StartCopies):
+        elif isinstance(order, commands.StartCopies):
             self.copying[name] = order
-        elif isinstance(order, orders.SendCopyFailed):
+        elif isinstance(order, commands.SendCopyFailed):
             self._to_coordinator(name, "copy_failed", order.token, order.step, order.rank, order.reason, order.pause)
-        elif isinstance(order, orders.GrantSlot):
+        elif isinstance(order, commands.GrantSlot):
             rank = self.ranks[order.rank]
             if rank.writer == order.writer and (order.slot, order.generation) not in rank.grants:
                 rank.grants.append((order.slot, order.generation))
-        elif isinstance(order, orders.RefuseGrant):
+        elif isinstance(order, commands.RefuseGrant):
             self.said.append(f"{name}: no grant for rank {order.rank}: {order.reason}")
-        elif isinstance(order, orders.FenceWriter):
+        elif isinstance(order, commands.FenceWriter):
             self.ranks[order.rank].fenced = True
             self.said.append(f"{name}: rank {order.rank} ({order.writer}) is fenced: {order.reason}")
-        elif isinstance(order, orders.FreeSlot):
+        elif isinstance(order, commands.FreeSlot):
             machine.slots[(order.rank, order.slot)].header = HeaderFacts(SlotState.FREE, order.generation)
             self.said.append(f"{name}: rank {order.rank} slot {order.slot} is free")
-        elif isinstance(order, orders.RemoveSlot):
+        elif isinstance(order, commands.RemoveSlot):
             del machine.slots[(order.rank, order.slot)]
-        elif isinstance(order, orders.Digest):
+        elif isinstance(order, commands.Digest):
             content = machine.slots[(order.rank, order.slot)].content
             shard = order.shard.verified(digest(content), b"", order.shard.replicas)
             self.said.append(f"{name}: rank {order.rank} step {shard.step} is taken from its header and digested")
             self._node(name, core.digested(order.rank, order.slot, order.generation, shard))
-        elif isinstance(order, orders.StartPersist):
+        elif isinstance(order, commands.StartPersist):
             self.persists.append((name, order))
             self.said.append(f"{name}: writes rank {order.rank} step {order.shard.step} to the durable tier")
-        elif isinstance(order, orders.CancelPersist):
+        elif isinstance(order, commands.CancelPersist):
             self.said.append(f"{name}: stops the durable write of rank {order.rank}, {order.checkpoint}")
-        elif isinstance(order, orders.DropShard):
+        elif isinstance(order, commands.DropShard):
             self.said.append(f"{name}: drops rank {order.rank}'s shard of {order.checkpoint}: {order.reason}")
 
     # ------------------------------------------------------------ processes
@@ -533,7 +534,7 @@ class Script:
             self._node(rank.node, core.lay_slots(rank.rank, range(self.slots)))
             ready = core.receive(rank.rank)
             self._node(rank.node, ready)
-            place = next(order for order in ready.announce if isinstance(order, orders.ReceiveSlot))
+            place = next(order for order in ready.announce if isinstance(order, commands.ReceiveSlot))
             held = machine.slots[(rank.rank, place.slot)]
             if source.source.tier == "memory":
                 key = (source.source.place["rank"], source.source.place["slot"])

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from baftd.checkpoint.facts import Inventory, JobView, ShardFacts
-from baftd.checkpoint.identity import CheckpointId, Token
+from baftd.checkpoint.model.ids import CheckpointId, Token
+from baftd.checkpoint.model.metadata import Inventory, JobView, ShardFacts
 from tests.simulation.world import shorten
 
 __all__ = ["show"]

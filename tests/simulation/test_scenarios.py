@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from baftd.checkpoint.facts import Ready
-from baftd.checkpoint.node_slots import NodeSlots
+from baftd.checkpoint.model.metadata import Ready
+from baftd.checkpoint.node.allocator import NodeSlots
 from tests.simulation.broken import NoIncarnation
 from tests.simulation.script import run_script
 

@@ -6,12 +6,12 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any
 
-from baftd.checkpoint import orders
-from baftd.checkpoint.facts import Cadence, Held, Inventory, ShardFacts, Writer
-from baftd.checkpoint.history import BadSource, EpochConflict
-from baftd.checkpoint.identity import CheckpointId, Token
-from baftd.checkpoint.recovery import RestorePlan
-from baftd.checkpoint.slots import HeaderFacts, SlotState
+from baftd.checkpoint.model.history import BadSource, EpochConflict
+from baftd.checkpoint.model.ids import CheckpointId, Token
+from baftd.checkpoint.model.metadata import Cadence, Held, Inventory, ShardFacts, Writer
+from baftd.checkpoint.node import commands
+from baftd.checkpoint.node.slots import HeaderFacts, SlotState
+from baftd.checkpoint.recovery.planner import RestorePlan
 from baftd.errors import BaftError, NothingRestorable, UsageError
 from tests.simulation.cluster import Cluster, SimNode
 from tests.simulation.world import Content, digest, grow, shorten
@@ -87,15 +87,15 @@ class Process:
         """A message of the daemon."""
         if not self.alive or life != self.node.life:
             return
-        if isinstance(order, orders.GrantSlot):
+        if isinstance(order, commands.GrantSlot):
             if order.generation > self.used.get(order.slot, 0) and (order.slot, order.generation) not in self.grants:
                 self.grants.append((order.slot, order.generation))
-        elif isinstance(order, orders.TellCommitted):
+        elif isinstance(order, commands.TellCommitted):
             if order.tier == "memory":
                 self.unanswered = [kept for kept in self.unanswered if kept[0] > order.step]
-        elif isinstance(order, orders.TellCadence):
+        elif isinstance(order, commands.TellCadence):
             self._take_cadence(order.cadence)
-        elif isinstance(order, orders.FenceWriter):
+        elif isinstance(order, commands.FenceWriter):
             self.fenced = True
             if self.cluster.sched.chance(0.7):
                 self.cluster.sched.at(self.cluster.sched.rng.uniform(0.0, 2.0), self.vanish)
@@ -136,7 +136,7 @@ class Process:
         if not self.grants:
             if self.cluster.copies and not self.cluster.policy.durable:
                 self.cluster.oracle.starves(self.rank, step, sched.now)
-            if self.cluster.plans.random() < 0.5:  # else the next one says it: see `baft_client.meeting`
+            if self.cluster.plans.random() < 0.5:  # else the next one says it: see `baft_client.snapshot.backoff`
                 self.say(step, "skip", self.rank, self.writer, self.token, step, "no slot")
             self.run.passed(self, step)
             return

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from baftd.checkpoint.facts import EpochFacts, Held, Inventory, Record, ShardFacts, Source
-from baftd.checkpoint.identity import CheckpointId, Token
-from baftd.checkpoint.parity import Parity
-from baftd.checkpoint.slots import HeaderFacts, SlotState
-from baftd.storage.interface import DurableCheckpoint
-from baftd.storage.retention import to_delete
+from baftd.checkpoint.model.ids import CheckpointId, Token
+from baftd.checkpoint.model.metadata import EpochFacts, Held, Inventory, Record, ShardFacts, Source
+from baftd.checkpoint.node.slots import HeaderFacts, SlotState
+from baftd.checkpoint.redundancy.parity import Parity
+from baftd.storage.base.interface import DurableCheckpoint
+from baftd.storage.base.retention import to_delete
 
 __all__ = [
     "FREE_HEADER",

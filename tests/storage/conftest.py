@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from baftd.storage.directory import DirectoryTier
-from baftd.storage.interface import Tier
-from baftd.storage.object_tier import ObjectTier
+from baftd.storage.base.interface import Tier
+from baftd.storage.filesystem.tier import DirectoryTier
+from baftd.storage.objectstore.tier import ObjectTier
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -18,17 +18,17 @@ from hypothesis import strategies as st
 from safetensors import safe_open
 from safetensors.numpy import load_file
 
-from baftd.checkpoint.shard import TensorEntry
+from baftd.checkpoint.serialization.shard import TensorEntry
+from baftd.convert import tensor_reader
+from baftd.convert.consolidate import Merged, Merger
+from baftd.convert.shard_files import ImageSource
+from baftd.convert.to_safetensors import ExportResult, export_images, export_safetensors
 from baftd.errors import NoRoom, UsageError, VerificationFailed
-from baftd.storage import tensor_blocks
-from baftd.storage.directory import DirectoryTier
-from baftd.storage.export import ExportResult, export_images, export_safetensors
-from baftd.storage.image_files import ImageSource
-from baftd.storage.merge import Merged, Merger
-from baftd.storage.names import Writer
-from tests.support.faulty_files import FaultyFiles
+from baftd.storage.base.paths import Writer
+from baftd.storage.filesystem.tier import DirectoryTier
+from tests.support.fakes.faulty_files import FaultyFiles
+from tests.support.fakes.memory_files import Killed, Op
 from tests.support.images import Slot, make_slot, save
-from tests.support.memory_files import Killed, Op
 
 Array = npt.NDArray[Any]
 Part = tuple[TensorEntry, bytes]
@@ -194,7 +194,7 @@ def test_foreign_types_tied_tensors_and_odd_strides(shm: Path, disk: Path) -> No
 
 
 def test_files_are_split_and_blocks_are_small(shm: Path, disk: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tensor_blocks, "_BLOCK", 1000)
+    monkeypatch.setattr(tensor_reader, "_BLOCK", 1000)
     tensors = {f"t{number}": random_array((40 + number, 13), seed=number) for number in range(9)}
     ranks = [
         [part(name, whole, (0, len(whole)), (6 * rank, 6 + 7 * rank)) for name, whole in tensors.items()]
@@ -213,7 +213,7 @@ def test_files_are_split_and_blocks_are_small(shm: Path, disk: Path, monkeypatch
 def test_nothing_is_named_when_a_slot_rotates(shm: Path, disk: Path) -> None:
     """From memory: an image that changes after it was verified is noticed before anything gets its name."""
     slot = make_slot(shm)
-    from baftd.checkpoint.shard import root_digest
+    from baftd.checkpoint.serialization.shard import root_digest
 
     source = ImageSource(0, str(slot.path), 4096, slot.length, root_digest(slot.digests, slot.length))
     assert export_images([source], disk / "good").tensors == 4
@@ -329,7 +329,7 @@ def test_any_cut_into_boxes_is_put_together_again(data: st.DataObject) -> None:
 
 
 def merge_boxes(shape: tuple[int, ...], boxes: Sequence[tuple[tuple[int, int], ...]]) -> tuple[list[Merged], list[str]]:
-    from baftd.checkpoint.image import parse_image_header, plan_image
+    from baftd.checkpoint.serialization.header import parse_image_header, plan_image
     from tests.support.images import token
 
     images = {}

@@ -14,11 +14,11 @@ from pathlib import Path
 import pytest
 
 from baftd.errors import BaftError, Degraded, NoRoom
-from baftd.storage.directory import DirectoryTier
-from baftd.storage.files import FileOps
-from tests.support.faulty_files import FaultyFiles
+from baftd.storage.filesystem.tier import DirectoryTier
+from baftd.storage.io.file_ops import FileOps
+from tests.support.fakes.faulty_files import FaultyFiles
+from tests.support.fakes.memory_files import Killed, Op
 from tests.support.images import Slot, make_slot, save, token
-from tests.support.memory_files import Killed, Op
 
 BLOCK = 16384
 
@@ -188,8 +188,8 @@ import sys
 from pathlib import Path
 sys.path[:0] = sys.argv[3].split(":")
 from tests.support.images import make_slot, save
-from tests.support.faulty_files import FaultyFiles
-from baftd.storage.directory import DirectoryTier
+from tests.support.fakes.faulty_files import FaultyFiles
+from baftd.storage.filesystem.tier import DirectoryTier
 slot = make_slot(Path(sys.argv[1]))
 ops = FaultyFiles()
 tier = DirectoryTier(sys.argv[2], node="n0", file_ops=ops, block=16384, threads=1, alive=lambda pid, start: False)

@@ -9,12 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from baftd.checkpoint.identity import Token
+from baftd.checkpoint.model.ids import Token
 from baftd.errors import Fenced
-from baftd.storage.directory import DirectoryTier
-from baftd.storage.files import OsFiles
-from baftd.storage.interface import ShardRecord
-from baftd.storage.names import (
+from baftd.storage.base.interface import ShardRecord
+from baftd.storage.base.paths import (
     Writer,
     checkpoint_of,
     fence_epoch,
@@ -24,8 +22,10 @@ from baftd.storage.names import (
     rank_of_manifest,
     shard_manifest_name,
 )
+from baftd.storage.filesystem.tier import DirectoryTier
+from baftd.storage.io.file_ops import OsFiles
+from tests.support.fakes.memory_files import Killed, MemoryFiles, Op
 from tests.support.images import PLAN, make_slot, token
-from tests.support.memory_files import Killed, MemoryFiles, Op
 
 
 def tier_on(files: MemoryFiles) -> DirectoryTier:

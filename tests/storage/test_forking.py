@@ -7,13 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from baftd.checkpoint.identity import CheckpointId
-from baftd.checkpoint.image import parse_image_header, plan_image
-from baftd.checkpoint.shard import TensorEntry
+from baftd.checkpoint.model.ids import CheckpointId
+from baftd.checkpoint.serialization.header import parse_image_header, plan_image
+from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.errors import TryAgain
-from baftd.storage.forking import copy_shard
-from baftd.storage.interface import BufferSink, Tier
-from baftd.storage.relocated import relocation_problem
+from baftd.storage.base.forking import copy_shard
+from baftd.storage.base.interface import BufferSink, Tier
+from baftd.storage.base.relocated import relocation_problem
 from tests.support.images import PLAN, make_slot, save, token
 
 CHECKPOINT = CheckpointId(1, 8)

@@ -11,12 +11,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from baftd.checkpoint.framing import encode_record
-from baftd.checkpoint.identity import CheckpointId
-from baftd.checkpoint.shard import CHUNK, root_digest
+from baftd.checkpoint.model.ids import CheckpointId
+from baftd.checkpoint.serialization.framing import encode_record
+from baftd.checkpoint.serialization.shard import CHUNK, root_digest
 from baftd.errors import FormatError, UsageError
-from baftd.storage.directory import DirectoryTier
-from baftd.storage.formats import (
+from baftd.storage.base.interface import BufferSink, ShardRecord
+from baftd.storage.base.manifests import (
     CheckpointManifest,
     FencePost,
     PartOfCheckpoint,
@@ -25,7 +25,7 @@ from baftd.storage.formats import (
     manifest_digest,
     pack_lengths,
 )
-from baftd.storage.interface import BufferSink, ShardRecord
+from baftd.storage.filesystem.tier import DirectoryTier
 from tests.support.images import make_slot, save, token
 
 digests_of_16 = st.binary(min_size=16, max_size=16)

@@ -12,12 +12,12 @@ from pathlib import Path
 
 import pytest
 
-from baftd.checkpoint.shard import TensorEntry
+from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.errors import Degraded, Fenced, UsageError, VerificationFailed
-from baftd.storage import object_download, object_requests, object_upload
-from baftd.storage.interface import BufferSink
-from baftd.storage.object_tier import ObjectTier
-from tests.support.bad_wire import BadWire
+from baftd.storage.base.interface import BufferSink
+from baftd.storage.objectstore import client, download, upload
+from baftd.storage.objectstore.tier import ObjectTier
+from tests.support.fakes.faulty_proxy import BadWire
 from tests.support.images import PLAN, Slot, make_slot, save, token
 from tests.support.object_server import KEYS, ObjectServer
 
@@ -27,9 +27,9 @@ LARGE = 12 << 20
 
 @pytest.fixture
 def small_parts(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(object_upload, "PART", 5 << 20)
-    monkeypatch.setattr(object_upload, "AT_ONCE", 1)
-    monkeypatch.setattr(object_download, "AT_ONCE", 1)
+    monkeypatch.setattr(upload, "PART", 5 << 20)
+    monkeypatch.setattr(upload, "AT_ONCE", 1)
+    monkeypatch.setattr(download, "AT_ONCE", 1)
 
 
 @pytest.fixture
@@ -59,7 +59,7 @@ def test_a_connection_that_breaks_in_a_part_costs_nothing(
 def test_a_store_that_hangs_is_given_up(
     wire: BadWire, object_server: ObjectServer, shm: Path, small_parts: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(object_requests, "PATIENCE", 1.0)
+    monkeypatch.setattr(client, "PATIENCE", 1.0)
     tier = ObjectTier(object_server.fresh_url(), node="n0", endpoint=wire.endpoint, timeout=2.0)
     slot = large(shm)
 
@@ -253,7 +253,7 @@ def test_a_long_listing_may_take_as_long_as_it_goes_on(tmp_path: Path, monkeypat
             await asyncio.sleep(pause)
             yield [{"path": f"{prefix}{page}", "size": page, "e_tag": None}]
 
-    store = object_requests.ObjectStoreAt(f"file://{tmp_path}", clock=time.monotonic, patience=1.0)
+    store = client.ObjectStoreAt(f"file://{tmp_path}", clock=time.monotonic, patience=1.0)
     monkeypatch.setattr(obstore, "list", listing)
     assert list(store.below("gpt/")) == [str(page) for page in range(pages)]
     pause = 3.0

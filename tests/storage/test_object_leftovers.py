@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from baftd.storage.object_keys import Keys, find_keys, find_region
-from baftd.storage.object_leftovers import sign
-from baftd.storage.object_tier import ObjectTier
+from baftd.storage.objectstore.credentials import Keys, find_keys, find_region
+from baftd.storage.objectstore.multipart_gc import sign
+from baftd.storage.objectstore.tier import ObjectTier
 from tests.support.images import make_slot, save, token
 from tests.support.object_server import ObjectServer
 

@@ -10,18 +10,18 @@ from typing import Any, cast
 
 import pytest
 
-from baftd.checkpoint.commit import Part, WriteManifest
-from baftd.checkpoint.facts import EpochFacts
-from baftd.checkpoint.history import History
-from baftd.daemon.context import Context
-from baftd.daemon.durable_inventory import durable_inventory
-from baftd.daemon.naming import Naming, is_spread
-from baftd.daemon.workers import Workers
+from baftd.checkpoint.commit.machine import Part, WriteManifest
+from baftd.checkpoint.model.history import History
+from baftd.checkpoint.model.metadata import EpochFacts
+from baftd.convert.shard_files import durable_images
+from baftd.daemon.durable.finalize import Naming, is_spread
+from baftd.daemon.durable.inventory import durable_inventory
+from baftd.daemon.runtime.context import Context
+from baftd.daemon.runtime.workers import Workers
 from baftd.errors import Degraded, Unreachable, UsageError, VerificationFailed
-from baftd.storage.directory import DirectoryTier
-from baftd.storage.identity import STORE_CARD, store_identity
-from baftd.storage.image_files import durable_images
-from baftd.storage.interface import BufferSink
+from baftd.storage.base.interface import BufferSink
+from baftd.storage.filesystem.store_id import STORE_CARD, store_identity
+from baftd.storage.filesystem.tier import DirectoryTier
 from baftd.wire.messages import Ack
 from tests.support.images import PLAN, Slot, make_slot
 

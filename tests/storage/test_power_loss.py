@@ -10,13 +10,13 @@ from pathlib import Path
 import pytest
 import xxhash
 
-from baftd.checkpoint.identity import CheckpointId
+from baftd.checkpoint.model.ids import CheckpointId
 from baftd.errors import FormatError, UsageError
-from baftd.storage.directory import DirectoryTier
-from baftd.storage.formats import CheckpointManifest, FencePost, ShardManifest
-from baftd.storage.interface import ShardRecord
+from baftd.storage.base.interface import ShardRecord
+from baftd.storage.base.manifests import CheckpointManifest, FencePost, ShardManifest
+from baftd.storage.filesystem.tier import DirectoryTier
+from tests.support.fakes.memory_files import Killed, MemoryFiles, Op
 from tests.support.images import PLAN, Slot, make_slot, save, token
-from tests.support.memory_files import Killed, MemoryFiles, Op
 
 ROOT = "/data/ckpt"
 SMALL = 16384

@@ -8,10 +8,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from baftd.checkpoint.identity import CheckpointId
+from baftd.checkpoint.model.ids import CheckpointId
 from baftd.errors import UsageError
-from baftd.storage.interface import DurableCheckpoint
-from baftd.storage.retention import to_delete
+from baftd.storage.base.interface import DurableCheckpoint
+from baftd.storage.base.retention import to_delete
 
 State = Literal["complete", "incomplete", "damaged"]
 

@@ -11,14 +11,14 @@ from pathlib import Path
 import pytest
 
 from baftd.errors import TryAgain, VerificationFailed
-from baftd.storage.directory import DirectoryTier
-from baftd.storage.files import FileOps, OsFiles
-from baftd.storage.interface import BufferSink, ShardRecord
-from baftd.storage.names import trash_target
-from baftd.storage.presence import QUIET, RENEW
-from tests.support.faulty_files import FaultyFiles
+from baftd.storage.base.interface import BufferSink, ShardRecord
+from baftd.storage.base.paths import trash_target
+from baftd.storage.filesystem.leases import QUIET, RENEW
+from baftd.storage.filesystem.tier import DirectoryTier
+from baftd.storage.io.file_ops import FileOps, OsFiles
+from tests.support.fakes.faulty_files import FaultyFiles
+from tests.support.fakes.memory_files import Killed, Op
 from tests.support.images import PLAN, Slot, make_slot, save, token
-from tests.support.memory_files import Killed, Op
 from tests.support.turns import Turns
 
 

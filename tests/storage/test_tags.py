@@ -8,14 +8,14 @@ from pathlib import Path
 
 import pytest
 
-from baftd.checkpoint.identity import CheckpointId
+from baftd.checkpoint.model.ids import CheckpointId
 from baftd.errors import TryAgain, UsageError
-from baftd.storage.directory import DirectoryTier
-from baftd.storage.files import OsFiles
-from baftd.storage.formats import decode_tag, encode_tag
-from baftd.storage.interface import Tier
-from baftd.storage.object_tier import ObjectTier
-from baftd.storage.tags import PIN, Tag
+from baftd.storage.base.interface import Tier
+from baftd.storage.base.manifests import decode_tag, encode_tag
+from baftd.storage.base.tags import PIN, Tag
+from baftd.storage.filesystem.tier import DirectoryTier
+from baftd.storage.io.file_ops import OsFiles
+from baftd.storage.objectstore.tier import ObjectTier
 from tests.support.images import make_slot, save, token
 
 

@@ -13,14 +13,14 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from baftd.checkpoint.shard import digest, root_digest
+from baftd.checkpoint.serialization.shard import digest, root_digest
 from baftd.errors import BaftError, Degraded, UsageError, VerificationFailed
-from baftd.storage.directory import DirectoryTier
-from baftd.storage.files import OsFiles
-from baftd.storage.interface import BufferSink
-from baftd.storage.limiter import TokenBucket
-from baftd.storage.reader import BulkReader
-from baftd.storage.writer import PAGE, Bounds, BulkWriter
+from baftd.storage.base.interface import BufferSink
+from baftd.storage.base.limiter import TokenBucket
+from baftd.storage.filesystem.tier import DirectoryTier
+from baftd.storage.io.file_ops import OsFiles
+from baftd.storage.io.reader import BulkReader
+from baftd.storage.io.writer import PAGE, Bounds, BulkWriter
 from tests.support.images import Slot, default_entries, make_slot, save
 
 

@@ -7,7 +7,7 @@ import subprocess
 import sys
 from typing import Any
 
-from tests.support.daemon import ROOT
+from scripts.harness.daemon import ROOT
 
 __all__ = ["checked", "quick"]
 

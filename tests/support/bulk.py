@@ -22,7 +22,7 @@ from baftd.peers.missing import Missing
 from baftd.peers.part import Part
 from baftd.peers.patience import Patience
 from baftd.peers.server import BulkServer
-from tests.support.daemon import ROOT
+from scripts.harness.daemon import ROOT
 from tests.support.images import IMAGE_OFFSET, Slot, default_entries, make_slot
 
 HASTY = Patience(silent=0.6, slow=1.2, rate=1e6)

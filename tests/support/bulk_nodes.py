@@ -7,19 +7,19 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-from baftd.checkpoint.commit import Policy
-from baftd.checkpoint.facts import Held, next_incarnation
-from baftd.checkpoint.nodes import NodeFacts
-from baftd.checkpoint.orders import ReceiveSlot
-from baftd.checkpoint.slots import SlotState as CoreState
+from baftd.checkpoint.commit.machine import Policy
+from baftd.checkpoint.model.membership import NodeFacts
+from baftd.checkpoint.model.metadata import Held, next_incarnation
+from baftd.checkpoint.node.commands import ReceiveSlot
+from baftd.checkpoint.node.slots import SlotState as CoreState
 from baftd.coordination.inprocess import InProcessCoordinator
-from baftd.daemon.clients import ClientTable
-from baftd.daemon.context import Context
-from baftd.daemon.job import JobOnNode
-from baftd.daemon.rebuild import open_job
-from baftd.daemon.sending import offer_shard, open_bulk
-from baftd.daemon.state_files import JournalFiles
-from baftd.daemon.workers import Workers
+from baftd.daemon.job.local_job import JobOnNode
+from baftd.daemon.recovery.reopen import open_job
+from baftd.daemon.replication.shard_server import offer_shard, open_bulk
+from baftd.daemon.runtime.clients import ClientTable
+from baftd.daemon.runtime.context import Context
+from baftd.daemon.runtime.state_files import JournalFiles
+from baftd.daemon.runtime.workers import Workers
 from baftd.errors import Unreachable
 from baftd.memory.arena import ArenaRoot
 from baftd.memory.header import SlotHeader, SlotState

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from baftd.cli.main import main
-from tests.support.answers import AnsweringServer
-from tests.support.daemon import RunDirs
+from scripts.harness.daemon import RunDirs
+from tests.support.fakes.canned_server import AnsweringServer
 
 Serve = Callable[[dict[type, Any]], AnsweringServer]
 """Starts a server that answers each request class with the given reply or replies."""

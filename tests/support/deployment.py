@@ -4,9 +4,9 @@ import json
 import shutil
 from contextlib import ExitStack, contextmanager
 
-from tests.support.cluster import Cluster, Node
-from tests.support.counter_job import run
-from tests.support.daemon import RunDirs, wait_until
+from scripts.harness.cluster import Cluster, Node
+from scripts.harness.daemon import RunDirs, wait_until
+from tests.support.programs.counter_job import run
 from tests.support.tmpfs import small_tmpfs
 
 

@@ -7,7 +7,7 @@ from math import prod
 
 from hypothesis import strategies as st
 
-from baftd.checkpoint.shard import LARGE, NATIVE_DTYPES, Kind, TensorEntry
+from baftd.checkpoint.serialization.shard import LARGE, NATIVE_DTYPES, Kind, TensorEntry
 
 FOREIGN = {"C32": 4, "C64": 8, "C128": 16, "QINT8": 1, "QINT32": 4, "F8_E8M0": 1, "F8_E4M3FNUZ": 1, "F4_X2": 1, "X3": 3}
 

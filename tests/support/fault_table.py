@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.support.daemon import ROOT
+from scripts.harness.daemon import ROOT
 
 __all__ = ["README", "Row", "listed", "table", "write"]
 

@@ -8,9 +8,9 @@ from collections.abc import Collection, Iterator
 from pathlib import Path
 
 from baftd.wire.messages import Save, Saved
-from tests.support.daemon import Daemon, RunDirs, look_for
-from tests.support.wire_rank import WireRank, tensors, train
-from tests.support.zygote import Zygote
+from scripts.harness.daemon import Daemon, RunDirs, look_for
+from scripts.harness.zygote import Zygote
+from tests.support.fakes.wire_rank import WireRank, tensors, train
 
 MIB = 1 << 20
 

@@ -8,10 +8,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from baftd.checkpoint.identity import CheckpointId, Token
-from baftd.checkpoint.image import plan_image
-from baftd.checkpoint.shard import TensorEntry, digest_chunks
-from baftd.storage.interface import DurableCheckpoint, ShardRecord, Tier
+from baftd.checkpoint.model.ids import CheckpointId, Token
+from baftd.checkpoint.serialization.header import plan_image
+from baftd.checkpoint.serialization.shard import TensorEntry, digest_chunks
+from baftd.storage.base.interface import DurableCheckpoint, ShardRecord, Tier
 
 IMAGE_OFFSET = 4096
 PLAN = b"plan-digest-0123"

@@ -9,13 +9,13 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from baftd.checkpoint import state_tree
-from baftd.checkpoint.shard import TensorEntry
-from baftd.cli.import_mindspore import opened_checkpoints
+from baftd.checkpoint.serialization import state_tree
+from baftd.checkpoint.serialization.shard import TensorEntry
+from baftd.convert.mindspore.importer import opened_checkpoints
 from baftd.formats.mindspore_layout import cuts_from_strategy_files
 from baftd.formats.mindspore_saved import encode_cuts
-from baftd.storage.directory import DirectoryTier
-from baftd.storage.interface import DurableCheckpoint
+from baftd.storage.base.interface import DurableCheckpoint
+from baftd.storage.filesystem.tier import DirectoryTier
 from tests.support.images import make_slot, save
 from tests.support.mindspore_samples import Sample, Slices
 

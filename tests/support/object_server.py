@@ -13,7 +13,7 @@ from types import TracebackType
 
 import pytest
 
-from tests.support.redis_server import free_port
+from scripts.harness.redis_server import free_port
 
 BUCKET = "checkpoints"
 KEYS = {

@@ -9,7 +9,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 
 from baftd.daemon.service import Seams, Service
 from baftd.settings import Settings
-from tests.support.daemon import wait_until
+from scripts.harness.daemon import wait_until
 
 __all__ = ["own_daemon"]
 

@@ -17,7 +17,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any
 
-from tests.support.daemon import ROOT
+from scripts.harness.daemon import ROOT
 
 GRACE = 3.0
 """Seconds that other ranks may live after one was killed: a launcher would end them."""

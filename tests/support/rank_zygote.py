@@ -30,7 +30,7 @@ PROGRAMS = {
 def main() -> None:
     """Serve until the input ends."""
     for name in PROGRAMS[sys.argv[1]]:
-        importlib.import_module(f"tests.support.{name}")
+        importlib.import_module(f"tests.support.programs.{name}")
     if sys.argv[1] == "torch":
         import torch
         import torch.distributed.fsdp
@@ -82,7 +82,7 @@ def run_rank(command: dict[str, Any], own: dict[str, str], log: str) -> None:
         os.environ.update({**command["env"], **own})
         sys.argv = [command["program"], *command["argv"]]
         faulthandler.dump_traceback_later(45)  # into the log: where a rank hangs that will be ended for it
-        importlib.import_module(f"tests.support.{command['program']}").main()
+        importlib.import_module(f"tests.support.programs.{command['program']}").main()
         code = 0
     except SystemExit as end:
         code = int(end.code or 0)

@@ -10,8 +10,8 @@ import numpy as np
 import numpy.typing as npt
 
 from baft_torch._state import TrainingState
-from baftd.checkpoint.shard import TensorEntry, check_entries
-from baftd.checkpoint.state_tree import decode, encode
+from baftd.checkpoint.serialization.shard import TensorEntry, check_entries
+from baftd.checkpoint.serialization.state_tree import decode, encode
 from baftd.errors import ModelMismatch
 
 

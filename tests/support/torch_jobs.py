@@ -10,7 +10,7 @@ import torch
 from torch import nn
 
 import baft_torch
-from tests.support.daemon import Daemon, RunDirs
+from scripts.harness.daemon import Daemon, RunDirs
 
 
 @contextmanager

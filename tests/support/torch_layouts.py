@@ -12,9 +12,9 @@ import torch
 from torch.distributed.tensor import debug
 from torch.testing._internal.distributed.fake_pg import FakeStore
 
-from baftd.checkpoint.ranges import Box, volume
-from baftd.checkpoint.reshard import Fill, Read, SavedTensor, Wanted, runs
-from baftd.checkpoint.shard import TensorEntry
+from baftd.checkpoint.planning.reshard import Fill, Read, SavedTensor, Wanted, runs
+from baftd.checkpoint.serialization.shard import TensorEntry
+from baftd.checkpoint.sharding.ranges import Box, volume
 from tests.support.torch_image import MemoryImage
 
 
@@ -30,7 +30,7 @@ def as_rank(rank: int, world: int) -> Iterator[None]:
 
 
 class MemoryShards:
-    """What `baft_torch._reshard` needs of `baft_client.saved.SavedShards`, over images in private memory."""
+    """What `baft_torch._reshard` needs of `baft_client.restore.checkpoint_reader.SavedShards`, over images in private memory."""
 
     def __init__(self, images: Mapping[int, MemoryImage], step: int = 3) -> None:
         self.images = images

@@ -10,16 +10,16 @@ from dataclasses import dataclass
 from pathlib import Path
 from types import TracebackType
 
-from baft_client.engine import EngineHooks, EngineState
-from baft_client.load_engine import load_engine
-from baft_client.shard_writer import ShardWriter, Snapshot, Torn
+from baft_client.engine.base import EngineHooks, EngineState
+from baft_client.engine.factory import load_engine
+from baft_client.snapshot.shard_writer import ShardWriter, Snapshot, Torn
 from baft_client.source import Source
 from baft_torch._state import TrainingState
-from baftd.checkpoint.identity import Token
-from baftd.checkpoint.image import plan_image
+from baftd.checkpoint.model.ids import Token
+from baftd.checkpoint.serialization.header import plan_image
 from baftd.memory.control import ControlPage
 from baftd.memory.slot_file import SlotFile
-from tests.support.daemon import wait_until
+from scripts.harness.daemon import wait_until
 
 RELEASED = 1 << 40
 """`hold_at` that no copy reaches."""

@@ -12,8 +12,8 @@ from torch import nn
 from torch._C._distributed_c10d import Work
 from torch.distributed import _functional_collectives as functional
 
-from baft_client.recorder import Recorder
-from baft_client.windows import NO_LIMIT, Windows
+from baft_client.windows.recorder import Recorder
+from baft_client.windows.tracker import NO_LIMIT, Windows
 from baft_torch._waits import Waits
 from baftd.pipeline.events import Event, EventKind, unpack_events
 

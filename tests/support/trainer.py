@@ -14,9 +14,9 @@ import numpy.typing as npt
 
 from baft_client.session import Session
 from baft_client.source import Outcome, Source
-from baftd.checkpoint.shard import TensorEntry
+from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.settings import Settings, load_settings
-from tests.support.scripted_daemon import ScriptedDaemon
+from tests.support.fakes.scripted_daemon import ScriptedDaemon
 
 INCARNATION = "5e" * 16
 

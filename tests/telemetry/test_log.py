@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from baftd.telemetry import JOB_COUNTERS, Counters, configure, get_logger
-from tests.support.daemon import RunDirs
+from scripts.harness.daemon import RunDirs
 
 
 @pytest.fixture

@@ -16,7 +16,7 @@ import baft_torch
 from baftd.pipeline.events import OPERATIONS, Event, EventKind, unpack_events
 from baftd.pipeline.schedules import build
 from baftd.wire.messages import RankStep, TraceReply, TraceRequest
-from tests.support.daemon import Daemon
+from scripts.harness.daemon import Daemon
 from tests.support.rank_launch import Launcher, losses
 
 STEPS, MICRO = 12, 4

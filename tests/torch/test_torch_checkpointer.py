@@ -23,7 +23,7 @@ from baftd.errors import (
     UnsupportedTensor,
     UsageError,
 )
-from tests.support.daemon import Daemon, RunDirs, look_for, wait_until
+from scripts.harness.daemon import Daemon, RunDirs, look_for, wait_until
 from tests.support.torch_loop import Loop, settle, train
 
 

@@ -15,10 +15,10 @@ from torch import nn
 from torch.optim import SGD, Adam, Optimizer, lr_scheduler
 
 from baft_torch._small import from_tree, to_tree
-from baftd.checkpoint.state_tree import decode, encode
+from baftd.checkpoint.serialization.state_tree import decode, encode
 from baftd.errors import UnsupportedTensor, UsageError
-from tests.support.daemon import Daemon
-from tests.support.torch_fake import saved_of, state_of
+from scripts.harness.daemon import Daemon
+from tests.support.fakes.torch_process_group import saved_of, state_of
 from tests.support.torch_jobs import attach, make_model, shared_daemon, update, weights
 
 

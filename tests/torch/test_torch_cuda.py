@@ -10,7 +10,7 @@ from torch import nn
 
 import baft_torch
 from baftd.pipeline.events import EventKind
-from tests.support.daemon import Daemon
+from scripts.harness.daemon import Daemon
 
 pytestmark = pytest.mark.skipif(not torch.cuda.is_available(), reason="no CUDA device at hand")
 

@@ -10,12 +10,12 @@ import pytest
 import torch
 
 from baft_client.source import Source
-from baft_client.windows import NO_LIMIT, Windows
+from baft_client.windows.tracker import NO_LIMIT, Windows
 from baft_torch import _cuda
 from baft_torch._cuda import CudaCopier
-from baftd.checkpoint.shard import TensorEntry
+from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.pipeline.events import EventKind
-from tests.support.streams import Device
+from tests.support.fakes.streams import Device
 
 SIZES = (4, 4096, 40_000, 4, 12_288)
 """Bytes of the stable tensors: smaller and larger than a piece of a window."""
@@ -226,7 +226,7 @@ def test_a_cancelled_copy_touches_no_slot_afterwards(run: Run) -> None:
 
 
 def test_windows_of_a_session_anchor_their_budgets(run: Run) -> None:
-    from baft_client.recorder import Recorder
+    from baft_client.windows.recorder import Recorder
 
     class Shut:
         """No engine copies from the host."""

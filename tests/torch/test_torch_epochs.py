@@ -15,7 +15,7 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 from torchdata.stateful_dataloader.sampler import StatefulDistributedSampler
 
 from baftd.errors import UsageError
-from tests.support.daemon import Daemon
+from scripts.harness.daemon import Daemon
 from tests.support.torch_jobs import attach, make_model, shared_daemon, update, weights
 
 DATA = torch.arange(24.0).view(8, 3) / 24

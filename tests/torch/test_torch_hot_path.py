@@ -14,8 +14,8 @@ import baft_torch
 from baft_torch import _rng
 from baft_torch._models import ModelTree
 from baft_torch._state import TrainingState
-from baftd.checkpoint.state_tree import encode
-from tests.support.daemon import Daemon
+from baftd.checkpoint.serialization.state_tree import encode
+from scripts.harness.daemon import Daemon
 
 
 def thread_ms(work: Callable[[], object], repeats: int = 60) -> float:

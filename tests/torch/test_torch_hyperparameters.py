@@ -12,7 +12,7 @@ from accelerate import Accelerator
 from torch.optim import lr_scheduler as lrs
 
 from baftd.errors import UsageError
-from tests.support.daemon import Daemon
+from scripts.harness.daemon import Daemon
 from tests.support.torch_jobs import attach, make_model, shared_daemon, update
 
 SCHEDULERS: dict[str, Callable[[Any], Any]] = {

@@ -15,7 +15,7 @@ import pytest
 import torch
 from torch import nn
 
-from baft_client.shard_writer import ALL_WITNESSES
+from baft_client.snapshot.shard_writer import ALL_WITNESSES
 from baft_torch._hooks import UpdateHooks
 from baft_torch._models import ModelTree
 from baft_torch._state import TrainingState

@@ -19,9 +19,18 @@ from torch.distributed.tensor import DTensor, Partial, Replicate, Shard, distrib
 from torch.distributed.tensor.placement_types import _StridedShard
 from torch.nn.parallel import DistributedDataParallel
 
-from baftd.checkpoint.layout import Layout
+from baftd.checkpoint.sharding.layout import Layout
 from baftd.errors import LayoutError
-from tests.support.torch_fake import become, entries_of, fake_ranks, fill, holder, numbered, saved_of, state_of
+from tests.support.fakes.torch_process_group import (
+    become,
+    entries_of,
+    fake_ranks,
+    fill,
+    holder,
+    numbered,
+    saved_of,
+    state_of,
+)
 
 
 @pytest.fixture

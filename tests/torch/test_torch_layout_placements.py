@@ -18,7 +18,7 @@ from torch.distributed.tensor._utils import _compute_local_shape_and_global_offs
 from torch.distributed.tensor.placement_types import _StridedShard
 
 from baft_torch._placements import Part, parts_of, runs_of
-from baftd.checkpoint.ranges import Box, tiling_problem, volume
+from baftd.checkpoint.sharding.ranges import Box, tiling_problem, volume
 
 MANY = settings(max_examples=150, deadline=None)
 

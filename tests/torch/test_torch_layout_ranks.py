@@ -13,9 +13,9 @@ from torch.distributed.tensor import DTensor, Partial
 import baft_torch
 from baft_torch import ParallelDescription
 from baftd.errors import UsageError
-from tests.support.daemon import Daemon
+from scripts.harness.daemon import Daemon
+from tests.support.fakes.torch_process_group import fake_ranks, holder
 from tests.support.rank_launch import Launcher
-from tests.support.torch_fake import fake_ranks, holder
 
 
 def test_ranges_of_real_ranks_are_what_torch_gathers_and_redistributes(tmp_path: Path) -> None:

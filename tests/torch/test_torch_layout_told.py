@@ -18,10 +18,19 @@ from torch.distributed.tensor import Shard, distribute_tensor
 from torch.nn.parallel import DistributedDataParallel
 
 from baft_torch._layout import base_name
-from baftd.checkpoint.layout import Layout
-from baftd.checkpoint.mesh import ParallelDescription
+from baftd.checkpoint.sharding.layout import Layout
+from baftd.checkpoint.sharding.mesh import ParallelDescription
 from baftd.errors import LayoutError, UsageError
-from tests.support.torch_fake import become, entries_of, fake_ranks, fill, holder, numbered, saved_of, state_of
+from tests.support.fakes.torch_process_group import (
+    become,
+    entries_of,
+    fake_ranks,
+    fill,
+    holder,
+    numbered,
+    saved_of,
+    state_of,
+)
 
 ALL = ((0, 4), (0, 6))
 

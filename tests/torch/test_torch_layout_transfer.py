@@ -13,9 +13,9 @@ from torch import nn
 
 from baft_torch._reshard import plan_reshard
 from baft_torch._state import TrainingState
-from baftd.checkpoint.mesh import ParallelDescription
+from baftd.checkpoint.sharding.mesh import ParallelDescription
 from baftd.errors import ModelMismatch
-from tests.support.torch_fake import holder, numbered, state_of
+from tests.support.fakes.torch_process_group import holder, numbered, state_of
 from tests.support.torch_image import snapshot
 from tests.support.torch_layouts import MemoryShards
 

@@ -12,7 +12,7 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 
 from baft_torch import _rng
 from baft_torch._loader import LoaderState
-from baftd.checkpoint.state_tree import decode, encode
+from baftd.checkpoint.serialization.state_tree import decode, encode
 from baftd.errors import UsageError
 
 SIZE, BATCH = 22, 4

@@ -8,9 +8,9 @@ import pytest
 import torch
 
 import baft_torch
-from baft_client import health
+from baft_client.connection import health
 from baftd.errors import Degraded
-from tests.support.daemon import Daemon, wait_until
+from scripts.harness.daemon import Daemon, wait_until
 from tests.support.torch_loop import Loop, train
 
 

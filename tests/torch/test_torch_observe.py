@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.programs.torch_observe_job import CHECKS, CHUNKS
 from tests.support.rank_launch import Launcher
-from tests.support.torch_observe_job import CHECKS, CHUNKS
 
 
 @pytest.fixture(scope="module")

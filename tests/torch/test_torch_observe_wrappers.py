@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from baft_client.recorder import Recorder
-from baft_client.windows import NO_LIMIT, Windows
+from baft_client.windows.recorder import Recorder
+from baft_client.windows.tracker import NO_LIMIT, Windows
 from baft_torch._observe import PipelineObserver
 from baft_torch._pipeline import schedule_said
 from baftd.pipeline.events import Event, EventKind, unpack_events, unpack_order

@@ -20,7 +20,7 @@ from baft_torch._layout import JobLayout
 from baft_torch._models import ModelTree
 from baft_torch._reshard import ReshardPlan, plan_reshard
 from baft_torch._state import TrainingState
-from baftd.checkpoint.mesh import ParallelDescription
+from baftd.checkpoint.sharding.mesh import ParallelDescription
 from baftd.errors import ModelMismatch
 from tests.support.torch_image import snapshot
 from tests.support.torch_layouts import MemoryShards, as_rank

@@ -2,7 +2,7 @@
 
 At the end of each start the same state is also written by torch.distributed.checkpoint. The next start, in another
 layout, loads that into a twin: every parameter and moment must equal what baftd restored, bit for bit, and the losses
-of the next steps must be those of the twin (`tests.support.torch_layout_job` compares, each rank for itself).
+of the next steps must be those of the twin (`tests.support.programs.torch_layout_job` compares, each rank for itself).
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.daemon import Daemon, RunDirs
+from scripts.harness.daemon import Daemon, RunDirs
 from tests.support.rank_launch import Ended, Launcher
 
 

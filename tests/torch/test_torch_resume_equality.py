@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.daemon import Daemon, RunDirs
+from scripts.harness.daemon import Daemon, RunDirs
 from tests.support.rank_launch import Launcher, losses
 
 STEPS = 14

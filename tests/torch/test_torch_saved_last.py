@@ -11,7 +11,7 @@ import torch
 import baft_torch
 from baftd.errors import Degraded
 from baftd.wire.messages import Grant
-from tests.support.daemon import Daemon, RunDirs
+from scripts.harness.daemon import Daemon, RunDirs
 from tests.support.torch_loop import Loop, settle, train
 
 pytestmark = pytest.mark.timeout(120)

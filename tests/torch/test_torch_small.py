@@ -18,7 +18,7 @@ from torch.optim import lr_scheduler as lrs
 from baft_torch import _rng
 from baft_torch._extra import ExtraState
 from baft_torch._small import from_tree, to_tree
-from baftd.checkpoint.state_tree import decode, encode
+from baftd.checkpoint.serialization.state_tree import decode, encode
 from baftd.errors import FormatError, ModelMismatch, StateTreeError, UnsupportedTensor, UsageError
 
 

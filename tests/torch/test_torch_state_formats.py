@@ -16,10 +16,10 @@ from baft_torch._custom_state import CustomState
 from baft_torch._hyperparameters import Hyperparameters
 from baft_torch._small import from_tree
 from baft_torch._unwrap import unwrap_optimizers
-from baftd.checkpoint.state_tree import decode
+from baftd.checkpoint.serialization.state_tree import decode
 from baftd.errors import FormatError
-from tests.support.daemon import ROOT
-from tests.support.torch_fake import state_of
+from scripts.harness.daemon import ROOT
+from tests.support.fakes.torch_process_group import state_of
 
 GOLDEN = ROOT / "tests/data/torch/auxiliary-v1.bin"
 

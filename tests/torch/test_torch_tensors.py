@@ -17,7 +17,7 @@ from baft_torch._placements import parts_of, runs_of
 from baft_torch._restore import load
 from baft_torch._state import TrainingState
 from baft_torch._tensors import Extent, freeze_storage, is_dense, plain, reduced
-from baftd.checkpoint.shard import NATIVE_DTYPES
+from baftd.checkpoint.serialization.shard import NATIVE_DTYPES
 from baftd.errors import UnsupportedTensor, UsageError
 from tests.support.torch_image import snapshot
 

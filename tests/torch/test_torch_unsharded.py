@@ -13,7 +13,7 @@ from torch.distributed.fsdp import fully_shard
 
 import baft_torch
 from baft_torch._models import ModelTree
-from tests.support.daemon import Daemon
+from scripts.harness.daemon import Daemon
 from tests.support.torch_layouts import as_rank
 
 

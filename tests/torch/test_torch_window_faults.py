@@ -14,9 +14,9 @@ from typing import Any
 
 import pytest
 
-from tests.support.daemon import Daemon, RunDirs
+from scripts.harness.daemon import Daemon, RunDirs
+from tests.support.programs.torch_fault_job import KINDS
 from tests.support.rank_launch import Launcher
-from tests.support.torch_fault_job import KINDS
 
 STEPS = 15
 WRONG = range(STEPS // 3, 2 * STEPS // 3)

@@ -9,9 +9,9 @@ from typing import NamedTuple
 
 import pytest
 
-from tests.support.daemon import RunDirs
+from scripts.harness.daemon import RunDirs
+from tests.support.programs.torch_windows_job import LATE
 from tests.support.rank_launch import Launcher
-from tests.support.torch_windows_job import LATE
 
 STEPS = 4
 WAITED = 0.6 * LATE * 1e3

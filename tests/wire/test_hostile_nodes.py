@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from baftd.checkpoint.nodes import NodeFacts
+from baftd.checkpoint.model.membership import NodeFacts
 from baftd.errors import Fenced, ProtocolError
 from baftd.wire import codec
 from baftd.wire.keys import AllowList, make_keys
@@ -20,7 +20,7 @@ from baftd.wire.links import Links
 from baftd.wire.local_users import listener_user, peer_user
 from baftd.wire.messages import ErrorReply
 from baftd.wire.messages.nodes import NodeReply, NodeRequest
-from tests.support.linked_node import QUICK, Mesh, question, refusal, run, say_who_asks, until
+from tests.support.fakes.linked_node import QUICK, Mesh, question, refusal, run, say_who_asks, until
 
 NOBODY = 65534
 

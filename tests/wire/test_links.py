@@ -14,18 +14,18 @@ import pytest
 import zmq
 import zmq.asyncio
 
-from baftd.checkpoint.nodes import NodeFacts
+from baftd.checkpoint.model.membership import NodeFacts
 from baftd.errors import BaftError, NoRoom, ProtocolError, TryAgain
 from baftd.wire import codec, link, links
 from baftd.wire.messages import ErrorReply
 from baftd.wire.messages.nodes import Holdings, NodeReply, NodeRequest
-from tests.support.linked_node import QUICK, Mesh, question, refusal, run, until
-from tests.support.zygote import Zygote
+from scripts.harness.zygote import Zygote
+from tests.support.fakes.linked_node import QUICK, Mesh, question, refusal, run, until
 
 
 @pytest.fixture(scope="module")
 def zygote() -> Iterator[Zygote]:
-    with Zygote("tests.support.linked_node") as running:
+    with Zygote("tests.support.fakes.linked_node") as running:
         yield running
 
 

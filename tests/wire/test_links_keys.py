@@ -11,7 +11,7 @@ import pytest
 from baftd.errors import ProtocolError, UsageError
 from baftd.wire.keys import AllowList, load_keys, make_keys, read_allowed
 from baftd.wire.links import Links
-from tests.support.linked_node import Mesh, open_node, question, refusal, run, say_who_asks
+from tests.support.fakes.linked_node import Mesh, open_node, question, refusal, run, say_who_asks
 
 KEY = "0123456789abcdef" * 4
 

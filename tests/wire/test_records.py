@@ -8,12 +8,12 @@ import time
 import msgpack
 import pytest
 
-from baftd.checkpoint.facts import EpochFacts, Held, Inventory, ShardFacts, Source
-from baftd.checkpoint.identity import CheckpointId, Token
-from baftd.checkpoint.plan_records import inventory_record, plan_record
-from baftd.checkpoint.recovery import RestorePlan
+from baftd.checkpoint.model.ids import CheckpointId, Token
+from baftd.checkpoint.model.metadata import EpochFacts, Held, Inventory, ShardFacts, Source
+from baftd.checkpoint.recovery.codec import inventory_record, plan_record
+from baftd.checkpoint.recovery.planner import RestorePlan
 from baftd.errors import FormatError, ProtocolError
-from baftd.storage.interface import ShardRecord
+from baftd.storage.base.interface import ShardRecord
 from baftd.wire.records import read_inventory, read_parts, read_plan, read_shards
 
 TOKEN = Token(3, f"{7:032x}")

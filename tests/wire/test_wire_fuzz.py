@@ -19,7 +19,7 @@ from baftd.wire import codec, messages
 from baftd.wire.client import Connection
 from baftd.wire.messages import ErrorReply, Message, Ping, Pong, StatusReply, StatusRequest
 from baftd.wire.server import Server
-from tests.support.daemon import Daemon
+from scripts.harness.daemon import Daemon
 
 LIVE = settings(
     max_examples=60,

@@ -1,4 +1,4 @@
--- Which steps are snapshot: the longest interval that a node proposes. See baftd/checkpoint/commit_cadence.py.
+-- Which steps are snapshot: the longest interval that a node proposes. See baftd/checkpoint/commit/cadence.py.
 
 local MARGIN, SECONDS, MOST_MARGIN, MOST_PENDING = 8, 2, 16384, 4
 

@@ -1,4 +1,4 @@
--- Which committed step is copied to other nodes, and when it is safe there. See baftd/checkpoint/commit_copies.py.
+-- Which committed step is copied to other nodes, and when it is safe there. See baftd/checkpoint/commit/peer.py.
 
 -- Whether it came after what is known that the start of epoch `start` had copies of this checkpoint made.
 local function is_news(checkpoint, start)

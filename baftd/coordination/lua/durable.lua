@@ -1,4 +1,4 @@
--- What becomes durable, and how a job ends. See baftd/checkpoint/commit_durable.py.
+-- What becomes durable, and how a job ends. See baftd/checkpoint/commit/durable.py.
 
 -- The newest committed step becomes durable if it is due. Whether it does; all must hear of it.
 local function decide()

@@ -1,4 +1,4 @@
--- Nodes, what ranks say, and what is committed in memory. See baftd/checkpoint/commit_memory.py.
+-- Nodes, what ranks say, and what is committed in memory. See baftd/checkpoint/commit/memory.py.
 
 local function see_step(step)
   if step > number('highest') then

@@ -7,10 +7,10 @@ from collections.abc import Awaitable, Collection, Iterable
 from dataclasses import dataclass
 from typing import TypeVar
 
-from baftd.checkpoint.identity import CheckpointId
-from baftd.daemon.context import Context
+from baftd.checkpoint.model.ids import CheckpointId
+from baftd.daemon.runtime.context import Context
 from baftd.errors import BaftError, ProtocolError, Unreachable, UsageError
-from baftd.storage.tags import PIN
+from baftd.storage.base.tags import PIN
 from baftd.wire.messages import Ack
 from baftd.wire.messages.nodes import CatalogEntry, CatalogRequest, NodeCatalog, NodeRequest, WireTag
 

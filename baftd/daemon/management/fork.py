@@ -6,14 +6,14 @@ import secrets
 
 import msgpack
 
-from baftd.checkpoint.decisions import plan_digest
-from baftd.checkpoint.divergence import DIVERGED
-from baftd.checkpoint.identity import CheckpointId
-from baftd.daemon.context import Context
+from baftd.checkpoint.commit.events import plan_digest
+from baftd.checkpoint.model.divergence import DIVERGED
+from baftd.checkpoint.model.ids import CheckpointId
 from baftd.daemon.management.catalog import Catalog, ask_node, broadcast, gather_all, read_catalog
 from baftd.daemon.management.pins import hold_durable
+from baftd.daemon.runtime.context import Context
 from baftd.errors import BaftError, UsageError, VerificationFailed
-from baftd.storage.interface import ShardRecord
+from baftd.storage.base.interface import ShardRecord
 from baftd.wire.messages import ForkReply, ForkRequest, WireToken
 from baftd.wire.messages.nodes import (
     CommitFork,

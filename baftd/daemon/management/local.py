@@ -8,19 +8,19 @@ from collections.abc import Callable, Mapping
 
 import msgpack
 
-from baftd.checkpoint.facts import Held
-from baftd.checkpoint.history import History
-from baftd.checkpoint.identity import CheckpointId
-from baftd.daemon.clients import ClientTable
-from baftd.daemon.context import Context
-from baftd.daemon.draining import newest_whole
-from baftd.daemon.job import JobOnNode, read_token
-from baftd.daemon.naming import Naming
-from baftd.daemon.persist import POLL_INTERVAL, persist_newest
+from baftd.checkpoint.model.history import History
+from baftd.checkpoint.model.ids import CheckpointId
+from baftd.checkpoint.model.metadata import Held
+from baftd.daemon.durable.drain import newest_whole
+from baftd.daemon.durable.finalize import Naming
+from baftd.daemon.durable.persist import POLL_INTERVAL, persist_newest
+from baftd.daemon.job.local_job import JobOnNode, read_token
+from baftd.daemon.runtime.clients import ClientTable
+from baftd.daemon.runtime.context import Context
 from baftd.errors import TryAgain, UsageError
-from baftd.storage.forking import copy_shard
-from baftd.storage.interface import DurableCheckpoint, Tier
-from baftd.storage.tags import PIN, Tag
+from baftd.storage.base.forking import copy_shard
+from baftd.storage.base.interface import DurableCheckpoint, Tier
+from baftd.storage.base.tags import PIN, Tag
 from baftd.wire.messages import Ack
 from baftd.wire.messages.nodes import (
     CatalogEntry,

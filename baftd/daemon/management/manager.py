@@ -9,16 +9,16 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 
 from msgspec import structs
 
-from baftd.checkpoint.identity import check_job_name
-from baftd.daemon.clients import Client
-from baftd.daemon.context import Context, may_go_unheard
-from baftd.daemon.job import JobOnNode
+from baftd.checkpoint.model.ids import check_job_name
+from baftd.daemon.job.local_job import JobOnNode
 from baftd.daemon.management.catalog import ask_node, read_catalog
 from baftd.daemon.management.fork import check_name_unused, fork
 from baftd.daemon.management.local import LocalOperations
 from baftd.daemon.management.pins import pin, unpin
 from baftd.daemon.management.remove import Remover
-from baftd.daemon.restore import Restorer
+from baftd.daemon.recovery.restore import Restorer
+from baftd.daemon.runtime.clients import Client
+from baftd.daemon.runtime.context import Context, may_go_unheard
 from baftd.errors import Fenced, Unreachable
 from baftd.wire.messages import ForkRequest, ManagementRequest, PinReply, PinRequest, Progress, Reply, UnpinRequest
 from baftd.wire.messages.nodes import ForwardedPin, ManagementStep, NodeReply

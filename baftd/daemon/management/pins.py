@@ -9,11 +9,11 @@ import contextlib
 import secrets
 from collections.abc import AsyncIterator
 
-from baftd.checkpoint.identity import CheckpointId, check_pin_label
-from baftd.daemon.context import Context
+from baftd.checkpoint.model.ids import CheckpointId, check_pin_label
 from baftd.daemon.management.catalog import Catalog, broadcast, read_catalog, select_checkpoint
+from baftd.daemon.runtime.context import Context
 from baftd.errors import BaftError, Degraded, UsageError
-from baftd.storage.tags import PIN
+from baftd.storage.base.tags import PIN
 from baftd.wire.messages import PinReply, PinRequest, RemovedPin, UnpinReply, UnpinRequest
 from baftd.wire.messages.nodes import PersistCheckpoint, UpdateTags, WireTag
 

@@ -6,13 +6,13 @@ import secrets
 from collections.abc import Collection
 from dataclasses import replace
 
-from baftd.checkpoint.identity import CheckpointId
-from baftd.checkpoint.recovery import RestorePlan
-from baftd.daemon.context import Context
-from baftd.daemon.job import JobOnNode
+from baftd.checkpoint.model.ids import CheckpointId
+from baftd.checkpoint.recovery.planner import RestorePlan
+from baftd.daemon.job.local_job import JobOnNode
 from baftd.daemon.management.catalog import Catalog, broadcast, read_catalog
 from baftd.daemon.management.pins import persist
-from baftd.daemon.restore import Found, Restorer, name_some
+from baftd.daemon.recovery.restore import Found, Restorer, name_some
+from baftd.daemon.runtime.context import Context
 from baftd.errors import NothingRestorable, TryAgain, UsageError
 from baftd.wire.messages import RemovedCheckpoint, RemoveReply, RemoveRequest, Tier
 from baftd.wire.messages.nodes import DeleteDurable, DropMemory

@@ -160,7 +160,7 @@ class Cadence(Message, tag="cadence"):
     every: Annotated[int, Meta(ge=1)]
     probe: Count = 0
     """0: none. N: about one step in N is left without a snapshot, so that steps with and without one can be compared
-    (`baftd.checkpoint.facts.is_probe`)."""
+    (`baftd.checkpoint.model.metadata.is_probe`)."""
     earlier: Annotated[list[tuple[Count, Annotated[int, Meta(ge=1)], Count]], Meta(max_length=8)] = []
     """(from_step, every, probe) of what holds before `from_step`, oldest first."""
 

@@ -11,7 +11,7 @@ from typing import Annotated, Literal, TypeAlias
 import msgspec
 from msgspec import Meta, Struct
 
-from baftd.checkpoint.shard import CHUNK
+from baftd.checkpoint.serialization.shard import CHUNK
 from baftd.wire.messages.answers import Ack, ErrorReply
 from baftd.wire.messages.common import (
     Count,
@@ -84,7 +84,7 @@ class NodeMessage(Message, kw_only=True):
 
 
 class RankHere(Struct, frozen=True, kw_only=True):
-    """One rank of a start, as the daemon of its node knows it: see `baftd.daemon.rendezvous.Member`."""
+    """One rank of a start, as the daemon of its node knows it: see `baftd.daemon.job.rendezvous.Member`."""
 
     rank: Rank
     pid: Count
@@ -114,7 +114,7 @@ class StartNews(NodeMessage, tag="start_news"):
 
 
 class StartPhase(Message, tag="start_phase"):
-    """Answer to `StartNews`: see `baftd.daemon.rendezvous.Phase`."""
+    """Answer to `StartNews`: see `baftd.daemon.job.rendezvous.Phase`."""
 
     phase: Literal["waiting", "ready", "trains", "failed"]
     text: Text = ""
@@ -389,7 +389,7 @@ WireCheckpoint: TypeAlias = tuple[Epoch, Count]
 
 
 class WireTag(Struct, frozen=True):
-    """See `baftd.storage.tags.Tag`."""
+    """See `baftd.storage.base.tags.Tag`."""
 
     kind: Name
     name: Name

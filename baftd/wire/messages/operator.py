@@ -111,7 +111,7 @@ class ClientStatus(Struct):
 
 
 class NodeLossStatus(Struct):
-    """What the loss of any one node costs now: see `baftd.checkpoint.node_loss.NodeLoss`."""
+    """What the loss of any one node costs now: see `baftd.checkpoint.health.node_loss.NodeLoss`."""
 
     steps: Count
     """Trained since `step`, and to be trained again."""
@@ -138,7 +138,7 @@ class NodeLossStatus(Struct):
 
 
 class IncompleteStatus(Struct):
-    """Steps in a row that were not complete in memory: see `baftd.checkpoint.incomplete.Incomplete`."""
+    """Steps in a row that were not complete in memory: see `baftd.checkpoint.health.stalls.Incomplete`."""
 
     steps: Count
     seconds: float
@@ -298,7 +298,7 @@ class LayoutReply(Message, tag="layout_reply"):
     epoch: Count
     world: Count
     layout: Annotated[bytes, Meta(max_length=1 << 26)]
-    """`baftd.checkpoint.layout.Layout.encode()` of the ranks in `ranks`, with their places; empty while `problem`."""
+    """`baftd.checkpoint.sharding.layout.Layout.encode()` of the ranks in `ranks`, with their places; empty while `problem`."""
     ranks: list[RankLayout]
     """By rank. Fewer than `world`: the others have declared nothing here (yet)."""
     missing: list[Rank] = []

@@ -78,7 +78,7 @@ class Restored(Message, tag="restored"):
 
 
 class Entry(Struct, frozen=True, omit_defaults=True):
-    """One tensor of a shard, as declared. Field meanings: `baftd.checkpoint.shard.TensorEntry`."""
+    """One tensor of a shard, as declared. Field meanings: `baftd.checkpoint.serialization.shard.TensorEntry`."""
 
     name: Name
     dtype: Name

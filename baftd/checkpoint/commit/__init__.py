@@ -1,0 +1,1 @@
+"""The coordinator's state machine: when a step commits in each tier."""

@@ -1,0 +1,1 @@
+"""Value types shared by all components: IDs, shard metadata, cadence, history and membership."""

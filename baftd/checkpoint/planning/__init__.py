@@ -1,0 +1,1 @@
+"""Save and load plans: which rank saves which bytes, and how they are resharded."""

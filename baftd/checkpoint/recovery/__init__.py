@@ -1,0 +1,1 @@
+"""Restore planning: which checkpoint to resume from and where each shard comes from."""

@@ -1,0 +1,1 @@
+"""Redundancy planning: replica placement, parity groups, fault tolerance and memory cost."""

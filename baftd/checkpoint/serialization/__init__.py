@@ -1,0 +1,1 @@
+"""Byte formats of shards, auxiliary state and journal records."""

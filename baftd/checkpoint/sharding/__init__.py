@@ -1,0 +1,1 @@
+"""Tensor layouts: index ranges, device meshes and which rank holds which range."""

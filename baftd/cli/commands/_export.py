@@ -1,0 +1,235 @@
+"""`baftd restore --to DIR`: a checkpoint as ordinary files, with a daemon or, from the durable tier, without one."""
+
+from __future__ import annotations
+
+import argparse
+import time
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from baftd.checkpoint.model.divergence import DIVERGED
+from baftd.checkpoint.model.ids import CheckpointId
+from baftd.cli.common.options import ProgressLine, ask, connect, print_json
+from baftd.cli.common.render import age, say, size
+from baftd.errors import NothingRestorable, Unreachable, UsageError, VerificationFailed
+
+if TYPE_CHECKING:
+    from baftd.convert.shard_files import ImageSource
+    from baftd.convert.to_safetensors import ExportResult
+    from baftd.settings import Settings
+    from baftd.storage.base.interface import DurableCheckpoint, Tier
+    from baftd.wire.messages import RestoreReply, RestoreSource
+
+__all__ = ["run_export"]
+
+_SHOWN = 20
+"""Files that are named for people."""
+
+
+def run_export(arguments: argparse.Namespace, settings: Settings) -> int:
+    """Choose the checkpoint, write it, say what was written."""
+    if not arguments.to:  # or it would be the working directory
+        raise UsageError("--to: the name of the directory is empty.", hint="Name a new directory: --to DIR.")
+    if arguments.dry_run or arguments.force:
+        raise UsageError("--dry-run and --force make no sense with --to: an export changes nothing of the job.")
+    begin = time.monotonic()
+    line = ProgressLine(silent=arguments.json)
+    plan = None if arguments.epoch is not None and _is_durable(arguments, settings) else _plan(arguments, settings)
+    try:
+        if plan is not None:
+            checkpoint, images = CheckpointId(plan.epoch, plan.step), _planned_images(plan, arguments.job, settings)
+        else:
+            checkpoint, images = _durable_images(arguments, settings)
+        from baftd.convert.shard_download import local_images
+
+        def fetched(done: int, total: int) -> None:
+            line.show("fetching", done, total)
+
+        root = _root(images[0].path) if images else ""
+        near = Path(arguments.to).absolute().parent
+        with local_images(images, lambda: _tier(settings, root), arguments.job, checkpoint, near, fetched) as files:
+            result = _write(files, checkpoint, arguments, line)
+    finally:
+        line.close()
+    seconds = time.monotonic() - begin
+    if arguments.json:
+        print_json(
+            "export",
+            {
+                "job": arguments.job,
+                "epoch": checkpoint.epoch,
+                "step": checkpoint.step,
+                "format": arguments.format or "safetensors",
+                "files": [str(path) for path in result.files],
+                "tensors": result.tensors,
+                "bytes": result.nbytes,
+                "notes": list(result.notes),
+                "seconds": round(seconds, 3),
+            },
+        )
+        return 0
+    say(
+        f"job {arguments.job}, step {checkpoint.step} (epoch {checkpoint.epoch}): {result.tensors} tensors, "
+        f"{size(result.nbytes)}, verified and written in {age(max(0.1, seconds))}"
+    )
+    for path in result.files[:_SHOWN]:
+        say(f"  {path}")
+    if len(result.files) > _SHOWN:
+        say(f"  and {len(result.files) - _SHOWN} more in {arguments.to}")
+    for note in result.notes:
+        say(f"note: {note}")
+    return 0
+
+
+def _write(
+    images: list[ImageSource], checkpoint: CheckpointId, arguments: argparse.Namespace, line: ProgressLine
+) -> ExportResult:
+    def progress(done: int, total: int) -> None:
+        line.show("verifying and writing", done, total)
+
+    if arguments.format == "mindspore":
+        from baftd.convert.mindspore.exporter import export_mindspore
+
+        name = f"{arguments.job}-{checkpoint.step}"
+        safetensors = arguments.files == "safetensors"
+        return export_mindspore(
+            images, arguments.to, name, safetensors=safetensors, onto=arguments.onto, progress=progress
+        )
+    from baftd.convert.to_safetensors import export_images
+
+    return export_images(images, arguments.to, progress=progress)
+
+
+# ---------------------------------------------------------------- with a daemon
+
+
+def _plan(arguments: argparse.Namespace, settings: Settings) -> RestoreReply | None:
+    """What the daemon would restore; None where none runs, if there is a durable directory to look into."""
+    from baftd.wire.messages import RestoreReply, RestoreRequest
+
+    request = RestoreRequest(
+        job=arguments.job, step=arguments.step, at_most=arguments.at_most, epoch=arguments.epoch, dry_run=True
+    )
+    try:
+        with connect(settings) as connection:
+            return ask(connection, request, RestoreReply, timeout=120)
+    except Unreachable:
+        if not settings.durable_place and arguments.epoch is None:
+            raise
+        return None
+
+
+def _planned_images(plan: RestoreReply, job: str, settings: Settings) -> list[ImageSource]:
+    away = next((one for one in plan.sources if one.tier == "peer" or one.where.startswith("node ")), None)
+    if away is not None:
+        raise UsageError(
+            f"step {plan.step} cannot be exported from here: rank {away.rank} is {away.where}.",
+            hint=f"Export a durable step: `baftd list --job {job}` shows them, --step names one.",
+        )
+    return [
+        _slot_image(source, plan) if source.tier == "memory" else _shard_image(source, plan, job, settings)
+        for source in plan.sources
+    ]
+
+
+def _slot_image(source: RestoreSource, plan: RestoreReply) -> ImageSource:
+    """A slot of this node. It may be filled anew while it is read: the export verifies before and after."""
+    from baftd.convert.shard_files import ImageSource
+    from baftd.memory.slot_file import IMAGE_OFFSET, SlotFile
+
+    try:
+        slot = SlotFile.open_ro(source.where)
+    except OSError as error:
+        raise UsageError(
+            f"the slot of rank {source.rank}, {source.where}, cannot be opened: {error.strerror}.",
+            hint="Run the command as the user of the daemon.",
+        ) from error
+    with slot:
+        header = slot.read_header()
+    if header is None or (header.token.epoch, header.step, header.rank) != (plan.epoch, plan.step, source.rank):
+        raise VerificationFailed(
+            f"the slot of rank {source.rank} does not hold step {plan.step} any more: training has gone on.",
+            hint="Run it again, or name an older, durable step with --step.",
+        )
+    return ImageSource(source.rank, source.where, IMAGE_OFFSET, header.image_length, header.root_digest)
+
+
+def _shard_image(source: RestoreSource, plan: RestoreReply, job: str, settings: Settings) -> ImageSource:
+    """A shard of the durable tier."""
+    from baftd.convert.shard_files import ImageSource
+
+    found = _tier(settings, _root(source.where)).describe(job, CheckpointId(plan.epoch, plan.step))
+    for part in found.parts if found is not None else ():
+        if part.rank == source.rank:
+            return ImageSource(part.rank, part.path, 0, part.nbytes, part.root_digest, changing=False)
+    raise VerificationFailed(
+        f"{source.where} has no whole shard of rank {source.rank} any more.", hint=f"`baftd verify --job {job}`."
+    )
+
+
+# ---------------------------------------------------------------- without one
+
+
+def _root(shard: str) -> str:
+    """The durable tier of a shard at <durable tier>/<job>/<checkpoint>/<file>."""
+    return shard.rsplit("/", 3)[0]
+
+
+def _tier(settings: Settings, root: str) -> Tier:
+    from baftd.storage.factory import open_tier
+
+    tier = open_tier(settings, root, node="export")
+    assert tier is not None
+    return tier
+
+
+def _is_durable(arguments: argparse.Namespace, settings: Settings) -> bool:
+    """Return True if the durable tier of this shell's settings has a checkpoint that matches the arguments."""
+    rows = _tier(settings, settings.durable_place).list(arguments.job) if settings.durable_place else ()
+    return any(_is_wanted(row, arguments) for row in rows)
+
+
+def _durable_images(arguments: argparse.Namespace, settings: Settings) -> tuple[CheckpointId, list[ImageSource]]:
+    from baftd.convert.shard_files import durable_images
+
+    if not settings.durable_place:
+        raise UsageError(
+            "the durable tier is off: there are no files to export.",
+            hint="Name its directory with --durable-dir, or its address with --durable-url.",
+        )
+    tier = _tier(settings, settings.durable_place)
+    chosen = _choose(tier, arguments, settings.durable_place)
+    return chosen, durable_images(tier, arguments.job, chosen)
+
+
+def _choose(tier: Tier, arguments: argparse.Namespace, root: str) -> CheckpointId:
+    """The newest complete one of the newest epoch that is asked for, preferring those that have not diverged."""
+    rows = tier.list(arguments.job)
+    wanted = [row for row in rows if _is_wanted(row, arguments)]
+    if arguments.step is None and wanted:
+        diverged = {tag.checkpoint for tag in tier.tags(arguments.job) if tag.kind == DIVERGED}
+        wanted.sort(key=lambda row: row.checkpoint in diverged)
+    for row in wanted:
+        if row.state == "complete":
+            return row.checkpoint
+    if not rows:
+        raise NothingRestorable(f"{root} holds nothing of job {arguments.job}.", hint=f"It holds: {_jobs(tier)}.")
+    if not wanted:
+        there = ", ".join(str(row.checkpoint) for row in rows[:5])
+        raise NothingRestorable(f"{root} has no such step of job {arguments.job}.", hint=f"The newest are: {there}.")
+    row = wanted[0]
+    raise NothingRestorable(f"{row.path} is {row.state}: {row.reason}.", hint="Name another step with --step.")
+
+
+def _is_wanted(row: DurableCheckpoint, arguments: argparse.Namespace) -> bool:
+    step, epoch = row.checkpoint.step, row.checkpoint.epoch
+    return (
+        arguments.step in (None, step)
+        and arguments.epoch in (None, epoch)
+        and (arguments.at_most is None or step <= arguments.at_most)
+    )
+
+
+def _jobs(tier: Tier) -> str:
+    jobs = tier.jobs()
+    return ", ".join(jobs[:5]) + (" ..." if len(jobs) > 5 else "") if jobs else "nothing at all"

@@ -1,0 +1,32 @@
+"""Create a new job from a full, independent copy of one checkpoint. The source job may keep running."""
+
+from __future__ import annotations
+
+import argparse
+
+from baftd.cli.common.management import add_common_arguments, send
+from baftd.cli.common.options import fields_of, job_name, print_json, step_number
+from baftd.cli.common.render import say, size
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the command's arguments."""
+    parser.add_argument("--step", type=step_number, required=True, help="the step to copy")
+    parser.add_argument("--as", dest="new_job", type=job_name, metavar="NEW", required=True, help="name of the new job")
+    add_common_arguments(parser)
+
+
+def run(arguments: argparse.Namespace) -> int:
+    """Fork the job and print the result."""
+    from baftd.wire.messages import ForkReply, ForkRequest
+
+    reply = send(arguments, ForkRequest(arguments.job, arguments.step, arguments.new_job, arguments.epoch), ForkReply)
+    if arguments.json:
+        print_json("fork", fields_of(reply))
+        return 0
+    say(f"Forked step {reply.step} (epoch {reply.epoch}) of job {reply.job} as {reply.new_job} ({size(reply.bytes)}).")
+    if reply.diverged:
+        say(f"It has diverged. To resume from it anyway: `baftd restore --job {reply.new_job} --step {reply.step}`.")
+    else:
+        say(f'Train with job="{reply.new_job}" to resume from it.')
+    return 0

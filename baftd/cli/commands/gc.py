@@ -1,0 +1,62 @@
+"""Remove what no job wants any more: slots of finished or expired jobs, abandoned and superseded checkpoints.
+
+A checkpoint that exists only in memory is persisted first. If that is not possible it is kept, unless --force is given.
+
+Exit code 5 when the durable tier could not be looked at.
+"""
+
+from __future__ import annotations
+
+import argparse
+
+from baftd.cli.common.options import (
+    ProgressLine,
+    add_json,
+    add_settings,
+    ask,
+    connect,
+    fields_of,
+    job_name,
+    print_json,
+    settings_of,
+)
+from baftd.cli.common.render import complain, say, size
+from baftd.errors import Degraded
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    """Arguments of `baftd gc`."""
+    parser.add_argument("--dry-run", action="store_true", help="only print what would go")
+    parser.add_argument("--job", type=job_name, help="only this job")
+    parser.add_argument("--force", action="store_true", help="also destroy checkpoints that exist only in memory")
+    add_json(parser)
+    add_settings(parser, ["run_dir"])
+
+
+def run(arguments: argparse.Namespace) -> int:
+    """Ask the daemon and print a line for each thing."""
+    from baftd.wire.messages import GcReply, GcRequest
+
+    settings = settings_of(arguments)
+    progress = ProgressLine(silent=arguments.json)
+    with connect(settings) as connection:
+        try:
+            request = GcRequest(dry_run=arguments.dry_run, job=arguments.job, force=arguments.force)
+            reply = ask(connection, request, GcReply, timeout=120, progress=progress)
+        finally:
+            progress.close()
+    code = Degraded.exit_code if reply.durable_problem else 0
+    if arguments.json:
+        print_json("gc", {**fields_of(reply), "dry_run": arguments.dry_run})
+        return code
+    for line in reply.lines:
+        say(line)
+    if not reply.lines:
+        say("Nothing to remove.")
+    elif arguments.dry_run:
+        say(f"{size(reply.bytes)} would be freed.")
+    else:
+        say(f"{size(reply.bytes)} freed.")
+    if reply.durable_problem:
+        complain(f"the durable tier could not be swept: {reply.durable_problem}")
+    return code

@@ -1,0 +1,78 @@
+"""List the checkpoints that are known, newest first, with the tiers that hold them."""
+
+from __future__ import annotations
+
+import argparse
+from typing import TYPE_CHECKING
+
+from baftd.cli.common.options import add_json, add_settings, ask, connect, fields_of, job_name, print_json, settings_of
+from baftd.cli.common.render import complain, print_table, say, size
+from baftd.errors import Degraded
+
+if TYPE_CHECKING:
+    from baftd.wire.messages import CheckpointRow, ListReply
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    """Arguments of `baftd list`."""
+    parser.add_argument("--job", type=job_name, help="only this job")
+    add_json(parser)
+    add_settings(parser, ["run_dir"])
+
+
+def run(arguments: argparse.Namespace) -> int:
+    """Ask the daemon and print."""
+    from baftd.wire.messages import ListReply, ListRequest
+
+    settings = settings_of(arguments)
+    with connect(settings) as connection:
+        reply = ask(connection, ListRequest(job=arguments.job), ListReply)
+    code = Degraded.exit_code if reply.durable_problem else 0
+    if arguments.json:
+        print_json("checkpoints", fields_of(reply))
+        return code
+    warn_of_durable(reply)
+    warn_of_absent(reply.absent)
+    if not reply.rows:
+        where = " in memory" if reply.durable_problem else ""
+        say(f"No checkpoint{where}{f' of job {arguments.job}' if arguments.job else ''}.")
+        return code
+    rows = [
+        [
+            row.job,
+            str(row.step),
+            str(row.epoch),
+            describe_state(row),
+            "+".join(row.tiers) or "-",
+            f"{row.parts}/{row.world}",
+            size(row.bytes),
+            row.reason or row.path,
+        ]
+        for row in reply.rows
+    ]
+    print_table(
+        ["job", "step", "epoch", "state", "tiers", "parts", "size", "where / why"],
+        rows,
+        right=["step", "epoch", "parts", "size"],
+    )
+    return code
+
+
+def describe_state(row: CheckpointRow) -> str:
+    """Return a checkpoint's state with its pins. "in use" marks one that baftd keeps only until a newer one exists."""
+    if not row.pins:
+        return row.state + (" (in use)" if row.pinned else "")
+    labels = ", ".join(name for name in row.pins if name not in ("", f"step-{row.step}.e{row.epoch}"))
+    return f"{row.state} (pinned: {labels})" if labels else f"{row.state} (pinned)"
+
+
+def warn_of_absent(nodes: str) -> None:
+    """Say whose memory could not be looked into; "" where all could."""
+    if nodes:
+        complain(f"not known is what lies in the memory of {nodes}. `baftd start` there, if these machines run.")
+
+
+def warn_of_durable(reply: ListReply) -> None:
+    """Say that durable checkpoints could not be looked at; none of them is in the reply."""
+    if reply.durable_problem:
+        complain(f"only what lies in memory is known now: {reply.durable_problem}")

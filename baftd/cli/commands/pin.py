@@ -1,0 +1,32 @@
+"""Keep a checkpoint until it is unpinned. The newest step in memory is written to the durable tier first."""
+
+from __future__ import annotations
+
+import argparse
+
+from baftd.cli.common.management import add_common_arguments, send
+from baftd.cli.common.options import fields_of, print_json, step_number
+from baftd.cli.common.render import say
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the command's arguments."""
+    parser.add_argument("step", type=step_number, metavar="STEP", help="the step to keep")
+    parser.add_argument("--label", help="name the pin; a label that is already in use moves to this step")
+    add_common_arguments(parser)
+
+
+def run(arguments: argparse.Namespace) -> int:
+    """Pin the step and print the result."""
+    from baftd.checkpoint.model.ids import check_pin_label
+    from baftd.wire.messages import PinReply, PinRequest
+
+    label = "" if arguments.label is None else check_pin_label(arguments.label)
+    reply = send(arguments, PinRequest(arguments.job, arguments.step, arguments.epoch, label), PinReply)
+    if arguments.json:
+        print_json("pin", fields_of(reply))
+        return 0
+    say(f"Pinned step {reply.step} (epoch {reply.epoch}) of job {reply.job}{f' as {label}' if label else ''}.")
+    if reply.previous_step is not None:
+        say(f"The label moved from step {reply.previous_step}.")
+    return 0

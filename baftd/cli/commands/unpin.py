@@ -1,0 +1,35 @@
+"""Remove all pins of a step, or one label. Retention applies again to a checkpoint that has no pin left."""
+
+from __future__ import annotations
+
+import argparse
+
+from baftd.cli.common.management import add_common_arguments, send
+from baftd.cli.common.options import fields_of, print_json, step_number
+from baftd.cli.common.render import complain, say
+from baftd.errors import UsageError
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the command's arguments."""
+    parser.add_argument("step", type=step_number, metavar="STEP", nargs="?", help="optional with --label")
+    parser.add_argument("--label", help="remove only this pin")
+    add_common_arguments(parser)
+
+
+def run(arguments: argparse.Namespace) -> int:
+    """Remove the pins and print them."""
+    from baftd.wire.messages import UnpinReply, UnpinRequest
+
+    if arguments.label == "":
+        raise UsageError("--label is empty.", hint="Name the pin to remove.")
+    request = UnpinRequest(arguments.job, arguments.step, arguments.epoch, arguments.label or "")
+    reply = send(arguments, request, UnpinReply)
+    if arguments.json:
+        print_json("unpin", fields_of(reply))
+        return 0
+    for pin in reply.pins:
+        say(f"Removed pin {pin.name} from step {pin.step} (epoch {pin.epoch}) of job {reply.job}.")
+    if reply.offline_nodes:
+        complain(f"offline nodes with a disk of their own keep the pin: {', '.join(reply.offline_nodes)}.")
+    return 0

@@ -1,0 +1,1 @@
+"""Options and text rendering shared by the subcommands."""

@@ -1,0 +1,48 @@
+"""Arguments and daemon access shared by `pin`, `unpin`, `fork` and `rm`."""
+
+from __future__ import annotations
+
+import argparse
+from typing import TYPE_CHECKING, TypeVar
+
+from baftd.cli.common.options import (
+    MOST_STEP,
+    ProgressLine,
+    add_json,
+    add_settings,
+    ask,
+    connect,
+    job_name,
+    settings_of,
+)
+
+if TYPE_CHECKING:
+    from baftd.wire.messages import ManagementRequest
+
+__all__ = ["add_common_arguments", "send"]
+
+R = TypeVar("R")
+
+
+def add_common_arguments(parser: argparse.ArgumentParser) -> None:
+    """Add --job, --epoch, --json and --run-dir."""
+    parser.add_argument("--job", type=job_name, required=True, help="name of the job")
+    parser.add_argument("--epoch", type=_epoch, help="the epoch shown by `baftd list`, if the step exists in several")
+    add_json(parser)
+    add_settings(parser, ["run_dir"])
+
+
+def send(arguments: argparse.Namespace, request: ManagementRequest, reply_type: type[R]) -> R:
+    """Send a request to the daemon and return its reply, showing progress meanwhile."""
+    progress = ProgressLine(silent=arguments.json)
+    with connect(settings_of(arguments)) as connection:
+        try:
+            return ask(connection, request, reply_type, progress=progress)
+        finally:
+            progress.close()
+
+
+def _epoch(text: str) -> int:
+    if not text.isdecimal() or not 1 <= int(text) <= MOST_STEP:
+        raise argparse.ArgumentTypeError(f"{text!r} is not an epoch: a whole number, 1 or greater")
+    return int(text)

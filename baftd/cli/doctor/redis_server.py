@@ -1,0 +1,245 @@
+"""What `baftd doctor` looks at in the Redis that coordinates several nodes: readings first, then a finding for each.
+
+Nothing that is there is changed: what the user may do is tried at one key of its own, which is removed again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hashlib
+import re
+import secrets
+import statistics
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from urllib.parse import urlsplit
+
+from baftd.cli.common.render import size
+from baftd.cli.doctor.host import Finding
+from baftd.coordination.redis_link import Address, RedisLink, info_fields
+from baftd.errors import BaftError, Unreachable, UsageError
+from baftd.settings import Settings
+from baftd.settings.addresses import is_loopback
+
+__all__ = ["COMMANDS", "Readings", "check_redis", "judge", "read"]
+
+OLDEST = (6, 2)
+"""First version of Redis that has all that the scripts ask for. Valkey says that it is Redis 7.2."""
+SLOW = 0.005
+"""Seconds of a round trip from which on ranks feel it: each snapshot is reported in one."""
+_PINGS = 9
+
+_SCRIPT = "return 1"
+COMMANDS: Sequence[tuple[str, ...]] = (
+    ("UNLINK", "KEY"),  # first: where it is refused nothing may be left behind
+    ("TIME",),
+    ("EVAL", _SCRIPT, "1", "KEY"),
+    ("EVALSHA", hashlib.sha1(_SCRIPT.encode(), usedforsecurity=False).hexdigest(), "1", "KEY"),
+    ("SET", "KEY", "1", "EX", "60"),
+    ("GET", "KEY"),
+    ("EXISTS", "KEY"),
+    ("RENAME", "KEY", "KEY"),
+    ("UNLINK", "KEY"),
+    ("HSET", "KEY", "a", "1"),
+    ("HGET", "KEY", "a"),
+    ("HMGET", "KEY", "a"),
+    ("HGETALL", "KEY"),
+    ("HVALS", "KEY"),
+    ("HLEN", "KEY"),
+    ("HEXISTS", "KEY", "a"),
+    ("HDEL", "KEY", "a"),
+    ("ZADD", "KEY", "1", "a"),
+    ("ZSCORE", "KEY", "a"),
+    ("ZRANGE", "KEY", "0", "-1"),
+    ("ZRANGEBYSCORE", "KEY", "0", "1"),
+    ("ZREM", "KEY", "a"),
+    ("SADD", "KEY", "a"),
+    ("SMEMBERS", "KEY"),
+    ("SREM", "KEY", "a"),
+    ("XADD", "KEY", "*", "n", "1"),
+    ("XREAD", "COUNT", "1", "STREAMS", "KEY", "0-0"),
+    ("UNLINK", "KEY"),
+    ("SMEMBERS", "baft:jobs"),
+    ("HLEN", "baft:nodes"),
+    ("ZSCORE", "baft:nodes:seen", ""),
+)
+"""Every command that daemons send or their scripts call, tried in this order. KEY: one of the doctor's own."""
+
+
+@dataclass(frozen=True)
+class Readings:
+    """What the server says of itself, and what it let this user do."""
+
+    info: Mapping[str, str]
+    """Fields of INFO: server, persistence, memory, replication."""
+    pings: Sequence[float]
+    """Seconds of round trips."""
+    config: Mapping[str, str] = field(default_factory=dict)
+    """Of CONFIG GET; what it does not tell this user is missing."""
+    refused: Mapping[str, str] = field(default_factory=dict)
+    """Commands that this user may not use, or not with keys of baftd, and why."""
+
+
+def check_redis(settings: Settings) -> list[Finding]:
+    """All findings. `redis` must be set."""
+    try:
+        address = Address.read(settings.redis, settings.redis_password_file, settings.redis_ca)
+    except UsageError as error:
+        return [Finding("redis", "fail", error.message, error.hint or "Name a file that this user may read.")]
+    return asyncio.run(_check(address))
+
+
+async def _check(address: Address) -> list[Finding]:
+    link = RedisLink(address, clock=time.monotonic)
+    try:
+        return judge(address, await read(link))
+    except BaftError as error:
+        advice = "Does it run, and does a firewall let this node through? Training goes on without it."
+        if link.refused:
+            advice = "Check the user in `redis`, and `redis_password_file`."
+        elif "does not answer" not in error.message:  # it does, with a reason of its own
+            advice = error.hint
+        elif "certificate" in error.message.lower() or "ssl" in error.message.lower():
+            advice = "`redis_ca` names the certificate that signed the server's; its name must be that in `redis`."
+        return [Finding("redis", "fail", error.message, advice)]
+    finally:
+        await link.close()
+
+
+async def read(link: RedisLink) -> Readings:
+    """Ask for everything. Raises `Unreachable`, `BaftError`."""
+    info: dict[str, str] = {}
+    for section in ("server", "persistence", "memory", "replication"):
+        info |= info_fields(await link.ask("INFO", section))
+    pings = []
+    for _ in range(_PINGS):
+        begin = time.perf_counter()
+        await _refusal(link, "PING")  # a refusal takes as long as an answer
+        pings.append(time.perf_counter() - begin)
+    config: dict[str, str] = {}
+    for name in ("appendfsync", "save"):
+        with contextlib.suppress(BaftError):
+            found = await link.ask("CONFIG", "GET", name)
+            config |= {name: found[1].decode()} if found else {}
+    own = f"baft:{{doctor-{secrets.token_hex(8)}}}:state"
+    refused: dict[str, str] = {}
+    for command in COMMANDS:
+        try:
+            why = await _refusal(link, *(own if word == "KEY" else word for word in command))
+        except Unreachable as error:  # out of memory, or unable to write: the other findings say more
+            refused[command[0]] = str(error)
+            break
+        if why:
+            refused.setdefault(command[0], why)
+            if command[0] == "UNLINK":
+                break
+    return Readings(info, pings, config, refused)
+
+
+async def _refusal(link: RedisLink, *command: str) -> str:
+    try:
+        await link.ask(*command)
+    except Unreachable:
+        raise
+    except BaftError as error:
+        return error.message.partition(": ")[2]  # what precedes it names server and command
+    return ""
+
+
+def judge(address: Address, found: Readings) -> list[Finding]:
+    """A finding for each thing."""
+    return [
+        _server(address, found),
+        _persistence(found),
+        _memory(found.info),
+        _rights(address, found.refused),
+        _encryption(address),
+        _replicas(found.info),
+    ]
+
+
+def _server(address: Address, found: Readings) -> Finding:
+    name = "Valkey" if found.info.get("server_name") == "valkey" else "Redis"
+    version = found.info.get("valkey_version") or found.info.get("redis_version", "?")
+    seconds = statistics.median(found.pings)
+    text = f"{name} {version} at {address}, answers in {1000 * seconds:.1f} ms"
+    numbers = tuple(int(part) for part in re.findall(r"\d+", found.info.get("redis_version", ""))[:2])
+    if numbers < OLDEST:
+        return Finding("redis", "fail", text, f"Redis {OLDEST[0]}.{OLDEST[1]} or newer is needed, or Valkey.")
+    if seconds > SLOW:
+        return Finding("redis", "warn", f"{text}: slow", "Put it into the network of the nodes, on a host with time.")
+    return Finding("redis", "ok", text)
+
+
+def _persistence(found: Readings) -> Finding:
+    name = "redis persistence"
+    if found.info.get("aof_enabled") != "1":
+        kept = "but for its last snapshot, " if found.config.get("save") else ""
+        return Finding(
+            name, "warn", f"off: {kept}what is decided is lost when it ends, until the daemons have told it again",
+            "`appendonly yes` in redis.conf, or `CONFIG SET appendonly yes`.",
+        )  # fmt: skip
+    if found.info.get("aof_last_write_status", "ok") != "ok":
+        return Finding(name, "fail", "its append-only file cannot be written", "Is its disk full? See its log.")
+    synced = found.config.get("appendfsync")
+    lost = {
+        "always": "nothing is lost",
+        "everysec": "at most the last second or two are lost with its machine",
+        "no": "half a minute may be lost with its machine",
+    }
+    if synced is None:
+        return Finding(name, "ok", "append-only file; how often it is synced cannot be seen: CONFIG GET is refused")
+    advice = "`appendfsync everysec`." if synced == "no" else ""
+    return Finding(name, "warn" if advice else "ok", f"append-only file, {lost.get(synced, synced)}", advice)
+
+
+def _memory(info: Mapping[str, str]) -> Finding:
+    name = "redis memory"
+    used, limit = int(info.get("used_memory", 0)), int(info.get("maxmemory", 0))
+    policy = info.get("maxmemory_policy", "noeviction")
+    if not limit:
+        return Finding(name, "ok", f"{size(used)} used, no limit")
+    text = f"{size(used)} used of {size(limit)}, {policy}"
+    if policy != "noeviction":
+        text += ": when it is full it throws away what jobs need"
+        return Finding(name, "fail", text, "`maxmemory-policy noeviction` in redis.conf.")
+    if used >= limit:
+        return Finding(name, "fail", f"{text}: full, it takes no reports", "Raise `maxmemory`.")
+    if used > 0.9 * limit:
+        return Finding(name, "warn", f"{text}: nearly full, then it takes no reports", "Raise `maxmemory`.")
+    return Finding(name, "ok", text)
+
+
+def _rights(address: Address, refused: Mapping[str, str]) -> Finding:
+    user = urlsplit(address.url).username or "default"
+    if not refused:
+        return Finding("redis rights", "ok", f"user {user} may do all that is needed")
+    names, why = ", ".join(refused), next(iter(refused.values()))
+    if "permission" not in why.lower():
+        return Finding("redis rights", "fail", f"{names} fail ({why})", "See the other findings, and the server's log.")
+    allow = " ".join(f"+{name.lower()}" for name in sorted({command[0] for command in COMMANDS}))
+    advice = f"`ACL SETUSER {user} ~baft:* +info +ping {allow}`."
+    return Finding("redis rights", "fail", f"user {user} may not use {names} ({why})", advice)
+
+
+def _encryption(address: Address) -> Finding:
+    parts = urlsplit(address.url)
+    if parts.scheme == "rediss":
+        return Finding("redis encryption", "ok", "TLS")
+    if parts.scheme == "unix" or parts.hostname == "localhost" or is_loopback(parts.hostname or ""):
+        return Finding("redis encryption", "ok", "none, and none is needed on this host")
+    advice = "Give it a certificate and use rediss://, unless the network is yours alone."
+    return Finding("redis encryption", "warn", "none: the network sees the password and what is decided", advice)
+
+
+def _replicas(info: Mapping[str, str]) -> Finding:
+    name = "redis replicas"
+    replicas = [value for key, value in info.items() if re.fullmatch(r"slave\d+", key)]
+    behind = [value for value in replicas if "state=online" not in value]
+    if behind:
+        return Finding(name, "warn", f"{len(behind)} of {len(replicas)} do not follow ({behind[0]})", "See their logs.")
+    if replicas:
+        return Finding(name, "ok", f"{len(replicas)} follow")
+    return Finding(name, "ok", "none: while it is away no start and no restore is decided, training goes on")

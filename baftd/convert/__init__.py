@@ -1,0 +1,1 @@
+"""Conversion between baftd checkpoints and other formats, for export and import."""

@@ -1,0 +1,1 @@
+"""Export to and import from MindSpore's checkpoint files, without MindSpore."""

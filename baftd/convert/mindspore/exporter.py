@@ -1,0 +1,307 @@
+"""`baftd restore --to DIR --format mindspore`: files of each rank that `mindspore.load_checkpoint` opens.
+
+    DIR/rank_<r>/<job>-<step>.ckpt             or .safetensors
+    DIR/strategy/strategy_rank_<r>.ckpt        how the parameters are cut, as MindSpore's own tools read it
+
+Each rank gets what it had. With `--onto` tensors are put together and cut as strategy files of another job say, for its
+ranks: what `mindspore.transform_checkpoints` does.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from baftd.checkpoint.planning.tensor_index import Problem, error_of
+from baftd.checkpoint.serialization import state_tree
+from baftd.checkpoint.sharding.ranges import Box, row_major_parts, whole
+from baftd.convert.consolidate import alone
+from baftd.convert.mindspore.strategy_files import FoundStrategy, find_strategy
+from baftd.convert.rank_files import Part, PlannedFile, write_files
+from baftd.convert.shard_files import Exporting, ImageSource, Progress, exporting
+from baftd.convert.to_safetensors import ExportResult
+from baftd.errors import FormatError
+from baftd.formats.mindspore_checkpoint import RECORD_BYTES, crc_ending, record_beginning
+from baftd.formats.mindspore_job import JobCuts, deduce_cuts
+from baftd.formats.mindspore_safetensors import render_header
+from baftd.formats.mindspore_saved import decode_cuts
+from baftd.formats.mindspore_types import element_bytes, type_of
+
+if TYPE_CHECKING:
+    from baftd.checkpoint.serialization.shard import TensorEntry
+    from baftd.convert.consolidate import Merged
+    from baftd.formats.mindspore_cuts import Cut
+
+__all__ = ["export_mindspore"]
+
+_STEP_NUM = ("step_num", "Int64", (), 8)
+"""Name, type, shape and size of the batch count, as `ModelCheckpoint` saves it."""
+_SAID = 5
+"""Tensors named in a note."""
+
+
+def export_mindspore(
+    images: Sequence[ImageSource],
+    out_dir: str | Path,
+    name: str,
+    *,
+    safetensors: bool = False,
+    onto: Path | None = None,
+    progress: Progress | None = None,
+) -> ExportResult:
+    """Write a checkpoint's tensors for MindSpore, into files `rank_<r>/<name>.ckpt` (or .safetensors).
+
+    onto: strategy files, by which to cut anew. Raises as `exporting` does, and LayoutError for what they name that
+    nobody has saved.
+    """
+    target = None if onto is None else find_strategy(onto, "--onto")
+    with exporting(images, out_dir, progress=progress) as export:
+        saved = _Saved(export)
+        cuts, ranks = saved.as_it_was() if target is None else saved.cut_anew(target)
+        make = _safetensors if safetensors else _ckpt
+        batches = saved.step_num()
+        planned = [make(f"rank_{rank}/{name}", tensors, batches) for rank, tensors in enumerate(ranks) if tensors]
+        written = sum(len(tensors) for tensors in ranks)
+        nbytes = sum(tensor.part.nbytes for tensors in ranks for tensor in tensors)
+        if all(cuts.stages):  # a strategy file without parameters is none
+            strategies = enumerate(cuts.files())
+            planned += [PlannedFile(f"strategy/strategy_rank_{rank}.ckpt", [data]) for rank, data in strategies]
+        write_files(export, planned)
+    paths = tuple(Path(os.path.abspath(out_dir), file.name) for file in planned)
+    return ExportResult(paths, written, nbytes, tuple(saved.notes()))
+
+
+# ---------------------------------------------------------------------------------------------- what each rank gets
+
+
+@dataclass(frozen=True)
+class _Tensor:
+    """A parameter in the file of a rank."""
+
+    name: str
+    part: Part
+
+    @property
+    def dtype(self) -> str:
+        """MindSpore's name of its type; UInt8 for one that it cannot load: the bytes are kept."""
+        dtype = type_of(self.part.tensor.dtype)
+        return dtype if element_bytes(dtype) == self.part.tensor.itemsize else "UInt8"
+
+    @property
+    def shape(self) -> tuple[int, ...]:
+        """Of the parameter as MindSpore sees it."""
+        size = self.part.tensor.itemsize
+        bytes_of_one = (size,) if self.dtype == "UInt8" and size > 1 else ()
+        return (*(stop - start for start, stop in self.part.box), *bytes_of_one)
+
+
+_Ranks = list[list[_Tensor]]
+"""The parameters of each rank."""
+
+
+@dataclass
+class _Saved:
+    """What was saved, tensor by tensor. Collects what a person should know about the result."""
+
+    export: Exporting
+    _notes: dict[str, dict[str, None]] = field(default_factory=dict)
+
+    def notes(self) -> Iterator[str]:
+        """One sentence each."""
+        for what, names in self._notes.items():
+            more = f" and {len(names) - _SAID} more" if len(names) > _SAID else ""
+            yield f"{what}: {', '.join(list(names)[:_SAID])}{more}."
+        yield "Small state (random generators, schedulers, data position) is not part of it."
+
+    def step_num(self) -> bytes:
+        """Return the data position of a MindSpore job as an Int64, or b"" if it equals the update count."""
+        first = self.export.images[0]
+        image = first.image
+        state = _mindspore_state(bytes(first.read(image.small_offset, image.small_length)))
+        if not state or "step_num" in self._names:
+            return b""
+        data = state.get("data", {})
+        position = int(data.get("origin", {}).get("init_step", 0) + data.get("trained", image.step))
+        return b"" if position == image.updates else position.to_bytes(8, "little")
+
+    def as_it_was(self) -> tuple[JobCuts, _Ranks]:
+        """What each rank had, and how it is cut."""
+        cuts = self._cuts
+        ranks: _Ranks = []
+        for rank, entries in self._declared.items():
+            found: dict[str, _Tensor] = {}
+            for name, entry in entries:
+                part = self._part(rank, name, entry, cuts)
+                if part.nbytes:
+                    found[name] = _Tensor(name, part)
+                else:
+                    self._note("Left out, since MindSpore has no empty parameters", name)
+            ranks.append(self._checked(found))
+        return cuts, ranks
+
+    def cut_anew(self, target: FoundStrategy) -> tuple[JobCuts, _Ranks]:
+        """What each rank of another job has, whose strategy files these are. Raises LayoutError, tensors named."""
+        wholes = {name: self._whole(name) for name in self._names}
+        why = dict.fromkeys(target.names - wholes.keys(), "nobody saved it")
+        why |= {name: one for name, one in wholes.items() if name in target.names and isinstance(one, str)}
+        if why:
+            problems = [Problem(name, None, "", why[name]) for name in sorted(why)]
+            raise error_of(problems, f"{target.folder} does not fit what was saved")
+        tensors = {name: one for name, one in wholes.items() if not isinstance(one, str)}
+        cuts = target.cuts(shapes={name: tensors[name].shape for name in target.names})
+        cut = [name for name in sorted(self._names - target.names) if self._names_in_parts(name)]
+        for name in cut:
+            self._note("Left out, since the strategy files do not say how to cut them", name)
+        own = sorted(self._names - target.names - set(cut))
+        ranks: _Ranks = []
+        for rank in range(cuts.world):
+            parts = {name: Part(tensors[name], cuts.box(rank, name)) for name in sorted(cuts.of(rank))}
+            parts |= {name: self._own_for(rank % cuts.devices, name, wholes[name]) for name in own}
+            ranks.append(self._checked({name: _Tensor(name, part) for name, part in parts.items() if part.nbytes}))
+        return cuts, ranks
+
+    # ------------------------------------------------------------------------------------------ helpers
+
+    @cached_property
+    def _declared(self) -> dict[int, list[tuple[str, TensorEntry]]]:
+        """What each rank held, under all its names."""
+        return {
+            image.where.rank: [(name, entry) for entry in image.image.declared for name in (entry.name, *entry.aliases)]
+            for image in self.export.images
+        }
+
+    @cached_property
+    def _names(self) -> set[str]:
+        return {name for entries in self._declared.values() for name, _ in entries}
+
+    @cached_property
+    def _stored(self) -> dict[str, str]:
+        """The name under which each other name of a tied tensor is stored."""
+        return {name: entry.name for entries in self._declared.values() for name, entry in entries}
+
+    @cached_property
+    def _wholes(self) -> dict[str, Merged | str]:
+        return {name: self.export.merger.whole(name) for name in set(self._stored.values())}
+
+    def _whole(self, name: str) -> Merged | str:
+        return self._wholes[self._stored[name]]
+
+    def _names_in_parts(self, name: str) -> bool:
+        """Whether ranks have declared ranges of it."""
+        return any(placement.entry.ranges is not None for _, placement in self.export.merger.saved[self._stored[name]])
+
+    def _part(self, rank: int, name: str, entry: TensorEntry, cuts: JobCuts) -> Part:
+        """What a rank gets of a tensor that it had."""
+        own = self.export.merger.own(rank, entry)
+        found = self._whole(name) if own is None or entry.ranges is not None else own
+        if isinstance(found, str):
+            if own is None:
+                raise error_of([Problem(name, rank, "", found)], "what ranks have saved makes no whole tensors")
+            self._note("Each rank's part as it is, since together they make no whole tensor", name)
+            found = own
+        if found is own:
+            return Part(found, whole(found.grid))
+        if name in cuts.of(rank):
+            return Part(found, cuts.box(rank, name))
+        self._note("Whole on each rank that had a part, since no strategy of MindSpore says how they were cut", name)
+        return Part(found, whole(found.grid))
+
+    def _own_for(self, device: int, name: str, found: Merged | str) -> Part:
+        """A tensor that no strategy names, for a rank of a new job: as MindSpore has it, that of the old rank which has
+        the same place in its stage."""
+        if isinstance(found, str):
+            saved = dict(self.export.merger.saved[self._stored[name]])
+            place = device % self._cuts.devices
+            rank = next((one for one in sorted(saved) if one % self._cuts.devices == place), min(saved))
+            self._note("Taken from the rank at the same place in its stage, since ranks had different ones", name)
+            found = alone(self._stored[name], rank, saved[rank])
+        return Part(found, whole(found.grid))
+
+    @cached_property
+    def _cuts(self) -> JobCuts:
+        """How the job was cut: as MindSpore said, if its ranks held that, else as far as their ranges tell."""
+        held: dict[str, dict[int, Box]] = {}
+        odd: set[str] = set()
+        shapes: dict[str, tuple[int, ...]] = {}
+        for rank, entries in self._declared.items():
+            for name, entry in entries:
+                if entry.ranges is None or entry.global_shape is None:
+                    continue
+                if len(entry.ranges) != len(entry.global_shape) or rank in held.get(name, ()):
+                    odd.add(name)  # a range of the flattened tensor, or several of one
+                shapes[name] = entry.global_shape
+                held.setdefault(name, {})[rank] = entry.ranges
+        regular = {name: boxes for name, boxes in held.items() if name not in odd}
+        said = self._said_cuts(shapes)
+        if said is not None and all(
+            name in said.of(rank) and said.box(rank, name) == box
+            for name, boxes in regular.items()
+            for rank, box in boxes.items()
+        ):
+            return said
+        return deduce_cuts(regular, shapes, len(self._declared))
+
+    def _said_cuts(self, shapes: Mapping[str, tuple[int, ...]]) -> JobCuts | None:
+        """The strategy that MindSpore's ranks have saved, of what they have; None for other jobs, and where there was
+        none. shapes: of whole tensors."""
+        world = len(self._declared)
+        by_rank: list[dict[str, Cut]] = []
+        stages = 1
+        for image in self.export.images:
+            state = _mindspore_state(bytes(image.read(image.image.small_offset, image.image.small_length)))
+            strategy = state.get("strategy")
+            if not isinstance(strategy, bytes) or not strategy:
+                return None
+            cuts, stages = decode_cuts(strategy)
+            by_rank.append(
+                {name: replace(cut, shape=shapes.get(name)) if cut.shape is None else cut for name, cut in cuts.items()}
+            )
+        if world % stages:
+            return None
+        of_first = [by_rank[stage * world // stages] for stage in range(stages)]
+        return JobCuts(
+            world, tuple({name: cut for name, cut in cuts.items() if name in self._names} for cuts in of_first)
+        )
+
+    def _checked(self, found: Mapping[str, _Tensor]) -> list[_Tensor]:
+        for name, tensor in found.items():
+            if tensor.dtype != type_of(tensor.part.tensor.dtype):
+                self._note("Stored as bytes (UInt8), since MindSpore does not load their types", name)
+        return list(found.values())
+
+    def _note(self, what: str, name: str) -> None:
+        self._notes.setdefault(what, {})[name] = None
+
+
+def _mindspore_state(small: bytes) -> dict[str, Any]:
+    """Decode the small state of a rank. Return {} unless the MindSpore adapter wrote it."""
+    try:
+        state = state_tree.decode(small)
+    except FormatError:
+        return {}  # the digest of the image is right, so it is of another client
+    return state if isinstance(state, dict) and state.get("framework") == "mindspore" else {}
+
+
+# ---------------------------------------------------------------------------------------------- files
+
+
+def _ckpt(name: str, tensors: Sequence[_Tensor], step_num: bytes) -> PlannedFile:
+    content: list[bytes | Part] = [record_beginning(*_STEP_NUM) + step_num] if step_num else []
+    for tensor in tensors:
+        source = tensor.part.tensor
+        for box in row_major_parts(tensor.part.box, RECORD_BYTES // source.itemsize):
+            part = Part(source, box)
+            content += [record_beginning(tensor.name, tensor.dtype, tensor.shape, part.nbytes), part]
+    return PlannedFile(f"{name}.ckpt", content, crc_ending)
+
+
+def _safetensors(name: str, tensors: Sequence[_Tensor], step_num: bytes) -> PlannedFile:
+    # By falling size of an element everything is aligned.
+    ordered = sorted(tensors, key=lambda tensor: (-(element_bytes(tensor.dtype) or 1), tensor.name))
+    described = [(one.name, one.dtype, one.shape, one.part.nbytes) for one in ordered]
+    header = render_header([_STEP_NUM, *described] if step_num else described) + step_num
+    return PlannedFile(f"{name}.safetensors", [header, *(tensor.part for tensor in ordered)])

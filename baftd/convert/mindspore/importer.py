@@ -1,0 +1,262 @@
+"""Checkpoint files of MindSpore as the shards of a job: found, checked whole, and read piece by piece."""
+
+from __future__ import annotations
+
+import os
+import re
+import struct
+import zlib
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from baftd.checkpoint.serialization import state_tree
+from baftd.checkpoint.serialization.shard import TensorEntry
+from baftd.checkpoint.sharding.ranges import said
+from baftd.convert.importer import ForeignShard
+from baftd.errors import FormatError, LayoutError, UsageError, VerificationFailed
+from baftd.formats.mindspore_checkpoint import CheckpointFile, Parameter, read_records
+from baftd.formats.mindspore_layout import TRANSIENT
+from baftd.formats.mindspore_safetensors import read_header
+from baftd.formats.mindspore_saved import encode_cuts
+from baftd.formats.mindspore_types import tag_of
+
+if TYPE_CHECKING:
+    from baftd.formats.mindspore_cuts import Cut
+    from baftd.formats.mindspore_job import JobCuts
+
+__all__ = ["OpenCheckpoint", "find_checkpoints", "opened_checkpoints", "shards_of"]
+
+_FORMS = (".ckpt", ".safetensors")
+_RANK = re.compile(r"rank_(0|[1-9][0-9]{0,6})")
+_COUNTERS = frozenset({"epoch_num", "step_num"})
+"""What `ModelCheckpoint` saves beside the parameters where `append_info` asks for it."""
+_SCALARS = {"Int32": "<i", "Int64": "<q", "UInt32": "<I", "UInt64": "<Q", "Float32": "<f", "Float64": "<d"}
+_BLOCK = 1 << 20
+_NAMED = 8
+_NAME_HINT = "Pass a file name or a pattern that matches one file per rank, e.g. --name '*-5_100.ckpt'."
+
+
+def find_checkpoints(where: Path, pattern: str) -> list[Path]:
+    """The checkpoint file of each rank, in `where`/rank_<r>/; or of the only one, in `where` itself or `where`.
+
+    pattern: of file names, where there are several. Raises UsageError for a rank that has none or several.
+    """
+    try:
+        if where.is_file():
+            return [where]
+        folders = {int(match[1]): path for path in where.iterdir() if (match := _RANK.fullmatch(path.name))}
+    except OSError as error:
+        raise UsageError(f"{where} cannot be read: {error.strerror}.") from error
+    missing = next((rank for rank in range(len(folders)) if rank not in folders), None)
+    if missing is not None:
+        raise UsageError(
+            f"{where} has rank_{max(folders)}, but no rank_{missing}.", hint="Bring the files of all ranks there."
+        )
+    searched = [folders[rank] for rank in sorted(folders)] or [where]
+    parent, name = os.path.split(pattern)
+    if parent and os.path.realpath(parent) in map(os.path.realpath, searched):
+        pattern = name  # the path of one rank's file, as shell completion produces it
+    if os.path.isabs(pattern) or not Path(pattern).parts:
+        raise UsageError(f"--name {pattern!r} does not name a file in {searched[0]}.", hint=_NAME_HINT)
+    return [_only_file(folder, pattern) for folder in searched]
+
+
+def _only_file(folder: Path, pattern: str) -> Path:
+    try:
+        os.scandir(folder).close()  # glob() reports an unreadable directory as empty
+        found = sorted(path for path in folder.glob(pattern) if path.suffix in _FORMS and path.is_file())
+    except ValueError as error:
+        raise UsageError(f"--name {pattern!r} is not a valid pattern: {error}.", hint=_NAME_HINT) from error
+    except OSError as error:
+        raise UsageError(f"{error.filename or folder} cannot be read: {error.strerror}.") from error
+    if len(found) == 1:
+        return found[0]
+    if not found:
+        raise UsageError(f"{folder} has no checkpoint file {pattern} (.ckpt or .safetensors).", hint=_NAME_HINT)
+    names = ", ".join(path.name for path in found[:_NAMED]) + (" ..." if len(found) > _NAMED else "")
+    raise UsageError(
+        f"{folder} has {len(found)} checkpoint files: {names}.",
+        hint="Say which one, for all ranks: --name '*-5_100.ckpt'.",
+    )
+
+
+class OpenCheckpoint:
+    """An open checkpoint file. Raises FormatError for one that is none."""
+
+    def __init__(self, path: Path, fd: int) -> None:
+        self.path = path
+        self._fd = fd
+        self._state = self._stat()
+        read = read_header if path.suffix == ".safetensors" else read_records
+        self.file: CheckpointFile = read(self._read, self._state[0], str(path))
+        self.parameters: Mapping[str, Parameter] = {one.name: one for one in self.file.parameters}
+
+    def check(self) -> None:
+        """Compare all bytes with the CRC that the file has, if any. Raises VerificationFailed."""
+        if self.file.crc is None:
+            return
+        crc = 0
+        for part in self.file.covered:
+            if isinstance(part, bytes):
+                crc = zlib.crc32(part, crc)
+                continue
+            start, length = part
+            for at in range(start, start + length, _BLOCK):
+                crc = zlib.crc32(self._read(at, min(_BLOCK, start + length - at)), crc)
+        if crc != self.file.crc:
+            raise VerificationFailed(f"{self.path} is damaged: its bytes have not the CRC that stands in it.")
+
+    def fill(self, parameter: Parameter, offset: int, buffer: memoryview) -> None:
+        """The bytes of a parameter from `offset` on. Raises VerificationFailed when the file has changed."""
+        done = 0
+        for start, length in parameter.spans:
+            if offset < length and done < len(buffer):
+                part = buffer[done : done + length - offset]
+                with _reading(self.path):
+                    count = os.preadv(self._fd, [part], start + offset)
+                if count != len(part):
+                    raise VerificationFailed(f"{self.path} was cut off while it was read.")
+                done += len(part)
+            offset = max(0, offset - length)
+        if self._stat() != self._state:
+            raise VerificationFailed(f"{self.path} has changed while it was read.", hint="Import it when it is whole.")
+
+    def read_integer(self, name: str) -> int | None:
+        """Return the value of a parameter that holds a single whole number, or None if it holds anything else."""
+        parameter = self.parameters[name]
+        layout = _SCALARS.get(parameter.dtype)
+        if layout is None or parameter.nbytes != struct.calcsize(layout):
+            return None
+        buffer = memoryview(bytearray(parameter.nbytes))
+        self.fill(parameter, 0, buffer)
+        (value,) = struct.unpack(layout, buffer)
+        return int(value) if float(value).is_integer() else None
+
+    def _stat(self) -> tuple[int, int]:
+        found = os.fstat(self._fd)
+        return found.st_size, found.st_mtime_ns
+
+    def _read(self, offset: int, length: int) -> bytes:
+        with _reading(self.path):
+            return os.pread(self._fd, length, offset)
+
+
+@contextmanager
+def _reading(path: Path) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise UsageError(f"{path} cannot be read: {error.strerror}.") from error
+
+
+@contextmanager
+def opened_checkpoints(paths: Sequence[Path]) -> Iterator[list[OpenCheckpoint]]:
+    """The files of a checkpoint, by rank. Raises UsageError, FormatError naming the file."""
+    with ExitStack() as stack:
+        files = []
+        for path in paths:
+            with _reading(path):
+                fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+                stack.callback(os.close, fd)
+                files.append(OpenCheckpoint(path, fd))
+        bare = next((file for file in files if file.file.crc is None), None)
+        sealed = next((file for file in files if file.file.crc is not None), None)
+        if bare is not None and sealed is not None:
+            raise FormatError(
+                f"{bare.path} has no CRC at its end, and {sealed.path} has: it is cut off, or of another checkpoint."
+            )
+        yield files
+
+
+def shards_of(
+    files: Sequence[OpenCheckpoint], cuts: JobCuts | None, epoch_and_batch: tuple[int, int] | None = None
+) -> tuple[list[ForeignShard], list[str]]:
+    """The shard of each rank, and the names of what was left out because it is no parameter.
+
+    cuts: None where no strategy is known; then each rank's parameters are its own. Raises FormatError naming file and
+    parameters for a file that lacks what the strategy names, LayoutError for one that has another shape.
+    """
+    shards: list[ForeignShard] = []
+    left_out: dict[str, None] = {}
+    for rank, file in enumerate(files):
+        sources = {name: (file, one) for name, one in file.parameters.items()}
+        _complete(sources, files, cuts, rank)
+        # A parameter that several stages share is named on the first of them alone.
+        stages = () if cuts is None else (cuts.of(rank), *cuts.stages)
+        named = {name: stage[name] for stage in reversed(stages) for name in sources if name in stage}
+        left_out |= dict.fromkeys(file.file.left_out)
+        entries: list[TensorEntry] = []
+        chosen: list[tuple[OpenCheckpoint, Parameter]] = []
+        for name, (source, one) in sorted(sources.items()):
+            if name not in named and (name.startswith(TRANSIENT) or (name in _COUNTERS and not one.shape)):
+                left_out[name] = None
+                continue
+            entries.append(_entry(one, rank, source, named.get(name), 0 if cuts is None else rank % cuts.devices))
+            chosen.append((source, one))
+        state: dict[str, object] = {"format": 1, "framework": "mindspore", "imported": True}
+        if epoch_and_batch is not None:
+            state["epoch_and_batch"] = epoch_and_batch
+        if cuts is not None:
+            state["strategy"] = encode_cuts(named, len(cuts.stages))
+        shards.append(ForeignShard(entries, _filler(chosen), state_tree.encode(state)))
+    return shards, list(left_out)
+
+
+def _filler(chosen: Sequence[tuple[OpenCheckpoint, Parameter]]) -> Callable[[int, int, memoryview], None]:
+    def fill(number: int, offset: int, buffer: memoryview) -> None:
+        source, parameter = chosen[number]
+        source.fill(parameter, offset, buffer)
+
+    return fill
+
+
+def _complete(
+    sources: dict[str, tuple[OpenCheckpoint, Parameter]],
+    files: Sequence[OpenCheckpoint],
+    cuts: JobCuts | None,
+    rank: int,
+) -> None:
+    """Bring in what replicas have saved instead (`remove_redundancy`). Raises FormatError for what nobody has."""
+    shared = files[rank].file.shared
+    if cuts is None:
+        if shared:
+            raise UsageError(
+                f"{files[rank].path} was saved with remove_redundancy: other ranks have some of its parameters.",
+                hint="Say how they are cut: --strategy DIR.",
+            )
+        return
+    missing = [name for name in sorted(cuts.of(rank)) if name not in sources]
+    first = rank - rank % cuts.devices
+    for name in list(missing) if shared else ():
+        box = cuts.box(rank, name)
+        for other in range(first, first + cuts.devices):
+            if name in files[other].parameters and cuts.box(other, name) == box:
+                sources[name] = files[other], files[other].parameters[name]
+                missing.remove(name)
+                break
+    if missing:
+        more = f" and {len(missing) - _NAMED} more" if len(missing) > _NAMED else ""
+        raise FormatError(
+            f"{files[rank].path} has no parameter {', '.join(missing[:_NAMED])}{more}, which the strategy of rank "
+            f"{rank} names: it is cut off, or of another network.",
+            hint="If only weights were saved, give a strategy file of them alone (only_trainable_params=True).",
+        )
+
+
+def _entry(one: Parameter, rank: int, source: OpenCheckpoint, cut: Cut | None, device: int) -> TensorEntry:
+    """A parameter as a rank's shard has it: a range of the whole where the strategy says which."""
+    dtype = tag_of(one.dtype)
+    if cut is None:
+        return TensorEntry(one.name, dtype, one.shape, one.nbytes)
+    box = cut.box(device, tensor=one.name, rank=rank)
+    if tuple(stop - start for start, stop in box) != one.shape:
+        raise LayoutError(
+            f"{source.path}: parameter {one.name!r} has shape {one.shape}, and by the strategy rank {rank} holds "
+            f"{said(box)} of it: they are of different jobs.",
+            tensor=one.name,
+            rank=rank,
+            ranges=said(box),
+        )
+    return TensorEntry(one.name, dtype, one.shape, one.nbytes, "stable", cut.shape, box)

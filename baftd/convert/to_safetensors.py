@@ -1,0 +1,150 @@
+"""A checkpoint as ordinary safetensors files with whole tensors: `model-00001-of-0000N.safetensors` and an index.
+
+The images are verified first, then their tensors are streamed into a temporary directory beside the wanted one, 16 MiB
+at a time; everything is synced before the directory gets its name. Small state (random generators, schedulers, data
+position) belongs to ranks and is not part of it.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from baftd.checkpoint.model.ids import CheckpointId
+from baftd.convert.consolidate import Merged
+from baftd.convert.shard_files import Exporting, ImageSource, Progress, durable_images, exporting
+from baftd.convert.tensor_reader import TensorReader
+from baftd.storage.base.interface import Tier
+from baftd.storage.io.file_ops import FileOps
+
+__all__ = ["FILE_LIMIT", "ExportResult", "export_images", "export_safetensors"]
+
+FILE_LIMIT = 5_000_000_000
+"""Bytes of tensors in one file, where no single tensor is larger."""
+INDEX = "model.safetensors.index.json"
+
+
+@dataclass(frozen=True)
+class ExportResult:
+    """What was written."""
+
+    files: tuple[Path, ...]
+    """The safetensors files, then the index."""
+    tensors: int
+    nbytes: int
+    """Of the tensors."""
+    notes: tuple[str, ...]
+    """What a person should know, one sentence each."""
+
+
+def export_safetensors(
+    tier: Tier,
+    job: str,
+    checkpoint: CheckpointId,
+    out_dir: str | Path,
+    *,
+    progress: Progress | None = None,
+    file_limit: int = FILE_LIMIT,
+) -> ExportResult:
+    """Write a durable checkpoint's tensors, each once and whole, into `out_dir` (new, or empty).
+
+    Raises as `export_images` and `durable_images` do.
+    """
+    images = durable_images(tier, job, checkpoint)
+    return export_images(images, out_dir, progress=progress, file_limit=file_limit)
+
+
+def export_images(
+    images: Sequence[ImageSource],
+    out_dir: str | Path,
+    *,
+    progress: Progress | None = None,
+    file_limit: int = FILE_LIMIT,
+    file_ops: FileOps | None = None,
+) -> ExportResult:
+    """Write the tensors of one checkpoint's images, each once and whole. Arguments and errors as of `exporting`."""
+    with exporting(images, out_dir, progress=progress, file_ops=file_ops) as export:
+        merger = export.merger
+        tensors = merger.merge()
+        export.count.total += sum(tensor.nbytes for tensor in tensors)
+        files = _split(tensors, file_limit)
+        for name, part in files.items():
+            _write_file(export, name, part, merger.aliases)
+        _write_index(export, files)
+    notes = [*merger.notes, "Small state (random generators, schedulers, data position) is not part of it."]
+    foreign = sorted(tensor.name for tensor in tensors if not tensor.native)
+    if foreign:
+        notes.append(
+            f"{len(foreign)} tensors of types that safetensors does not have are stored as bytes "
+            f"(`baft.foreign` in the metadata): {', '.join(foreign[:5])}."
+        )
+    paths = [Path(os.path.abspath(out_dir), name) for name in (*files, INDEX)]
+    return ExportResult(tuple(paths), len(tensors), sum(tensor.nbytes for tensor in tensors), tuple(notes))
+
+
+# ---------------------------------------------------------------------------------------------- writing
+
+
+def _split(tensors: Sequence[Merged], limit: int) -> dict[str, list[Merged]]:
+    """Tensors by file name, in the order of their names; each file in the order in which it is written."""
+    groups: list[list[Merged]] = [[]]
+    size = 0
+    for tensor in tensors:
+        if groups[-1] and size + tensor.nbytes > limit:
+            groups.append([])
+            size = 0
+        groups[-1].append(tensor)
+        size += tensor.nbytes
+    for group in groups:
+        # Without holes and by falling size of an element everything is aligned.
+        group.sort(key=lambda tensor: (-(tensor.itemsize if tensor.native else 1), tensor.name))
+    if len(groups) == 1:
+        return {"model.safetensors": groups[0]}
+    return {f"model-{n:05d}-of-{len(groups):05d}.safetensors": group for n, group in enumerate(groups, 1)}
+
+
+def _write_file(export: Exporting, name: str, tensors: Sequence[Merged], aliases: dict[str, str]) -> None:
+    header = _header(tensors, aliases)
+    reader = TensorReader(export.images)
+    with export.directory.file(name, len(header) + sum(tensor.nbytes for tensor in tensors)) as file:
+        file.write(memoryview(header))
+        for tensor in tensors:
+            for block in reader.blocks(tensor):
+                file.write(block)
+                export.count.add(len(block))
+
+
+def _header(tensors: Sequence[Merged], aliases: dict[str, str]) -> bytes:
+    names = {tensor.name for tensor in tensors}
+    # As `safetensors.torch.save_model` does it: other names of a tied tensor are metadata.
+    metadata = {alias: name for alias, name in sorted(aliases.items()) if name in names}
+    metadata["format"] = "pt"
+    foreign = {t.name: {"dtype": t.dtype, "shape": t.shape} for t in tensors if not t.native}
+    if foreign:
+        metadata["baft.foreign"] = json.dumps(foreign)
+    described: dict[str, Any] = {"__metadata__": metadata}
+    at = 0
+    for tensor in tensors:
+        described[tensor.name] = {
+            "dtype": tensor.dtype if tensor.native else "U8",
+            "shape": tensor.shape if tensor.native else (tensor.nbytes,),
+            "data_offsets": (at, at + tensor.nbytes),
+        }
+        at += tensor.nbytes
+    text = json.dumps(described, separators=(",", ":")).encode()
+    text += b" " * (-(8 + len(text)) % 64)
+    return len(text).to_bytes(8, "little") + text
+
+
+def _write_index(export: Exporting, files: dict[str, list[Merged]]) -> None:
+    index = {
+        "metadata": {"total_size": sum(tensor.nbytes for group in files.values() for tensor in group)},
+        "weight_map": {tensor.name: name for name, group in files.items() for tensor in group},
+    }
+    text = json.dumps(index, indent=2, sort_keys=True).encode()
+    with export.directory.file(INDEX, len(text)) as file:
+        file.write(memoryview(text))

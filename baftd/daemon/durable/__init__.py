@@ -1,0 +1,1 @@
+"""Writing checkpoints to the durable tier, finalizing them and applying retention."""

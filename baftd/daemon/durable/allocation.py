@@ -1,0 +1,65 @@
+"""Retry a shared-memory allocation while memory can be reclaimed."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import TypeVar
+
+from baftd.daemon.job.local_job import JobOnNode
+from baftd.daemon.runtime.context import Context
+from baftd.errors import NoRoom
+
+__all__ = ["allocate"]
+
+T = TypeVar("T")
+
+MAX_JOBS_LISTED = 5
+
+
+async def allocate(
+    context: Context, job: JobOnNode, attempt: Callable[[], Awaitable[T]], *, replica: bool = False
+) -> T:
+    """Call `attempt` until it succeeds or no more memory can be reclaimed.
+
+    Do not hold `context.provisioning` around this call: reclaiming can wait for a durable write.
+
+    Args:
+        attempt: Allocates memory for `job`, or raises `NoRoom`.
+        replica: The memory is for another node's data, which does not justify dropping the job's undo slots.
+
+    Raises:
+        NoRoom: The allocation does not fit. The message lists what other jobs hold.
+    """
+    exhausted = False
+    holders: list[str] = []
+    while True:
+        try:
+            return await attempt()
+        except NoRoom as error:
+            if context.reclaim is not None and not exhausted:
+                # Retry even if this call frees nothing: a concurrent call for another rank may have.
+                freed, holders = await context.reclaim(job.name, max(1, error.missing))
+                exhausted = not freed
+            elif replica or not _drop_undo(job, error.missing):
+                raise _denial(context, error, holders) from error
+
+
+def _drop_undo(job: JobOnNode, missing: int) -> bool:
+    """Free the job's undo slots and return True, provided that they can cover the shortage."""
+    size = sum(ref.bytes for ref in job.arena.slots() if ref.index in job.core.undo_slots(ref.rank))
+    if size < max(1, missing) or job.core.planning:
+        return False
+    job.log.warning("abandoned_checkpoint_dropped", bytes=size, why="the new branch needs the memory")
+    job.apply(job.core.drop_undo())
+    return True
+
+
+def _denial(context: Context, error: NoRoom, holders: list[str]) -> NoRoom:
+    """Add the other jobs' memory use to an allocation error."""
+    message, hint = error.message, error.hint
+    if holders:
+        more = f"; and {len(holders) - MAX_JOBS_LISTED} more jobs" if len(holders) > MAX_JOBS_LISTED else ""
+        message += f" On node {context.node}, {'; '.join(holders[:MAX_JOBS_LISTED])}{more}."
+        action = "set durable_dir and restart the daemon" if context.tier is None else "see `baftd status`"
+        hint += f" An idle job's memory is freed once its newest checkpoint is durable: {action}."
+    return NoRoom(message, hint=hint.strip(), missing=error.missing)

@@ -1,0 +1,88 @@
+"""Jobs that have ended in the middle, and were not started again yet: nobody trains, so that their newest step can be
+made durable at once. It lies in memory only, and the next thing to go may be the machine.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection
+
+from baftd.checkpoint.model.ids import Token
+from baftd.daemon.durable.drain import newest_whole
+from baftd.daemon.durable.writer import DurableWriter
+from baftd.daemon.job.local_job import JobOnNode
+from baftd.daemon.runtime.clients import ClientTable
+from baftd.daemon.runtime.context import Context
+from baftd.errors import BaftError
+
+__all__ = ["Crashed"]
+
+QUIET = 10.0
+"""Seconds for which no process of the job must live here: a launcher starts it again within a few, and goes on from
+memory."""
+LOOK_AGAIN = 2.0
+ASK_AGAIN = 60.0
+"""Seconds until a write that has failed is tried again."""
+
+
+class Crashed:
+    """Looks after all jobs of this node."""
+
+    def __init__(self, context: Context, clients: ClientTable, durable: DurableWriter) -> None:
+        self._context = context
+        self._clients = clients
+        self._durable = durable
+        self._quiet: dict[str, tuple[Token, float]] = {}
+        """Job -> its start, and since when none of its processes lives here."""
+        self._asked: dict[str, float] = {}
+
+    async def watch(self, jobs: Collection[JobOnNode]) -> None:
+        """Look from time to time, for as long as the daemon runs. `jobs`: those that it has at any moment."""
+        while True:
+            await asyncio.sleep(LOOK_AGAIN)
+            for job in list(jobs):
+                if self.is_due(job):
+                    await self._save(job)
+
+    async def save(self, jobs: Collection[JobOnNode]) -> None:
+        """At once: this daemon was told to end, and perhaps the machine with its memory."""
+        for job in list(jobs):
+            if self._has_ended(job):
+                await self._save(job)
+
+    def is_due(self, job: JobOnNode) -> bool:
+        """Whether a start of the job that has trained here is over, without an end, for long enough."""
+        token, now = job.token, self._context.clock()
+        if token is None or not self._has_ended(job):
+            self._quiet.pop(job.name, None)
+            self._asked.pop(job.name, None)
+            return False
+        if self._quiet.get(job.name, (None, 0.0))[0] != token:
+            self._quiet[job.name] = (token, now)
+        asked = self._asked.get(job.name)
+        return now - self._quiet[job.name][1] >= QUIET and (asked is None or now - asked >= ASK_AGAIN)
+
+    def _has_ended(self, job: JobOnNode) -> bool:
+        token, view = job.token, job.view
+        return (
+            token is not None
+            and view is not None
+            and not (view.finished or job.orphans or job.rendezvous.incarnations)
+            and not any(client.alive and client.state != "left" for client in self._clients.of_job(job.name))
+            and job.core.takes_part(token)
+        )
+
+    async def _save(self, job: JobOnNode) -> None:
+        token, view, newest = job.token, job.view, newest_whole(job)
+        if token is None or view is None or newest is None or newest == view.durable:
+            return
+        first = job.name not in self._asked
+        self._asked[job.name] = self._context.clock()
+        self._durable.hurry(job)
+        try:
+            await self._context.coordinator.want_durable(job.name, token, newest.step)
+        except BaftError as error:
+            job.log.info("crashed_not_saved", step=newest.step, why=error.message)
+            return
+        if first:
+            job.log.info("crashed", step=newest.step, note="no process of it lives here: it is made durable")

@@ -1,0 +1,103 @@
+"""Naming a checkpoint complete in every durable directory that holds a part of it.
+
+Nodes that share a directory need one manifest, written by the node that the coordinator has asked. Where nodes have
+directories of their own, that node asks one of each other directory to write it there as well. Every shard is durable
+by then, so a manifest is true wherever it stands; the coordinator hears that the checkpoint is durable after the last.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+
+import msgpack
+
+from baftd.checkpoint.commit.machine import WriteManifest
+from baftd.checkpoint.model.history import History
+from baftd.checkpoint.model.ids import CheckpointId
+from baftd.daemon.durable.inventory import divergence_tag
+from baftd.daemon.job.local_job import read_token, wire_token
+from baftd.daemon.runtime.context import Context
+from baftd.errors import BaftError, Unreachable
+from baftd.storage.base.interface import ShardRecord, Tier
+from baftd.wire.messages.nodes import NameCheckpoint
+from baftd.wire.records import read_parts
+
+__all__ = ["NAME_TIMEOUT", "Naming", "is_spread"]
+
+NAME_TIMEOUT = 120.0
+"""Seconds for another node to write a manifest, which may wait for shards that it cannot see yet."""
+_AT_ONCE = 16
+"""Nodes that are asked at the same time: each is sent the names of all shards."""
+
+
+def is_spread(order: WriteManifest) -> bool:
+    """Whether the shards lie in several durable directories."""
+    return len({(part.place or {}).get("store", "") for part in order.parts}) > 1
+
+
+class Naming:
+    """Writes manifests, here and through daemons of other nodes."""
+
+    def __init__(self, context: Context, tier: Tier) -> None:
+        self._context = context
+        self._tier = tier
+
+    async def name(self, job: str, order: WriteManifest, history: History) -> None:
+        """Carry out the order. Raises `BaftError`, `OSError`."""
+        records = [ShardRecord.from_fields(part.place or {}) for part in order.parts]
+        nodes: dict[str, list[str]] = {}
+        for part, record in zip(order.parts, records, strict=True):
+            nodes.setdefault(record.store, []).append(part.node)
+        message = NameCheckpoint(
+            node=self._context.node,
+            job=job,
+            token=wire_token(order.token),
+            origin=wire_token(order.origin.token),
+            step=order.checkpoint.step,
+            parent=(parent.epoch, parent.step) if (parent := order.origin.parent) else None,
+            world=order.origin.world,
+            updates=order.updates,
+            digest=order.plan_digest,
+            parts=msgpack.packb([record.to_fields() for record in records]),
+        )
+        others = [sorted(set(there)) for there in nodes.values() if self._context.node not in there]
+        await self.write(message, history)
+        limit = asyncio.Semaphore(_AT_ONCE)
+        await asyncio.gather(*(self._ask(there, message, limit) for there in others))
+
+    async def write(self, message: NameCheckpoint, history: History) -> None:
+        """Write the manifest to this node's directory, after a tag if `history` marks the checkpoint as diverged."""
+        origin, token = map(read_token, (message.origin, message.token))
+        records = [ShardRecord.from_fields(fields) for fields in read_parts(message.parts)]
+        checkpoint = CheckpointId(origin.epoch, message.step)
+        if mark := history.divergence(checkpoint):
+            tag = divergence_tag(checkpoint, mark, time.time())
+            await self._context.workers.naming(self._tier.put_tag, message.job, tag)
+        await self._context.workers.naming(
+            lambda: self._tier.commit(
+                message.job,
+                checkpoint,
+                records,
+                plan_digest=message.digest,
+                token=origin,
+                updates=message.updates,
+                world=message.world,
+                parent=CheckpointId(*message.parent) if message.parent else None,
+                by=token,
+            )
+        )
+
+    async def _ask(self, nodes: list[str], message: NameCheckpoint, limit: asyncio.Semaphore) -> None:
+        """Have one of the nodes, which share a directory, write the manifest there."""
+        async with limit:
+            for node in nodes:
+                try:
+                    await self._context.ask(node, message, timeout=NAME_TIMEOUT)
+                    return
+                except Unreachable:
+                    if node == nodes[-1]:
+                        raise
+                except BaftError as error:
+                    error.message = f"node {node}: {error.message}"
+                    raise

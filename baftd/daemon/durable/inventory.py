@@ -1,0 +1,113 @@
+"""What the durable tier holds of a job, as recovery wants it."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from baftd.checkpoint.model.divergence import DIVERGED, Divergence
+from baftd.checkpoint.model.ids import CheckpointId, Token
+from baftd.checkpoint.model.metadata import EpochFacts, Held, Inventory, ShardFacts, Source
+from baftd.daemon.runtime.context import Context
+from baftd.daemon.slots.verify import NO_PLACE
+from baftd.errors import BaftError, FormatError
+from baftd.storage.base.interface import DurableCheckpoint
+from baftd.storage.base.tags import Tag
+
+__all__ = ["divergence_tag", "durable_inventory", "read_durable"]
+
+
+def divergence_tag(checkpoint: CheckpointId, mark: Divergence, now: float) -> Tag:
+    """Return the tag that marks a durable checkpoint as diverged."""
+    return Tag(DIVERGED, str(checkpoint), checkpoint, now, f"{mark.rank} {mark.tensor}")
+
+
+def _with_marks(epoch: EpochFacts, tags: list[Tag]) -> EpochFacts:
+    """Add the marks that `tags` record for checkpoints of `epoch`."""
+    marks = []
+    for tag in tags:
+        if tag.checkpoint.epoch == epoch.token.epoch:
+            rank, _, tensor = tag.detail.partition(" ")
+            step = tag.checkpoint.step
+            marks.append(Divergence(step, step + 1, int(rank) if rank.isdecimal() else 0, tensor or "unknown"))
+    return epoch.with_annotations(replace(epoch, divergences=tuple(marks)))
+
+
+async def read_durable(context: Context, job: str, problems: list[str] | None = None) -> Inventory | None:
+    """What the durable tier holds of a job; None where there is no tier, or it cannot be read (which is logged, and
+    added to `problems`)."""
+    tier = context.tier
+    if tier is None:
+        return None
+    history = await context.coordinator.history(job)
+    try:
+        store = await own_store(context)
+        found, fence = await context.workers.asking(lambda: (list(tier.list(job)), _fence(context, job)))
+        tags = await context.workers.asking(tier.tags, job) if found else ()
+    except (BaftError, OSError) as error:
+        # A directory that cannot be read must not keep a job from what lies in memory.
+        context.log.warning("durable_unreadable", job=job, why=str(error))
+        if problems is not None:
+            problems.append(str(error))
+        return None
+    forgotten = fence if fence is not None and history.find(fence.epoch) is None else None
+    inventory = durable_inventory(found, forgotten, context.node, store)
+    unknown = [tag for tag in tags if tag.kind == DIVERGED and not history.divergence(tag.checkpoint)]
+    return replace(inventory, epochs=tuple(_with_marks(epoch, unknown) for epoch in inventory.epochs))
+
+
+async def own_store(context: Context) -> str:
+    """Identity of this node's durable directory if some live node has another one; empty where all share it."""
+    if context.tier is None or not context.coordinator.several_nodes:
+        return ""
+    own = await context.workers.asking(context.tier.identity)
+    stores = {lease.facts.store for lease in await context.coordinator.nodes() if lease.alive}
+    return own if stores - {own} else ""
+
+
+def _fence(context: Context, job: str) -> Token | None:
+    assert context.tier is not None
+    try:
+        return context.tier.newest_token(job)
+    except FormatError as error:
+        context.log.warning("fence_damaged", job=job, why=str(error))
+        return None
+
+
+def durable_inventory(found: list[DurableCheckpoint], fence: Token | None, node: str, store: str = "") -> Inventory:
+    """What a durable tier holds, as recovery wants it.
+
+    `fence`: the newest token that was opened there, if nobody else remembers its epoch (the state directory was lost).
+    It is taken to have begun from the newest complete checkpoint before it, and the next epoch lies above it.
+    `store`: identity of the directory, if not every node can read it: then its shards are those of `node`.
+    """
+    shards: list[Held] = []
+    epochs: dict[int, EpochFacts] = {}
+    bad: list[tuple[CheckpointId, int, str]] = []
+    highest = 0
+    for checkpoint in found:
+        highest = max(highest, checkpoint.checkpoint.step)
+        if checkpoint.token is not None and checkpoint.world:
+            epochs.setdefault(checkpoint.token.epoch, EpochFacts(checkpoint.token, checkpoint.world, checkpoint.parent))
+        if checkpoint.state != "complete" or checkpoint.token is None:
+            bad.append((checkpoint.checkpoint, 0, f"durable: {checkpoint.state}: {checkpoint.reason}"))
+            continue
+        for part in checkpoint.parts:
+            shard = ShardFacts(
+                token=checkpoint.token,
+                rank=part.rank,
+                world=checkpoint.world,
+                step=checkpoint.checkpoint.step,
+                updates=checkpoint.updates,
+                tree_digest=part.tree_digest,
+                root_digest=part.root_digest,
+                image_length=part.nbytes,
+                plan=part.plan,
+            )
+            place = replace(part, store=store).to_fields()
+            shards.append(Held(shard, Source("durable", node if store else "", place)))
+    if fence is not None and fence.epoch not in epochs:
+        whole = [c for c in found if c.state == "complete" and c.token is not None and c.token.epoch < fence.epoch]
+        newest = max(whole, key=lambda c: c.checkpoint, default=None)
+        parent = newest.checkpoint if newest is not None else None
+        epochs[fence.epoch] = EpochFacts(fence, newest.world if newest is not None else 1, parent, revision=-1)
+    return Inventory(node, NO_PLACE, tuple(shards), tuple(epochs.values()), highest, tuple(bad))

@@ -1,0 +1,134 @@
+"""Write a job's newest in-memory checkpoint to the durable tier on demand."""
+
+from __future__ import annotations
+
+import asyncio
+
+from msgspec import structs
+
+from baftd.checkpoint.model.ids import CheckpointId
+from baftd.daemon.durable.drain import ASK_WITHIN, LOOK_AGAIN, can_become_durable, newest_whole
+from baftd.daemon.job.local_job import JobOnNode, wire_token
+from baftd.daemon.runtime.context import Context
+from baftd.errors import BaftError, Degraded, UsageError
+from baftd.wire.messages.nodes import Holdings, HoldingsRequest
+from baftd.wire.records import read_inventory
+
+__all__ = ["persist_newest", "persist_parent"]
+
+POLL_INTERVAL = 0.05
+
+
+async def persist_newest(
+    context: Context, job: JobOnNode, *, timeout: float = 600.0, hold: bool = False
+) -> CheckpointId | None:
+    """Make the newest checkpoint committed in memory durable, and wait for the write.
+
+    Args:
+        timeout: Seconds to wait.
+        hold: Keep renewing the hold that a restore in progress has placed on other nodes' slots.
+
+    Returns:
+        The newest durable checkpoint, which can be a later step if the job is training. None if there is no durable
+        tier, or if the current attempt has no complete checkpoint of its own world size in memory.
+
+    Raises:
+        Degraded: The write failed or timed out.
+        Fenced: Another attempt has started.
+        Unreachable: The coordinator does not respond.
+    """
+    if context.tier is None:
+        return None
+    await job.caught_up()
+    await _report_parent(context, job)
+    token, newest = job.token, newest_whole(job)
+    if token is None or newest is None:
+        return None
+    await context.coordinator.want_durable(job.name, token, newest.step)
+    next_check = context.clock()
+    deadline = next_check + timeout
+    while True:
+        view = await context.coordinator.view(job.name)
+        if view.durable is not None and view.durable >= newest:
+            return view.durable
+        if view.token != token or not view.persist:
+            cause = "the write failed"
+            break
+        if context.clock() >= deadline:
+            cause = f"the write did not finish within {timeout:g} s"
+            break
+        if context.clock() >= next_check:
+            next_check = context.clock() + LOOK_AGAIN
+            await _expedite_writes(context, job, hold)
+            if not await can_become_durable(context, job) and job.view == view:
+                cause = "a node that held part of it is gone"
+                break
+        await asyncio.sleep(POLL_INTERVAL)
+    raise Degraded(
+        f"step {newest.step} of job {job.name} could not be made durable: {cause}.",
+        hint=f"Run `baftd status --job {job.name}` for details.",
+    )
+
+
+async def persist_parent(context: Context, job: JobOnNode, parent: CheckpointId) -> str:
+    """Make the checkpoint that the running attempt resumed from durable, if it is not yet, and return its path.
+
+    Raises `UsageError` without a durable tier, and otherwise as `persist_newest`.
+    """
+    if context.tier is None:
+        raise UsageError("no durable tier is on.", hint="Set durable_dir in baftd.toml.")
+    stored = await context.workers.asking(context.tier.describe, job.name, parent)
+    if stored is None or stored.state != "complete":
+        for _ in range(round(ASK_WITHIN / POLL_INTERVAL)):  # Other nodes may still be reporting that they loaded it.
+            if newest_whole(job) is not None:
+                break
+            await asyncio.sleep(POLL_INTERVAL)
+        await persist_newest(context, job, timeout=context.settings.durable_timeout)
+        stored = await context.workers.asking(context.tier.describe, job.name, parent)
+    if stored is None or stored.state != "complete":
+        raise Degraded(
+            f"job {job.name} resumed from step {parent.step} in memory, which its current ranks cannot persist.",
+            hint="After changing the number of ranks, train one step before calling save().",
+        )
+    return stored.path
+
+
+async def _report_parent(context: Context, job: JobOnNode) -> None:
+    """Commit the checkpoint that the epoch starts from if no process is going to load it.
+
+    That is the state after `baftd restore` or a failed load. Only a committed checkpoint can be made durable.
+    """
+    view = job.view
+    if view is None or view.committed is not None or view.restored is None:
+        return
+    head = view.line[0]
+    nodes = [lease.facts.name for lease in await context.coordinator.nodes() if lease.alive]
+    request = HoldingsRequest(node=context.node, job=job.name, rescue=True)
+    replies = await asyncio.gather(*(context.ask(node, request, timeout=ASK_WITHIN) for node in nodes))
+    holdings = [reply for reply in replies if isinstance(reply, Holdings)]
+    shards = [held for reply in holdings for record in reply.inventories for held in read_inventory(record).shards]
+    holders = {
+        held.shard.rank: held.source.node
+        for held in shards
+        if held.source.tier == "memory" and held.shard.checkpoint == view.restored and held.shard.world == head.world
+    }
+    if len(holders) < head.world or any(reply.living for reply in holdings):
+        return
+    for node in set(holders.values()):
+        ranks = [rank for rank, holder in holders.items() if holder == node]
+        assignment = structs.replace(request, report_parent=(wire_token(head.token), ranks))
+        await context.ask(node, assignment, timeout=ASK_WITHIN)
+    job.apply(job.core.take_view(await context.coordinator.view(job.name)))
+
+
+async def _expedite_writes(context: Context, job: JobOnNode, hold: bool) -> None:
+    """Ask every node to stop throttling the job's durable writes."""
+    request = HoldingsRequest(node=context.node, job=job.name, shards=hold, hold=hold, rescue=True, ends=True)
+
+    async def notify(node: str) -> None:
+        try:
+            await context.ask(node, request, timeout=ASK_WITHIN)
+        except BaftError as error:
+            job.log.warning("node_does_not_answer", node=node, why=str(error))
+
+    await asyncio.gather(*(notify(lease.facts.name) for lease in await context.coordinator.nodes() if lease.alive))

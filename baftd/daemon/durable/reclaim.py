@@ -1,0 +1,172 @@
+"""Free the shared memory of idle jobs without losing a checkpoint."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+
+from baftd.checkpoint.node.eviction import checkpoint_at_risk
+from baftd.checkpoint.node.slots import SlotState
+from baftd.daemon.durable.persist import persist_newest
+from baftd.daemon.job.local_job import JobOnNode
+from baftd.daemon.recovery.restore import Restorer, name_some
+from baftd.daemon.runtime.clients import ClientTable
+from baftd.daemon.runtime.context import Context
+from baftd.errors import BaftError
+from baftd.memory.preflight import format_bytes
+
+__all__ = ["MemoryReclaimer"]
+
+PERSIST_TIMEOUT = 240.0
+"""Seconds that an allocation waits for durable writes. Below the default `declare_timeout`."""
+MAX_REASON_LENGTH = 400
+
+
+class MemoryReclaimer:
+    """Frees idle jobs' memory for allocations, expiry and `baftd gc`. `release` closes and removes an open job."""
+
+    def __init__(
+        self,
+        context: Context,
+        clients: ClientTable,
+        jobs: Mapping[str, JobOnNode],
+        release: Callable[[JobOnNode], None],
+    ) -> None:
+        self._context = context
+        self._clients = clients
+        self._jobs = jobs
+        self._release = release
+        self._restorer = Restorer(context)
+        self._slow: set[str] = set()
+        """Jobs whose durable write has already outlasted one wait. Later callers do not wait for it again."""
+
+    def is_active(self, name: str) -> bool:
+        """Return True if a trainer or a restore is using the job on this node."""
+        job = self._jobs.get(name)
+        if job is not None and (job.orphans or job.rendezvous.incarnations or job.pinned):
+            return True
+        if any(client.alive and client.state not in ("finished", "left") for client in self._clients.of_job(name)):
+            return True
+        return bool(self._context.root.job(name).holders())
+
+    def in_use(self, name: str) -> bool:
+        """Return True if the job is active, or if a daemon is reading its slots or planning to."""
+        job = self._jobs.get(name)
+        slots = [slot for table in job.core.tables.values() for slot in table] if job is not None else []
+        busy = any(slot.persisting or slot.sending or slot.state is SlotState.SEALED for slot in slots)
+        return busy or (job is not None and job.core.planning) or self.is_active(name)
+
+    async def reclaim(self, requester: str, need: int) -> tuple[int, list[str]]:
+        """Try to free `need` bytes held by jobs other than `requester`, least recently used first.
+
+        Empty slots go first, then jobs whose newest checkpoint is durable, then jobs that must be persisted first.
+        Nothing is freed if all idle jobs together hold less than `need`.
+
+        Returns:
+            The bytes freed, and a description of each job that still holds memory, largest first.
+        """
+        root = self._context.root
+        others = sorted(set(root.jobs()) - {requester}, key=lambda name: (root.job(name).last_change(), name))
+        idle = [name for name in others if not self.is_active(name)]
+        reasons = dict.fromkeys(idle, "idle; freeing all idle jobs would not be enough")
+        freed = 0
+        if sum(root.job(name).usage() for name in idle) >= need:
+            for name in idle:
+                if freed < need:
+                    freed += self._remove_free_slots(name)
+            for deadline in (None, self._context.clock() + PERSIST_TIMEOUT):
+                for name in idle:
+                    if freed >= need:
+                        return freed, []
+                    reasons[name] = await self.reason_to_keep(name, persist_until=deadline)
+                    if not reasons[name]:
+                        freed += self.remove(name, f"job {requester} needs the memory; no checkpoint is lost")
+        usage = sorted(((root.job(name).usage(), name) for name in others), reverse=True)
+        return freed, [
+            f"job {name} holds {format_bytes(size)} ({reasons.get(name) or 'running'})" for size, name in usage if size
+        ]
+
+    async def reason_to_keep(self, name: str, *, persist_until: float | None = None) -> str:
+        """Return why the job's memory must stay, or "" if the caller may `remove` it before its next `await`.
+
+        Args:
+            persist_until: If set, persist a checkpoint that exists only in memory, and wait until this clock time.
+        """
+        job = self._jobs.get(name)
+        if job is None:
+            arena = self._context.root.job(name)
+            if arena.slots() or arena.keeps_others():
+                return "its slots have not been opened and may hold a checkpoint"
+            return "in use" if self.in_use(name) else ""
+        reason = ""
+        try:
+            reason = await self._describe_risk(job)
+            if reason and persist_until is not None and self._context.tier is not None and not self.is_active(name):
+                await self._persist(job, persist_until)
+                reason = await self._describe_risk(job)
+        except BaftError as error:
+            reason = f"{reason or 'its newest checkpoint may exist only in memory'}; {error.message.rstrip('.')}"
+        if not reason and (job.closed or self.in_use(name)):
+            return "in use"
+        return reason[:MAX_REASON_LENGTH]
+
+    def remove(self, name: str, why: str, *, lost: str = "") -> int:
+        """Remove all of a job's memory and return the bytes freed. `lost` describes a checkpoint that this destroys."""
+        arena, job = self._context.root.job(name), self._jobs.get(name)
+        if job is None and name not in self._context.root.jobs():
+            return 0
+        size = arena.usage()
+        if lost:
+            self._context.log.warning("checkpoint_discarded", job=name, what=lost, why=why)
+        self._context.log.info("swept", job=name, bytes=size, why=why)
+        self._context.counters.add("swept_files")
+        self._slow.discard(name)
+        if job is not None:
+            self._release(job)
+        else:
+            arena.remove()
+        return size - arena.usage()
+
+    def _remove_free_slots(self, name: str) -> int:
+        job = self._jobs.get(name)
+        if job is None:
+            return 0
+        before = job.files.usage()
+        job.apply(job.core.remove_free_slots())
+        freed = before - job.files.usage()
+        if freed:
+            job.log.info("spare_slots_freed", bytes=freed)
+        return freed
+
+    async def _persist(self, job: JobOnNode, deadline: float) -> None:
+        if job.view is None or not job.view.persist:
+            self._slow.discard(job.name)
+        timeout = 0 if job.name in self._slow else max(0, round(deadline - self._context.clock()))
+        try:
+            await persist_newest(self._context, job, timeout=timeout)
+        except BaftError:
+            self._slow.add(job.name)
+            raise
+
+    async def _describe_risk(self, job: JobOnNode) -> str:
+        """Describe what freeing the job's memory could destroy, based on a fresh listing of the durable tier."""
+        await job.caught_up()
+        token, local = job.token, job.inventory().shards
+        if not local:
+            return ""
+        found = await self._restorer.look(job.name, hold=False)
+        unreachable = await self._restorer.out_of_reach(found)
+        history = await self._context.coordinator.history(job.name)
+        if job.token != token or any(held not in local for held in job.inventory().shards):
+            return "in use"
+        problems = [one.durable_problem for one in found.holdings.values() if one.durable_problem]
+        checkpoint = checkpoint_at_risk(
+            history, (held.shard for held in local), found.inventories, exhaustive=not (unreachable or problems)
+        )
+        if checkpoint is None:
+            return ""
+        step = f"step {checkpoint.step} of epoch {checkpoint.epoch}"
+        if problems:
+            return f"{step} may exist only in memory; the durable tier cannot be read: {problems[0].rstrip('.')}"
+        if unreachable:
+            return f"{step} may exist only in memory; unreachable nodes: {name_some(unreachable)}"
+        return f"{step} exists only in memory"

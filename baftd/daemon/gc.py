@@ -1,0 +1,167 @@
+"""Removing what nobody wants: slots of jobs that are over, leftovers in the durable directory."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Callable, MutableMapping
+
+from baftd.checkpoint.model.ids import Token
+from baftd.daemon.durable.reclaim import MemoryReclaimer
+from baftd.daemon.job.local_job import JobOnNode
+from baftd.daemon.runtime.clients import ClientTable
+from baftd.daemon.runtime.context import Context
+from baftd.errors import BaftError, Unreachable
+from baftd.memory.arena import Claim, Swept, sweep
+from baftd.wire.messages import GcReply, GcRequest
+from baftd.wire.server import Peer
+
+__all__ = ["Housekeeping"]
+
+SWEEP_EVERY = 600.0
+"""Seconds between two looks for slots that are past `memory_retention`."""
+EXPIRY_GRACE = 3600.0
+"""Seconds for which persisting an expired job's checkpoint is retried before the checkpoint is discarded."""
+GC_PERSIST_TIMEOUT = 90.0
+"""Seconds that `baftd gc` waits for durable writes. Below the command's own timeout."""
+
+
+class Housekeeping:
+    """`release` frees the memory of a job that the daemon has open."""
+
+    def __init__(
+        self,
+        context: Context,
+        clients: ClientTable,
+        jobs: MutableMapping[str, JobOnNode],
+        release: Callable[[JobOnNode], None],
+    ) -> None:
+        self._context = context
+        self._jobs = jobs
+        self._reclaimer = MemoryReclaimer(context, clients, jobs, release)
+        self._finished: set[str] = set()
+        self._expired_at: dict[str, float] = {}
+        """When each job that is still in memory was first found expired."""
+        self._timer: asyncio.TimerHandle | None = None
+        context.reclaim = self._reclaimer.reclaim
+
+    def start(self) -> None:
+        """Sweep now and then periodically. Call this once the jobs are open."""
+        self._again()
+
+    def close(self) -> None:
+        """Sweep no more."""
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    def _again(self) -> None:
+        self._context.tasks.start(self._sweep_and_go_on(), "sweep")
+
+    async def _sweep_and_go_on(self) -> None:
+        try:
+            await self.sweep()
+            await self._expire()
+        finally:
+            self._timer = asyncio.get_running_loop().call_later(SWEEP_EVERY, self._again)
+
+    def claim(self, name: str) -> Claim:
+        """What the daemon knows of a job that has files in the arena."""
+        job = self._jobs.get(name)
+        if job is None:
+            return Claim.FINISHED if name in self._finished else Claim.UNKNOWN
+        if self._reclaimer.is_active(name):
+            return Claim.LIVE
+        return Claim.FINISHED if job.view is not None and job.view.finished else Claim.UNFINISHED
+
+    async def sweep(self) -> None:
+        """Remove the slots of jobs that finished with a durable checkpoint."""
+        coordinator = self._context.coordinator
+        for name in self._context.root.jobs():
+            if name in self._jobs:
+                continue
+            with contextlib.suppress(Unreachable):  # it is kept: nobody can say that it has finished
+                if (await coordinator.view(name)).finished:
+                    self._finished.add(name)
+        for swept in self._candidates():
+            if self.claim(swept.job) is Claim.FINISHED:
+                self._reclaimer.remove(swept.job, swept.reason)
+        self._finished.clear()
+
+    def _candidates(self) -> list[Swept]:
+        """Return the jobs that have finished or are past `memory_retention`."""
+        retention = self._context.settings.memory_retention
+        # File times are wall-clock times.
+        return sweep(self._context.root, claim=self.claim, retention=retention, now=time.time(), dry_run=True)
+
+    def _token(self, name: str) -> Token | None:
+        return self._jobs[name].token if name in self._jobs else None
+
+    async def _expire(self) -> None:
+        """Remove the jobs that are past `memory_retention`, persisting their newest checkpoint first if possible."""
+        clock = self._context.clock
+        expired = [(swept, self._token(swept.job)) for swept in self._candidates()]
+        self._expired_at = {swept.job: self._expired_at.get(swept.job, clock()) for swept, _ in expired}
+        for swept, token in expired:
+            name = swept.job
+            lost = await self._reclaimer.reason_to_keep(name, persist_until=clock() + SWEEP_EVERY)
+            if self._reclaimer.in_use(name) or self._token(name) != token:
+                continue
+            if lost and self._context.tier is not None and clock() - self._expired_at[name] < EXPIRY_GRACE:
+                self._context.log.warning("expiry_postponed", job=name, why=lost)
+            else:
+                self._reclaimer.remove(name, swept.reason, lost=lost)
+
+    async def _gc_memory(self, message: GcRequest) -> tuple[list[str], int]:
+        """Free the memory that `baftd gc` asks for. Return the report lines and the bytes freed."""
+        root, reclaimer = self._context.root, self._reclaimer
+        found = {swept.job: swept.reason for swept in self._candidates() if message.job in (None, swept.job)}
+        if message.job is not None and message.job in root.jobs():
+            found.setdefault(message.job, f"{self.claim(message.job).value}; asked for by name")
+        deadline = None if message.dry_run or message.force else self._context.clock() + GC_PERSIST_TIMEOUT
+        lines: list[str] = []
+        total = 0
+        for name, why in found.items():
+            arena = root.job(name)
+            lost = "" if reclaimer.is_active(name) else await reclaimer.reason_to_keep(name, persist_until=deadline)
+            if reclaimer.is_active(name):
+                lines.append(f"{arena.path}: kept, processes of job {name} are alive")
+            elif reclaimer.in_use(name):
+                lines.append(f"{arena.path}: kept, a checkpoint is being persisted or restored. Try again later.")
+            elif not lost or message.force:
+                lines.append(f"{arena.path}: {why}" + (f"; forced, although {lost}" if lost else ""))
+                total += arena.usage() if message.dry_run else reclaimer.remove(name, why, lost=lost)
+            elif message.dry_run and self._context.tier is not None:
+                lines.append(f"{arena.path}: {why}; {lost}, so it is freed only if it can be persisted first")
+                total += arena.usage()
+            else:
+                action = "Set durable_dir and restart the daemon" if self._context.tier is None else "Resume the job"
+                lines.append(f"{arena.path}: kept, {lost}. {action} to persist it; --force would destroy it.")
+        return lines, total
+
+    async def gc(self, peer: Peer, message: GcRequest) -> None:
+        """Handle `baftd gc`: free finished and expired jobs, or the named job, and sweep the durable tier."""
+        lines, total = await self._gc_memory(message)
+        more, size, problem = await self._sweep_durable(message)
+        reply = GcReply(id=message.id, lines=[*lines, *more], bytes=total + size, durable_problem=problem[:4000])
+        self._context.server.send(peer, reply)
+
+    async def _sweep_durable(self, message: GcRequest) -> tuple[list[str], int, str]:
+        """What was removed, its bytes, and why not all could be looked at."""
+        tier, workers = self._context.tier, self._context.workers
+        if tier is None:
+            return [], 0, ""
+        lines: list[str] = []
+        total = 0
+        try:
+            names = await workers.asking(lambda: list(tier.jobs()))
+            for name in names:
+                if message.job not in (None, name):
+                    continue
+                swept = await workers.urgent(lambda name=name: tier.sweep(name, dry_run=message.dry_run))
+                lines += [*swept.lines, *swept.problems]
+                total += swept.nbytes
+        except (BaftError, OSError) as error:
+            return lines, total, str(error)
+        return lines, total, ""

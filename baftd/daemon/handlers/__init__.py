@@ -1,0 +1,1 @@
+"""Handlers for messages from trainers, peer daemons and the coordinator."""

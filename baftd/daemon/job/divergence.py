@@ -1,0 +1,294 @@
+"""Detect snapshots whose tensors have turned non-finite, and mark them in the job's history.
+
+Every snapshot is sampled before it is reported, so a mark reaches all nodes no later than the commit that would
+displace the last finite checkpoint. Every shard that becomes durable is scanned in full. Values that were non-finite
+in a tensor's first checkpoint of the attempt (its baseline) are masks or placeholders, not divergence.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import re
+from collections.abc import AsyncIterator, Awaitable, Callable
+from dataclasses import dataclass, field, replace
+
+from baftd.checkpoint.model.divergence import Divergence
+from baftd.checkpoint.model.ids import CheckpointId, Token
+from baftd.checkpoint.model.metadata import EpochFacts, Ready, ShardFacts
+from baftd.checkpoint.node.commands import NodeInstruction
+from baftd.checkpoint.node.machine import NodeJob
+from baftd.daemon.runtime.context import Context
+from baftd.daemon.runtime.throttle import Work
+from baftd.daemon.slots.files import SlotFiles
+from baftd.daemon.slots.nonfinite import Findings, Region, float_regions, sample_regions, scan
+from baftd.errors import BaftError, Degraded
+
+__all__ = ["DivergenceMonitor"]
+
+SETTLE_TIMEOUT = 5.0
+"""Seconds that a non-finite snapshot waits for earlier steps to commit, and again for the durable write to start."""
+POLL_INTERVAL = 0.01
+
+_MAY_BECOME_INFINITE = re.compile(r"mask|exp_avg_sq|moment2|adam_v", re.IGNORECASE)
+"""A mask can gain infinities, and Adam's second moment can overflow without harming the parameters."""
+
+
+@dataclass
+class _Baseline:
+    """The expected contents of one rank's shards, for one attempt and layout."""
+
+    key: tuple[Token, bytes]
+    regions: list[Region]
+    samples: list[Region]
+    clean_step: int
+    """The newest step known to be finite from a full scan."""
+    expected: set[tuple[str, str]] = field(default_factory=set)
+    scans: list[asyncio.Task[None]] = field(default_factory=list)
+    """Full scans that are still adding to `expected`."""
+    evidence: list[Region] = field(default_factory=list)
+    """A non-finite element, which is read to tell cheaply that a divergence persists."""
+
+    def unexpected(self, findings: Findings) -> list[Region]:
+        return [
+            region
+            for (tensor, kind), region in findings.items()
+            if (tensor, kind) not in self.expected and not (kind == "inf" and _MAY_BECOME_INFINITE.search(tensor))
+        ]
+
+
+class DivergenceMonitor:
+    """Checks the shards of one job on this node. Belongs to the event loop."""
+
+    def __init__(
+        self,
+        context: Context,
+        core: NodeJob,
+        files: SlotFiles,
+        apply: Callable[[Ready[NodeInstruction]], None],
+        annotate: Callable[[EpochFacts], Awaitable[None]],
+    ) -> None:
+        """`apply` executes the output of `core`; `annotate` publishes an epoch's annotations to all nodes."""
+        self._context = context
+        self._core = core
+        self._files = files
+        self._apply = apply
+        self._annotate = annotate
+        self._log = context.log.bind(job=core.job)
+        self._baselines: dict[int, _Baseline] = {}
+        self._transition = asyncio.Lock()
+
+    @property
+    def problem(self) -> str:
+        """Describe an ongoing divergence for `baftd status` and the trainer's log; empty if there is none."""
+        head = self._core.history.head
+        mark = next((mark for mark in head.divergences if mark.stop is None), None) if head is not None else None
+        if mark is None:
+            return ""
+        target = f"step {mark.last_finite.step}" if mark.last_finite is not None else "the newest finite checkpoint"
+        return (
+            f"training has diverged: {mark}. A restart resumes from {target}. If that diverges again, select an "
+            f"earlier step with `baftd restore --job {self._core.job} --step N` or use a new job name. If these values "
+            "are intended, restart the daemon with divergence_check = false."
+        )
+
+    def passes(self, slot: int, shard: ShardFacts) -> bool:
+        """Sample a sealed slot. Return False if it must go through `screen` before it is reported."""
+        if shard.token != self._core.token:
+            return True
+        mark = self._open_mark(shard)
+        if not self._context.settings.divergence_check:
+            return mark is None
+        if mark is not None and mark.rank != shard.rank:
+            return True
+        baseline, file = self._baseline(slot, shard), self._files.get(shard.rank, slot)
+        if mark is not None:
+            return bool(scan(file, baseline.evidence))
+        return not self._transition.locked() and not baseline.unexpected(scan(file, baseline.samples))
+
+    async def screen(self, slot: int, shard: ShardFacts) -> None:
+        """Open or close a divergence if the sealed slot calls for it.
+
+        Raises `BaftError` or `OSError` if that failed; the shard must not be reported then.
+        """
+        if self.passes(slot, shard):
+            return
+        async with self._transition:
+            mark = self._open_mark(shard)
+            if shard.token != self._core.token:
+                return
+            if not self._context.settings.divergence_check:
+                if mark is not None:
+                    await self._publish(shard, replace(mark, stop=shard.step))
+                return
+            if mark is not None and mark.rank != shard.rank:
+                return
+            baseline, file = self._baseline(slot, shard), self._files.get(shard.rank, slot)
+            await asyncio.gather(*map(asyncio.shield, baseline.scans))
+            found = baseline.unexpected(scan(file, baseline.samples))
+            if mark is not None and not found:
+                findings = await self._context.workers.urgent(self._scan, shard.rank, slot, baseline.regions)
+                found = baseline.unexpected(findings)
+            baseline.evidence = found[:1]
+            if found and mark is None:
+                last_finite = await self._secure_last_finite(shard)
+                await self._publish(shard, Divergence(shard.step, None, shard.rank, found[0].tensor, last_finite))
+            elif mark is not None and not found:
+                baseline.clean_step = shard.step
+                await self._publish(shard, replace(mark, stop=shard.step))
+
+    @contextlib.asynccontextmanager
+    async def scanning(self, slot: int, shard: ShardFacts, *, urgent: bool) -> AsyncIterator[None]:
+        """Scan a whole shard while the body writes it to the durable tier, and mark it if it has diverged.
+
+        Unless `urgent`, the scan uses only idle cores until the body has finished.
+        """
+        enabled = self._context.settings.divergence_check and shard.token == self._core.token
+        baseline = self._baseline(slot, shard) if enabled and not self._mark(shard.checkpoint) else None
+        if baseline is None or baseline.samples == baseline.regions:
+            yield
+            return
+        workers = self._context.workers
+        with workers.work("scan", shard.image_length) as work:
+            if urgent:
+                work.hurry()
+            task = asyncio.ensure_future(
+                workers.touching(self._scan, shard.rank, slot, baseline.regions, work, paced=work)
+            )
+            try:
+                yield
+            finally:
+                work.hurry()
+                await asyncio.gather(task, *map(asyncio.shield, baseline.scans), return_exceptions=True)
+        found = baseline.unexpected(task.result())
+        if not found:
+            baseline.clean_step = max(baseline.clean_step, shard.step)
+        elif not self._mark(shard.checkpoint):
+            # Sampling missed it, so no step since the last full scan can be trusted.
+            baseline.evidence = found[:1]
+            start = min(shard.step, baseline.clean_step + 1)
+            await self._publish(shard, Divergence(start, None, shard.rank, found[0].tensor))
+
+    # ------------------------------------------------------------------ marks
+
+    def _mark(self, checkpoint: CheckpointId) -> Divergence | None:
+        return self._core.history.divergence(checkpoint)
+
+    def _open_mark(self, shard: ShardFacts) -> Divergence | None:
+        """Return an ongoing divergence that covers the shard, preferring one that its rank must close."""
+        epoch = self._core.history.find(shard.token.epoch)
+        marks = [mark for mark in epoch.divergences if mark.stop is None and mark.covers(shard.step)] if epoch else []
+        return min(marks, key=lambda mark: mark.rank != shard.rank, default=None)
+
+    async def _publish(self, shard: ShardFacts, mark: Divergence) -> None:
+        epoch = self._core.history.find(shard.token.epoch)
+        assert epoch is not None
+        await self._annotate(replace(epoch, divergences=(mark,)))
+        if mark.stop is None:
+            self._log.warning("diverged", step=mark.start, rank=mark.rank, tensor=mark.tensor)
+        else:
+            self._log.info("divergence_ended", step=mark.stop, rank=mark.rank)
+
+    def _last_finite(self) -> CheckpointId | None:
+        view = self._core.last_view
+        return None if view is None else view.last_finite
+
+    async def _secure_last_finite(self, shard: ShardFacts) -> CheckpointId | None:
+        """Let earlier steps commit, then start the durable write of the newest. Only the newest commit can be made
+        durable, so this cannot wait until `shard` is reported."""
+        core = self._core
+
+        def settled() -> bool:
+            committed = core.last_view.committed if core.last_view is not None else None
+            newest = committed.step if committed is not None else -1
+            return not any(newest < step < shard.step for step in core.tables[shard.rank].held(shard.token))
+
+        def persisting() -> bool:
+            view = core.last_view
+            return view is None or not view.persist or finite in view.persisting
+
+        await self._wait_for(settled)
+        finite = self._last_finite()
+        if finite is not None and self._context.tier is not None:
+            await self._context.coordinator.want_durable(core.job, shard.token, finite.step)
+            await self._wait_for(persisting)
+        return self._last_finite()
+
+    async def _wait_for(self, condition: Callable[[], bool]) -> None:
+        for _ in range(round(SETTLE_TIMEOUT / POLL_INTERVAL)):
+            if condition():
+                return
+            await asyncio.sleep(POLL_INTERVAL)
+
+    # ------------------------------------------------------------------ baselines
+
+    def _regions(self, slot: int, shard: ShardFacts) -> list[Region]:
+        return float_regions(self._files.layout_of(shard.rank, slot, shard.tree_digest))
+
+    def _baseline(self, slot: int, shard: ShardFacts) -> _Baseline:
+        """Return the rank's baseline. Build it from the last finite checkpoint, and from `shard` for new tensors."""
+        key = (shard.token, shard.tree_digest)
+        baseline = self._baselines.get(shard.rank)
+        if baseline is not None and baseline.key == key:
+            return baseline
+        regions = self._regions(slot, shard)
+        references = self._references(shard)
+        baseline = _Baseline(key, regions, sample_regions(regions), references[0][1].step if references else shard.step)
+        names = {region.tensor for region in regions}
+        mark = self._mark(shard.checkpoint)
+        covered = {mark.tensor} if mark is not None else set()
+        for index, reference in references:
+            shared = [region for region in self._regions(index, reference) if region.tensor in names]
+            covered.update(region.tensor for region in shared)
+            self._learn(baseline, index, reference, shared)
+        self._learn(baseline, slot, shard, [region for region in regions if region.tensor not in covered])
+        self._baselines[shard.rank] = baseline
+        return baseline
+
+    def _references(self, shard: ShardFacts) -> list[tuple[int, ShardFacts]]:
+        """Return (slot, shard) of the rank's last accepted snapshot, or of all resumed shards after a reshard."""
+        head = self._core.history.head
+        assert head is not None
+        earlier: list[tuple[int, ShardFacts]] = []
+        resumed: list[tuple[int, ShardFacts]] = []
+        for table in self._core.tables.values():
+            for slot in table.contents():
+                held = slot.shard
+                assert held is not None
+                if held.checkpoint == head.parent:
+                    resumed.append((slot.index, held))
+                    comparable = held.tree_digest == shard.tree_digest
+                else:
+                    comparable = held.token == shard.token and not head.divergence(held.step)
+                if comparable and held.rank == shard.rank and held.step < shard.step:
+                    earlier.append((slot.index, held))
+        return [max(earlier, key=lambda pair: pair[1].step)] if earlier else resumed
+
+    def _learn(self, baseline: _Baseline, slot: int, shard: ShardFacts, regions: list[Region]) -> None:
+        """Add the non-finite values of `regions` to the baseline: from a sample now, from the rest in a thread."""
+
+        async def scan_all() -> None:
+            pinned = self._core.send(shard.rank, shard.checkpoint)
+            try:
+                baseline.expected.update(await self._context.workers.urgent(self._scan, shard.rank, slot, regions))
+            except (BaftError, OSError) as error:
+                self._log.warning("baseline_not_scanned", rank=shard.rank, step=shard.step, why=str(error))
+            finally:
+                if pinned is not None:
+                    self._apply(self._core.sent(shard.rank, pinned.index, pinned.generation))
+
+        samples = sample_regions(regions)
+        baseline.expected.update(scan(self._files.get(shard.rank, slot), samples))
+        if samples != regions:
+            baseline.scans.append(self._context.tasks.start(scan_all(), f"divergence baseline of {self._core.job}"))
+
+    def _scan(self, rank: int, slot: int, regions: list[Region], work: Work | None = None) -> Findings:
+        """Scan in a worker thread. Raises `Degraded` when the daemon stops."""
+
+        def pace(nbytes: int) -> None:
+            if self._context.workers.cancel.is_set():
+                raise Degraded("the scan for non-finite values was cancelled because the daemon is stopping.")
+            if work is not None:
+                work(nbytes)
+
+        return scan(self._files.get(rank, slot), regions, pace)

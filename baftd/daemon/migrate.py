@@ -1,0 +1,103 @@
+"""Taking jobs that a daemon has coordinated by itself into Redis, with their whole history.
+
+Redis has the history first; only then the job's `coordinator.json` names Redis. Whatever ends this in between, it can
+be done again.
+"""
+
+from __future__ import annotations
+
+import secrets
+import time
+from collections.abc import AsyncIterator
+from dataclasses import dataclass
+
+from baftd.checkpoint.model.ids import check_job_name
+from baftd.checkpoint.model.membership import NodeFacts
+from baftd.checkpoint.model.metadata import Record
+from baftd.coordination.inprocess import InProcessCoordinator
+from baftd.coordination.owner import FILE, Owner
+from baftd.coordination.redis_coordinator import RedisCoordinator
+from baftd.coordination.redis_link import Address
+from baftd.daemon.runtime.coordinator_factory import policy_of
+from baftd.daemon.runtime.state_files import JournalFiles
+from baftd.errors import BaftError, JobNameError, Unreachable
+from baftd.memory.journal import FileOps
+from baftd.settings import Settings
+
+__all__ = ["Adopted", "adopt"]
+
+
+@dataclass(frozen=True)
+class Adopted:
+    """What has become of one job."""
+
+    job: str
+    epoch: int = 0
+    highest_step: int = 0
+    error: BaftError | None = None
+    """Why it stays as it was."""
+
+
+async def adopt(settings: Settings, only: str | None, *, ops: FileOps | None = None) -> AsyncIterator[Adopted]:
+    """Take over the jobs of this state directory, or `only` one, that Redis does not have yet.
+
+    No daemon may run on the state directory. Raises `Unreachable`; what is wrong with one job does not stop the others.
+    """
+    files = JournalFiles(ops)
+    alone, redis = (Owner(settings.state_dir, files, kind) for kind in ("in-process", "redis"))
+    address = Address.read(settings.redis, settings.redis_password_file, settings.redis_ca)
+    coordinator = RedisCoordinator(
+        address,
+        policy=policy_of(settings, durable=bool(settings.durable_place)),
+        lease=settings.node_lease,
+        random_bits=lambda: secrets.randbits(64),
+        clock=time.monotonic,
+    )
+    try:
+        for job in files.directories(settings.state_dir):
+            if not _is_job(job) or only not in (None, job) or not alone.has(job):
+                continue
+            try:
+                records = await _stored(settings, files, job)
+                await coordinator.adopt(job, records)
+                store = (await coordinator.view(job)).store
+                if store:
+                    redis.claim(job, settings.node, store)
+                else:  # it has no history: nobody has it
+                    files.remove(settings.state_dir / job / FILE)
+                history = await coordinator.history(job)
+            except Unreachable:
+                raise
+            except BaftError as error:
+                yield Adopted(job, error=error)
+            except OSError as error:
+                why = f"job {job}: {error.filename or settings.state_dir}: {error.strerror}; it is as it was."
+                yield Adopted(job, error=BaftError(why, hint="Run `baftd adopt` again."))
+            else:
+                yield Adopted(job, history.epoch, history.highest_step)
+    finally:
+        await coordinator.close()
+
+
+async def _stored(settings: Settings, files: JournalFiles, job: str) -> tuple[Record, ...]:
+    """Everything that the daemon has written down of a job."""
+    coordinator = InProcessCoordinator(
+        settings.state_dir,
+        policy=policy_of(settings, durable=bool(settings.durable_place)),
+        files=files,
+        random_bits=lambda: secrets.randbits(64),
+        clock=time.monotonic,
+    )
+    await coordinator.start(NodeFacts(settings.node, ""), lambda job, news: None, only=job)
+    try:
+        return await coordinator.records(job)
+    finally:
+        await coordinator.close()
+
+
+def _is_job(name: str) -> bool:
+    try:
+        check_job_name(name)
+    except JobNameError:
+        return False
+    return True

@@ -1,0 +1,1 @@
+"""Peer replicas and parity: sending, receiving, encoding and decoding shards between nodes."""

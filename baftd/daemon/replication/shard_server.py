@@ -1,0 +1,126 @@
+"""Shards of this node for other nodes: the answer to a `FetchRequest`, and the pin until the transfer has ended.
+
+What blocks here has threads of its own: all others may be waiting for just such an answer of another node.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from baftd.checkpoint.model.ids import CheckpointId
+from baftd.daemon.job.local_job import JobOnNode
+from baftd.daemon.replication.receiver import offer_copy
+from baftd.daemon.runtime.context import Context
+from baftd.daemon.runtime.peer_links import where_to_listen
+from baftd.daemon.runtime.throttle import Yielding
+from baftd.errors import Degraded, UsageError
+from baftd.memory.slot_file import IMAGE_OFFSET
+from baftd.peers.part import Part
+from baftd.peers.server import BulkServer
+from baftd.peers.tls import make_certificate
+from baftd.settings import Settings
+from baftd.telemetry.counters import Counters
+from baftd.wire.messages.nodes import FetchOffer, FetchRequest
+
+__all__ = ["BULK_PORT", "offer_shard", "open_bulk"]
+
+BULK_PORT = 7412
+
+
+async def open_bulk(
+    settings: Settings, counters: Counters, *, keys: bool, allowed: Callable[[str], bool] = lambda node: True
+) -> BulkServer:
+    """The bulk channel, listening: its `address` is what `NodeFacts.bulk` says. `keys`: this node has some.
+    `allowed`: as for `BulkServer`.
+
+    Raises `Degraded` where the address cannot be had, `Unreachable` as `where_to_listen`, `UsageError` where it cannot
+    be encrypted as the settings want it.
+    """
+    if settings.bulk_tls and not keys:
+        hint = "Run `baftd keygen` on every node: certificates are told over the channel that keys protect."
+        raise UsageError("bulk_tls is on, and this daemon has no keys.", hint=hint)
+    server = BulkServer(
+        await where_to_listen(settings.bulk_listen, BULK_PORT, settings.redis, keys=keys),
+        counters=counters,
+        certificate=await asyncio.to_thread(make_certificate) if settings.bulk_tls else None,
+        allowed=allowed,
+    )
+    server.start()
+    return server
+
+
+async def offer_shard(context: Context, job: JobOnNode, request: FetchRequest) -> FetchOffer:
+    """Pin a verified shard that lies here, and let the asking node fetch it; where no slot has it, from the durable
+    directory. Raises `Degraded` if it is gone."""
+    rank, checkpoint = request.rank, CheckpointId(request.epoch, request.step)
+    bulk = context.bulk
+    if bulk is None:
+        raise Degraded(f"node {context.node} sends no shards to other nodes.")
+    slot = job.core.send(rank, checkpoint, preemptible=request.yields)
+    if slot is None or slot.shard is None:
+        copy = job.copies.find(rank, checkpoint, request.root)
+        if copy is not None:
+            return await offer_copy(context, bulk, job, request, copy)
+        return await asyncio.to_thread(_offer_durable, context, bulk, job, request)
+    index, generation, shard = slot.index, slot.generation, slot.shard
+
+    def unpin(why: str) -> None:
+        if why:
+            job.log.warning("not_sent", rank=rank, step=request.step, to=request.node, why=f"{request.node} {why}")
+        job.apply(job.core.sent(rank, index, generation, preemptible=request.yields))
+
+    try:
+        if shard.root_digest != request.root:
+            raise Degraded(
+                f"the shard of rank {rank}, step {request.step}, that node {context.node} holds is not the one that "
+                f"node {request.node} wants."
+            )
+        layout = await asyncio.to_thread(job.files.layout_of, rank, index, shard.tree_digest)
+        part = Part(job.files.get(rank, index).fd, IMAGE_OFFSET, shard.image_length)
+        ticket = bulk.offer(
+            part,
+            lambda why: context.loop_call(unpin, why),
+            to=request.node,
+            certificate=request.certificate,
+            pace=Yielding(context.workers.priorities, context.clock) if request.yields else lambda nbytes: None,
+        )
+    except BaseException as error:
+        unpin(f"was not answered: {str(error) or 'nobody waits for it any more'}")
+        if isinstance(error, OSError):
+            raise Degraded(f"node {context.node} cannot send the shard of rank {rank}: {error.strerror}.") from error
+        raise
+    return FetchOffer(
+        address=bulk.address,
+        ticket=ticket,
+        lengths=[chunk.length for chunk in layout.chunks(shard.small_length)],
+        digests=shard.digests,
+        certificate=bulk.public,
+    )
+
+
+def _offer_durable(context: Context, bulk: BulkServer, job: JobOnNode, request: FetchRequest) -> FetchOffer:
+    """A shard out of this node's durable directory. Blocks."""
+    what = f"a verified shard of rank {request.rank}, step {request.step}"
+    checkpoint = CheckpointId(request.epoch, request.step)
+    found = context.tier.describe(job.name, checkpoint) if context.tier is not None else None
+    known = {part.rank: part.root_digest for part in found.parts} if found is not None else {}
+    if context.tier is None or known.get(request.rank) != request.root:
+        raise Degraded(f"node {context.node} does not hold {what}, any more.")
+
+    def ended(why: str) -> None:
+        if why:
+            job.log.warning(
+                "not_sent", rank=request.rank, step=request.step, to=request.node, why=f"{request.node} {why}"
+            )
+
+    with context.tier.lend(job.name, checkpoint, request.rank) as shard:
+        part = Part(shard.fd, 0, shard.record.nbytes)
+        ticket = bulk.offer(part, ended, to=request.node, certificate=request.certificate)
+        return FetchOffer(
+            address=bulk.address,
+            ticket=ticket,
+            lengths=list(shard.lengths),
+            digests=shard.digests,
+            certificate=bulk.public,
+        )

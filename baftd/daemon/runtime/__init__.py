@@ -1,0 +1,1 @@
+"""Shared daemon infrastructure: context, worker threads, throttling, client table and peer links."""

@@ -1,0 +1,67 @@
+"""What connects this daemon with those of other nodes, made from the settings."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from baftd.checkpoint.commit.machine import Policy
+from baftd.coordination.inprocess import InProcessCoordinator
+from baftd.coordination.interface import Coordinator
+from baftd.coordination.owner import Owner
+from baftd.daemon.runtime.state_files import JournalFiles
+from baftd.memory.journal import FileOps
+from baftd.settings import Settings
+
+__all__ = ["make_coordinator", "policy_in_words", "policy_of"]
+
+
+def make_coordinator(
+    settings: Settings,
+    *,
+    durable: bool,
+    journal_ops: FileOps,
+    random_bits: Callable[[], int],
+    clock: Callable[[], float],
+) -> Coordinator:
+    """The coordinator of this node's jobs: Redis where the settings name one, else the daemon itself.
+
+    `durable`: whether a durable tier is on. Raises `UsageError`."""
+    policy = policy_of(settings, durable=durable)
+    files = JournalFiles(journal_ops)
+    if not settings.redis:
+        return InProcessCoordinator(
+            settings.state_dir, policy=policy, files=files, random_bits=random_bits, clock=clock
+        )
+    from baftd.coordination.redis_coordinator import RedisCoordinator  # the library costs 0.1 s and 10 MB
+    from baftd.coordination.redis_link import Address
+
+    return RedisCoordinator(
+        Address.read(settings.redis, settings.redis_password_file, settings.redis_ca),
+        policy=policy,
+        lease=settings.node_lease,
+        random_bits=random_bits,
+        clock=clock,
+        owner=Owner(settings.state_dir, files, "redis"),
+    )
+
+
+def policy_of(settings: Settings, *, durable: bool) -> Policy:
+    """What the settings say of a job's checkpoints. `durable`: whether a durable tier is on."""
+    every = settings.durable_every
+    return Policy(
+        interval=settings.first_interval,
+        interval_fixed=settings.interval is not None and bool(settings.interval.steps),
+        copies=bool(settings.redis),
+        copies_seconds=settings.copies_every,
+        durable=durable,
+        durable_steps=every.steps or None,
+        durable_seconds=every.seconds or None,
+    )
+
+
+def policy_in_words(settings: Settings) -> str:
+    """The same for people, and for other nodes to compare."""
+    every = settings.shown("durable_every") if settings.durable_place else "off"
+    words = {"interval": settings.shown("interval"), "durable_every": every}
+    words |= {name: settings.shown(name) for name in ("redundancy", "bulk_tls")}
+    return ", ".join(f"{name} {value}" for name, value in words.items())

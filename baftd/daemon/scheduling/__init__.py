@@ -1,0 +1,1 @@
+"""Snapshot scheduling: turn step timings into copy plans and a snapshot interval."""

@@ -1,0 +1,73 @@
+"""What the training processes of a job report about their speed and failures, for `baftd status` and the log."""
+
+from __future__ import annotations
+
+import re
+import time
+from collections import deque
+from dataclasses import dataclass, field
+
+from baftd.checkpoint.model.ids import CheckpointId, Token
+from baftd.errors import BaftError, Fenced, NothingRestorable
+
+__all__ = ["DurableFailure", "Training"]
+
+
+@dataclass(frozen=True)
+class DurableFailure:
+    """A checkpoint that could not be written to the durable tier."""
+
+    checkpoint: CheckpointId
+    reason: str
+    fenced: bool
+    time: float
+
+
+@dataclass
+class Training:
+    """Of one job on one node."""
+
+    held_ms: deque[float] = field(default_factory=lambda: deque(maxlen=64))
+    last_skip: str = ""
+    reasons: dict[int, str] = field(default_factory=dict)
+    sealing: dict[int, int] = field(default_factory=dict)
+    """Steps that are not committed yet -> when the first rank of this node sealed them, ns of CLOCK_MONOTONIC."""
+    aborted: tuple[CheckpointId, str] | None = None
+    """The newest checkpoint that can no longer be committed, and the reason."""
+    durable_failures: deque[DurableFailure] = field(default_factory=lambda: deque(maxlen=2))
+    failed_start: tuple[Token | None, BaftError] | None = None
+    """The job's token when a start last failed, and the error. Cleared by the next commit."""
+
+    def unrestorable(self, token: Token | None) -> str:
+        """Return the error of the last start if it found nothing to restore and `token` is still the job's."""
+        if self.failed_start is None or self.failed_start[0] != token:
+            return ""
+        error = self.failed_start[1]
+        return error.message if isinstance(error, NothingRestorable) else ""
+
+    def record_durable_failure(self, checkpoint: CheckpointId, error: BaftError, now: float) -> None:
+        """Record a failed durable write, once per checkpoint however many of its shards fail."""
+        if all(failure.checkpoint != checkpoint for failure in self.durable_failures):
+            self.durable_failures.append(DurableFailure(checkpoint, str(error), isinstance(error, Fenced), now))
+
+    def sealed(self, step: int) -> None:
+        """A rank has sealed its snapshot of a step."""
+        if step not in self.sealing:
+            self.sealing[step] = time.monotonic_ns()
+            for old in sorted(self.sealing)[:-64]:
+                del self.sealing[old]
+
+    def committed(self, step: int) -> int | None:
+        """The step is committed: when its first seal was; None: it is not known."""
+        self.failed_start = None
+        began = self.sealing.get(step)
+        self.sealing = {later: when for later, when in self.sealing.items() if later > step}
+        return began
+
+    def skipped(self, rank: int, step: int, reason: str) -> bool:
+        """Note a skip; whether the rank's last one had the same reason."""
+        self.last_skip = f"rank {rank}, step {step}: {reason}"
+        kind = re.sub(r"[0-9]+", "#", reason)
+        repeated = self.reasons.get(rank) == kind
+        self.reasons[rank] = kind
+        return repeated

@@ -1,0 +1,1 @@
+"""Read-only queries behind `baftd status`, `list`, `show`, `verify` and `plan`."""

@@ -1,0 +1,68 @@
+"""List the reasons why a job is not protected.
+
+`baftd status` shows the list, and trainers receive it with every heartbeat reply.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from baftd.checkpoint.recovery.planner import name_ranks
+from baftd.daemon.durable.writer import DurableWriter
+from baftd.daemon.job.local_job import JobOnNode
+from baftd.wire.messages.training import Problem
+
+__all__ = ["job_problems"]
+
+DURABLE_GRACE = 60.0
+"""Seconds after which a single failed durable write is reported, unless a later write has succeeded."""
+
+
+def job_problems(job: JobOnNode, durable: DurableWriter | None) -> list[Problem]:
+    """Return the current problems of `job`. This runs on every heartbeat, so it must not do I/O."""
+    problems = [*_commit_problems(job), *_durable_problems(job, durable)]
+    if divergence := job.divergence.problem:
+        problems.append(Problem("diverged", divergence, fatal=False))
+    if reason := job.training.unrestorable(job.token):
+        problems.append(Problem("unrestorable", f"the last start found nothing to restore: {reason}", fatal=False))
+    return [Problem(problem.kind, problem.message[:4000], problem.fatal) for problem in problems]
+
+
+def _commit_problems(job: JobOnNode) -> Iterator[Problem]:
+    """Yield the stall that ranks of the current attempt have reported, unless a commit has ended it."""
+    view = job.view
+    committed = view.committed.step if view is not None and view.committed is not None else 0
+    stalls = {
+        client.rank: client.stall
+        for client in job.clients.of_job(job.name)
+        if client.stall is not None and client.token == job.token and client.stall.committed >= committed
+    }
+    if stalls:
+        rank = min(stalls)
+        others = f" (reported by {name_ranks(sorted(stalls))})" if len(stalls) > 1 else ""
+        yield Problem("no_commit", f"rank {rank}: {stalls[rank].message}{others}")
+
+
+def _durable_problems(job: JobOnNode, durable: DurableWriter | None) -> Iterator[Problem]:
+    """Yield a problem if durable writes of the current attempt are fenced, keep failing or hang."""
+    view = job.view
+    if durable is None or view is None or view.token is None:
+        return
+    failures = [
+        failure
+        for failure in job.training.durable_failures
+        if failure.checkpoint.epoch == view.token.epoch and (view.durable is None or failure.checkpoint > view.durable)
+    ]
+    if failures:
+        last = failures[-1]
+        finished = any(client.state == "finished" for client in job.clients.of_job(job.name))
+        if last.fenced:
+            hint = "If that is a different experiment, give each its own job name."
+            yield Problem("durable", f"durable writes are fenced by another run of this job: {last.reason} {hint}")
+        elif len(failures) > 1:
+            yield Problem("durable", f"durable writes keep failing, last at step {last.checkpoint.step}: {last.reason}")
+        elif finished or job.context.clock() - last.time >= DURABLE_GRACE:
+            message = f"the durable write of step {last.checkpoint.step} failed: {last.reason}"
+            yield Problem("durable", message, fatal=False)
+    elif (hang := durable.problem(job.name)) != durable.last_failure.get(job.name, ""):
+        yield Problem("durable", f"a durable write is not making progress: {hang}", fatal=False)

@@ -1,0 +1,529 @@
+"""Answers to `baftd status`, `list`, `show`, `verify` and `plan`: what there is, read without changing anything."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import statistics
+from collections.abc import Mapping, Sequence
+
+from baftd import __version__
+from baftd.checkpoint.model.history import BadSource, History
+from baftd.checkpoint.model.ids import CheckpointId
+from baftd.checkpoint.model.membership import NodeLease, disagreement
+from baftd.checkpoint.model.metadata import Inventory, JobView
+from baftd.checkpoint.node.slots import Slot
+from baftd.checkpoint.recovery.parity_sources import with_parity
+from baftd.daemon.durable.inventory import own_store
+from baftd.daemon.durable.writer import DurableWriter
+from baftd.daemon.job.local_job import JobOnNode
+from baftd.daemon.recovery.restore import Restorer, name_some
+from baftd.daemon.replication.replicator import Protector
+from baftd.daemon.runtime.clients import Client, ClientTable
+from baftd.daemon.runtime.context import Context
+from baftd.daemon.status.bubbles import bubbles, pacing_status
+from baftd.daemon.status.health import job_problems
+from baftd.daemon.status.layouts import describe_layout
+from baftd.daemon.status.locations import KnownCheckpoint
+from baftd.daemon.status.node_loss import incomplete, look_around, node_loss, what_is_left
+from baftd.daemon.status.verify_replicas import check_copies
+from baftd.errors import BaftError, Degraded, Unreachable, UsageError
+from baftd.memory.processes import lock_holder
+from baftd.settings import SETTINGS
+from baftd.storage.base.interface import DurableCheckpoint, VerifyLine
+from baftd.storage.base.tags import PIN
+from baftd.wire.messages import (
+    BubblesReply,
+    BubblesRequest,
+    CheckpointRow,
+    ClientStatus,
+    JobStatus,
+    LayoutRequest,
+    ListReply,
+    ListRequest,
+    NodeLossStatus,
+    NodeStatus,
+    Ping,
+    Pong,
+    Progress,
+    StatusReply,
+    StatusRequest,
+    TraceReply,
+    TraceRequest,
+    VerifyReply,
+    VerifyRequest,
+)
+from baftd.wire.server import Peer
+
+__all__ = ["Inspector", "own_memory"]
+
+
+def own_memory() -> int:
+    """Resident bytes of this process that are its own: without the slots' shared pages."""
+    sizes: dict[str, int] = {}
+    with open("/proc/self/status", encoding="ascii") as file:
+        for line in file:
+            name, _, value = line.partition(":")
+            if name in ("VmRSS", "RssShmem"):
+                sizes[name] = int(value.split()[0]) * 1024
+    return sizes.get("VmRSS", 0) - sizes.get("RssShmem", 0)
+
+
+def _current_clients(job: JobOnNode) -> dict[int, Client]:
+    """Return the process that represents each rank. A waiting or refused start never hides one that is training."""
+
+    def priority(client: Client) -> tuple[bool, bool]:
+        active = client.alive and client.state not in ("left", "finished")
+        return active, job.token is not None and client.incarnation == job.token.incarnation
+
+    clients = [client for client in job.clients.of_job(job.name) if not client.refused]
+    return {client.rank: client for client in sorted(clients, key=priority)}
+
+
+class Inspector:
+    """Answers questions. Reads the durable tier in worker threads."""
+
+    def __init__(
+        self,
+        context: Context,
+        clients: ClientTable,
+        jobs: Mapping[str, JobOnNode],
+        protectors: Mapping[str, Protector],
+        durable: DurableWriter | None,
+        restorer: Restorer,
+        started: float,
+    ) -> None:
+        self._context = context
+        self._clients = clients
+        self._jobs = jobs
+        self._protectors = protectors
+        self._durable = durable
+        self._restorer = restorer
+        self._started = started
+        context.server.on_ping = self._heartbeat
+
+    def _heartbeat(self, peer: Peer, ping: Ping) -> Pong:
+        """Record a trainer's stall report, and reply with the problems of its job."""
+        pong = Pong(id=ping.id)
+        client = self._clients.of_peer(peer)
+        job = self._jobs.get(client.job) if client is not None else None
+        if client is None or job is None or client.token is None or client.token != job.token:
+            return pong
+        client.stall = ping.stall
+        aborted = job.training.aborted
+        if aborted is not None and aborted[0].epoch == client.token.epoch:
+            pong.aborted = (aborted[0].step, aborted[1][:4000])
+        try:
+            pong.problems = job_problems(job, self._durable)
+        except Exception:  # an error here would end the daemon's receive loop
+            self._context.counters.add("internal_errors")
+            job.log.exception("health_check_failed")
+        return pong
+
+    async def answer(
+        self,
+        peer: Peer,
+        message: StatusRequest | ListRequest | LayoutRequest | BubblesRequest | TraceRequest | VerifyRequest,
+    ) -> None:
+        """Answer one question."""
+        if isinstance(message, StatusRequest):
+            self._context.server.send(peer, await self._status(message))
+        elif isinstance(message, ListRequest):
+            away: list[str] = []
+            absent: dict[str, None] = {}
+            names = await self._names(message.job, away)
+            rows = [row for name in names for row in await self._rows(name, away, absent)]
+            problem = away[0][:4000] if away else ""
+            reply = ListReply(id=message.id, rows=rows, durable_problem=problem, absent=name_some(list(absent))[:4000])
+            self._context.server.send(peer, reply)
+        elif isinstance(message, LayoutRequest):
+            self._context.server.send(peer, await describe_layout(self._context, self._jobs, message))
+        elif isinstance(message, BubblesRequest | TraceRequest):
+            self._context.server.send(peer, await self._told(message))
+        else:
+            self._context.server.send(peer, await self._verify(peer, message))
+
+    async def _told(self, message: BubblesRequest | TraceRequest) -> BubblesReply | TraceReply:
+        """What ranks have told of their steps."""
+        job = self._jobs.get(message.job)
+        if job is None:
+            raise UsageError(
+                f"job {message.job} has nothing on node {self._context.node}: no rank, and no snapshot in memory.",
+                hint="With a job that finishes goes what its ranks have told. `baftd status` shows what is there.",
+            )
+        told = job.pacing.told
+        if told is None:
+            raise UsageError(
+                f"no rank of job {message.job} has declared anything on node {self._context.node} since this daemon "
+                f"started, {self._context.clock() - self._started:.0f} s ago.",
+                hint="They do at their first boundary; `baftd status` shows what runs.",
+            )
+        if isinstance(message, BubblesRequest):
+            return await bubbles(job, told, message)
+        return told.traces.reply(message, self._context.node, told.epoch, job.spans)
+
+    async def known(self, away: list[str] | None = None) -> set[str]:
+        """Jobs that have left a trace: in memory, in the history, in the durable tier. Why that could not be read is
+        logged, and added to `away`."""
+        names = {*self._jobs, *self._context.root.jobs(), *await self._context.coordinator.jobs()}
+        tier = self._context.tier
+        if tier is not None:
+            try:
+                names.update(await self._context.workers.asking(lambda: list(tier.jobs())))
+            except (BaftError, OSError) as error:
+                self._context.log.warning("durable_unreadable", why=str(error))
+                if away is not None:
+                    away.append(str(error))
+        return names
+
+    async def _names(self, only: str | None, away: list[str]) -> list[str]:
+        if only is not None:
+            return [only]
+        return sorted(await self.known(away))
+
+    # ------------------------------------------------------------------ status
+
+    async def _status(self, message: StatusRequest) -> StatusReply:
+        context, settings = self._context, self._context.settings
+        counters = context.counters.as_dict()
+        counters["bad_messages"] = sum(context.server.counters.refused.values())
+        counters["foreign_peers"] = context.server.counters.refused.get("uid", 0)
+        known = context.coordinator.several_nodes and context.coordinator.health().reachable
+        nodes = await self._nodes() if known else ()
+        seen = await look_around(context, nodes) if message.look else {}
+        shown = [job for name, job in sorted(self._jobs.items()) if message.job in (None, name)]
+        asks = message.remains or message.look
+        left = {job.name: await what_is_left(context, self._restorer, job, nodes) for job in shown if asks}
+        health = context.coordinator.health()  # as of now: what was just asked may be the first to find it away
+        return StatusReply(
+            id=message.id,
+            node=context.node,
+            pid=os.getpid(),
+            version=__version__,
+            uptime=context.clock() - self._started,
+            coordinator=context.coordinator.name,
+            shm_dir=str(settings.shm_dir),
+            durable_dir=settings.durable_place,
+            rss_bytes=own_memory(),
+            counters=counters,
+            jobs=[self._job(job, nodes, left.get(job.name)) for job in shown],
+            nodes=[
+                NodeStatus(
+                    name=lease.facts.name,
+                    alive=lease.alive and not lease.stopped,
+                    silent=lease.silent,
+                    stopped=lease.stopped,
+                    domain=lease.facts.domain,
+                    version=lease.facts.version,
+                    free=seen.get(lease.facts.name, (None, ""))[0],
+                    problem=seen.get(lease.facts.name, (None, ""))[1][:4000],
+                )
+                for lease in nodes
+            ],
+            coordinator_away=None if health.reachable else health.away,
+            coordinator_why=health.why[:4000],
+            waiting=health.waiting,
+            disagreement=disagreement(context.node, nodes)[:4000],
+            elsewhere=await self._elsewhere(message.job) if nodes and message.remains else {},
+            settings={name: settings.shown(name)[:4000] for name in SETTINGS} if message.look else {},
+            ending=self._durable.ending(self._jobs.values())[:4000] if self._durable is not None else "",
+        )
+
+    async def _elsewhere(self, only: str | None) -> dict[str, list[str]]:
+        """Jobs that train on other nodes, without anything here; and on which."""
+
+        async def places(name: str) -> list[str]:
+            view = await self._context.coordinator.view(name)
+            if view.token is None or view.finished:
+                return []
+            found = await self._restorer.look(name, shards=False, hold=False, quick=True)
+            return sorted(set(found.living.values()))
+
+        try:
+            names = [only] if only is not None else sorted(await self._context.coordinator.jobs())
+        except BaftError:  # the next answer says that the coordinator is away
+            return {}
+        names = [name for name in names if name not in self._jobs]
+        answers = await asyncio.gather(*map(places, names), return_exceptions=True)
+        return {name: nodes for name, nodes in zip(names, answers, strict=True) if isinstance(nodes, list) and nodes}
+
+    async def _nodes(self) -> Sequence[NodeLease]:
+        try:
+            return await self._context.coordinator.nodes()
+        except Unreachable:  # since a moment ago: the next answer says so
+            return ()
+
+    def _job(self, job: JobOnNode, nodes: Sequence[NodeLease], left: NodeLossStatus | None) -> JobStatus:
+        """`left`: see `what_is_left`."""
+        view = job.view
+        head = view.line[0] if view is not None and view.line else None
+        committed: dict[str, int] = {}
+        world, reached = head.world if head else 0, job.reached
+        restored = None
+        if view is not None and not job.training.unrestorable(job.token):
+            in_memory, restored = view.committed, view.restored
+            saved_by = job.core.history.find(restored.epoch) if restored is not None else None
+            failed = job.training.failed_start
+            if failed and failed[0] == job.token and in_memory is None and restored and saved_by:
+                # The start opened an epoch and then failed to load, so the job is as the previous run left it.
+                world = saved_by.world
+                if (previous := job.pacing.told) is not None:
+                    reached = max(reached, previous.newest + 1)
+                if all(job.core.holding(rank, restored) is not None for rank in range(world)):
+                    in_memory = restored
+            for tier, newest in (("memory", in_memory), ("peer", view.peer), ("durable", view.durable)):
+                if newest is not None and (left is None or newest.step <= left.goes_on):
+                    committed[tier] = newest.step
+        held = job.training.held_ms
+        known = _current_clients(job)
+        ranks = sorted({*known, *(rank for rank, table in job.core.tables.items() if table.slots)})
+        statuses: list[ClientStatus] = []
+        for rank in ranks:
+            client = known.get(rank)
+            slots = job.core.describe(rank)
+            if client is None:  # of another daemon's time; who still lives says hello within seconds
+                pid = lock_holder(job.arena.lock_path(rank)) or 0
+                statuses.append(ClientStatus(rank=rank, pid=pid, state="joining" if pid else "dead", slots=slots))
+            else:
+                statuses.append(
+                    ClientStatus(rank=rank, pid=client.pid, state=client.state, step=client.step, slots=slots)
+                )
+        protector = self._protectors.get(job.name)
+        lost = {lease.facts.name for lease in nodes if not lease.alive}
+        keepers = [node for node in protector.keepers if node not in lost] if protector is not None else []
+        parity = self._context.settings.redundancy == "parity"
+        if parity and protector is not None and len(keepers) < len(protector.keepers):
+            keepers = []  # what is left of it brings nothing back
+        return JobStatus(
+            job=job.name,
+            epoch=job.core.history.epoch,
+            world=world,
+            highest_step=reached,
+            committed=committed,
+            clients=statuses,
+            counters=job.counters.as_dict(),
+            last_skip=job.training.last_skip,
+            durable_failure=self._durable.problem(job.name)[:4000] if self._durable is not None else "",
+            held_ms_median=statistics.median(held) if held else 0.0,
+            slot_bytes=job.files.usage(),
+            restored=restored.step if restored is not None else None,
+            pacing=pacing_status(job),
+            node_loss=left or node_loss(self._context, job, nodes),
+            incomplete=incomplete(job),
+            copies_on=keepers,
+            parity=parity,
+            copies_problem=protector.problem[:4000] if protector is not None else "",
+            copies_kept=sorted({copy.shard.rank for copy in job.copies}),
+            copies_bytes=job.copies.nbytes,
+            problems=[problem.message for problem in job_problems(job, self._durable)],
+        )
+
+    # ------------------------------------------------------------------ list
+
+    async def _find(
+        self, name: str, away: list[str], absent: dict[str, None]
+    ) -> tuple[dict[CheckpointId, KnownCheckpoint], History, JobView]:
+        """What there is of a job. A durable tier that cannot be read is said in `away`, and not asked again; nodes that
+        cannot be asked are added to `absent`."""
+        found: dict[CheckpointId, KnownCheckpoint] = {}
+        inventories = await self._memory(name, absent)
+        tier = self._context.tier
+        durable: Sequence[DurableCheckpoint] = ()
+        if tier is not None and not away:
+            try:
+                durable = await self._context.workers.asking(lambda: list(tier.list(name)))
+            except (BaftError, OSError) as error:
+                away.append(str(error))
+                inventories = await self._memory(name, absent)  # that took seconds, in which a job goes on
+        for inventory in with_parity(inventories):
+            for held in inventory.shards:
+                if held.source.tier != "durable":
+                    found.setdefault(held.shard.checkpoint, KnownCheckpoint()).add(held)
+        for checkpoint in durable:
+            found.setdefault(checkpoint.checkpoint, KnownCheckpoint()).durable = checkpoint
+        coordinator = self._context.coordinator
+        return found, await coordinator.history(name), await coordinator.view(name)
+
+    async def _memory(self, name: str, absent: dict[str, None]) -> Sequence[Inventory]:
+        """What all nodes hold of a job in memory. See `_find`."""
+        if self._context.coordinator.several_nodes:
+            try:
+                found = await self._restorer.look(name, hold=False)
+                absent.update(dict.fromkeys(await self._restorer.out_of_reach(found)))
+                return found.inventories
+            except Unreachable as error:  # then the own node's must do
+                self._context.log.warning("nodes_not_known", why=str(error))
+        job = self._jobs.get(name)
+        return [job.inventory()] if job is not None else []
+
+    async def _rows(self, name: str, away: list[str], absent: dict[str, None]) -> list[CheckpointRow]:
+        found, history, view = await self._find(name, away, absent)
+        rows = [self._row(name, checkpoint, what, history, view) for checkpoint, what in found.items()]
+        tier = self._context.tier
+        if tier is not None and not away:
+            try:
+                pins = [tag for tag in await self._context.workers.asking(tier.tags, name) if tag.kind == PIN]
+            except (BaftError, OSError) as error:
+                away.append(str(error))
+            else:
+                for checkpoint, row in zip(found, rows, strict=True):
+                    own = [pin for pin in pins if pin.checkpoint == checkpoint]
+                    row.pins = [f"{pin.name} (unreadable)" if pin.error else pin.name for pin in own]
+        return sorted(rows, key=lambda row: (row.epoch, row.step), reverse=True)
+
+    def _row(
+        self, name: str, checkpoint: CheckpointId, what: KnownCheckpoint, history: History, view: JobView
+    ) -> CheckpointRow:
+        epoch = history.find(checkpoint.epoch)
+        durable = what.durable
+        facts = next(iter(what.shards.values()), None)
+        world = epoch.world if epoch else (facts.world if facts else durable.world if durable else 0)
+        bad = [source for source in history.bad_sources if source.checkpoint == checkpoint]
+        damaged = {source.tier for source in bad}
+        tiers = what.tiers(world, history)
+        if durable is not None and durable.state == "complete" and "durable" not in damaged:
+            tiers.append("durable")
+        state, reason = "committed", ""
+        if durable is not None and durable.saved_as and not tiers:
+            state, reason = "relocated", durable.reason
+        elif checkpoint in history.quarantined:
+            state, reason = "quarantined", history.quarantined[checkpoint]
+        elif epoch is not None and history.is_abandoned(checkpoint):
+            state, reason = "abandoned", "training went on from an earlier step"
+        elif bad:
+            state = "committed" if tiers else "quarantined"
+            reason = "; ".join(f"rank {source.rank} ({source.tier}): {source.reason}" for source in bad)
+        elif not tiers:
+            state = "incomplete"
+            reason = durable.reason if durable is not None else f"{len(what.shards)} of {world} shards are known"
+            if checkpoint.epoch == history.epoch and checkpoint.step in view.dead:
+                state, reason = "dead", "a rank has no snapshot of it"
+        elif divergence := history.divergence(checkpoint):
+            state, reason = "diverged", str(divergence)
+        return CheckpointRow(
+            job=name,
+            epoch=checkpoint.epoch,
+            step=checkpoint.step,
+            updates=facts.updates if facts else durable.updates if durable else 0,
+            tiers=tiers,
+            parts=max(len(what.shards), len(durable.parts) if durable else 0),
+            world=world,
+            bytes=sum(shard.image_length for shard in what.shards.values()) or (durable.nbytes if durable else 0),
+            state=state,
+            pinned=checkpoint in (view.restored, view.durable),
+            path=durable.path if durable is not None else "",
+            reason=reason[:4000],
+            places=what.places(),
+        )
+
+    # ------------------------------------------------------------------ verify
+
+    async def _verify(self, peer: Peer, message: VerifyRequest) -> VerifyReply:
+        away: list[str] = []
+        absent: dict[str, None] = {}
+        found, history, view = await self._find(message.job, away, absent)
+        chosen = sorted(
+            checkpoint
+            for checkpoint in found
+            if message.step in (None, checkpoint.step) and message.epoch in (None, checkpoint.epoch)
+        )
+        if not chosen:
+            what = f"step {message.step} of job {message.job}" if message.step is not None else f"job {message.job}"
+            if away:
+                raise Degraded(f"nothing of {what} is in memory, and the durable tier could not be asked: {away[0]}")
+            raise UsageError(f"nothing of {what} is here.", hint="`baftd list` shows what there is.")
+        lines: list[str] = []
+        good = True
+        elsewhere: set[str] = set()
+        for checkpoint in chosen:
+            here = {rank for rank in found[checkpoint].memory if self._own(message.job, rank, checkpoint) is not None}
+            nodes = found[checkpoint].nodes(without=here) - {self._context.node}
+            elsewhere.update(f"the memory of {node}" for node in nodes)
+            if (kept := found[checkpoint].durable) is not None:
+                elsewhere.update(f"the durable directory of {node}" for _, node in kept.elsewhere)
+        for number, checkpoint in enumerate(chosen):
+            progress = Progress(id=message.id, what=str(checkpoint), done=number, total=len(chosen))
+            self._context.server.send(peer, progress)
+            for ok, line in await self._verify_one(message.job, checkpoint, found[checkpoint], away):
+                good = good and ok
+                lines.append(line)
+        return VerifyReply(
+            id=message.id,
+            ok=good,
+            lines=lines,
+            elsewhere=sorted(elsewhere),
+            durable_problem=away[0][:4000] if away else "",
+            none_whole=not any(self._row(message.job, one, found[one], history, view).tiers for one in chosen),
+            absent=name_some(list(absent))[:4000],
+        )
+
+    def _own(self, name: str, rank: int, checkpoint: CheckpointId) -> Slot | None:
+        job = self._jobs.get(name)
+        return job.core.holding(rank, checkpoint) if job is not None else None
+
+    async def _verify_one(
+        self, name: str, checkpoint: CheckpointId, what: KnownCheckpoint, away: list[str]
+    ) -> list[tuple[bool, str]]:
+        """(whether it is whole, a line about it) for each shard on this node. `away`: see `_find`."""
+        workers, job = self._context.workers, self._jobs.get(name)
+        lines: list[tuple[bool, str]] = []
+        bad: list[BadSource] = []
+        for rank in sorted(what.memory):
+            slot = self._own(name, rank, checkpoint)
+            if job is None or slot is None or slot.shard is None:
+                continue
+            shard = slot.shard  # not what nodes tell each other: that comes without the digests of chunks
+            where = f"{checkpoint} rank {rank} memory {job.arena.slot_path(rank, slot.index)}"
+            generation = slot.generation
+            try:
+                seen = await workers.urgent(job.files.verify, rank, slot.index, workers.cancel)
+                problem = "" if seen.root_digest == shard.root_digest else "its bytes are not those of its digest"
+            except Degraded:
+                raise
+            except (BaftError, OSError) as error:
+                problem = str(error)
+            if slot.generation != generation or slot.shard != shard:
+                continue  # it was granted anew while it was read: the step is superseded
+            lines.append(
+                (not problem, f"{'BAD  ' if problem else 'ok   '} {where} {problem or f'{shard.image_length} bytes'}")
+            )
+            if problem:
+                bad.append(BadSource(checkpoint, rank, "memory", self._context.node, problem))
+        if job is not None:
+            lines += await check_copies(self._context, job, checkpoint, what)
+        durable: Sequence[VerifyLine] = ()
+        if not away:
+            try:
+                durable = await self._verify_durable(name, checkpoint, what.durable)
+            except Degraded as error:
+                if workers.cancel.is_set():
+                    raise
+                away.append(str(error))  # what lies in memory is looked at all the same
+        place = self._context.node if durable and await own_store(self._context) else ""
+        for line in durable:
+            lines.append((line.ok, f"{'ok   ' if line.ok else 'BAD  '} {checkpoint} durable {line.text}"))
+            if not line.ok and line.rank is not None:
+                bad.append(BadSource(checkpoint, line.rank, "durable", place, line.text))
+        for rank, node in what.durable.elsewhere if what.durable is not None else ():
+            text = f"rank {rank}: not read: it lies on node {node}, and `baftd verify` reads it there"
+            lines.append((True, f"away  {checkpoint} durable {text}"))
+        token = (await self._context.coordinator.view(name)).token
+        for source in bad:
+            if token is not None:
+                await self._context.coordinator.source_failed(name, token, source)
+            if job is not None and source.tier == "memory":
+                job.apply(job.core.damaged(source.rank, checkpoint, source.reason))
+        return lines
+
+    async def _verify_durable(
+        self, name: str, checkpoint: CheckpointId, known: DurableCheckpoint | None
+    ) -> Sequence[VerifyLine]:
+        """Findings about a durable checkpoint; none for one that is only being written, or was removed meanwhile."""
+        tier, workers = self._context.tier, self._context.workers
+        if tier is None or known is None or known.state == "incomplete":
+            return ()
+        found = await workers.urgent(lambda: list(tier.verify(name, checkpoint, cancel=workers.cancel)))
+        if all(line.ok for line in found):
+            return found
+        now = await workers.asking(tier.describe, name, checkpoint)
+        return found if now is not None and now.state != "incomplete" else ()

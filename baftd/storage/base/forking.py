@@ -1,0 +1,70 @@
+"""Copy a durable shard to another job."""
+
+from __future__ import annotations
+
+import os
+import tempfile
+from pathlib import Path
+
+from baftd.checkpoint.model.ids import CheckpointId, Token
+from baftd.checkpoint.serialization.header import header_length, parse_image_header, plan_image
+from baftd.checkpoint.serialization.shard import CHUNK, DIGEST_BYTES, MAX_BYTES, PAGE, digest
+from baftd.storage.base.interface import Cancel, FileSink, ShardRecord, Tier
+from baftd.storage.base.os_errors import explained
+
+__all__ = ["copy_shard"]
+
+
+def copy_shard(
+    tier: Tier,
+    job: str,
+    checkpoint: CheckpointId,
+    rank: int,
+    *,
+    new_job: str,
+    token: Token,
+    scratch_dir: str | Path,
+    saved_as: str = "",
+    cancel: Cancel | None = None,
+) -> ShardRecord:
+    """Write a shard as the same step of `new_job`, under `token`. The caller commits the new checkpoint.
+
+    Only the header, which names the job, changes. All other bytes are verified against the source's digests.
+
+    Args:
+        scratch_dir: Holds an unnamed temporary file of the shard's size.
+        saved_as: As in `Tier.fetch`.
+    """
+    with (
+        explained(f"staging the shard of rank {rank}", str(scratch_dir)),
+        tempfile.TemporaryFile(dir=scratch_dir) as file,
+    ):
+        fd = file.fileno()
+        # Leave one page in front: a longer job name can grow the page-aligned header by that much.
+        fetched = tier.fetch(job, checkpoint, rank, FileSink(fd, PAGE, MAX_BYTES), saved_as=saved_as, cancel=cancel)
+        old = parse_image_header(os.pread(fd, header_length(os.pread(fd, 8, PAGE)), PAGE))
+        new = plan_image(
+            old.entries, old.small_length, job=new_job, rank=rank, world=old.world, plan=old.plan, held=old.held
+        )
+        header = new.render_header(
+            token, step=old.step, updates=old.updates, small_length=old.small_length, saved_at=old.saved_at
+        )
+        offset = PAGE + old.data_offset - new.data_offset
+        FileSink(fd, offset, len(header)).write(0, memoryview(header))
+        header_digests = b"".join(digest(header[start : start + CHUNK]) for start in range(0, len(header), CHUNK))
+        return tier.write_shard(
+            new_job,
+            CheckpointId(token.epoch, old.step),
+            rank,
+            fd,
+            offset,
+            new.image_length(old.small_length),
+            new.chunks(old.small_length),
+            header_digests + fetched.digests[DIGEST_BYTES * old.header_chunks :],
+            token=token,
+            tree_digest=new.tree_digest,
+            plan=old.plan,
+            updates=old.updates,
+            world=old.world,
+            cancel=cancel,
+        )

@@ -1,0 +1,1 @@
+"""The durable tier on a local or shared file system."""

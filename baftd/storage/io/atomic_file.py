@@ -1,0 +1,72 @@
+"""Small files of a durable directory: read whole, written whole under a temporary name, synced, named, synced again."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+
+from baftd.errors import FormatError
+from baftd.storage.base.paths import Writer
+from baftd.storage.io.file_ops import FileOps
+
+__all__ = ["claim_small", "read_small", "write_small"]
+
+_NO_LINKS = frozenset({errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS, errno.EMLINK, errno.EINVAL})
+
+
+def claim_small(ops: FileOps, writer: Writer, directory: str, name: str, data: bytes) -> None:
+    """Make a file that only one node can make, unless it is there; look whose it is afterwards. Raises `OSError`.
+
+    With a hard link it appears whole. Where there are none it is made exclusively, then filled: for a moment, and for
+    ever after a crash in between, it is damaged. Does not sync the directory.
+    """
+    final = f"{directory}/{name}"
+    temporary = f"{directory}/{writer.temporary(name)}"
+    try:
+        write_small(ops, temporary, data)
+        try:
+            ops.link(temporary, final)
+        except FileExistsError:
+            return  # somebody was faster
+        except OSError as error:
+            if error.errno not in _NO_LINKS:
+                raise
+            with contextlib.suppress(FileExistsError):  # as above
+                write_small(ops, final, data)
+    finally:
+        with contextlib.suppress(FileNotFoundError):  # never made
+            ops.unlink(temporary)
+
+
+def write_small(ops: FileOps, path: str, data: bytes) -> None:
+    """Create `path` (it must not exist), write `data`, fsync. Does not sync the directory. Raises `OSError`."""
+    fd = ops.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL)
+    try:
+        view = memoryview(data)
+        done = 0
+        while done < len(view):
+            done += ops.pwrite(fd, view[done:], done)
+        ops.fsync(fd)
+    finally:
+        ops.close(fd)
+
+
+def read_small(ops: FileOps, path: str, limit: int) -> bytes:
+    """The whole content; raises `FormatError` when it is longer than `limit` bytes, `OSError` of the file system."""
+    fd = ops.open(path, os.O_RDONLY)
+    try:
+        size = ops.size(fd)
+        if size > limit:
+            raise FormatError(f"{path} is damaged: it has {size} bytes, more than the {limit} that it can have.")
+        buffer = bytearray(size)
+        view = memoryview(buffer)
+        done = 0
+        while done < size:
+            got = ops.pread_into(fd, view[done:], done)
+            if got == 0:
+                break
+            done += got
+        return bytes(view[:done])
+    finally:
+        ops.close(fd)

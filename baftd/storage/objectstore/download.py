@@ -1,0 +1,94 @@
+"""An object into a sink, or only past the digests: ranges of whole chunks, several on their way at once."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass, field
+
+from baftd.errors import VerificationFailed
+from baftd.storage.base.interface import ChunkTable, Sink
+from baftd.storage.io.reader import damaged, describe_damage, runs_of
+from baftd.storage.io.writer import Bounds
+from baftd.storage.objectstore.client import ObjectStoreAt, run_until
+from baftd.storage.objectstore.errors import is_missing, translate
+from baftd.storage.objectstore.upload import STALL, Patience
+
+__all__ = ["Download"]
+
+AT_ONCE = 8
+"""Ranges on their way, of at most 8 MiB each."""
+
+
+@dataclass
+class Download:
+    """Reads one shard. `what` names it in errors. `stop_at_first`: raise at the first damaged chunk; else read on."""
+
+    store: ObjectStoreAt
+    table: ChunkTable
+    digests: bytes
+    bounds: Bounds
+    what: str
+    sink: Sink | None = None
+    stop_at_first: bool = True
+    stall: float = STALL
+    _done: int = 0
+    _bad: list[int] = field(default_factory=list)
+
+    def run(self, name: str) -> list[int]:
+        """Numbers of the chunks that are damaged, ascending; empty for a whole object.
+
+        Raises `VerificationFailed` (also where the object is gone: somebody may delete what is being read), `Degraded`,
+        and what the sink raises.
+        """
+        patience = Patience(f"reading {self.what}", self.bounds, self.stall)
+        runs = iter(runs_of(self.table))
+
+        async def one() -> None:
+            for first, last in runs:  # shared: each takes the next
+                start = self.table[first][0]
+                length = sum(self.table[last]) - start
+                self.bounds.admit(length, f"reading {self.what}")
+                data = await self._range(name, start, length)
+                patience.alive()
+                self._take(first, last, start, data)
+                self._done += length
+                if self.bounds.progress is not None:
+                    self.bounds.progress(self._done)
+
+        async def work() -> None:
+            tasks = [asyncio.ensure_future(one()) for _ in range(AT_ONCE)]
+            try:
+                await asyncio.gather(*tasks)
+            finally:
+                for task in tasks:
+                    task.cancel()
+                await asyncio.gather(*tasks, return_exceptions=True)
+
+        run_until(work, patience.give_up)
+        return sorted(self._bad)
+
+    async def _range(self, name: str, start: int, length: int) -> memoryview:
+        import obstore
+
+        try:
+            return memoryview(await obstore.get_range_async(self.store.bulk, name, start=start, length=length))
+        except asyncio.CancelledError:
+            raise
+        except Exception as error:  # the library has no common base of what it raises
+            if is_missing(error):
+                raise VerificationFailed(f"{self.what} is gone: it was deleted while it was read.") from error
+            if "InvalidRange" in str(error) or "416" in str(error):
+                return memoryview(b"")  # it ends before: its chunks are damaged
+            raise translate(error, self.store.what, f"{self.store.url}/{name}") from error
+
+    def describe(self, number: int) -> str:
+        """One sentence about a damaged chunk."""
+        return describe_damage(self.what, self.table, number)
+
+    def _take(self, first: int, last: int, start: int, data: memoryview) -> None:
+        for number in damaged(self.table, self.digests, first, last, start, data):
+            if self.stop_at_first:
+                raise VerificationFailed(f"{self.describe(number)}.")
+            self._bad.append(number)
+        if self.sink is not None:
+            self.sink.write(start, data)

@@ -1,0 +1,80 @@
+"""The fence of a job in an object store: `EPOCH-<n>`, created only if nobody has, names the newest token.
+
+It means what it means in a directory (`fence.py`): a writer looks at it before it begins and again right before it
+names anything.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from baftd.checkpoint.model.ids import Token
+from baftd.errors import FormatError
+from baftd.storage.base.manifests import FencePost
+from baftd.storage.base.paths import fence_epoch, fence_name
+from baftd.storage.filesystem.fence import check_holder, is_open, read_post
+from baftd.storage.objectstore.client import ObjectStoreAt
+
+__all__ = ["ObjectFence"]
+
+_LIMIT = 1 << 16
+
+
+@dataclass
+class ObjectFence:
+    """The fence of `job`. Raises `Degraded` where the store does not answer."""
+
+    store: ObjectStoreAt
+    job: str
+    _known: Token | None = None
+    """Its epoch belongs to it. That never changes."""
+
+    @property
+    def _where(self) -> str:
+        return f"{self.store.url}/{self.job}"
+
+    def newest(self) -> Token | None:
+        """The newest token; None where no epoch was opened. Raises `FormatError` when its object is damaged."""
+        epoch = max((found for found in map(fence_epoch, self._names()) if found is not None), default=None)
+        return None if epoch is None else self._read(epoch)
+
+    def check(self, token: Token) -> bool:
+        """True when `token` is the newest, False when none as new as it was opened; raises `Fenced` if it is older."""
+        if not is_open(self.job, token, self._names(), self._where):
+            return False
+        self._check_holder(token)
+        return True
+
+    def open(self, token: Token) -> None:
+        """Make `token` the newest. Repeating it is harmless. Raises `Fenced` as `check` does."""
+        names = self._names()
+        if not is_open(self.job, token, names, self._where):
+            post = FencePost(job=self.job, epoch=token.epoch, incarnation=token.incarnation)
+            self.store.create(f"{self.job}/{fence_name(token.epoch)}", post.encode())
+            names = self._names()
+            is_open(self.job, token, names, self._where)
+        self._check_holder(token)
+        older = [name for name in names if (fence_epoch(name) or token.epoch) < token.epoch]
+        if older:
+            self.store.remove(f"{self.job}/{name}" for name in older)
+
+    def _check_holder(self, token: Token) -> None:
+        if token == self._known:
+            return
+        try:
+            holder = self._read(token.epoch).incarnation
+        except FormatError as error:
+            holder = f"somebody unknown ({error.message})"
+        except FileNotFoundError:  # a newer epoch takes older ones away
+            is_open(self.job, token, self._names(), self._where)
+            holder = "somebody unknown"
+        check_holder(self.job, token, holder, self._where)
+        self._known = token
+
+    def _read(self, epoch: int) -> Token:
+        name = f"{self.job}/{fence_name(epoch)}"
+        return read_post(self.job, epoch, self.store.read(name, _LIMIT), f"{self.store.url}/{name}")
+
+    def _names(self) -> list[str]:
+        below, objects = self.store.children(f"{self.job}/")
+        return [*below, *objects]

@@ -1,0 +1,227 @@
+"""What a job has in an object store, told from one listing and the manifests in it. Trusts nothing.
+
+A complete checkpoint takes one small object, `MANIFEST`, which has all that a commit knows of its shards; their own
+manifests are read when they are needed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, replace
+
+from baftd.checkpoint.model.ids import CheckpointId, Token, step_directory
+from baftd.errors import FormatError, UsageError, VerificationFailed
+from baftd.storage.base.interface import DurableCheckpoint, ShardRecord
+from baftd.storage.base.manifests import CheckpointManifest, PartOfCheckpoint, ShardManifest, manifest_digest
+from baftd.storage.base.paths import (
+    CHECKPOINT_MANIFEST,
+    DELETING,
+    checkpoint_of,
+    rank_of_manifest,
+    shard_manifest_name,
+    shard_name,
+)
+from baftd.storage.base.relocated import JobNameMismatch
+from baftd.storage.filesystem.inventory import CHECKPOINT_LIMIT, MANIFEST_LIMIT, some_of
+from baftd.storage.objectstore.client import Found, ObjectStoreAt
+
+__all__ = ["ObjectInventory"]
+
+Objects = Mapping[str, Found]
+"""Those of one checkpoint, by their names in it."""
+
+
+@dataclass(frozen=True)
+class ObjectInventory:
+    """Reads what `job` has below the store's prefix."""
+
+    store: ObjectStoreAt
+    job: str
+    saved_as: str = ""
+    """The job name to expect in manifests, if it differs from `job`."""
+
+    def place(self, checkpoint: CheckpointId) -> str:
+        """Where a checkpoint lies, relative to the store's prefix."""
+        return f"{self.job}/{step_directory(checkpoint)}"
+
+    def objects(self) -> dict[CheckpointId, Objects]:
+        """All checkpoints that have left a trace, newest first."""
+        found: dict[CheckpointId, dict[str, Found]] = {}
+        for name, one in self.store.below(f"{self.job}/").items():
+            directory, _, inner = name.partition("/")
+            checkpoint = checkpoint_of(directory)
+            if checkpoint is not None and inner:
+                found.setdefault(checkpoint, {})[inner] = one
+        return {checkpoint: found[checkpoint] for checkpoint in sorted(found, reverse=True)}
+
+    def of(self, checkpoint: CheckpointId) -> Objects:
+        """Those of one checkpoint; empty where there is no trace of it."""
+        return self.store.below(f"{self.place(checkpoint)}/")
+
+    def describe(self, found: Mapping[CheckpointId, Objects]) -> list[DurableCheckpoint]:
+        """What the objects of checkpoints amount to."""
+        manifests = {
+            checkpoint: f"{self.place(checkpoint)}/{CHECKPOINT_MANIFEST}"
+            for checkpoint, objects in found.items()
+            if CHECKPOINT_MANIFEST in objects
+        }
+        read = self.store.read_all(list(manifests.values()), CHECKPOINT_LIMIT)
+        rows = []
+        for checkpoint, objects in found.items():
+            row = DurableCheckpoint(
+                job=self.job,
+                checkpoint=checkpoint,
+                state="incomplete",
+                path=f"{self.store.url}/{self.place(checkpoint)}",
+                nbytes=sum(one.nbytes for one in objects.values()),
+                deleting=any(name.startswith(DELETING) for name in objects),
+            )
+            data = read.get(manifests.get(checkpoint, ""))
+            if data is None or isinstance(data, FileNotFoundError):  # never written, or deleted meanwhile
+                rows.append(self._incomplete(row, objects))
+                continue
+            try:
+                rows.append(self._complete(row, self._decode(checkpoint, data), objects))
+            except FormatError as error:
+                saved_as = error.saved_as if isinstance(error, JobNameMismatch) else ""
+                rows.append(replace(row, state="damaged", reason=error.message, saved_as=saved_as))
+        return rows
+
+    def committed(self, checkpoint: CheckpointId) -> CheckpointManifest:
+        """The decoded `MANIFEST`. Raises `FileNotFoundError` where there is none, `FormatError`."""
+        name = f"{self.place(checkpoint)}/{CHECKPOINT_MANIFEST}"
+        return self._decode(checkpoint, self.store.read(name, CHECKPOINT_LIMIT))
+
+    def shards(
+        self, checkpoint: CheckpointId, ranks: Iterable[int], objects: Objects
+    ) -> dict[int, tuple[ShardManifest, ShardRecord] | FormatError | FileNotFoundError]:
+        """Manifest and record of each shard that is there at full length; else what is wrong with it."""
+        place = self.place(checkpoint)
+        names = {rank: f"{place}/{shard_manifest_name(rank)}" for rank in ranks}
+        read = self.store.read_all(list(names.values()), MANIFEST_LIMIT)
+        found: dict[int, tuple[ShardManifest, ShardRecord] | FormatError | FileNotFoundError] = {}
+        for rank, name in names.items():
+            data = read[name]
+            if isinstance(data, Exception):
+                found[rank] = data
+                continue
+            try:
+                found[rank] = self._shard(checkpoint, rank, data, objects)
+            except (FormatError, FileNotFoundError) as error:
+                found[rank] = error
+        return found
+
+    def part(self, committed: CheckpointManifest, rank: int) -> tuple[ShardManifest, ShardRecord]:
+        """Manifest and record of a shard of a complete checkpoint. Raises `VerificationFailed`, `UsageError`."""
+        place = self.place(committed.checkpoint)
+        if rank >= committed.world:
+            where = f"{self.store.url}/{place}"
+            raise UsageError(f"{where} holds the shards of {committed.world} ranks, not one of rank {rank}")
+        name = f"{place}/{shard_name(rank)}"
+        try:
+            found = self.shards(committed.checkpoint, [rank], {shard_name(rank): self.store.size(name)})[rank]
+        except FileNotFoundError as error:
+            found = error
+        if isinstance(found, FileNotFoundError):
+            raise VerificationFailed(f"rank {rank}: {found.filename} is missing.") from found
+        if isinstance(found, FormatError):
+            raise found
+        if found[1].manifest_digest != committed.parts[rank].manifest_digest:
+            name = f"{self.store.url}/{place}/{shard_manifest_name(rank)}"
+            raise FormatError(f"{name} is not the one that the checkpoint was committed with.")
+        return found
+
+    def _decode(self, checkpoint: CheckpointId, data: bytes | Exception) -> CheckpointManifest:
+        if isinstance(data, Exception):
+            raise data
+        path = f"{self.store.url}/{self.place(checkpoint)}/{CHECKPOINT_MANIFEST}"
+        manifest = CheckpointManifest.decode(data, path)
+        if manifest.job != (self.saved_as or self.job):
+            raise JobNameMismatch.of(path, manifest.job)
+        if manifest.checkpoint != checkpoint:
+            raise FormatError(f"{path} is about {manifest.checkpoint} of job {manifest.job}, not this checkpoint.")
+        return manifest
+
+    def _shard(
+        self, checkpoint: CheckpointId, rank: int, data: bytes, objects: Objects
+    ) -> tuple[ShardManifest, ShardRecord]:
+        place = f"{self.store.url}/{self.place(checkpoint)}"
+        path, shard = f"{place}/{shard_manifest_name(rank)}", f"{place}/{shard_name(rank)}"
+        manifest = ShardManifest.decode(data, path)
+        if (manifest.job, manifest.checkpoint, manifest.rank) != (self.saved_as or self.job, checkpoint, rank):
+            raise FormatError(
+                f"{path} is about rank {manifest.rank} of {manifest.checkpoint} of job {manifest.job}, not this shard."
+            )
+        _check_size(shard, objects.get(shard_name(rank)), manifest.nbytes)
+        return manifest, manifest.record(shard, manifest_digest(data))
+
+    def _complete(self, row: DurableCheckpoint, manifest: CheckpointManifest, objects: Objects) -> DurableCheckpoint:
+        records, problems = [], []
+        for part in manifest.parts:
+            shard = f"{row.path}/{shard_name(part.rank)}"
+            try:
+                if shard_manifest_name(part.rank) not in objects:
+                    raise FileNotFoundError(2, "is missing", f"{row.path}/{shard_manifest_name(part.rank)}")
+                _check_size(shard, objects.get(shard_name(part.rank)), part.nbytes)
+            except FormatError as error:
+                problems.append(f"rank {part.rank}: {error.message}")
+            except FileNotFoundError as error:
+                problems.append(f"rank {part.rank}: {error.filename} is missing.")
+            else:
+                records.append(_record(part, shard))
+        return replace(
+            row,
+            state="damaged" if problems else "complete",
+            reason=some_of(problems),
+            token=Token(manifest.epoch, manifest.incarnation),
+            parent=CheckpointId(*manifest.parent) if manifest.parent else None,
+            updates=manifest.updates,
+            world=manifest.world,
+            nbytes=manifest.nbytes,
+            plan_digest=manifest.plan_digest,
+            parts=tuple(records),
+        )
+
+    def _incomplete(self, row: DurableCheckpoint, objects: Objects) -> DurableCheckpoint:
+        ranks = sorted(rank for rank in map(rank_of_manifest, objects) if rank is not None)
+        shards, problems = [], []
+        for rank, one in self.shards(row.checkpoint, ranks, objects).items():
+            if isinstance(one, FormatError):
+                problems.append(f"rank {rank}: {one.message}")
+            elif isinstance(one, FileNotFoundError):
+                problems.append(f"rank {rank}: {one.filename} is missing.")
+            else:
+                shards.append(one)
+        world = max((manifest.world for manifest, _ in shards), default=0)
+        missing = f"no {CHECKPOINT_MANIFEST}: {len(shards)} of {world or 'an unknown number of'} shards are there"
+        first = shards[0][0] if shards else None
+        return replace(
+            row,
+            reason=some_of([missing, *problems]),
+            token=first.token if first else None,
+            parent=first.parent_checkpoint if first else None,
+            updates=max((manifest.updates for manifest, _ in shards), default=0),
+            world=world,
+            parts=tuple(record for _, record in shards),
+        )
+
+
+def _check_size(path: str, found: Found | None, nbytes: int) -> None:
+    if found is None:
+        raise FileNotFoundError(2, "is missing", path)
+    if found.nbytes != nbytes:
+        raise FormatError(f"{path} has {found.nbytes} bytes instead of {nbytes}.")
+
+
+def _record(part: PartOfCheckpoint, path: str) -> ShardRecord:
+    return ShardRecord(
+        rank=part.rank,
+        node=part.node,
+        path=path,
+        nbytes=part.nbytes,
+        root_digest=part.root_digest,
+        tree_digest=part.tree_digest,
+        manifest_digest=part.manifest_digest,
+        plan=part.plan,
+        store=part.store,
+    )

@@ -1,0 +1,74 @@
+"""The user's own objects in a checkpoint: schedulers, scalers, counters."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from baftd.checkpoint.serialization.state_tree import validate
+from baftd.errors import ModelMismatch, UsageError
+
+__all__ = ["ExtraState"]
+
+
+class ExtraState:
+    """Values of `attach(extra={name: value})`.
+
+    A value is an object with state_dict() and load_state_dict(), or a dict of plain data, which is read at each
+    boundary and updated in place on resume.
+    """
+
+    def __init__(
+        self,
+        values: Mapping[str, Any],
+        *,
+        to_tree: Callable[[object, str], object],
+        from_tree: Callable[[object], Any],
+    ) -> None:
+        """Reads every value once: UsageError or StateTreeError, with the path, for what cannot be saved.
+
+        `to_tree(value, path)` makes plain data of a framework's types, `from_tree` the reverse."""
+        self._values = dict(values)
+        self._to_tree = to_tree
+        self._from_tree = from_tree
+        for name, value in self._values.items():
+            if not isinstance(name, str):
+                raise UsageError(f"extra has the key {name!r}, which is not text.")
+            if not isinstance(value, dict) and not _has_state(value):
+                raise UsageError(
+                    f"extra[{name!r}] is a {type(value).__name__}, which has no state_dict() and load_state_dict().",
+                    hint="A number would not be read again at the next step: keep it in a dict.",
+                )
+        validate(self.state())
+
+    def state(self) -> dict[str, object]:
+        """All values as plain data."""
+        return {
+            name: self._to_tree(value if isinstance(value, dict) else value.state_dict(), f"extra.{name}")
+            for name, value in self._values.items()
+        }
+
+    @property
+    def names(self) -> set[str]:
+        """Of all values."""
+        return set(self._values)
+
+    def load(self, saved: Mapping[str, Any], *, partly: bool = False) -> None:
+        """Give every object its state back. ModelMismatch if the names are not those that were saved; `partly`: some
+        may be missing, and keep the state that they have."""
+        now = self.names
+        if set(saved) - now or (now - set(saved) and not partly):
+            missing = [f"{name} was saved and is not attached" for name in sorted(set(saved) - now)]
+            added = [f"{name} is attached and was not saved" for name in sorted(now - set(saved))]
+            raise ModelMismatch(f"extra differs from the checkpoint's: {'; '.join(missing + added)}.")
+        for name, state in saved.items():
+            value, loaded = self._values[name], self._from_tree(state)
+            if isinstance(value, dict):
+                value.clear()
+                value.update(loaded)
+            else:
+                value.load_state_dict(loaded)
+
+
+def _has_state(value: object) -> bool:
+    return callable(getattr(value, "state_dict", None)) and callable(getattr(value, "load_state_dict", None))

@@ -1,0 +1,95 @@
+"""Detect that a job has stopped committing, and report its problems in the trainer's log.
+
+Stalls are detected in the trainer because it knows which snapshots were due, even without a daemon. The heartbeat
+carries a stall to the daemon and brings back the other problems of the job (`baftd.daemon.status.health`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from math import inf
+
+from baftd.telemetry import Logger
+from baftd.wire.messages.training import Problem, Stall
+
+__all__ = ["ProblemReporter", "StallDetector"]
+
+MIN_FAILURES = 3
+FAILURE_SECONDS = 2.0
+"""A job is stalled after `MIN_FAILURES` failed snapshots over this many seconds without a commit."""
+COMMIT_TIMEOUT = 30.0
+"""Seconds of training without a commit after which a job is stalled, even if no snapshot failed on this rank."""
+MAX_GAP = COMMIT_TIMEOUT / 3
+"""Most seconds counted between two due snapshots, so that a long interval or an evaluation is not a stall."""
+BACKPRESSURE = frozenset({"no_slot", "not_divided", "late", "cadence"})
+"""Kinds of skipped snapshots that are normal while steps are faster than the daemon."""
+FIRST_REPEAT, MAX_REPEAT = 5.0, 300.0
+"""Seconds between warnings about one problem. The delay doubles after each warning."""
+
+_NOT_COMMITTED = "this rank's snapshots are waiting for another rank or the coordinator; run `baftd status`"
+
+
+class StallDetector:
+    """Track the snapshots that were due since the last commit. Times are monotonic seconds."""
+
+    def __init__(self) -> None:
+        self._reset(0)
+
+    def _reset(self, committed: int) -> None:
+        self.stall: Stall | None = None
+        self.failures = 0
+        self._committed = committed
+        self._reason = _NOT_COMMITTED
+        self._waited = 0.0
+        self._last_due = self._first_failure = inf
+
+    def record_commit(self, step: int) -> None:
+        """Record the newest step that can be restored."""
+        if step > self._committed:
+            self._reset(step)
+
+    def record_due(self, step: int, now: float) -> None:
+        """Record that a snapshot of `step` was due, whatever its outcome."""
+        self._waited += min(MAX_GAP, max(0.0, now - self._last_due))
+        self._last_due = now
+        if self._waited >= COMMIT_TIMEOUT:
+            self.mark_stalled(step)
+
+    def record_skip(self, step: int, kind: str, reason: str, now: float) -> None:
+        """Record that the snapshot of `step` was skipped or dropped."""
+        failed = kind not in BACKPRESSURE
+        if failed or not self.failures:
+            self._reason = f"step {step} was skipped ({kind}): {reason}"
+        if failed:
+            self.failures += 1
+            self._first_failure = min(self._first_failure, now)
+            if self.failures >= MIN_FAILURES and now - self._first_failure >= FAILURE_SECONDS:
+                self.mark_stalled(step)
+
+    def mark_stalled(self, step: int) -> None:
+        """Consider the job stalled until its next commit."""
+        since = f" since step {self._committed}" if self._committed else ""
+        message = f"no checkpoint has been committed{since} and training is at step {step}: {self._reason}"
+        self.stall = Stall(self._committed, message[:4000])
+
+
+class ProblemReporter:
+    """Log each problem repeatedly, with exponential backoff."""
+
+    def __init__(self, log: Logger) -> None:
+        self._log = log
+        self._schedule: dict[tuple[str, bool], tuple[float, float]] = {}
+        """(kind, fatal) -> (earliest time of the next warning, the delay before it)."""
+
+    def report(self, problems: Iterable[Problem], step: int, now: float) -> list[Problem]:
+        """Warn about the problems that are not rate-limited, and return them."""
+        reported = []
+        for problem in problems:
+            key = (problem.kind, problem.fatal)
+            due, delay = self._schedule.get(key, (-inf, 0.0))
+            if now >= due:
+                delay = FIRST_REPEAT if now - due > MAX_REPEAT else min(MAX_REPEAT, 2 * delay)
+                self._schedule[key] = (now + delay, delay)
+                self._log.warning("unprotected", step=step, kind=problem.kind, why=problem.message)
+                reported.append(problem)
+        return reported

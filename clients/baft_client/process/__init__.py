@@ -1,0 +1,1 @@
+"""Process-level concerns: rank detection, fork hooks and SIGTERM."""

@@ -1,0 +1,1 @@
+"""Readers that load a verified checkpoint out of shared memory."""

@@ -1,0 +1,66 @@
+"""Choose the snapshots that are compared byte by byte with the training state."""
+
+from __future__ import annotations
+
+from math import ceil, log2
+
+from baftd.checkpoint.model.cadence import is_probe
+
+__all__ = ["AuditPolicy"]
+
+BUDGET_SHARE = 0.1
+"""Part of `overhead_budget` that automatic audits after the first may use, on average."""
+MIN_PERIOD = 16
+"""Fewest snapshots per automatic audit, on average."""
+EARLY_ATTEMPTS = 3
+"""Tries for the first audit, whose snapshot may be dropped before it is compared."""
+_SALT = 1 << 40
+"""Keeps the audited steps independent of those that the automatic interval leaves out."""
+
+
+class AuditPolicy:
+    """Decide which snapshots of one rank are audited. Times are seconds.
+
+    Automatic audits are chosen by a hash of the step, so that a periodic write cannot always fall between them. Periods
+    are powers of two, so that ranks with different costs audit at the same steps and their stalls do not add up.
+    """
+
+    def __init__(self, every: int, budget: float) -> None:
+        """Audit every N-th snapshot if `every` is positive, never if it is 0, and within `budget` if it is negative."""
+        self.automatic = every < 0
+        self.blocking = False
+        """An automatic audit found a write that sampling missed, so snapshots must be copied before step() returns."""
+        self._every = every
+        self._budget = budget * BUDGET_SHARE
+        self._snapshots = 0
+        self._last = 0.0
+        self._interval = 0.0
+        """Moving average of the time between snapshots."""
+        self._cost = 0.0
+        self._early = EARLY_ATTEMPTS
+
+    def should_audit(self, step: int, now: float, *, forced: bool) -> bool:
+        """Record a new snapshot and return whether to audit it. No user code runs during a `forced` one."""
+        index, self._snapshots = self._snapshots, self._snapshots + 1
+        if not self.automatic:
+            return self._every > 0 and index % self._every == 0
+        if index:
+            self._interval += (now - self._last - self._interval) / min(index, MIN_PERIOD)
+        self._last = now
+        if forced or self.blocking:
+            return False
+        if self._early:
+            self._early -= 1
+            return True
+        allowance = self._budget * self._interval
+        if allowance <= 0:
+            return False
+        return is_probe(step + _SALT, 1 << ceil(log2(max(MIN_PERIOD, self._cost / allowance))))
+
+    def record_audit(self, seconds: float, *, passed: bool, mutated: bool) -> None:
+        """Record an audit's cost and result. Neither flag is set if its snapshot was dropped for another reason."""
+        self._cost = seconds
+        if passed:
+            self._early = 0
+        if mutated and self.automatic:
+            self.blocking = True

@@ -1,0 +1,1 @@
+"""Bubble windows and the step timings that the trainer reports."""

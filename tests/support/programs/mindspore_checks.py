@@ -1,0 +1,430 @@
+"""Checks of the MindSpore adapter that need MindSpore and a daemon, each run in a process of its own.
+
+    python -m tests.support.programs.mindspore_checks --kind NAME
+
+A check is a function of this module whose name begins with `check_`; it fails by an AssertionError.
+"""
+
+from __future__ import annotations
+
+import argparse
+import logging
+import os
+import re
+import subprocess
+import sys
+import tempfile
+from collections.abc import Mapping
+from typing import Any
+
+import mindspore as ms
+import numpy as np
+import pytest
+from mindspore import dataset, nn, ops
+from mindspore.experimental import optim
+
+import baft_mindspore
+from baftd.errors import ModelMismatch, Unreachable, UsageError
+
+WIDTH = 64
+
+
+class Net(nn.Cell):  # type: ignore[misc]
+    """Two dense layers."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.first = nn.Dense(WIDTH, WIDTH)
+        self.last = nn.Dense(WIDTH, 4)
+
+    def construct(self, x: Any) -> Any:
+        """(rows, WIDTH) to (rows, 4)."""
+        return self.last(ops.relu(self.first(x)))
+
+
+class Loop:
+    """A network, its optimizer, and a step."""
+
+    def __init__(self, job: str, make: Any = nn.Adam, **more: Any) -> None:
+        self.net = Net()
+        self.optimizer = make(self.net.trainable_params(), 1e-2)
+        self._gradients = ms.value_and_grad(self._forward, None, self.optimizer.parameters)
+        self.ckpt = baft_mindspore.attach(self.net, self.optimizer, job=job, **{"audit": 1, **more})
+
+    def _forward(self, x: Any) -> Any:
+        return (self.net(x) ** 2).mean()
+
+    def step(self, seed: int, *, overflow: bool = False) -> None:
+        """Forward, backward, update; `overflow`: no update."""
+        x = ms.Tensor(np.random.RandomState(seed).randn(8, WIDTH).astype(np.float32))
+        _, gradients = self._gradients(x)
+        if not overflow:
+            self.optimizer(gradients)
+
+    def boundary(self) -> None:
+        """With a slot for it, however busy the machine is."""
+        self.ckpt._session.settle(20.0)
+        self.ckpt.step()
+
+    def state(self) -> dict[str, bytes]:
+        """Bytes of all parameters."""
+        return {one.name: one.parameter.get_bytes() for one in self.ckpt._parameters.named}
+
+
+def again(job: str, **more: Any) -> Loop:
+    """Another start of the job, in the same process."""
+    os.environ["BAFTD_INCARNATION"] = os.urandom(16).hex()
+    return Loop(job, **more)
+
+
+def check_a_restored_run_goes_on_as_it_would_have() -> None:
+    """In place, also after a step: other ways freeze the weights in PYNATIVE mode."""
+    one = Loop("same")
+    assert one.ckpt.resume() == 0
+    for seed in range(4):
+        one.step(seed)
+        one.boundary()
+    one.ckpt.save(durable=False)
+    saved = one.state()
+    one.step(4)
+    expected = one.state()
+    one.ckpt.close()
+    two = again("same")
+    two.step(99)
+    assert two.state() != saved
+    assert two.ckpt.resume(takeover=True) == 4
+    assert two.state() == saved
+    two.step(4)
+    assert two.state() == expected
+    two.ckpt.close()
+
+
+def check_newer_optimizers_have_other_names_for_the_same() -> None:
+    """Those of `mindspore.experimental`, from which `mindspore.mint` has its own: learning rates in groups, other
+    counts of updates, or none."""
+    for make in (optim.AdamW, optim.SGD, optim.Adagrad):
+        name = make.__name__
+        one = Loop(name, make)
+        one.ckpt.resume()
+        for seed in range(4):
+            one.step(seed)
+            ops.assign(one.optimizer.param_groups[0]["lr"], ms.Tensor(1e-2 / (seed + 1)))
+            one.boundary()
+        beside = one.ckpt._session.clock_windows._beside
+        assert beside == (make is not optim.SGD), "copied beside the next step, where the optimizer counts"
+        one.ckpt.save(durable=False)
+        saved = one.state()
+        one.step(4)
+        expected = one.state()
+        one.ckpt.close()
+        two = again(name, make=make)
+        assert two.ckpt.resume(takeover=True) == 4
+        assert two.state() == saved
+        two.step(4)
+        assert two.state() == expected
+        assert two.ckpt.updates == 5
+        two.ckpt.close()
+
+
+def check_weights_may_be_updated_without_an_optimizer() -> None:
+    """Then the loop says when."""
+    net = Net()
+    ckpt = baft_mindspore.attach(net, [], job="none", audit=1)
+    ckpt.resume()
+    for _ in range(3):
+        ckpt.fence()
+        net.first.weight.asnumpy()[...] += 1.0
+        ckpt._session.settle(20.0)
+        ckpt.step()
+    ckpt.save(durable=False)
+    assert (ckpt.counters.sealed, ckpt.counters.torn, ckpt.updates) == (3, 0, 3)
+    ckpt.close()
+
+
+def check_an_overflow_step_is_a_boundary_without_an_update() -> None:
+    """Its snapshot is sealed, and so is the one before: that no hook fired says nothing."""
+    loop = Loop("overflow")
+    loop.ckpt.resume()
+    for seed in range(6):
+        loop.step(seed, overflow=seed in (3, 4))
+        loop.boundary()
+    loop.ckpt.save(durable=False)
+    counters = loop.ckpt.counters
+    assert (counters.sealed, counters.torn, counters.skipped) == (6, 0, {}), counters
+    assert (loop.ckpt.steps, loop.ckpt.updates) == (6, 4)
+    loop.ckpt.close()
+
+
+def check_a_parameter_that_is_changed_before_the_update_costs_its_snapshot() -> None:
+    """A write past all hooks is seen by the canary, and the parameter is named."""
+    loop = Loop("changed", audit=0)
+    loop.ckpt.resume()
+    for seed in range(3):
+        loop.step(seed)
+        loop.boundary()
+    assert loop.ckpt._session.clock_windows._beside, "copied beside the next step"
+    loop.net.first.weight.asnumpy()[...] += 1.0
+    with Logged() as said:
+        loop.step(3)
+    assert loop.ckpt.counters.torn == 1
+    assert "first.weight" in said.text
+    loop.ckpt.close()
+
+
+def check_a_parameter_that_was_given_other_memory_is_found_again() -> None:
+    """`set_data` makes the parameter another tensor's alias."""
+    loop = Loop("moved")
+    loop.ckpt.resume()
+    loop.step(0)
+    loop.boundary()
+    table = ms.Parameter(ms.Tensor(np.zeros((WIDTH, WIDTH), np.float32)), name="other")
+    loop.net.first.weight.set_data(table)
+    loop.boundary()
+    loop.ckpt.save(durable=False)
+    saved = loop.state()
+    loop.ckpt.close()
+    two = again("moved")
+    assert two.ckpt.resume(takeover=True) == 2
+    assert two.state() == saved
+    two.ckpt.close()
+
+
+def check_a_loop_gets_the_batches_that_are_left() -> None:
+    """In the order of the first start, though the data had no seed; none where all epochs are done."""
+
+    def run(loop: Loop, stop: int) -> list[float]:
+        seen = []
+        data = dataset.NumpySlicesDataset(np.arange(12, dtype=np.float32), shuffle=True).batch(2)
+        for number, (x,) in enumerate(loop.ckpt.batches(data, 2)):
+            seen.append(float(x.sum().asnumpy()))
+            loop.step(number)
+            loop.boundary()
+            if len(seen) == stop:
+                break
+        loop.ckpt.save(durable=False)
+        loop.ckpt.close()
+        return seen
+
+    first = Loop("left")
+    first.ckpt.resume()
+    head = run(first, 8)
+    second = again("left")
+    assert second.ckpt.resume(takeover=True) == 8
+    tail = run(second, -1)
+    assert (len(head), len(tail)) == (8, 4)
+    assert sum(head + tail) == 2 * sum(range(12)), "each number once in each epoch"
+    done = again("left")
+    assert done.ckpt.resume(takeover=True) == 12
+    assert run(done, -1) == []
+
+
+def check_every_type_comes_back_as_it_was() -> None:
+    """Bytes by pointer: numpy has no such types."""
+
+    class Odd(Net):
+        def __init__(self, fill: int) -> None:
+            super().__init__()
+            values = np.arange(6, dtype=np.int8).reshape(2, 3) + fill
+            self.shadow = ms.Parameter(ms.Tensor(values.astype(np.float32)).astype(ms.bfloat16), name="shadow")
+            self.half = ms.Parameter(ms.Tensor(values.astype(np.float16)), name="half")
+            self.packed = ms.Parameter(ms.Tensor(values, ms.qint4x2), name="packed")
+            self.whole = ms.Parameter(ms.Tensor(values), name="whole")
+            self.flag = ms.Parameter(ms.Tensor(bool(fill % 2)), name="flag")
+
+    def made(fill: int) -> tuple[Any, Any]:
+        net = Odd(fill)
+        return net, nn.Momentum(net.trainable_params()[:4], 1e-2, 0.9)
+
+    def state(net: Any) -> dict[str, bytes]:
+        return {parameter.name: parameter.get_bytes() for parameter in net.get_parameters()}
+
+    net, optimizer = made(1)
+    ckpt = baft_mindspore.attach(net, optimizer, job="odd", audit=1)
+    ckpt.resume()
+    ckpt.step()
+    ckpt.save(durable=False)
+    expected = state(net)
+    ckpt.close()
+    os.environ["BAFTD_INCARNATION"] = os.urandom(16).hex()
+    net, optimizer = made(2)
+    ckpt = baft_mindspore.attach(net, optimizer, job="odd")
+    assert ckpt.resume(takeover=True) == 1
+    assert state(net) == expected
+    ckpt.close()
+
+
+def check_a_loss_scaler_and_data_of_the_user_are_kept() -> None:
+    """The scaler's parameters belong to no cell."""
+
+    def extra(scale: float) -> dict[str, Any]:
+        mine = {"tokens": int(scale), "at": ms.Tensor(scale)}
+        return {"scaler": ms.amp.DynamicLossScaler(scale, 2, 50), "mine": mine}
+
+    kept = extra(1024.0)
+    loop = Loop("extra", extra=kept)
+    loop.ckpt.resume()
+    for seed in range(2):
+        loop.step(seed)
+        kept["scaler"].adjust(ms.Tensor(False))
+        kept["mine"]["tokens"] += 1
+        loop.boundary()
+    loop.ckpt.save(durable=False)
+    loop.ckpt.close()
+    had = extra(8.0)
+    two = again("extra", extra=had)
+    assert two.ckpt.resume(takeover=True) == 2
+    assert float(had["scaler"].scale_value.asnumpy()) == 256.0
+    assert had["mine"]["tokens"] == 1026
+    assert float((had["mine"]["at"] + 1).asnumpy()) == 1025.0
+    two.ckpt.close()
+
+
+def check_gradients_that_are_accumulated_over_steps_are_state() -> None:
+    """Those that a cell holds, by whatever name, and those that no cell holds: in place, for whoever holds them."""
+
+    class Accumulating(Net):
+        def __init__(self) -> None:
+            super().__init__()
+            self.inner = ms.ParameterTuple(self.trainable_params()).clone(prefix="accu_grads", init="zeros")
+
+    def made() -> tuple[Any, Any, Any, Any]:
+        net = Accumulating()
+        optimizer = nn.SGD([one for one in net.get_parameters() if "accu" not in one.name], 1e-2)
+        outer = optimizer.parameters.clone(prefix="accumulate_", init="zeros")
+        count = ms.Parameter(ms.Tensor(0, ms.int32), name="count")
+        extra = {"outer": outer, "count": count, "named": {"again": ms.Parameter(ms.Tensor(0.0), name="again")}}
+        return net, outer, count, baft_mindspore.attach(net, optimizer, job="accumulated", audit=1, extra=extra)
+
+    net, outer, count, ckpt = made()
+    ckpt.resume()
+    for number, one in enumerate((*net.inner, *outer, count)):
+        one.asnumpy()[...] = number + 1
+    ckpt.step()
+    ckpt.save(durable=False)
+    ckpt.close()
+    os.environ["BAFTD_INCARNATION"] = os.urandom(16).hex()
+    net, outer, count, ckpt = made()
+    assert ckpt.resume(takeover=True) == 1
+    restored = [float(one.asnumpy().max()) for one in (*net.inner, *outer, count)]
+    assert restored == [number + 1 for number in range(len(restored))]
+    ckpt.close()
+
+
+def check_another_network_is_refused_by_name() -> None:
+    """Every name that does not fit, and no byte is written."""
+    loop = Loop("mismatch")
+    loop.ckpt.resume()
+    loop.step(0)
+    loop.boundary()
+    loop.ckpt.save(durable=False)
+    loop.ckpt.close()
+    os.environ["BAFTD_INCARNATION"] = os.urandom(16).hex()
+    net = nn.SequentialCell(nn.Dense(WIDTH, 8), nn.Dense(8, 4))
+    ckpt = baft_mindspore.attach(net, nn.SGD(net.trainable_params(), 1e-2), job="mismatch")
+    before = net[0].weight.get_bytes()
+    with pytest.raises(ModelMismatch, match=r"first\.weight: only in the checkpoint") as caught:
+        ckpt.resume(takeover=True)
+    assert "0.weight: not in the checkpoint" in str(caught.value)
+    assert net[0].weight.get_bytes() == before
+    ckpt.close()
+
+
+def check_an_imported_checkpoint_may_have_weights_alone_and_more_than_the_job() -> None:
+    """As MindSpore's scripts save it, with numbers beside the parameters. A weight that is missing is refused."""
+
+    def take_in(job: str, saved: Any, **more: Any) -> Loop:
+        with tempfile.TemporaryDirectory() as folder:
+            ms.save_checkpoint(saved, f"{folder}/net.ckpt", append_dict={"loss_scale": 1024.0, "epoch_num": 3})
+            command = [sys.executable, "-m", "baftd.cli.main", "import", folder, "--job", job, "--step", "5"]
+            subprocess.run(command, check=True, timeout=60, capture_output=True)
+        return again(job, **more)
+
+    before = Net()
+    loop = take_in("weights", before)
+    with Logged() as said:
+        assert loop.ckpt.resume() == 5
+    assert loop.net.first.weight.get_bytes() == before.first.weight.get_bytes()
+    assert loop.net.last.bias.get_bytes() == before.last.bias.get_bytes()
+    assert re.search(r"event=begins_anew .*moment1\.first\.weight", said.text)
+    assert re.search(r"event=not_taken .*names=loss_scale ", said.text)
+    loop.ckpt.close()
+    loop = take_in("less", before.first)
+    with pytest.raises(ModelMismatch, match=r"last\.weight: not in the checkpoint"):
+        loop.ckpt.resume()
+    loop.ckpt.close()
+
+
+def check_wrong_arguments_get_one_sentence() -> None:
+    """What, and what to do."""
+    net = Net()
+    optimizer = nn.Adam(net.trainable_params(), 1e-2)
+    for arguments, said in (
+        ((net.trainable_params(), optimizer), "network is a list"),
+        ((net, "adam"), "not a mindspore.nn.Optimizer"),
+    ):
+        with pytest.raises(UsageError, match=said):
+            baft_mindspore.attach(*arguments, job="wrong")
+    for more, said in (({"stable": ["no.such.*"]}, "no.such.*"), ({"extra": {"a": 3}}, "extra['a'] is a int")):
+        with pytest.raises(UsageError, match=re.escape(said)):
+            baft_mindspore.attach(net, optimizer, job="wrong", **more)  # type: ignore[arg-type]
+
+
+def check_without_a_daemon_a_run_begins_only_if_it_is_told_to() -> None:
+    """And then it trains without snapshots."""
+    os.environ["BAFTD_RUN_DIR"] += "-nobody"
+    os.environ["BAFTD_CONNECT_TIMEOUT"] = "0.2 s"
+    loop = Loop("alone")
+    with pytest.raises(Unreachable, match=r"baftd\.sock"):
+        loop.ckpt.resume()
+    loop.ckpt.close()
+    loop = again("alone")
+    assert loop.ckpt.resume(fresh=True) == 0
+    for seed in range(3):
+        loop.step(seed)
+        loop.ckpt.step()
+    assert loop.ckpt.counters.skipped == {"no_daemon": 3}
+    loop.ckpt.close()
+
+
+class Logged(logging.Handler):
+    """What baftd says meanwhile."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.text = ""
+
+    def emit(self, record: logging.LogRecord) -> None:
+        """One line."""
+        self.text += record.getMessage() + "\n"
+
+    def __enter__(self) -> Logged:
+        logging.getLogger("baftd").addHandler(self)
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        logging.getLogger("baftd").removeHandler(self)
+
+
+def run(checks: Mapping[str, Any]) -> None:
+    """Run the one that the command line names. `checks`: names of a module."""
+    found = {name.removeprefix("check_"): check for name, check in checks.items() if name.startswith("check_")}
+    parser = argparse.ArgumentParser()
+    parser.add_argument("--kind", choices=sorted(found), required=True)
+    parser.add_argument("--steps")
+    parser.add_argument("--out")
+    parser.add_argument("--start")
+    args = parser.parse_args()
+    ms.set_device("CPU")
+    ms.set_context(mode=ms.PYNATIVE_MODE)
+    ms.runtime.launch_blocking()
+    os.environ["BAFTD_INCARNATION"] = os.urandom(16).hex()
+    found[args.kind]()
+
+
+def main() -> None:
+    """Run one."""
+    run(globals())
+
+
+if __name__ == "__main__":
+    main()

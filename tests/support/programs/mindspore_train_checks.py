@@ -1,0 +1,270 @@
+"""Checks of `BaftCallback` that need MindSpore and a daemon, each run in a process of its own.
+
+python -m tests.support.programs.mindspore_train_checks --kind NAME
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Iterator
+from typing import Any
+
+import mindspore as ms
+import numpy as np
+import pytest
+from mindspore import dataset, nn, ops
+from mindspore.dataset.vision import RandomHorizontalFlip
+from mindspore.train import Callback, Model, ReduceLROnPlateau
+
+import baft_mindspore
+from baftd.errors import UsageError
+from tests.support.programs.mindspore_checks import WIDTH, Logged, Net, run
+
+EPOCH = 6
+
+
+class Data(Callback):  # type: ignore[misc]
+    """Remembers what each step was given, and stops before the boundary of one."""
+
+    def __init__(self, stop: int = -1) -> None:
+        self.seen: list[float] = []
+        self.stop = stop
+
+    def on_train_step_end(self, run_context: Any) -> None:
+        """Sum of the batch."""
+        self.seen.append(float(run_context.original_args().train_dataset_element[0].asnumpy().sum()))
+        if len(self.seen) == self.stop:
+            raise KeyboardInterrupt
+
+
+def model_and_data(operations: list[Any] | None = None, sampler: Any = None) -> tuple[Any, Any]:
+    """As a script makes them at each start. `operations`: on each row of the data."""
+    rng = np.random.RandomState(2)
+    x, y = rng.randn(EPOCH * 4, WIDTH).astype(np.float32), rng.randint(0, 4, EPOCH * 4).astype(np.int32)
+    data = dataset.NumpySlicesDataset((x, y), ["x", "y"], shuffle=None if sampler else True, sampler=sampler)
+    if operations:
+        data = data.map(operations, ["x"], num_parallel_workers=1)
+    net = Net()
+    return Model(net, nn.CrossEntropyLoss(), nn.Adam(net.trainable_params(), 1e-3)), data.batch(4)
+
+
+def check_train_may_be_called_several_times() -> None:
+    """A run that died in the second call passes over the first, and goes on in the second. The data has no seed of the
+    user's: it got one."""
+
+    def start(stop: int) -> tuple[list[float], list[float]]:
+        model, data = model_and_data()
+        baft = baft_mindspore.BaftCallback("calls", model, finish=False, audit=1, takeover=True)
+        seen = []
+        for stopped in (-1, stop):
+            watch = Data(stopped)
+            with contextlib.suppress(KeyboardInterrupt):
+                model.train(2, data, callbacks=[Settled(baft), watch, baft])
+            seen.append(watch.seen)
+        if stop < 0:
+            baft.finish()
+        assert baft.counters.torn == 0
+        return seen[0], seen[1]
+
+    first, second = start(4)
+    assert (len(first), len(second)) == (2 * EPOCH, 4)
+    os.environ["BAFTD_INCARNATION"] = os.urandom(16).hex()
+    none, rest = start(-1)
+    assert none == []
+    assert len(rest) == 2 * EPOCH - 3
+    assert rest[0] == second[3], "the batch whose boundary never came"
+
+
+class Meddling(Callback):  # type: ignore[misc]
+    """Changes the learning rate wherever a callback can, and counts epochs from the beginning of a run."""
+
+    def __init__(self) -> None:
+        self.epochs = 0
+
+    def _scale(self, run_context: Any, factor: float) -> None:
+        rate = run_context.original_args().optimizer.learning_rate
+        ops.assign(rate, ms.Tensor(float(rate.asnumpy()) * factor, ms.float32))
+
+    def on_train_begin(self, run_context: Any) -> None:
+        """Once in a run."""
+        self.epochs = 0
+        self._scale(run_context, 2.0)
+
+    def on_train_epoch_begin(self, run_context: Any) -> None:
+        """Once in an epoch,"""
+        self._scale(run_context, 0.9)
+
+    def on_train_epoch_end(self, run_context: Any) -> None:
+        """and once more, by the number of epochs."""
+        self.epochs += 1
+        self._scale(run_context, 1.0 / self.epochs)
+
+    def on_train_step_end(self, run_context: Any) -> None:
+        """At each step."""
+        self._scale(run_context, 0.99)
+
+    def state_dict(self) -> dict[str, Any]:
+        """For `extra`."""
+        return {"epochs": self.epochs}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """The reverse."""
+        self.epochs = state["epochs"]
+
+
+def check_what_other_callbacks_do_is_neither_lost_nor_done_twice() -> None:
+    """`Model.fit` with callbacks that change the learning rate at every event, and that count epochs: stopped in the
+    first step of an epoch, and in the middle of one, it goes on as the run that was not stopped. It does not matter
+    where baftd's callback stands among them."""
+
+    def start(job: str, stop: int = -1) -> dict[int, tuple[float, float]]:
+        os.environ["BAFTD_INCARNATION"] = os.urandom(16).hex()
+        ms.set_seed(7)
+        dataset.config.set_seed(7)
+        _, data = model_and_data()
+        net = Net()
+        optimizer = nn.Adam(net.trainable_params(), 1e-3)
+        model = Model(net, nn.CrossEntropyLoss(), optimizer, metrics={"loss"})
+        seen: dict[int, tuple[float, float]] = {}
+
+        class Watch(Callback):  # type: ignore[misc]
+            """Loss and learning rate of each step."""
+
+            def on_train_step_end(self, run_context: Any) -> None:
+                """Stops before the boundary of one."""
+                params = run_context.original_args()
+                if params.cur_step_num == stop:
+                    raise KeyboardInterrupt
+                rate = float(params.optimizer.learning_rate.asnumpy())
+                seen[params.cur_step_num] = (float(params.net_outputs.asnumpy()), rate)
+
+        meddling = Meddling()
+        baft = baft_mindspore.BaftCallback(job, model, audit=1, takeover=True, extra={"meddling": meddling})
+        plateau = ReduceLROnPlateau("eval_loss", factor=0.5, patience=2, min_delta=10.0)
+        with contextlib.suppress(KeyboardInterrupt):
+            callbacks = [baft, Settled(baft), Watch(), meddling, plateau]
+            # The CPU sinks nothing, and MindSpore says epochs of five steps all the same.
+            model.fit(4, data, data, callbacks=callbacks, dataset_sink_mode=True, sink_size=5)
+        assert baft.counters.torn == 0
+        return seen
+
+    def same(seen: dict[int, tuple[float, float]], first: int, last: int) -> None:
+        assert sorted(seen) == list(range(first, last + 1))
+        assert {step: seen[step][1] for step in seen} == {step: whole[step][1] for step in seen}
+        # Within one process tensors lie elsewhere in each run, and kernels round by that.
+        assert [seen[step][0] for step in seen] == pytest.approx([whole[step][0] for step in seen], rel=1e-4)
+
+    whole = start("whole")
+    same(whole, 1, 4 * EPOCH)
+    same(start("stopped", 2 * EPOCH + 1), 1, 2 * EPOCH)
+    same(start("stopped", 2 * EPOCH + 4), 2 * EPOCH + 1, 2 * EPOCH + 3)
+    same(start("stopped"), 2 * EPOCH + 4, 4 * EPOCH)
+
+
+def check_random_operations_on_data_that_is_read_again_draw_the_same_numbers() -> None:
+    """Python's, in a thread of the pipeline, and MindSpore's own. Where MindSpore passes over what was read they do
+    not, and that is said."""
+
+    def noise(x: Any) -> Any:
+        return (x + np.random.standard_normal(WIDTH)).astype(np.float32).reshape(8, 8, 1)
+
+    def weighted(x: Any) -> Any:  # so that the sum shows a flip
+        return x.reshape(WIDTH) * np.arange(WIDTH, dtype=np.float32)
+
+    class Order(dataset.Sampler):  # type: ignore[misc]
+        """A sampler of the user's."""
+
+        def __iter__(self) -> Iterator[int]:
+            yield from np.random.permutation(EPOCH * 4).tolist()
+
+    def start(job: str, stop: int = -1, *, operations: bool = True) -> list[float]:
+        os.environ["BAFTD_INCARNATION"] = os.urandom(16).hex()
+        ms.set_seed(7)
+        dataset.config.set_seed(7)
+        if operations:
+            model, data = model_and_data([noise, RandomHorizontalFlip(0.5), weighted])
+        else:
+            model, data = model_and_data(sampler=Order())
+        baft = baft_mindspore.BaftCallback(job, model, takeover=True)
+        watch = Data(stop)
+        with contextlib.suppress(KeyboardInterrupt):
+            model.train(3, data, callbacks=[baft, Settled(baft), watch])
+        return watch.seen
+
+    dataset.config.set_fast_recovery(False)
+    for operations in (True, False):
+        name = "operations" if operations else "order"
+        dataset.config.set_fast_recovery(False)
+        whole = start(name, operations=operations)
+        with Logged() as said:
+            assert start(f"{name}-again", EPOCH + 3, operations=operations) == whole[: EPOCH + 3]
+            assert start(f"{name}-again", operations=operations) == whole[EPOCH + 2 :]
+        assert "other_draws" not in said.text
+        dataset.config.set_fast_recovery(True)
+        with Logged() as said:
+            start(f"{name}-fast", EPOCH + 3, operations=operations)
+            assert start(f"{name}-fast", operations=operations) != whole[EPOCH + 2 :]
+        assert "other_draws" in said.text
+
+
+class Settled(Callback):  # type: ignore[misc]
+    """Gives the daemon time for each snapshot: the check counts steps."""
+
+    def __init__(self, baft: Any) -> None:
+        self.baft = baft
+
+    def on_train_step_end(self, run_context: Any) -> None:
+        """Before the boundary."""
+        self.baft.ckpt._session.settle(20.0)
+
+
+def check_a_callback_alone_says_what_it_lacks() -> None:
+    """It snapshots a new run, and cannot bring Model.train to a later step."""
+    model, data = model_and_data()
+    baft = baft_mindspore.BaftCallback("bare", audit=1)
+    with pytest.raises(KeyboardInterrupt):
+        model.train(2, data, callbacks=[Settled(baft), Data(5), baft])
+    assert baft.counters.sealed >= 3
+    os.environ["BAFTD_INCARNATION"] = os.urandom(16).hex()
+    model, data = model_and_data()
+    with pytest.raises(UsageError, match=r"goes on from step 4.*model=model"):
+        model.train(2, data, callbacks=[baft_mindspore.BaftCallback("bare", takeover=True)])
+
+
+def check_a_compiled_cell_may_use_all_that_its_optimizers_have() -> None:
+    """Two optimizers in one launch, one of which the cell asks for its learning rate: each has a gate of its own."""
+
+    class Two(nn.Cell):  # type: ignore[misc]
+        def __init__(self, nets: list[Any], optimizers: list[Any]) -> None:
+            super().__init__(auto_prefix=False)
+            self.one, self.other = nets
+            self.first, self.second = optimizers
+            self.grad = ops.GradOperation(get_by_list=True)
+
+        def construct(self, x: Any) -> Any:
+            rate = self.first.get_lr()
+            done = self.first(self.grad(self.one, self.first.parameters)(x))
+            loss = ops.depend(self.other(x).mean(), done)
+            return ops.depend(loss, self.second(self.grad(self.other, self.second.parameters)(x))) * rate
+
+    ms.set_context(mode=ms.GRAPH_MODE)
+    nets = [Net(), Net()]
+    nets[1].update_parameters_name("other.")
+    cell = Two(nets, [nn.Adam(nets[0].trainable_params(), 1e-2), nn.SGD(nets[1].trainable_params(), 1e-2)])
+    model = Model(cell)
+    baft = baft_mindspore.BaftCallback("two", model, audit=1)
+    rows = np.random.RandomState(1).randn(EPOCH * 4, WIDTH).astype(np.float32)
+    with Logged() as said:
+        model.train(1, dataset.NumpySlicesDataset((rows,), ["x"]).batch(4), callbacks=[Settled(baft), baft])
+    assert (baft.counters.sealed, baft.counters.torn) == (EPOCH, 0)
+    assert "no_gate" not in said.text
+
+
+def main() -> None:
+    """Run one."""
+    run(globals())
+
+
+if __name__ == "__main__":
+    main()
