@@ -14,12 +14,12 @@ from __future__ import annotations
 
 import struct
 from dataclasses import dataclass, replace
-from enum import IntEnum
 from typing import TYPE_CHECKING
 
 import xxhash
 
 from baftd.checkpoint.model.ids import CheckpointId, Token, check_job_name
+from baftd.checkpoint.model.slot_state import SlotState
 from baftd.errors import FormatError, UsageError
 
 if TYPE_CHECKING:
@@ -32,7 +32,6 @@ __all__ = [
     "NO_DIGEST",
     "STATE_OFFSET",
     "SlotHeader",
-    "SlotState",
     "pack_state",
     "unpack_state",
 ]
@@ -50,19 +49,6 @@ NO_DIGEST = bytes(16)
 _FIELDS = struct.Struct("<IIIIQQ16sQQQQ16s16sQQ64s")
 _WORD = struct.Struct("<Q")
 _MAX_GENERATION = (1 << 56) - 1
-
-
-class SlotState(IntEnum):
-    """How far the content of a slot is."""
-
-    FREE = 0
-    """Holds nothing that anyone may read."""
-    FILLING = 1
-    """A writer copies into it."""
-    SEALED = 2
-    """The writer is done and its witnesses agreed."""
-    VERIFIED = 3
-    """The daemon knows the digest."""
 
 
 def pack_state(state: SlotState, generation: int) -> bytes:

@@ -19,6 +19,7 @@ from typing import Protocol
 
 from baftd import syscalls
 from baftd.errors import UsageError
+from baftd.procfs import start_time, stat_fields
 
 __all__ = [
     "Heartbeat",
@@ -28,7 +29,6 @@ __all__ = [
     "RecordLock",
     "boot_id",
     "lock_holder",
-    "start_time",
     "watch",
 ]
 
@@ -36,30 +36,13 @@ __all__ = [
 _FLOCK = struct.Struct("@hhqqi4x")
 
 
-def start_time(pid: int) -> int | None:
-    """Start of a process in clock ticks since boot (field 22 of /proc/<pid>/stat); None if there is no such process."""
-    fields = _stat_fields(pid)
-    return None if fields is None else int(fields[19])
-
-
 def _is_running(pid: int, start: int) -> bool:
     """Check /proc for the process. A zombie counts as running until its other threads have exited."""
-    fields = _stat_fields(pid)
+    fields = stat_fields(pid)
     if fields is None or int(fields[19]) != start:
         return False
     state, threads = fields[0], int(fields[17])
     return state not in (b"Z", b"X") or threads > 1
-
-
-def _stat_fields(pid: int) -> list[bytes] | None:
-    """Return the fields of /proc/<pid>/stat from the third on, or None if there is no such process."""
-    try:
-        with open(f"/proc/{pid}/stat", "rb") as file:
-            text = file.read()
-    except (FileNotFoundError, ProcessLookupError):
-        return None
-    # The name of the program stands in parentheses and may hold spaces and parentheses itself.
-    return text[text.rindex(b")") + 2 :].split()
 
 
 def boot_id() -> str:

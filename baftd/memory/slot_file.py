@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 import xxhash
 
+from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.serialization.shard import CHUNK, DIGEST_BYTES, PAGE, Chunk
 from baftd.errors import FormatError, NoRoom, UsageError
 from baftd.memory.header import (
@@ -26,7 +27,6 @@ from baftd.memory.header import (
     MAGIC,
     STATE_OFFSET,
     SlotHeader,
-    SlotState,
     pack_state,
     unpack_state,
 )

@@ -45,7 +45,7 @@ from baft_client.windows.step_timings import Periods
 from baft_client.windows.tracker import Windows
 from baftd.checkpoint.model.ids import check_job_name, check_pin_label
 from baftd.errors import BaftError, Degraded, Fenced, UsageError
-from baftd.memory.processes import start_time
+from baftd.procfs import start_time
 from baftd.settings import Settings, load_settings
 from baftd.telemetry import get_logger
 from baftd.wire.messages import Ending, Finish, Leave, PinReply, PinRequest, Save, Saved, Told, WireToken

@@ -32,9 +32,10 @@ from baftd.checkpoint.model.metadata import (
     is_lasting,
     next_incarnation,
 )
+from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.node import commands
 from baftd.checkpoint.node.machine import NodeJob
-from baftd.checkpoint.node.slots import DAEMON, HeaderFacts, SlotState, table_records
+from baftd.checkpoint.node.slots import DAEMON, HeaderFacts, table_records
 from baftd.errors import NothingRestorable
 from tests.checkpoint.node_parts import TREE, Process, Was, shard
 

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from baftd.checkpoint.model.ids import Token
 from baftd.checkpoint.model.metadata import ShardFacts, Writer
-from baftd.checkpoint.node.slots import SlotState
+from baftd.checkpoint.model.slot_state import SlotState
 
 __all__ = ["TREE", "Process", "Was", "shard"]
 

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import HealthCheck, Phase, settings
 
 from baftd.checkpoint.model.metadata import Writer
-from baftd.checkpoint.node.slots import SlotState
+from baftd.checkpoint.model.slot_state import SlotState
 from baftd.errors import RankError
 from tests.checkpoint.node_machine import NODE, NodeMachine
 

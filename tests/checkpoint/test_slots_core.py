@@ -11,13 +11,13 @@ from hypothesis import strategies as st
 from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.ids import CheckpointId, Token
 from baftd.checkpoint.model.metadata import Cadence, JobView, Record, ShardFacts, Writer
+from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.node.slots import (
     DAEMON,
     Fate,
     HeaderFacts,
     Reason,
     Slot,
-    SlotState,
     SlotTable,
     rebuild_table,
     slot_record,

@@ -10,8 +10,9 @@ from typing import Literal
 import pytest
 from safetensors import safe_open
 
+from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.serialization.shard import root_digest
-from baftd.memory.header import SlotHeader, SlotState
+from baftd.memory.header import SlotHeader
 from baftd.memory.slot_file import SlotFile
 from baftd.storage.filesystem.tier import DirectoryTier
 from baftd.wire.messages import ErrorReply, RestoreReply, RestoreRequest, RestoreSource

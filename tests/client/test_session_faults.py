@@ -14,6 +14,7 @@ import pytest
 from baft_client.engine.base import EngineHooks
 from baft_client.snapshot.shard_writer import ALL_WITNESSES
 from baft_client.source import OutcomeKind
+from baftd.checkpoint.model.slot_state import SlotState
 from baftd.errors import (
     BaftError,
     Degraded,
@@ -23,7 +24,6 @@ from baftd.errors import (
     TornSnapshot,
     Unreachable,
 )
-from baftd.memory.header import SlotState
 from baftd.wire.messages import Begin, Committed, Declare, Fence, Grant, Hello, NoGrant, RankLost, Seal, Skip, WireToken
 from tests.support.fakes.scripted_daemon import ScriptedDaemon
 from tests.support.trainer import INCARNATION, Places, Trainer

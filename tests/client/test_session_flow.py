@@ -13,6 +13,7 @@ from safetensors.numpy import load_file
 
 from baft_client.restore.shard_reader import RestoredImage
 from baft_client.source import OutcomeKind
+from baftd.checkpoint.model.slot_state import SlotState
 from baftd.errors import (
     Degraded,
     FormatError,
@@ -25,7 +26,6 @@ from baftd.errors import (
     UsageError,
     VerificationFailed,
 )
-from baftd.memory.header import SlotState
 from baftd.memory.slot_file import SlotFile
 from baftd.wire.messages import (
     Begin,

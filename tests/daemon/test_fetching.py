@@ -13,9 +13,9 @@ import msgspec
 import pytest
 
 from baftd.checkpoint.model.metadata import Held
+from baftd.checkpoint.model.slot_state import SlotState
 from baftd.daemon.slots.fetch import fetch_shard
 from baftd.errors import BaftError, Degraded, ProtocolError, Unreachable, VerificationFailed
-from baftd.memory.header import SlotState
 from baftd.peers.server import BulkServer
 from baftd.wire.messages.nodes import FetchOffer, FetchRequest, NodeReply, NodeRequest
 from tests.support.bulk import HASTY

@@ -7,8 +7,8 @@ import time
 import pytest
 
 from baft_client.snapshot.registration import wire_entry
+from baftd.checkpoint.model.slot_state import SlotState
 from baftd.errors import Degraded, NoRoom
-from baftd.memory.header import SlotState
 from baftd.memory.slot_file import SlotFile
 from baftd.wire.messages import Declare, Declared, Leave, RestoreRequest
 from scripts.harness.daemon import RunDirs

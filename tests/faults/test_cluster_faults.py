@@ -20,9 +20,10 @@ from pathlib import Path
 
 import pytest
 
+from baftd.checkpoint.model.slot_state import SlotState
 from baftd.daemon.job.local_job import RESEND_AFTER
 from baftd.errors import TryAgain
-from baftd.memory.header import SlotHeader, SlotState
+from baftd.memory.header import SlotHeader
 from baftd.memory.slot_file import IMAGE_OFFSET
 from scripts.harness.cluster import PATIENCE, Cluster, Node, Start
 from scripts.harness.daemon import look_for, wait_until

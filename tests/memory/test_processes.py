@@ -16,16 +16,8 @@ import pytest
 
 from baftd.errors import UsageError
 from baftd.memory import processes
-from baftd.memory.processes import (
-    Heartbeat,
-    LockWatch,
-    ProcessHandle,
-    RecordLock,
-    boot_id,
-    lock_holder,
-    start_time,
-    watch,
-)
+from baftd.memory.processes import Heartbeat, LockWatch, ProcessHandle, RecordLock, boot_id, lock_holder, watch
+from baftd.procfs import start_time
 
 DEADLINE = 20_000  # milliseconds
 

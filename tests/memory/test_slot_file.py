@@ -20,10 +20,11 @@ import pytest
 import xxhash
 
 from baftd.checkpoint.model.ids import Token
+from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.serialization.shard import Chunk
 from baftd.errors import FormatError, NoRoom, UsageError
 from baftd.memory import slot_file
-from baftd.memory.header import NO_DIGEST, SlotHeader, SlotState
+from baftd.memory.header import NO_DIGEST, SlotHeader
 from baftd.memory.slot_file import IMAGE_OFFSET, SlotFile, file_size
 from tests.support.tmpfs import shm_directory, small_tmpfs
 

@@ -9,6 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from baftd.checkpoint.model.ids import CheckpointId, Token
+from baftd.checkpoint.model.slot_state import SlotState
 from baftd.errors import FormatError, UsageError
 from baftd.memory.header import (
     CHECKSUM_OFFSET,
@@ -16,7 +17,6 @@ from baftd.memory.header import (
     HEADER_USED,
     STATE_OFFSET,
     SlotHeader,
-    SlotState,
     pack_state,
     unpack_state,
 )

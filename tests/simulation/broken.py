@@ -24,8 +24,9 @@ from baftd.checkpoint.model.metadata import (
     ShardFacts,
     Skipped,
 )
+from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.node.machine import NodeJob
-from baftd.checkpoint.node.slots import Line, Reason, Slot, SlotState, SlotTable
+from baftd.checkpoint.node.slots import Line, Reason, Slot, SlotTable
 from baftd.checkpoint.recovery.planner import RestorePlan, plan_restore
 from tests.simulation import broken_copies as copies
 from tests.simulation import broken_parity as parity

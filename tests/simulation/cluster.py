@@ -25,10 +25,11 @@ from baftd.checkpoint.model.metadata import (
     is_lasting,
     next_incarnation,
 )
+from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.node import commands
 from baftd.checkpoint.node.commands import NodeInstruction
 from baftd.checkpoint.node.machine import NodeJob
-from baftd.checkpoint.node.slots import HeaderFacts, SlotState
+from baftd.checkpoint.node.slots import HeaderFacts
 from baftd.checkpoint.redundancy.parity import Parity, counting
 from baftd.checkpoint.redundancy.replica_buffers import are_left, place_for
 from tests.simulation.copying import Copying

@@ -22,7 +22,7 @@ from dataclasses import dataclass, field
 
 from baftd.checkpoint.model.ids import CheckpointId, Copied, Token
 from baftd.checkpoint.model.metadata import EpochFacts, JobView, ShardFacts, Writer
-from baftd.checkpoint.node.slots import SlotState
+from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.recovery.parity_sources import Rebuilding
 from baftd.checkpoint.recovery.planner import RestorePlan
 from tests.simulation.parity import rebuilt

@@ -41,9 +41,10 @@ from baftd.checkpoint.model.metadata import (
     is_lasting,
     next_incarnation,
 )
+from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.node import commands
 from baftd.checkpoint.node.machine import NodeJob
-from baftd.checkpoint.node.slots import HeaderFacts, SlotState
+from baftd.checkpoint.node.slots import HeaderFacts
 from baftd.checkpoint.recovery.planner import RestorePlan
 from baftd.checkpoint.redundancy.placement import Seat, keepers
 from baftd.checkpoint.redundancy.replica_buffers import place_for

@@ -9,8 +9,9 @@ from typing import Any
 from baftd.checkpoint.model.history import BadSource, EpochConflict
 from baftd.checkpoint.model.ids import CheckpointId, Token
 from baftd.checkpoint.model.metadata import Cadence, Held, Inventory, ShardFacts, Writer
+from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.node import commands
-from baftd.checkpoint.node.slots import HeaderFacts, SlotState
+from baftd.checkpoint.node.slots import HeaderFacts
 from baftd.checkpoint.recovery.planner import RestorePlan
 from baftd.errors import BaftError, NothingRestorable, UsageError
 from tests.simulation.cluster import Cluster, SimNode

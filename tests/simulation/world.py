@@ -10,7 +10,8 @@ from dataclasses import dataclass, field
 
 from baftd.checkpoint.model.ids import CheckpointId, Token
 from baftd.checkpoint.model.metadata import EpochFacts, Held, Inventory, Record, ShardFacts, Source
-from baftd.checkpoint.node.slots import HeaderFacts, SlotState
+from baftd.checkpoint.model.slot_state import SlotState
+from baftd.checkpoint.node.slots import HeaderFacts
 from baftd.checkpoint.redundancy.parity import Parity
 from baftd.storage.base.interface import DurableCheckpoint
 from baftd.storage.base.retention import to_delete

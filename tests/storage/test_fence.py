@@ -11,6 +11,7 @@ import pytest
 
 from baftd.checkpoint.model.ids import Token
 from baftd.errors import Fenced
+from baftd.procfs import start_time
 from baftd.storage.base.interface import ShardRecord
 from baftd.storage.base.paths import (
     Writer,
@@ -18,7 +19,6 @@ from baftd.storage.base.paths import (
     fence_epoch,
     fence_name,
     is_temporary,
-    process_start,
     rank_of_manifest,
     shard_manifest_name,
 )
@@ -188,7 +188,7 @@ def test_temporary_names_say_whose_they_are() -> None:
     similar = Writer.of_node("node_with_odd_name")
     assert not similar.is_ours(name)
     assert similar.is_live(name)  # cannot know, so leaves it alone
-    pid, start = os.getpid(), process_start(os.getpid()) or 0
+    pid, start = os.getpid(), start_time(os.getpid()) or 0
     for other in (
         Writer(here.owner, here.machine, here.alive, (pid, start + 1)),  # the PID was used again
         Writer(here.owner, "00000000", here.alive, (pid, start)),  # before the reboot, or in another container

@@ -10,8 +10,8 @@ from pathlib import Path
 from baftd.checkpoint.commit.machine import Policy
 from baftd.checkpoint.model.membership import NodeFacts
 from baftd.checkpoint.model.metadata import Held, next_incarnation
+from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.node.commands import ReceiveSlot
-from baftd.checkpoint.node.slots import SlotState as CoreState
 from baftd.coordination.inprocess import InProcessCoordinator
 from baftd.daemon.job.local_job import JobOnNode
 from baftd.daemon.recovery.reopen import open_job
@@ -22,7 +22,7 @@ from baftd.daemon.runtime.state_files import JournalFiles
 from baftd.daemon.runtime.workers import Workers
 from baftd.errors import Unreachable
 from baftd.memory.arena import ArenaRoot
-from baftd.memory.header import SlotHeader, SlotState
+from baftd.memory.header import SlotHeader
 from baftd.settings import Settings
 from baftd.wire.messages.nodes import FetchRequest, NodeReply, NodeRequest
 from baftd.wire.server import Server
@@ -122,7 +122,7 @@ class Node:
     def sending(self) -> int:
         """How many transfers pin the slot of rank 0."""
         slot = self.job.core.tables[0].slots[0]
-        assert slot.state is CoreState.VERIFIED
+        assert slot.state is SlotState.VERIFIED
         return slot.sending
 
     async def stop(self) -> None:

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.ids import CheckpointId, Token
 from baftd.checkpoint.model.metadata import JobView, Ready, Record, ShardFacts, Writer
+from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.node.commands import (
     FenceWriter,
     FreeSlot,
@@ -22,7 +23,7 @@ from baftd.checkpoint.node.commands import (
     RemoveRank,
     RemoveSlot,
 )
-from baftd.checkpoint.node.slots import DAEMON, Fate, Reason, Slot, SlotState, SlotTable, slot_record
+from baftd.checkpoint.node.slots import DAEMON, Fate, Reason, Slot, SlotTable, slot_record
 
 __all__ = ["Client", "NodeSlots", "Out"]
 

@@ -15,6 +15,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.ids import CheckpointId, Token
 from baftd.checkpoint.model.metadata import Ready, Record, ShardFacts, Writer, copied_from
+from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.node.allocator import Client, Out
 from baftd.checkpoint.node.commands import (
     Digest,
@@ -28,7 +29,7 @@ from baftd.checkpoint.node.commands import (
     TellCadence,
 )
 from baftd.checkpoint.node.reports import NodeReports
-from baftd.checkpoint.node.slots import DAEMON, HeaderFacts, SlotState, rebuild_table
+from baftd.checkpoint.node.slots import DAEMON, HeaderFacts, rebuild_table
 from baftd.errors import RankError
 
 __all__ = ["NodeJob"]

@@ -16,11 +16,12 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
-from enum import Enum, IntEnum
+from enum import Enum
 from typing import Protocol
 
 from baftd.checkpoint.model.ids import Token
 from baftd.checkpoint.model.metadata import JobView, Record, ShardFacts, Writer, token_from, token_record
+from baftd.checkpoint.model.slot_state import SlotState
 from baftd.errors import FormatError
 
 __all__ = [
@@ -29,7 +30,6 @@ __all__ = [
     "HeaderFacts",
     "Reason",
     "Slot",
-    "SlotState",
     "SlotTable",
     "rebuild_table",
     "slot_record",
@@ -38,15 +38,6 @@ __all__ = [
 
 DAEMON = Writer(0, 0)
 """The writer of a slot that the daemon itself fills (a fetch for a restore)."""
-
-
-class SlotState(IntEnum):
-    """As in the slot's header."""
-
-    FREE = 0
-    FILLING = 1
-    SEALED = 2
-    VERIFIED = 3
 
 
 @dataclass(frozen=True)

@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING
 
 from baftd.cli.common.options import ask, connect, fields_of, only_job, print_json, settings_of
 from baftd.cli.common.pacing_text import pacing_lines, percent, seconds
-from baftd.cli.common.render import print_table, say, size
+from baftd.cli.common.render import print_table, say
+from baftd.display import format_bytes
 from baftd.errors import BaftError
 
 if TYPE_CHECKING:
@@ -76,7 +77,7 @@ def _row(row: BubbleRow) -> list[str]:
         seconds(foretold) if foretold is not None else "-",
         seconds(row.measured),
         percent(error) if error is not None else "-",
-        size(row.bytes) if row.bytes else "-",
+        format_bytes(row.bytes) if row.bytes else "-",
     ]
 
 
@@ -84,12 +85,12 @@ def _rank(rank: RankPacing) -> list[str]:
     return [
         str(rank.rank),
         rank.rung,
-        size(rank.bytes),
-        size(rank.in_windows),
-        size(rank.outside),
-        size(rank.at_fence),
+        format_bytes(rank.bytes),
+        format_bytes(rank.in_windows),
+        format_bytes(rank.outside),
+        format_bytes(rank.at_fence),
         seconds(rank.window_seconds),
-        f"{size(round(rank.copy_rate))}/s" if rank.copy_rate > 0 else "-",
+        f"{format_bytes(round(rank.copy_rate))}/s" if rank.copy_rate > 0 else "-",
         seconds(rank.fence_seconds),
         seconds(rank.held_seconds),
         str(rank.overruns),

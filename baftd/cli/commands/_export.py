@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING
 from baftd.checkpoint.model.divergence import DIVERGED
 from baftd.checkpoint.model.ids import CheckpointId
 from baftd.cli.common.options import ProgressLine, ask, connect, print_json
-from baftd.cli.common.render import age, say, size
+from baftd.cli.common.render import age, say
+from baftd.display import format_bytes
 from baftd.errors import NothingRestorable, Unreachable, UsageError, VerificationFailed
 
 if TYPE_CHECKING:
@@ -70,7 +71,7 @@ def run_export(arguments: argparse.Namespace, settings: Settings) -> int:
         return 0
     say(
         f"job {arguments.job}, step {checkpoint.step} (epoch {checkpoint.epoch}): {result.tensors} tensors, "
-        f"{size(result.nbytes)}, verified and written in {age(max(0.1, seconds))}"
+        f"{format_bytes(result.nbytes)}, verified and written in {age(max(0.1, seconds))}"
     )
     for path in result.files[:_SHOWN]:
         say(f"  {path}")

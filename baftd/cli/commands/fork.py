@@ -6,7 +6,8 @@ import argparse
 
 from baftd.cli.common.management import add_common_arguments, send
 from baftd.cli.common.options import fields_of, job_name, print_json, step_number
-from baftd.cli.common.render import say, size
+from baftd.cli.common.render import say
+from baftd.display import format_bytes
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -24,7 +25,9 @@ def run(arguments: argparse.Namespace) -> int:
     if arguments.json:
         print_json("fork", fields_of(reply))
         return 0
-    say(f"Forked step {reply.step} (epoch {reply.epoch}) of job {reply.job} as {reply.new_job} ({size(reply.bytes)}).")
+    say(
+        f"Forked step {reply.step} (epoch {reply.epoch}) of job {reply.job} as {reply.new_job} ({format_bytes(reply.bytes)})."
+    )
     if reply.diverged:
         say(f"It has diverged. To resume from it anyway: `baftd restore --job {reply.new_job} --step {reply.step}`.")
     else:

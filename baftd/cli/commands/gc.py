@@ -20,7 +20,8 @@ from baftd.cli.common.options import (
     print_json,
     settings_of,
 )
-from baftd.cli.common.render import complain, say, size
+from baftd.cli.common.render import complain, say
+from baftd.display import format_bytes
 from baftd.errors import Degraded
 
 
@@ -54,9 +55,9 @@ def run(arguments: argparse.Namespace) -> int:
     if not reply.lines:
         say("Nothing to remove.")
     elif arguments.dry_run:
-        say(f"{size(reply.bytes)} would be freed.")
+        say(f"{format_bytes(reply.bytes)} would be freed.")
     else:
-        say(f"{size(reply.bytes)} freed.")
+        say(f"{format_bytes(reply.bytes)} freed.")
     if reply.durable_problem:
         complain(f"the durable tier could not be swept: {reply.durable_problem}")
     return code

@@ -29,7 +29,8 @@ from baftd.cli.common.options import (
     settings_of,
     step_number,
 )
-from baftd.cli.common.render import age, say, size
+from baftd.cli.common.render import age, say
+from baftd.display import format_bytes
 from baftd.errors import BaftError, TryAgain, Unreachable, UsageError
 
 if TYPE_CHECKING:
@@ -123,7 +124,9 @@ def _say(
         print_json("import", {**facts, "bytes": nbytes, "notes": notes, "seconds": round(seconds, 3)})
         return
     ranks = f"{found.world} rank{'s' * (found.world != 1)}"
-    say(f"job {found.job}, step {step} (epoch {epoch}): {ranks}, {size(nbytes)}, written in {age(max(0.1, seconds))}")
+    say(
+        f"job {found.job}, step {step} (epoch {epoch}): {ranks}, {format_bytes(nbytes)}, written in {age(max(0.1, seconds))}"
+    )
     say(f"  {found.path}")
     for note in notes:
         say(f"note: {note}")

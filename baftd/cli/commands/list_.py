@@ -6,7 +6,8 @@ import argparse
 from typing import TYPE_CHECKING
 
 from baftd.cli.common.options import add_json, add_settings, ask, connect, fields_of, job_name, print_json, settings_of
-from baftd.cli.common.render import complain, print_table, say, size
+from baftd.cli.common.render import complain, print_table, say
+from baftd.display import format_bytes
 from baftd.errors import Degraded
 
 if TYPE_CHECKING:
@@ -45,7 +46,7 @@ def run(arguments: argparse.Namespace) -> int:
             describe_state(row),
             "+".join(row.tiers) or "-",
             f"{row.parts}/{row.world}",
-            size(row.bytes),
+            format_bytes(row.bytes),
             row.reason or row.path,
         ]
         for row in reply.rows

@@ -28,7 +28,8 @@ from baftd.cli.common.options import (
     settings_of,
     step_number,
 )
-from baftd.cli.common.render import age, print_table, say, size
+from baftd.cli.common.render import age, print_table, say
+from baftd.display import format_bytes
 from baftd.errors import UsageError
 
 if TYPE_CHECKING:
@@ -111,11 +112,11 @@ def _estimate(reply: RestoreReply) -> float:
 def _print(reply: RestoreReply) -> None:
     total = sum(source.bytes for source in reply.sources)
     ranks = f"{reply.world} rank{'s' if reply.world != 1 else ''}"
-    what = f"step {reply.step} (epoch {reply.epoch}, {reply.updates} updates), {ranks}, {size(total)}"
+    what = f"step {reply.step} (epoch {reply.epoch}, {reply.updates} updates), {ranks}, {format_bytes(total)}"
     say(f"{'would restore' if reply.dry_run else 'restore plan of'} job {reply.job}: {what}")
     print_table(
         ["  rank", "tier", "size", "from"],
-        [[f"  {source.rank}", source.tier, size(source.bytes), source.where] for source in reply.sources],
+        [[f"  {source.rank}", source.tier, format_bytes(source.bytes), source.where] for source in reply.sources],
         right=["size"],
     )
     for line in reply.passed_over:

@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING
 
 from baftd.cli.common.management import add_common_arguments, send
 from baftd.cli.common.options import fields_of, print_json, step_number
-from baftd.cli.common.render import complain, print_table, say, size
+from baftd.cli.common.render import complain, print_table, say
+from baftd.display import format_bytes
 from baftd.errors import BaftError, UsageError
 
 if TYPE_CHECKING:
@@ -73,7 +74,7 @@ def _print(reply: RemoveReply) -> None:
     say(f"{verb} job {reply.job} and its history." if reply.whole_job else f"{verb} from job {reply.job}:")
     if reply.checkpoints:
         rows = [
-            [str(row.step), str(row.epoch), "+".join(row.tiers), size(row.bytes), ", ".join(row.pins) or "-"]
+            [str(row.step), str(row.epoch), "+".join(row.tiers), format_bytes(row.bytes), ", ".join(row.pins) or "-"]
             for row in reply.checkpoints
         ]
         print_table(["step", "epoch", "tiers", "size", "pins"], rows, right=["step", "epoch", "size"])

@@ -20,7 +20,8 @@ from baftd.cli.common.options import (
     settings_of,
     step_number,
 )
-from baftd.cli.common.render import print_table, say, size
+from baftd.cli.common.render import print_table, say
+from baftd.display import format_bytes
 from baftd.errors import BaftError, Degraded, FormatError, UsageError
 
 if TYPE_CHECKING:
@@ -108,7 +109,7 @@ def _print(row: CheckpointRow) -> None:
     say(f"  updates  {row.updates}")
     say(f"  tiers    {', '.join(row.tiers) or 'none'}")
     say(f"  parts    {row.parts} of {row.world} ranks")
-    say(f"  size     {size(row.bytes)}")
+    say(f"  size     {format_bytes(row.bytes)}")
     for place in row.places:
         say(f"  memory   {_where(place)}")
     if row.path:
@@ -169,7 +170,7 @@ def _print_tensors(tensors: list[dict[str, Any]]) -> None:
                 item["name"] + (f" = {', '.join(item['aliases'])}" if item["aliases"] else ""),
                 item["dtype"],
                 "x".join(map(str, item["shape"])) or "scalar",
-                size(item["bytes"]),
+                format_bytes(item["bytes"]),
                 item["kind"],
                 ", ".join(f"{start}:{stop}" for start, stop in item["ranges"] or []),
             ]

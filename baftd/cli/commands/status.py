@@ -20,7 +20,8 @@ from baftd.cli.common.options import (
     settings_of,
 )
 from baftd.cli.common.pacing_text import pacing_lines
-from baftd.cli.common.render import age, few, print_table, say, size
+from baftd.cli.common.render import age, print_table, say
+from baftd.display import format_bytes, join_limited
 from baftd.errors import BaftError, Degraded
 
 if TYPE_CHECKING:
@@ -69,7 +70,9 @@ def _is_degraded(job: JobStatus) -> bool:
 
 def _no_job(job: str, reply: StatusReply, all_jobs: StatusReply) -> BaftError:
     if nodes := reply.elsewhere.get(job):
-        return BaftError(f"job {job} has no rank on {reply.node}: it trains on {few(nodes)}.", hint="Ask there.")
+        return BaftError(
+            f"job {job} has no rank on {reply.node}: it trains on {join_limited(nodes, 16)}.", hint="Ask there."
+        )
     names = ", ".join(one.job for one in all_jobs.jobs)
     there = f"There {'is' if len(all_jobs.jobs) == 1 else 'are'} {names}." if names else "None does."
     return BaftError(
@@ -80,7 +83,7 @@ def _no_job(job: str, reply: StatusReply, all_jobs: StatusReply) -> BaftError:
 def _print(reply: StatusReply, job: str | None) -> None:
     say(
         f"baftd {reply.version} on {reply.node}, pid {reply.pid}, up {age(reply.uptime)}, "
-        f"coordinator {reply.coordinator}, {size(reply.rss_bytes)} resident"
+        f"coordinator {reply.coordinator}, {format_bytes(reply.rss_bytes)} resident"
     )
     say(f"slots in {reply.shm_dir}, durable tier {'in ' + reply.durable_dir if reply.durable_dir else 'off'}")
     if reply.ending:
@@ -102,7 +105,7 @@ def _print(reply: StatusReply, job: str | None) -> None:
         print()
         say(f"No job {job} on this node." if job else "No job on this node.")
     for name, nodes in reply.elsewhere.items():
-        say(f"job {name} trains on {few(nodes)}: `baftd status` says more there")
+        say(f"job {name} trains on {join_limited(nodes, 16)}: `baftd status` says more there")
     away = [node.name for node in reply.nodes if not node.alive]
     for status in reply.jobs:
         print()
@@ -113,8 +116,10 @@ def _print_nodes(reply: StatusReply) -> None:
     alive = [node.name for node in reply.nodes if node.alive]
     lost = [f"{node.name} (silent for {age(node.silent)})" for node in reply.nodes if not (node.alive or node.stopped)]
     stopped = [node.name for node in reply.nodes if node.stopped]
-    away = "".join(f"; {what}: {few(some)}" for what, some in (("lost", lost), ("stopped", stopped)) if some)
-    say(f"nodes: {len(alive)} alive: {few(alive)}{away}")
+    away = "".join(
+        f"; {what}: {join_limited(some, 16)}" for what, some in (("lost", lost), ("stopped", stopped)) if some
+    )
+    say(f"nodes: {len(alive)} alive: {join_limited(alive, 16)}{away}")
     if lost:
         say("  where a lost node still runs, `baftd start` there brings back what its memory holds")
 
@@ -122,7 +127,9 @@ def _print_nodes(reply: StatusReply) -> None:
 def _print_job(job: JobStatus, away: list[str], *, known: bool) -> None:
     """`away`: nodes whose daemons are lost or stopped. `known`: the coordinator says what is committed."""
     ranks = f"{job.world} rank{'s' if job.world != 1 else ''}" if job.world else "ranks not known yet"
-    say(f"job {job.job}: epoch {job.epoch}, {ranks}, highest step {job.highest_step}, slots {size(job.slot_bytes)}")
+    say(
+        f"job {job.job}: epoch {job.epoch}, {ranks}, highest step {job.highest_step}, slots {format_bytes(job.slot_bytes)}"
+    )
     for problem in job.problems:
         say(f"  unprotected: {problem}")
     for tier in _TIERS:

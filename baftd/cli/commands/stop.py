@@ -123,7 +123,8 @@ def _still_runs(arguments: argparse.Namespace, pid: int, ending: str) -> TryAgai
 
 def _held(pid: int) -> ProcessHandle | None:
     """A handle on the daemon's process; None where it is gone already or cannot be held (then its socket tells)."""
-    from baftd.memory.processes import ProcessHandle, start_time
+    from baftd.memory.processes import ProcessHandle
+    from baftd.procfs import start_time
 
     start = start_time(pid)
     try:

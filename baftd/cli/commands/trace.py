@@ -20,7 +20,8 @@ from baftd.cli.common.options import (
     step_number,
 )
 from baftd.cli.common.output_file import check_output, is_standard_output, write_output
-from baftd.cli.common.render import say, size
+from baftd.cli.common.render import say
+from baftd.display import format_bytes
 from baftd.errors import BaftError, UsageError
 
 if TYPE_CHECKING:
@@ -84,7 +85,7 @@ def run(arguments: argparse.Namespace) -> int:
         return 0
     few = f"step {steps[0]}" if len(steps) == 1 else f"steps {steps[0]} to {steps[-1]}"
     of = f"rank {ranks[0]}" if len(ranks) == 1 else f"{len(ranks)} ranks"
-    say(f"{written}: {few} of {of} of job {reply.job} on {reply.node}, {slices} slices, {size(len(text))}")
+    say(f"{written}: {few} of {of} of job {reply.job} on {reply.node}, {slices} slices, {format_bytes(len(text))}")
     if steps[0] > first > 0 or steps[-1] < last < MOST_STEP:
         say(f"asked for were {_asked(first, last)}; kept are {reply.kept[0]} to {reply.kept[1]}")
     say("Open it at https://ui.perfetto.dev (or chrome://tracing).")

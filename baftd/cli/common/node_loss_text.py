@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from baftd.cli.common.render import age, few, size
+from baftd.cli.common.render import age
+from baftd.display import format_bytes, join_limited
 
 if TYPE_CHECKING:
     from baftd.wire.messages import JobStatus, NodeLossStatus
@@ -17,7 +18,7 @@ def node_loss_line(loss: NodeLossStatus, away: Sequence[str] = ()) -> str:
     """One sentence: what it costs, from where the job would go on, and what keeps it from being less. `away`: nodes
     whose daemons are lost or stopped; their ranks may train all the same."""
     if loss.gone:
-        who = f"ranks are gone, or out of reach with {few(away, 4)}" if away else "ranks are gone"
+        who = f"ranks are gone, or out of reach with {join_limited(away, 4)}" if away else "ranks are gone"
         return _after_a_loss(loss, who)
     if not loss.steps and loss.tier is None:
         return "losing one node now costs nothing: no step is done yet"
@@ -66,5 +67,5 @@ def copies_line(job: JobStatus) -> str:
         what = "parity of this node's ranks is" if job.parity else "copies of this node's ranks are"
         said.append(f"{what} on {', '.join(job.copies_on)}{fewer}")
     if job.copies_kept:
-        said.append(f"copies of {name_ranks(job.copies_kept)} are here ({size(job.copies_bytes)})")
+        said.append(f"copies of {name_ranks(job.copies_kept)} are here ({format_bytes(job.copies_bytes)})")
     return "; ".join(said)

@@ -5,7 +5,13 @@ from __future__ import annotations
 import sys
 from collections.abc import Sequence
 
-__all__ = ["age", "complain", "few", "print_table", "printable", "say", "size"]
+__all__ = [
+    "age",
+    "complain",
+    "print_table",
+    "printable",
+    "say",
+]
 
 
 def printable(text: str) -> str:
@@ -21,23 +27,6 @@ def say(text: str) -> None:
 def complain(text: str) -> None:
     """Print one line on stderr, in the form of all errors."""
     print(f"baftd: {printable(text)}", file=sys.stderr)
-
-
-def few(names: Sequence[str], most: int = 16) -> str:
-    """The first of some names, and how many more there are."""
-    return ", ".join(names[:most]) + (f" and {len(names) - most} more" if len(names) > most else "")
-
-
-def size(count: int) -> str:
-    """Bytes with three digits: "1.50 GiB"."""
-    value = float(count)
-    for unit in ("B", "KiB", "MiB", "GiB", "TiB"):
-        if abs(value) < 1000 or unit == "TiB":
-            break
-        value /= 1024
-    if unit == "B":
-        return f"{count} B"
-    return f"{value:.{2 if value < 10 else 1 if value < 100 else 0}f} {unit}"
 
 
 def age(seconds: float) -> str:

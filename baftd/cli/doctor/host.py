@@ -18,12 +18,12 @@ from importlib import metadata
 from pathlib import Path
 from typing import Literal
 
-from baftd.cli.common.render import size
 from baftd.cli.doctor.child_process import aside
 from baftd.cli.doctor.logind import LogoutPolicy
+from baftd.display import format_bytes
 from baftd.errors import BaftError, UsageError
 from baftd.memory import preflight
-from baftd.memory.processes import start_time
+from baftd.procfs import start_time
 from baftd.settings import Settings
 from baftd.syscalls import pidfd_open
 
@@ -143,7 +143,7 @@ def check_memory(shm_dir: Path) -> list[Finding]:
 def check_shm(found: preflight.Readings) -> Finding:
     """The tmpfs of the slots."""
     name = f"slots ({found.shm_dir})"
-    text = f"{size(found.fs_free)} free of {size(found.fs_total)}"
+    text = f"{format_bytes(found.fs_free)} free of {format_bytes(found.fs_total)}"
     more = "Docker: --shm-size=16g; Kubernetes: an emptyDir with medium Memory; else `mount -o remount,size=...`."
     if not os.access(found.shm_dir, os.W_OK | os.X_OK):
         return Finding(name, "fail", f"{text}, but this user may not write there", f"`chmod 1777 {found.shm_dir}`.")
@@ -158,11 +158,11 @@ def check_shm(found: preflight.Readings) -> Finding:
 
 def check_available(found: preflight.Readings) -> Finding:
     """What slots may take: the machine's memory and the cgroup's limit, past which the daemon is killed."""
-    text = f"{size(found.memory_available)} available of {size(found.memory_total)}"
+    text = f"{format_bytes(found.memory_available)} available of {format_bytes(found.memory_total)}"
     if not found.cgroups:
         return Finding("memory", "ok", f"{text}, no cgroup limit")
     tight = min(found.cgroups, key=lambda group: group.available)
-    text += f", {size(tight.available)} below the limit of cgroup {tight.path} ({size(tight.limit)})"
+    text += f", {format_bytes(tight.available)} below the limit of cgroup {tight.path} ({format_bytes(tight.limit)})"
     if tight.available < tight.limit // 10:
         return Finding("memory", "warn", f"{text}: nearly reached", "Raise the limit: slots are charged to it.")
     return Finding("memory", "ok", text)
@@ -172,7 +172,7 @@ def check_swap(found: preflight.Readings) -> Finding:
     """tmpfs pages can be swapped out, which makes a snapshot as slow as the disk."""
     if found.swap_total:
         advice = "Train with swap off (`swapoff -a`) or with memory to spare."
-        text = f"{size(found.swap_total - found.swap_free)} used of {size(found.swap_total)}: slots can be swapped out"
+        text = f"{format_bytes(found.swap_total - found.swap_free)} used of {format_bytes(found.swap_total)}: slots can be swapped out"
         return Finding("swap", "warn", text, advice)
     return Finding("swap", "ok", "none")
 
@@ -182,10 +182,13 @@ def check_limits() -> Finding:
     files = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     locked = resource.getrlimit(resource.RLIMIT_MEMLOCK)[0]
     written = resource.getrlimit(resource.RLIMIT_FSIZE)[0]
-    text = f"{_limit(files)} files, memlock {_limit(locked, size)}"
+    text = f"{_limit(files)} files, memlock {_limit(locked, format_bytes)}"
     if written != resource.RLIM_INFINITY:
         return Finding(
-            "limits", "warn", f"{text}, files of at most {size(written)}", "`ulimit -f unlimited` before the start."
+            "limits",
+            "warn",
+            f"{text}, files of at most {format_bytes(written)}",
+            "`ulimit -f unlimited` before the start.",
         )
     if files != resource.RLIM_INFINITY and files < 4096:
         return Finding("limits", "warn", f"{text}: few for many ranks", "`ulimit -Hn 65536` before the start.")
@@ -303,7 +306,7 @@ def check_durable(directory: Path | None) -> Finding:
     if not os.access(directory, os.W_OK | os.X_OK):
         return Finding(name, "fail", "cannot be written to", "Is it mounted read-only, or another user's?")
     found = preflight.read(directory)
-    text = f"{size(found.fs_free)} free of {size(found.fs_total)}{f' on {found.fs_type}' if found.fs_type else ''}"
+    text = f"{format_bytes(found.fs_free)} free of {format_bytes(found.fs_total)}{f' on {found.fs_type}' if found.fs_type else ''}"
     if not found.fs_free:
         advice = "Free space there, lower durable_keep, or set another durable_dir."
         return Finding(name, "fail", f"{text}: full, nothing becomes durable", advice)

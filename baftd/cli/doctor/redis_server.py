@@ -16,9 +16,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from urllib.parse import urlsplit
 
-from baftd.cli.common.render import size
 from baftd.cli.doctor.host import Finding
 from baftd.coordination.redis_link import Address, RedisLink, info_fields
+from baftd.display import format_bytes
 from baftd.errors import BaftError, Unreachable, UsageError
 from baftd.settings import Settings
 from baftd.settings.addresses import is_loopback
@@ -200,8 +200,8 @@ def _memory(info: Mapping[str, str]) -> Finding:
     used, limit = int(info.get("used_memory", 0)), int(info.get("maxmemory", 0))
     policy = info.get("maxmemory_policy", "noeviction")
     if not limit:
-        return Finding(name, "ok", f"{size(used)} used, no limit")
-    text = f"{size(used)} used of {size(limit)}, {policy}"
+        return Finding(name, "ok", f"{format_bytes(used)} used, no limit")
+    text = f"{format_bytes(used)} used of {format_bytes(limit)}, {policy}"
     if policy != "noeviction":
         text += ": when it is full it throws away what jobs need"
         return Finding(name, "fail", text, "`maxmemory-policy noeviction` in redis.conf.")

@@ -6,8 +6,8 @@ from typing import Literal
 
 from baftd.checkpoint.redundancy.replica_buffers import PLACES
 from baftd.cli.common.node_loss_text import node_loss_line
-from baftd.cli.common.render import size
 from baftd.cli.doctor.host import Finding
+from baftd.display import format_bytes
 from baftd.wire.messages import JobStatus, StatusReply
 
 __all__ = ["check_copies"]
@@ -55,10 +55,10 @@ def check_copies(status: StatusReply, *, wanted: bool) -> list[Finding]:
             found.append(Finding(_NAME, state, text, f"Mend that; `baftd status --job {job.job} --watch` shows it."))
         elif job.node_loss is not None and not job.copies_on and room and max(room.values()) < (need := _need(job)):
             most = max(room, key=lambda node: room[node])
-            text = f"job {job.job} may need {size(need)} on another node; {most} has most free, {size(room[most])}"
+            text = f"job {job.job} may need {format_bytes(need)} on another node; {most} has most free, {format_bytes(room[most])}"
             found.append(Finding(_NAME, "warn", text, "`baftd plan` says what is needed; free memory there."))
     if not found:
-        least = f", {size(min(room.values()))} or more free on each" if room else ""
+        least = f", {format_bytes(min(room.values()))} or more free on each" if room else ""
         found.append(Finding(_NAME, "ok", f"can lie on {len(others)} other node{'s' * (len(others) > 1)}{least}"))
     return found
 

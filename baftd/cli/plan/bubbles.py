@@ -13,9 +13,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from baftd.cli.common.render import print_table, say, size
+from baftd.cli.common.render import print_table, say
 from baftd.cli.plan.rows import stages_of
 from baftd.cli.plan.sources import JobPacing, count
+from baftd.display import format_bytes
 from baftd.errors import UsageError
 
 if TYPE_CHECKING:
@@ -379,7 +380,7 @@ def print_bubbles(bubbles: Bubbles) -> None:
     alike: dict[tuple[object, ...], list[tuple[StageBubbles, ...]]] = {}
     number = 0
     for row in zip(*(one.stages for one in shown), strict=True):
-        key = (size(row[0].bytes), *((_seconds(one.idle), one.rung) for one in row))
+        key = (format_bytes(row[0].bytes), *((_seconds(one.idle), one.rung) for one in row))
         number += key != (next(reversed(alike))[1:] if alike else None)
         alike.setdefault((number, *key), []).append(row)
     columns, rows = ["stages", "must copy"], []
@@ -387,9 +388,9 @@ def print_bubbles(bubbles: Bubbles) -> None:
         columns += [one.name, "holds", "rung"]
     for same in alike.values():
         names = [_stages(row[0].stages) for row in same]
-        cells = [names[0] if len(names) == 1 else f"{names[0]} to {names[-1]}", size(same[0][0].bytes)]
+        cells = [names[0] if len(names) == 1 else f"{names[0]} to {names[-1]}", format_bytes(same[0][0].bytes)]
         for which, stage in enumerate(same[0]):  # holds: the least, where their gaps are cut into other pieces
-            cells += [_seconds(stage.idle), size(min(row[which].fits for row in same)), stage.rung]
+            cells += [_seconds(stage.idle), format_bytes(min(row[which].fits for row in same)), stage.rung]
         rows.append(cells)
     print_table(columns, rows, right=columns[1:])
     for one in shown:
@@ -398,8 +399,8 @@ def print_bubbles(bubbles: Bubbles) -> None:
         elif one.interval > 1 or one.rung != "windows":
             slowest = one.stages[one.slowest]
             say(
-                f"{one.name}: stage {_stages(slowest.stages)} decides: bubbles hold {size(slowest.fits)} of "
-                f"{size(slowest.bytes)}, a snapshot is expected to cost {_seconds(slowest.cost)} of a step "
+                f"{one.name}: stage {_stages(slowest.stages)} decides: bubbles hold {format_bytes(slowest.fits)} of "
+                f"{format_bytes(slowest.bytes)}, a snapshot is expected to cost {_seconds(slowest.cost)} of a step "
                 f"(budget {bubbles.budget:.2%})"
             )
     say(
@@ -425,7 +426,7 @@ def _say_over(bubbles: Bubbles, one: ScheduleBubbles) -> None:
     """Why a schedule's snapshots cost more than they may."""
     slowest = one.stages[one.slowest]
     stage = "a rank" if one.name == _NO_PIPELINE else f"stage {_stages(slowest.stages)}"
-    cost = f"a snapshot of {stage} ({size(slowest.bytes)}) is expected to cost {_seconds(slowest.cost)}"
+    cost = f"a snapshot of {stage} ({format_bytes(slowest.bytes)}) is expected to cost {_seconds(slowest.cost)}"
     times = f"once in {one.interval:,} steps" if one.interval > 1 else "at every step"
     share = f"that is {one.overhead:.2%} of the time (budget {bubbles.budget:.2%})"
     if bubbles.interval is None:
@@ -441,7 +442,7 @@ def _print_one_stage(bubbles: Bubbles, one: ScheduleBubbles, copying: str) -> No
     _say_pacing(bubbles)
     often = "every step" if one.interval == 1 else f"every {one.interval:,} steps"
     cost = [often, f"{one.overhead:.2%}"] if _ever(bubbles, one) else ["never", "-"]
-    row = [_seconds(one.step), size(stage.bytes), stage.rung, _seconds(stage.cost), *cost]
+    row = [_seconds(one.step), format_bytes(stage.bytes), stage.rung, _seconds(stage.cost), *cost]
     columns = ["step", "must copy", "rung", "a snapshot costs", "snapshot", "overhead"]
     print_table(columns, [row], right=["step", "must copy", "a snapshot costs"])
     print()

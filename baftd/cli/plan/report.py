@@ -7,7 +7,7 @@ from dataclasses import asdict, dataclass
 from math import ceil, comb, isinf
 from typing import TYPE_CHECKING, Any
 
-from baftd.cli.common.render import print_table, say, size
+from baftd.cli.common.render import print_table, say
 from baftd.cli.plan.rows import (
     SaverRow,
     StageRow,
@@ -19,6 +19,7 @@ from baftd.cli.plan.rows import (
     stages_of,
 )
 from baftd.cli.plan.sources import Source
+from baftd.display import format_bytes
 from baftd.errors import NoRoom
 
 if TYPE_CHECKING:
@@ -155,7 +156,7 @@ class Plan:
         if fitting:
             best = min(fitting, key=lambda one: (not one.survives, one.node_memory, one.mode))
             but = "" if best.survives else ", which survives the loss of no node"
-            ways.append(f"take --redundancy {best.mode} ({size(best.node_memory)}{but})")
+            ways.append(f"take --redundancy {best.mode} ({format_bytes(best.node_memory)}{but})")
         advice = _listed(ways, "or")
         return NoRoom(
             f"slots do not fit: {problem}.",
@@ -185,8 +186,8 @@ def print_plan(plan: Plan, ranks: range, rank: int | None, *, bubbles: bool = Fa
     say(f"{plan.source.words}, on {nodes} node{'s' * (nodes != 1)}{plan.nodes_are}")
     times = layout.held_bytes / layout.unique_bytes if layout.unique_bytes else 1.0
     say(
-        f"{len(layout.tensors)} tensors of {size(layout.unique_bytes)}; on all ranks together "
-        f"{size(layout.held_bytes)}, {times:.2f} times as much"
+        f"{len(layout.tensors)} tensors of {format_bytes(layout.unique_bytes)}; on all ranks together "
+        f"{format_bytes(layout.held_bytes)}, {times:.2f} times as much"
     )
     print()
     rows = [[stages, str(count), *rest] for stages, count, *rest in merged_stage_rows(plan.stages)]
@@ -213,9 +214,11 @@ def print_plan(plan: Plan, ranks: range, rank: int | None, *, bubbles: bool = Fa
     if rank is not None:
         print()
         shares = share_rows(layout, plan.offer.assignment, rank)
-        say(f"rank {rank} saves {size(plan.offer.assignment.bytes_of(rank))} in {len(shares)} ranges")
+        say(f"rank {rank} saves {format_bytes(plan.offer.assignment.bytes_of(rank))} in {len(shares)} ranges")
         print_table(
-            ["tensor", "range", "size"], [[name, where, size(nbytes)] for name, where, nbytes in shares], right=["size"]
+            ["tensor", "range", "size"],
+            [[name, where, format_bytes(nbytes)] for name, where, nbytes in shares],
+            right=["size"],
         )
 
 
@@ -226,11 +229,11 @@ def _print_modes(plan: Plan) -> None:
         rows.append(
             [
                 f"{offer.mode}{' *' if offer.mode == plan.choice.mode else ''}",
-                size(copies),
+                format_bytes(copies),
                 _percent(offer.window_fill) if plan.window_bytes is not None else "-",
-                size(offer.network_bytes),
+                format_bytes(offer.network_bytes),
                 _percent(offer.network_fill) if plan.network_bytes is not None else "-",
-                size(offer.node_memory),
+                format_bytes(offer.node_memory),
                 "yes" if offer.survives else "no",
                 _said_problem(plan, offer),
             ]
@@ -248,7 +251,17 @@ def _print_ranks(plan: Plan, ranks: range) -> None:
         stages = "+".join(map(str, stages_of(layout, rank))) or "-"
         held, divided = layout.bytes_of(rank), plan.divided.bytes_of(rank)
         saved = plan.offer.assignment.bytes_of(rank)
-        rows.append([str(rank), plan.nodes[rank], stages, at or "-", size(held), size(divided), size(saved)])
+        rows.append(
+            [
+                str(rank),
+                plan.nodes[rank],
+                stages,
+                at or "-",
+                format_bytes(held),
+                format_bytes(divided),
+                format_bytes(saved),
+            ]
+        )
     columns = ["rank", "node", "stages", "at", "holds", "divided", "saves"]
     print_table(columns, rows, right=["rank", "holds", "divided", "saves"])
 
@@ -256,7 +269,7 @@ def _print_ranks(plan: Plan, ranks: range) -> None:
 def _said_problem(plan: Plan, offer: Offer) -> str:
     """Why a mode will not do; short, since the row has the numbers."""
     if plan.node_memory is not None and offer.node_memory > plan.node_memory:
-        return f"{size(offer.node_memory - plan.node_memory)} of node memory missing"
+        return f"{format_bytes(offer.node_memory - plan.node_memory)} of node memory missing"
     return offer.problem
 
 
@@ -276,12 +289,12 @@ def _percent(fill: float) -> str:
 
 def _said_windows(plan: Plan, bubbles: bool) -> str:
     assignment = plan.offer.assignment
-    most = f"{size(assignment.bytes_of(assignment.fullest))} a step (rank {assignment.fullest})"
+    most = f"{format_bytes(assignment.bytes_of(assignment.fullest))} a step (rank {assignment.fullest})"
     if plan.window_bytes is None:
         if bubbles:
             return f"windows: a rank must copy up to {most}; what bubbles hold of that is said below"
         return f"windows: a rank must copy up to {most}; whether that fits is not known (--window-bytes)"
-    can = f"a rank must copy up to {most} and can copy {size(plan.window_bytes)}"
+    can = f"a rank must copy up to {most} and can copy {format_bytes(plan.window_bytes)}"
     if plan.offer.window_fill <= 1:
         return f"windows: {can}: fits, {plan.offer.window_fill:.0%} full"
     steps = ceil(plan.offer.window_fill)
@@ -294,8 +307,10 @@ def _said_network(plan: Plan) -> str:
         some = any(plan.offer.protection.peers.values())
         return f"network: nothing {'but small states ' if some else ''}is sent to other nodes"
     if plan.network_bytes is None:
-        return f"network: a node must send {size(sent)} for a step; whether it can is not known (--network-bytes)"
-    can = f"a node must send {size(sent)} for a step and can send {size(plan.network_bytes)}"
+        return (
+            f"network: a node must send {format_bytes(sent)} for a step; whether it can is not known (--network-bytes)"
+        )
+    can = f"a node must send {format_bytes(sent)} for a step and can send {format_bytes(plan.network_bytes)}"
     if plan.offer.network_fill <= 1:
         return f"network: {can}: every step fits"
     if isinf(plan.offer.network_fill):
@@ -306,9 +321,9 @@ def _said_network(plan: Plan) -> str:
 def _said_memory(plan: Plan) -> str:
     node = plan.fullest_node()
     need = plan.offer.memory[node]
-    parts = " + ".join(f"{what} {size(nbytes)}" for what, nbytes in need.parts())
-    total = f" = {size(need.total)}" if len(need.parts()) > 1 else ""
-    limit = "" if plan.node_memory is None else f" of {size(plan.node_memory)}"
+    parts = " + ".join(f"{what} {format_bytes(nbytes)}" for what, nbytes in need.parts())
+    total = f" = {format_bytes(need.total)}" if len(need.parts()) > 1 else ""
+    limit = "" if plan.node_memory is None else f" of {format_bytes(plan.node_memory)}"
     return f"memory: {parts}{total}{limit} on the fullest node ({node})"
 
 

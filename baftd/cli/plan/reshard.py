@@ -8,8 +8,9 @@ from collections.abc import Callable
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any
 
-from baftd.cli.common.render import say, size
+from baftd.cli.common.render import say
 from baftd.cli.plan.rows import Spread
+from baftd.display import format_bytes
 
 if TYPE_CHECKING:
     from baftd.checkpoint.planning.assignment import Assignment
@@ -106,7 +107,7 @@ def said_restore(restore: Restore) -> None:
     many = f"{restore.sources.least}-{restore.sources.most}"
     if restore.sources.least == restore.sources.most:
         many = str(restore.sources.most)
-    shards = f"{many} shard{'s' * (restore.sources.most != 1)} of up to {size(restore.whole.most)} together"
+    shards = f"{many} shard{'s' * (restore.sources.most != 1)} of up to {format_bytes(restore.whole.most)} together"
     say(f"a restore onto {restore.words}:")
     say(f"  each of {restore.ranks} ranks reads {restore.read}, out of {shards}")
     say(f"  of each shard {restore.given} are read, by all ranks together")

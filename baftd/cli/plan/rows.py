@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from itertools import combinations, groupby
 from typing import TYPE_CHECKING
 
-from baftd.cli.common.render import size
+from baftd.display import format_bytes
 
 if TYPE_CHECKING:
     from baftd.checkpoint.planning.assignment import Assignment
@@ -41,8 +41,10 @@ class Spread:
         return Spread(min(values), int(statistics.median_low(values)), max(values))
 
     def __str__(self) -> str:
-        ends = list(dict.fromkeys((size(self.least), size(self.median), size(self.most))))
-        return " / ".join(ends if len(ends) != 2 else (size(self.least), size(self.median), size(self.most)))
+        ends = list(dict.fromkeys((format_bytes(self.least), format_bytes(self.median), format_bytes(self.most))))
+        return " / ".join(
+            ends if len(ends) != 2 else (format_bytes(self.least), format_bytes(self.median), format_bytes(self.most))
+        )
 
 
 @dataclass(frozen=True)
@@ -134,7 +136,7 @@ def merged_saver_rows(rows: Iterable[SaverRow]) -> list[tuple[str, str, int, str
     """(stages, held by, ranks, one copy, each saves) as text; rows of several stages that read alike are one."""
     found: dict[tuple[int, tuple[str, ...], int, int, str, str], list[SaverRow]] = {}
     for row in rows:
-        key = len(row.stages), row.axes, row.holders, row.ranks, size(row.copy), str(row.each)
+        key = len(row.stages), row.axes, row.holders, row.ranks, format_bytes(row.copy), str(row.each)
         found.setdefault(key, []).append(row)
     merged = []
     ordered = sorted(found.items(), key=lambda item: (item[0][2], item[0][1], item[1][0].stages))
@@ -145,7 +147,7 @@ def merged_saver_rows(rows: Iterable[SaverRow]) -> list[tuple[str, str, int, str
             stages = "; ".join(" and ".join("+".join(map(str, one)) or "-" for one in row.stages) for row in alike)
         along = f" along {' x '.join(axes)}" if axes else ""
         held = "one rank" if holders == 1 else f"{holders} ranks{along}"
-        merged.append((stages, held, ranks * len(alike), size(sum(row.copy for row in alike)), each))
+        merged.append((stages, held, ranks * len(alike), format_bytes(sum(row.copy for row in alike)), each))
     return merged
 
 

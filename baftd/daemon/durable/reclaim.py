@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
+from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.node.eviction import checkpoint_at_risk
-from baftd.checkpoint.node.slots import SlotState
 from baftd.daemon.durable.persist import persist_newest
 from baftd.daemon.job.local_job import JobOnNode
-from baftd.daemon.recovery.restore import Restorer, name_some
+from baftd.daemon.recovery.restore import Restorer
 from baftd.daemon.runtime.clients import ClientTable
 from baftd.daemon.runtime.context import Context
+from baftd.display import join_limited
 from baftd.errors import BaftError
 from baftd.memory.preflight import format_bytes
 
@@ -168,5 +169,5 @@ class MemoryReclaimer:
         if problems:
             return f"{step} may exist only in memory; the durable tier cannot be read: {problems[0].rstrip('.')}"
         if unreachable:
-            return f"{step} may exist only in memory; unreachable nodes: {name_some(unreachable)}"
+            return f"{step} may exist only in memory; unreachable nodes: {join_limited(unreachable)}"
         return f"{step} exists only in memory"

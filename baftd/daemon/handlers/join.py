@@ -22,7 +22,7 @@ from baftd.daemon.runtime.clients import Client, ClientTable
 from baftd.daemon.runtime.context import Context, may_go_unheard
 from baftd.daemon.slots.verify import NO_PLACE
 from baftd.errors import BaftError, Fenced, ProtocolError, RankError, TryAgain, Unreachable, UsageError
-from baftd.memory.processes import start_time
+from baftd.procfs import start_time
 from baftd.wire.codec import error_reply, reply_error
 from baftd.wire.messages import (
     Ack,

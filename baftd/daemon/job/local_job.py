@@ -28,6 +28,7 @@ from baftd.checkpoint.model.metadata import (
     Writer,
     token_from,
 )
+from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.node.commands import (
     CancelPersist,
     Digest,
@@ -55,7 +56,6 @@ from baftd.checkpoint.node.commands import (
     TellCommitted,
 )
 from baftd.checkpoint.node.machine import NodeJob
-from baftd.checkpoint.node.slots import SlotState
 from baftd.daemon.job.divergence import DivergenceMonitor
 from baftd.daemon.job.journal import JobRecords
 from baftd.daemon.job.rendezvous import Pace, Rendezvous

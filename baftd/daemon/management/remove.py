@@ -11,8 +11,9 @@ from baftd.checkpoint.recovery.planner import RestorePlan
 from baftd.daemon.job.local_job import JobOnNode
 from baftd.daemon.management.catalog import Catalog, broadcast, read_catalog
 from baftd.daemon.management.pins import persist
-from baftd.daemon.recovery.restore import Found, Restorer, name_some
+from baftd.daemon.recovery.restore import Found, Restorer
 from baftd.daemon.runtime.context import Context
+from baftd.display import join_limited
 from baftd.errors import NothingRestorable, TryAgain, UsageError
 from baftd.wire.messages import RemovedCheckpoint, RemoveReply, RemoveRequest, Tier
 from baftd.wire.messages.nodes import DeleteDurable, DropMemory
@@ -53,13 +54,13 @@ class Remover:
         pinned = [f"step {row.step} ({', '.join(row.pins)})" for row in rows if row.pins]
         if pinned and not self._request.force:
             raise UsageError(
-                f"nothing was removed because job {catalog.job} has pinned {name_some(pinned)}.",
+                f"nothing was removed because job {catalog.job} has pinned {join_limited(pinned)}.",
                 hint=f"Review its pins with `baftd list --job {catalog.job}`; `baftd rm --help` lists the options.",
             )
         if catalog.offline and not self._request.ignore_offline:
             raise TryAgain(
                 f"nothing was removed because offline nodes may hold parts of job {catalog.job}: "
-                f"{name_some(catalog.offline)}.",
+                f"{join_limited(catalog.offline)}.",
                 hint="Start their daemons, or pass --ignore-offline if these nodes will not return.",
             )
 
@@ -135,7 +136,7 @@ def _check_stopped(catalog: Catalog, consequence: str) -> None:
     nodes = sorted(name for name, node in catalog.nodes.items() if node.running)
     if nodes:
         raise TryAgain(
-            f"job {catalog.job} is running on {name_some(nodes)}, so {consequence}.", hint="Stop the job first."
+            f"job {catalog.job} is running on {join_limited(nodes)}, so {consequence}.", hint="Stop the job first."
         )
 
 

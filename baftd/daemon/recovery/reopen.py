@@ -15,8 +15,9 @@ from pathlib import Path
 
 from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.metadata import EpochFacts, Record, Writer, checkpoint_from
+from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.node.machine import NodeJob
-from baftd.checkpoint.node.slots import HeaderFacts, SlotState, rebuild_table
+from baftd.checkpoint.node.slots import HeaderFacts, rebuild_table
 from baftd.daemon.durable.inventory import read_durable
 from baftd.daemon.job.local_job import JobOnNode
 from baftd.daemon.runtime.clients import ClientTable

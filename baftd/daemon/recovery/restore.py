@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import TypeVar
 
@@ -28,6 +28,7 @@ from baftd.daemon.durable.persist import persist_newest
 from baftd.daemon.job.local_job import JobOnNode, wire_token
 from baftd.daemon.runtime.context import Context
 from baftd.daemon.slots.verify import NO_PLACE
+from baftd.display import join_limited
 from baftd.errors import (
     BaftError,
     Degraded,
@@ -62,9 +63,6 @@ LOOK_AFTER = 1.0
 BRING_TIMEOUT = 3600.0
 """Seconds within which a node must have brought its part of a restore plan; one that dies is noticed at once."""
 
-
-_NAMED = 8
-"""Missing nodes that an error names; more are counted."""
 
 T = TypeVar("T")
 
@@ -113,11 +111,6 @@ class Found:
             for one in self.inventories
         )
         return replace(self, inventories=kept)
-
-
-def name_some(nodes: Sequence[str]) -> str:
-    """The first of them, and how many more there are."""
-    return ", ".join(nodes[:_NAMED]) + (f" and {len(nodes) - _NAMED} more" if len(nodes) > _NAMED else "")
 
 
 class Restorer:
@@ -310,11 +303,13 @@ class Restorer:
             return replace(plan, passed_over=tuple(unread))
         away = [f"node {node} was not asked for what it holds: {why}" for node, why in found.absent.items()]
         if plan.passed_over and (lost := await self.out_of_reach(replace(found, absent={}))):
-            away.append(f"not asked, and may hold more: {name_some(lost)}; `baftd start` there, if these machines run")
+            away.append(
+                f"not asked, and may hold more: {join_limited(lost)}; `baftd start` there, if these machines run"
+            )
         return replace(plan, passed_over=(*plan.passed_over, *away, *unread))
 
     async def _missing(self, found: Found) -> str:
-        return name_some(await self.out_of_reach(found, ever=True))
+        return join_limited(await self.out_of_reach(found, ever=True))
 
     async def out_of_reach(self, found: Found, *, ever: bool = False) -> list[str]:
         """Nodes that may hold what was not found, each with the reason: those that did not answer, and those that are

@@ -7,14 +7,14 @@ import threading
 from collections.abc import Callable, Collection
 
 from baftd.checkpoint.model.metadata import ShardFacts, Writer
+from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.node.slots import HeaderFacts
-from baftd.checkpoint.node.slots import SlotState as CoreState
 from baftd.checkpoint.serialization.shard import DIGEST_BYTES, ImageMap, root_digest
 from baftd.daemon.slots.verify import facts_of, read_sealed, shard_of_fetch, verify_slot
 from baftd.errors import FormatError, VerificationFailed
 from baftd.memory.arena import JobArena
 from baftd.memory.control import ControlPage
-from baftd.memory.header import NO_DIGEST, SlotHeader, SlotState
+from baftd.memory.header import NO_DIGEST, SlotHeader
 from baftd.memory.slot_file import IMAGE_OFFSET, SlotFile
 from baftd.wire.messages import SlotImage
 
@@ -100,14 +100,14 @@ class SlotFiles:
             header = file.read_header()
             if header is None:
                 state, generation = file.read_state()
-                return HeaderFacts(CoreState(int(state)), generation)
+                return HeaderFacts(SlotState(int(state)), generation)
         except (FormatError, OSError):
             return None
         if header.job != self.arena.job or header.rank != rank:
             return None
         marked = header.state is SlotState.FILLING and header.root_digest != NO_DIGEST
         return HeaderFacts(
-            CoreState(int(header.state)),
+            SlotState(int(header.state)),
             header.generation,
             self._claimed(header),
             Writer(header.writer_pid, header.writer_start),

@@ -12,12 +12,13 @@ from dataclasses import dataclass
 import xxhash
 
 from baftd.checkpoint.model.metadata import ShardFacts
+from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.recovery.salvage import RescuePlan, boundary_chunks, boundary_digest, digests_of
 from baftd.checkpoint.serialization.header import ParsedImage
 from baftd.checkpoint.serialization.shard import CHUNK, DIGEST_BYTES, Chunk, root_digest
 from baftd.daemon.slots.verify import facts_of, read_sealed
 from baftd.errors import VerificationFailed
-from baftd.memory.header import SlotHeader, SlotState
+from baftd.memory.header import SlotHeader
 from baftd.memory.slot_file import SlotFile
 
 __all__ = ["Begun", "complete_from", "complete_here", "complete_with", "read_begun"]

@@ -15,10 +15,11 @@ from typing import TYPE_CHECKING
 import xxhash
 
 from baftd.checkpoint.model.metadata import ShardFacts
+from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.serialization.header import ParsedImage, header_length, parse_image_header
 from baftd.checkpoint.serialization.shard import DIGEST_BYTES, ImageMap, Placement, root_digest
 from baftd.errors import Degraded, FormatError, VerificationFailed
-from baftd.memory.header import NO_DIGEST, SlotHeader, SlotState
+from baftd.memory.header import NO_DIGEST, SlotHeader
 
 if TYPE_CHECKING:
     from baftd.memory.slot_file import SlotFile

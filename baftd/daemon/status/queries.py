@@ -17,7 +17,7 @@ from baftd.checkpoint.recovery.parity_sources import with_parity
 from baftd.daemon.durable.inventory import own_store
 from baftd.daemon.durable.writer import DurableWriter
 from baftd.daemon.job.local_job import JobOnNode
-from baftd.daemon.recovery.restore import Restorer, name_some
+from baftd.daemon.recovery.restore import Restorer
 from baftd.daemon.replication.replicator import Protector
 from baftd.daemon.runtime.clients import Client, ClientTable
 from baftd.daemon.runtime.context import Context
@@ -27,6 +27,7 @@ from baftd.daemon.status.layouts import describe_layout
 from baftd.daemon.status.locations import KnownCheckpoint
 from baftd.daemon.status.node_loss import incomplete, look_around, node_loss, what_is_left
 from baftd.daemon.status.verify_replicas import check_copies
+from baftd.display import join_limited
 from baftd.errors import BaftError, Degraded, Unreachable, UsageError
 from baftd.memory.processes import lock_holder
 from baftd.settings import SETTINGS
@@ -134,7 +135,9 @@ class Inspector:
             names = await self._names(message.job, away)
             rows = [row for name in names for row in await self._rows(name, away, absent)]
             problem = away[0][:4000] if away else ""
-            reply = ListReply(id=message.id, rows=rows, durable_problem=problem, absent=name_some(list(absent))[:4000])
+            reply = ListReply(
+                id=message.id, rows=rows, durable_problem=problem, absent=join_limited(list(absent))[:4000]
+            )
             self._context.server.send(peer, reply)
         elif isinstance(message, LayoutRequest):
             self._context.server.send(peer, await describe_layout(self._context, self._jobs, message))
@@ -454,7 +457,7 @@ class Inspector:
             elsewhere=sorted(elsewhere),
             durable_problem=away[0][:4000] if away else "",
             none_whole=not any(self._row(message.job, one, found[one], history, view).tiers for one in chosen),
-            absent=name_some(list(absent))[:4000],
+            absent=join_limited(list(absent))[:4000],
         )
 
     def _own(self, name: str, rank: int, checkpoint: CheckpointId) -> Slot | None:

@@ -24,6 +24,7 @@ from dataclasses import dataclass
 import xxhash
 
 from baftd.checkpoint.model.ids import CheckpointId, parse_step_directory, step_directory
+from baftd.procfs import start_time
 
 __all__ = [
     "CHECKPOINT_MANIFEST",
@@ -36,7 +37,6 @@ __all__ = [
     "is_temporary",
     "is_trash",
     "meant_for",
-    "process_start",
     "rank_of_manifest",
     "shard_manifest_name",
     "shard_name",
@@ -125,18 +125,9 @@ def trash_target(name: str) -> str:
     return match[1] if match else name
 
 
-def process_start(pid: int) -> int | None:
-    """Start time of a process in clock ticks since boot; None when there is none of that PID."""
-    try:
-        with open(f"/proc/{pid}/stat", "rb") as stat:
-            return int(stat.read().rpartition(b")")[2].split()[19])
-    except (FileNotFoundError, ProcessLookupError):
-        return None
-
-
 @functools.lru_cache(maxsize=1)
 def _this_process(pid: int) -> tuple[int, int]:
-    return pid, process_start(pid) or 0
+    return pid, start_time(pid) or 0
 
 
 def _machine() -> str:
@@ -196,4 +187,4 @@ class Writer:
 
 
 def _runs(pid: int, start: int) -> bool:
-    return process_start(pid) == start
+    return start_time(pid) == start

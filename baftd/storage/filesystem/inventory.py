@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 
 from baftd.checkpoint.model.ids import CheckpointId, Token
 from baftd.checkpoint.serialization.framing import HEADER_BYTES, MAX_RECORD
+from baftd.display import join_limited
 from baftd.errors import FormatError, UsageError, VerificationFailed
 from baftd.storage.base.interface import DurableCheckpoint, ShardRecord
 from baftd.storage.base.manifests import CheckpointManifest, ShardManifest, manifest_digest
@@ -25,7 +26,11 @@ from baftd.storage.filesystem.store_id import read_store
 from baftd.storage.io.atomic_file import read_small
 from baftd.storage.io.file_ops import FileOps
 
-__all__ = ["CHECKPOINT_LIMIT", "MANIFEST_LIMIT", "Inventory", "some_of"]
+__all__ = [
+    "CHECKPOINT_LIMIT",
+    "MANIFEST_LIMIT",
+    "Inventory",
+]
 
 MANIFEST_LIMIT = HEADER_BYTES + MAX_RECORD
 CHECKPOINT_LIMIT = 1 << 30
@@ -134,7 +139,7 @@ class Inventory:
         return replace(
             found,
             state="damaged" if problems else "complete",
-            reason=some_of(problems),
+            reason=join_limited(problems, 3, "; "),
             token=Token(manifest.epoch, manifest.incarnation),
             parent=CheckpointId(*manifest.parent) if manifest.parent else None,
             updates=manifest.updates,
@@ -169,7 +174,7 @@ class Inventory:
         first = shards[0][0] if shards else None
         return replace(
             found,
-            reason=some_of([missing, *problems]),
+            reason=join_limited([missing, *problems], 3, "; "),
             token=first.token if first else None,
             parent=first.parent_checkpoint if first else None,
             updates=max((manifest.updates for manifest, _ in shards), default=0),
@@ -186,9 +191,3 @@ class Inventory:
             except FileNotFoundError:
                 continue  # renamed or removed meanwhile
         return total
-
-
-def some_of(problems: list[str]) -> str:
-    """The first three, and how many more."""
-    more = len(problems) - 3
-    return "; ".join(problems[:3]) + (f"; and {more} more" if more > 0 else "")

@@ -10,6 +10,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 
 from baftd.checkpoint.model.ids import CheckpointId, Token, step_directory
+from baftd.display import join_limited
 from baftd.errors import FormatError, UsageError, VerificationFailed
 from baftd.storage.base.interface import DurableCheckpoint, ShardRecord
 from baftd.storage.base.manifests import CheckpointManifest, PartOfCheckpoint, ShardManifest, manifest_digest
@@ -22,7 +23,7 @@ from baftd.storage.base.paths import (
     shard_name,
 )
 from baftd.storage.base.relocated import JobNameMismatch
-from baftd.storage.filesystem.inventory import CHECKPOINT_LIMIT, MANIFEST_LIMIT, some_of
+from baftd.storage.filesystem.inventory import CHECKPOINT_LIMIT, MANIFEST_LIMIT
 from baftd.storage.objectstore.client import Found, ObjectStoreAt
 
 __all__ = ["ObjectInventory"]
@@ -172,7 +173,7 @@ class ObjectInventory:
         return replace(
             row,
             state="damaged" if problems else "complete",
-            reason=some_of(problems),
+            reason=join_limited(problems, 3, "; "),
             token=Token(manifest.epoch, manifest.incarnation),
             parent=CheckpointId(*manifest.parent) if manifest.parent else None,
             updates=manifest.updates,
@@ -197,7 +198,7 @@ class ObjectInventory:
         first = shards[0][0] if shards else None
         return replace(
             row,
-            reason=some_of([missing, *problems]),
+            reason=join_limited([missing, *problems], 3, "; "),
             token=first.token if first else None,
             parent=first.parent_checkpoint if first else None,
             updates=max((manifest.updates for manifest, _ in shards), default=0),

@@ -20,11 +20,12 @@ from baft_client.engine.base import CopyEngine, Segment, first_difference
 from baft_client.source import Source
 from baft_client.windows.step_timings import Copied
 from baftd.checkpoint.model.ids import Token
+from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.recovery.salvage import boundary_digest
 from baftd.checkpoint.serialization.header import ImageLayout
 from baftd.checkpoint.serialization.shard import CHUNK, DIGEST_BYTES, Chunk, TensorEntry, digest_chunks, root_digest
 from baftd.errors import UsageError
-from baftd.memory.header import NO_DIGEST, SlotHeader, SlotState
+from baftd.memory.header import NO_DIGEST, SlotHeader
 from baftd.memory.slot_file import SlotFile
 
 __all__ = ["ALL_WITNESSES", "DeviceCopier", "Sealed", "ShardWriter", "Snapshot", "Torn"]

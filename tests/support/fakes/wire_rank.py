@@ -19,11 +19,12 @@ import zmq
 
 from baft_client.snapshot.registration import wire_entry
 from baftd.checkpoint.model.ids import Token
+from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.serialization.header import plan_image
 from baftd.checkpoint.serialization.shard import TensorEntry, digest_chunks, root_digest
-from baftd.memory.header import SlotHeader, SlotState
-from baftd.memory.processes import start_time
+from baftd.memory.header import SlotHeader
 from baftd.memory.slot_file import SlotFile
+from baftd.procfs import start_time
 from baftd.wire import codec
 from baftd.wire.messages import (
     Ack,

@@ -1,0 +1,33 @@
+"""Format sizes and lists for messages and tables."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from fractions import Fraction
+from typing import Literal
+
+__all__ = ["format_bytes", "join_limited"]
+
+_UNITS = ("B", "KiB", "MiB", "GiB", "TiB")
+
+
+def format_bytes(count: float, *, rounding: Literal["nearest", "up", "down"] = "nearest") -> str:
+    """Format a byte count with three digits, such as "1.50 GiB".
+
+    When a message compares required with available memory, round the first up and the second down, so that different
+    amounts never look equal.
+    """
+    value, unit = Fraction(count), 0
+    while abs(value) >= 1000 and unit < len(_UNITS) - 1:
+        value, unit = value / 1024, unit + 1
+    decimals = 0 if unit == 0 or abs(value) >= 100 else 1 if abs(value) >= 10 else 2
+    scaled = value * 10**decimals
+    digits = math.ceil(scaled) if rounding == "up" else math.floor(scaled) if rounding == "down" else round(scaled)
+    return f"{digits / 10**decimals:.{decimals}f} {_UNITS[unit]}"
+
+
+def join_limited(items: Sequence[str], limit: int = 8, separator: str = ", ") -> str:
+    """Join the first `limit` items and count the rest, as in "a, b and 3 more"."""
+    rest = f" and {len(items) - limit} more" if len(items) > limit else ""
+    return separator.join(items[:limit]) + rest
