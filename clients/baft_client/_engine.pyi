@@ -3,7 +3,7 @@
 from collections.abc import Callable, Sequence
 from typing import final
 
-from baft_client.windows.tracker import Anchor, Gate
+from baft_client.engine.base import Anchor, Gate
 from baftd.pipeline.events import EventKind
 
 FIELDS: dict[str, tuple[int, int]]

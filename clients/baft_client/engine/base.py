@@ -36,9 +36,11 @@ __all__ = [
     "CHUNK",
     "NO_LIMIT",
     "SPANS",
+    "Anchor",
     "CopyEngine",
     "EngineHooks",
     "EngineState",
+    "Gate",
     "Segment",
     "SegmentTable",
     "check_addresses",
@@ -220,6 +222,26 @@ class CopyEngine(Protocol):
 
     def stop(self) -> None:
         """Cancel, end the thread and join it. Done by itself before the interpreter exits."""
+
+
+class Gate(Protocol):
+    """The part of `CopyEngine` that windows need. Harmless from any thread, and where nothing is armed."""
+
+    def open_window(self, budget: int, /) -> None:
+        """Copy up to `budget` bytes. Counts windows from 0 on, like the period."""
+
+    def close_window(self, outside: int, /) -> None:
+        """Stop within 256 KiB; with `outside` go on at that many bytes a second."""
+
+
+class Anchor(Protocol):
+    """The part of `DeviceCopier` that windows need."""
+
+    def anchor(self, ordinal: int, budget: int) -> None:
+        """Copy up to `budget` bytes behind the operation that was launched last. Does not wait; raises nothing."""
+
+    def passed(self, ordinal: int) -> None:
+        """What the host waited for in that window has been launched: the device's gap ends behind it."""
 
 
 def pack_segments(segments: Sequence[Segment]) -> npt.NDArray[np.uint64]:

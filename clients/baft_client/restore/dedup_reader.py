@@ -7,30 +7,46 @@ the rank's own image; everything else is read out of the images of those that sa
 from __future__ import annotations
 
 import ctypes
+from collections.abc import Mapping
 from dataclasses import replace
 from functools import cached_property
 from math import prod
-from typing import TYPE_CHECKING
+from typing import Any, Protocol
 
 import numpy as np
 import numpy.typing as npt
 
 from baft_client.restore.shard_reader import RestoredImage
-from baftd.checkpoint.planning.reshard import SavedSet, Wanted, plan_reads
+from baftd.checkpoint.planning.reshard import Fill, SavedSet, SavedTensor, Wanted, plan_reads
 from baftd.checkpoint.serialization.shard import TensorEntry, check_entries
+from baftd.checkpoint.sharding.ranges import Box
 from baftd.errors import ModelMismatch
 
-if TYPE_CHECKING:
-    from baft_client.restore.checkpoint_reader import SavedShards
+__all__ = ["ShardSet", "WholeImage"]
 
-__all__ = ["WholeImage"]
+
+class ShardSet(Protocol):
+    """Read access to the shards of all ranks that saved one step."""
+
+    @property
+    def world(self) -> int:
+        """Number of ranks that saved the step."""
+
+    def entries(self, rank: int) -> Mapping[str, TensorEntry]:
+        """Return the entries of one rank's shard, keyed by stored name."""
+
+    def same_bytes(self, a: SavedTensor, b: SavedTensor, box: Box | None = None) -> bool:
+        """Return whether two saved tensors are equal within `box`, or entirely if `box` is None."""
+
+    def read_array(self, fill: Fill, target: npt.NDArray[Any]) -> None:
+        """Copy the range that `fill` describes into `target`."""
 
 
 class WholeImage:
     """The state to load. Tensors are asked for under the names that they would be stored under if nothing was divided.
     Closed with the shards that it reads from."""
 
-    def __init__(self, shards: SavedShards, own: RestoredImage, rank: int) -> None:
+    def __init__(self, shards: ShardSet, own: RestoredImage, rank: int) -> None:
         """`own`: the image of `rank`, one of `shards`."""
         self._shards = shards
         self._own = own

@@ -9,12 +9,9 @@ import struct
 from collections.abc import Callable, Sequence
 from threading import get_ident
 from time import monotonic_ns
-from typing import TYPE_CHECKING
 
+from baft_client.engine.base import Anchor, Gate
 from baftd.pipeline.events import EVENT_BYTES, EventKind, pack_event_into
-
-if TYPE_CHECKING:
-    from baft_client.windows.tracker import Anchor, Gate
 
 __all__ = ["PythonRecorder", "PythonWindowState"]
 

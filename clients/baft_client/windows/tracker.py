@@ -27,38 +27,17 @@ import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from threading import get_ident
-from typing import Protocol
 
-from baft_client.engine.base import NO_LIMIT
+from baft_client.engine.base import NO_LIMIT, Anchor, Gate
 from baft_client.engine.native import NativeEngine
 from baft_client.windows.recorder import Recorder
 from baftd.pipeline.events import EventKind
 
-__all__ = ["NO_LIMIT", "Anchor", "Gate", "Windows", "from_outside"]
+__all__ = ["NO_LIMIT", "Windows", "from_outside"]
 
 MOST = 1 << 16
 """Windows that a period may have; what comes beyond is none."""
 _python_threads: Mapping[int, threading.Thread] = threading._active  # type: ignore[attr-defined]
-
-
-class Gate(Protocol):
-    """The part of `CopyEngine` that windows need. Harmless from any thread, and where nothing is armed."""
-
-    def open_window(self, budget: int, /) -> None:
-        """Copy up to `budget` bytes. Counts windows from 0 on, like the period."""
-
-    def close_window(self, outside: int, /) -> None:
-        """Stop within 256 KiB; with `outside` go on at that many bytes a second."""
-
-
-class Anchor(Protocol):
-    """The part of `DeviceCopier` that windows need."""
-
-    def anchor(self, ordinal: int, budget: int) -> None:
-        """Copy up to `budget` bytes behind the operation that was launched last. Does not wait; raises nothing."""
-
-    def passed(self, ordinal: int) -> None:
-        """What the host waited for in that window has been launched: the device's gap ends behind it."""
 
 
 class Windows:
