@@ -29,7 +29,6 @@ from typing import Literal, cast
 from baft_client.connection.handshake import Joining, ask
 from baft_client.connection.health import ProblemReporter
 from baft_client.connection.io_thread import IoThread, LinkState
-from baft_client.connection.shutdown import reach_again, say_finished, token_of
 from baft_client.connection.state import Identity, Standing
 from baft_client.engine.base import EngineHooks
 from baft_client.process import fork_hooks, sigterm
@@ -47,7 +46,7 @@ from baftd.checkpoint.model.ids import check_job_name, check_pin_label
 from baftd.errors import BaftError, Degraded, Fenced, UsageError
 from baftd.procfs import start_time
 from baftd.settings import Settings, load_settings
-from baftd.telemetry import get_logger
+from baftd.telemetry import Logger, get_logger
 from baftd.wire.messages import Ending, Finish, Leave, PinReply, PinRequest, Save, Saved, Told, WireToken
 
 __all__ = ["Session", "check_pin"]
@@ -63,6 +62,15 @@ def check_pin(pin: str | None, *, durable: bool) -> None:
         check_pin_label(pin)
         if not durable:
             raise UsageError("only a durable checkpoint can be pinned.", hint="Remove durable=False from save().")
+
+
+def log_finished(log: Logger, saved: Saved, step: int) -> None:
+    """Log what is kept after `step` steps. Notes say why it is less than was asked for."""
+    if saved.step < step:
+        lost = f"step {step} has no snapshot: what was trained since step {saved.step} is not kept"
+        saved.note = f"{lost}; {saved.note}" if saved.note else lost
+    say = log.warning if saved.note else log.info
+    say("finished", step=saved.step, tier=saved.tier, path=saved.path, note=saved.note)
 
 
 class Session(Described):
@@ -401,7 +409,10 @@ class Session(Described):
         `save` and `finish` wait for it anyway, and could then keep only what was taken before.
         """
         if self._phase == "training" and not self.fenced and self._standing.token is not None:
-            self._in_vain = not reach_again(self._link, self._log, self._step, self._patience(timeout))
+            self._in_vain = False
+            if self._link.state is not LinkState.UP:
+                self._log.warning("waiting", phase="the daemon is away", step=self._step, why=self._link.last_error)
+                self._in_vain = not self._link.wait_up(self._patience(timeout))
 
     def _patience(self, timeout: float | None) -> float:
         """Seconds to wait for a daemon that is away."""
@@ -411,7 +422,14 @@ class Session(Described):
     def _token(self, timeout: float | None) -> WireToken:
         """To save or finish with. What `reach` has just waited for in vain is not waited for again."""
         in_vain, self._in_vain = self._in_vain, False
-        return token_of(self._standing, self._link, 0.0 if in_vain else self._patience(timeout))
+        wait = 0.0 if in_vain else self._patience(timeout)
+        if self._standing.fenced:
+            raise Fenced(f"job {self.job}, rank {self.rank}: {self._standing.fenced}.")
+        if self._standing.token is None:
+            raise self._link.unreachable("no token")
+        if not self._link.wait_up(wait):
+            raise self._link.unreachable(f"no answer within {wait:g} s" if wait else "still no answer")
+        return self._standing.token
 
     def fence(self, updates: int | None = None) -> Outcome:
         """The state is about to change: finish the copy of the last boundary, compare the witnesses, seal.
@@ -586,7 +604,7 @@ class Session(Described):
             if self.strict:
                 raise
             return None
-        say_finished(self._log, saved, self._step)
+        log_finished(self._log, saved, self._step)
         self._check_finished(saved)
         self._end()
         self._skips.raise_pending()
