@@ -36,7 +36,7 @@ from baft_client.process.launcher import find_incarnation, find_rank
 from baft_client.snapshot.clock_windows import ClockWindows
 from baft_client.snapshot.controller import FORCE_WAIT, Described, Snapshotting
 from baft_client.snapshot.registration import Layout
-from baft_client.snapshot.shard_writer import ALL_WITNESSES
+from baft_client.snapshot.shard_writer import ALL_WITNESSES, DeviceCopier
 from baft_client.snapshot.skips import Skips
 from baft_client.source import Counters, Outcome, OutcomeKind, Resumed, Source
 from baft_client.windows.recorder import Recorder
@@ -47,7 +47,7 @@ from baftd.errors import BaftError, Degraded, Fenced, UsageError
 from baftd.procfs import start_time
 from baftd.settings import Settings, load_settings
 from baftd.telemetry import Logger, get_logger
-from baftd.wire.messages import Ending, Finish, Leave, PinReply, PinRequest, Save, Saved, Told, WireToken
+from baftd.wire.messages import Ending, Finish, Leave, PinReply, PinRequest, Save, Saved, ScheduleSaid, Told, WireToken
 
 __all__ = ["Session", "check_pin"]
 
@@ -73,7 +73,7 @@ def log_finished(log: Logger, saved: Saved, step: int) -> None:
     say("finished", step=saved.step, tier=saved.tier, path=saved.path, note=saved.note)
 
 
-class Session(Described):
+class Session:
     """One rank's session. All methods belong to one thread, the training thread.
 
     An adapter that knows more says it in the attributes of `Described`, grants windows with `windows` (or
@@ -93,7 +93,7 @@ class Session(Described):
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         """Use `attach`. `witnesses` and `engine_hooks` are for tests: no setting can name them."""
-        super().__init__()
+        self._rank_info = Described()
         self.job, self.rank, self.world = identity.job, identity.rank, identity.world
         self.incarnation = identity.incarnation
         self.settings = settings
@@ -120,8 +120,9 @@ class Session(Described):
         """Spans in which the training thread waits anyway."""
         self._periods = Periods(self.rank, self.recorder, self.windows, tell=self._link.tell)
         self._snapshots = Snapshotting(
-            identity, settings, self, layout=self._layout, standing=self._standing, link=self._link, skips=self._skips,
-            counters=self._counters, windows=self.windows, periods=self._periods, audit=audit, clock=clock,
+            identity, settings, self._rank_info, layout=self._layout, standing=self._standing, link=self._link,
+            skips=self._skips, counters=self._counters, windows=self.windows, periods=self._periods, audit=audit,
+            clock=clock,
         )  # fmt: skip
         self.clock_windows = ClockWindows(self._snapshots, self._layout, self.windows, self._periods, log=self._log)
         """The same by the clock, where a step is one opaque launch."""
@@ -132,6 +133,53 @@ class Session(Described):
         self._pausing = 0
         self._in_vain = False
         """`reach` has waited, and no daemon came."""
+
+    # ------------------------------------------------------------------------------------ set by adapters
+
+    @property
+    def device(self) -> DeviceCopier | None:
+        """Copier for tensors in accelerator memory, or None if all tensors are in host memory."""
+        return self._rank_info.device
+
+    @device.setter
+    def device(self, value: DeviceCopier | None) -> None:
+        self._rank_info.device = value
+
+    @property
+    def stages(self) -> tuple[int, ...]:
+        """Pipeline stages that this rank holds."""
+        return self._rank_info.stages
+
+    @stages.setter
+    def stages(self, value: tuple[int, ...]) -> None:
+        self._rank_info.stages = value
+
+    @property
+    def coordinates(self) -> dict[str, int]:
+        """Coordinate of this rank on each named mesh axis."""
+        return self._rank_info.coordinates
+
+    @coordinates.setter
+    def coordinates(self, value: dict[str, int]) -> None:
+        self._rank_info.coordinates = value
+
+    @property
+    def schedule(self) -> ScheduleSaid | None:
+        """Pipeline schedule that this rank runs, if known."""
+        return self._rank_info.schedule
+
+    @schedule.setter
+    def schedule(self, value: ScheduleSaid | None) -> None:
+        self._rank_info.schedule = value
+
+    @property
+    def updates(self) -> Callable[[], int] | None:
+        """Function that returns the number of optimizer updates so far. It may be called from any thread."""
+        return self._rank_info.updates
+
+    @updates.setter
+    def updates(self, value: Callable[[], int] | None) -> None:
+        self._rank_info.updates = value
 
     # ------------------------------------------------------------------------------------ joining
 
