@@ -365,7 +365,7 @@ class LoopCheckpointer(ABC):
             with suppress(BaftError):
                 self._end_copy()
             return
-        late = outcome.reason.startswith("late")  # nothing changed: the copy took too long
+        late = outcome.code == "late"  # nothing changed: the copy took too long
         if outcome.kind is OutcomeKind.TORN and not late and not self._hooks.hooked:
             self._say_once(
                 "no_hook",

@@ -360,7 +360,7 @@ class Session:
             BaftError: with `strict`, what a former call skipped over.
         """
         if self._phase == "forked":
-            return Outcome(OutcomeKind.SKIPPED, step, "forked: this is a child of the training process")
+            return Outcome(OutcomeKind.SKIPPED, step, "forked: this is a child of the training process", code="forked")
         self._check_usable()
         if self._phase != "training":
             raise UsageError("a boundary came before resume() and restored(), or after finish().")

@@ -70,6 +70,8 @@ class Outcome:
     step: int = 0
     reason: str = ""
     name: str = ""
+    code: str = field(default="", compare=False)
+    """Machine-readable cause of a SKIPPED or TORN outcome, such as "no_slot", "late" or "torn". Empty otherwise."""
 
     def __bool__(self) -> bool:
         """True when it went as hoped: begun, sealed, or nothing was asked for."""

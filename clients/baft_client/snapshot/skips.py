@@ -93,19 +93,19 @@ class Skips:
             if isinstance(error, type):
                 error = error(f"job {me.job}, rank {me.rank}, step {step}: no snapshot ({kind}): {reason}")
             self._pending = error
-        return Outcome(OutcomeKind.SKIPPED, step, f"{kind}: {reason}")
+        return Outcome(OutcomeKind.SKIPPED, step, f"{kind}: {reason}", code=kind)
 
     def torn(self, snapshot: Snapshot, torn: Torn, *, fatal: bool = True) -> Outcome:
         """Report a snapshot that failed a mutation check or was copied too late. `fatal`: raise it under strict."""
         step = snapshot.step
         if torn.witness == "late":
             self.skip(step, "late", torn.detail, Degraded, begun=snapshot)
-            return Outcome(OutcomeKind.TORN, step, f"late: {torn.detail}")
+            return Outcome(OutcomeKind.TORN, step, f"late: {torn.detail}", code="late")
         self._counters.torn += 1
         where = f" in tensor {torn.name!r}" if torn.name else ""
         reason = f"{torn.witness}: the state changed between boundary and fence{where}: {torn.detail}. {MUTATION_HINT}"
         self.skip(step, "torn", reason, TornSnapshot if fatal else None, torn=True, begun=snapshot)
-        return Outcome(OutcomeKind.TORN, step, reason, torn.name)
+        return Outcome(OutcomeKind.TORN, step, reason, torn.name, code="torn")
 
     def close_open(self) -> None:
         """The state is about to change: a step that could still have been taken is dead now."""
