@@ -22,13 +22,12 @@ from baft_client.engine.base import (
     EngineHooks,
     EngineState,
     Segment,
-    copy_verify,
     first_difference,
 )
 from baft_client.engine.factory import load_engine
 from baftd.errors import UsageError
 from baftd.memory.control import ControlPage, Gate
-from tests.support.engines import MIB, Rig, expected_digests, noise, soon
+from tests.support.engines import MIB, Rig, copy_verify, expected_digests, noise, set_pace, soon
 
 Name = Literal["native", "python"]
 
@@ -119,11 +118,11 @@ def test_any_sizes_places_and_windows(rig: Rig, sizes: list[int], shift: int, ga
         elif step == "close":
             rig.engine.close_window()
         elif step == "pace":
-            rig.engine.set_pace(1 << 20)
+            set_pace(rig.engine, 1 << 20)
         else:
             time.sleep(0)
     assert rig.engine.flush(20.0)
-    rig.engine.set_pace(0)
+    set_pace(rig.engine, 0)
     rig.check()
 
 
@@ -214,7 +213,7 @@ def test_a_gate_left_open_takes_the_next_copy(rig: Rig) -> None:
 
 def test_pace_holds_and_flush_ends_it(rig: Rig) -> None:
     table = rig.table([noise(24 * MIB)])
-    rig.engine.set_pace(MIB)
+    set_pace(rig.engine, MIB)
     rig.start(table)
     began = time.monotonic()
     rig.engine.open()
@@ -228,11 +227,11 @@ def test_pace_holds_and_flush_ends_it(rig: Rig) -> None:
 
 
 def test_a_new_pace_ends_the_wait_of_the_old(rig: Rig) -> None:
-    rig.engine.set_pace(1)
+    set_pace(rig.engine, 1)
     rig.start(rig.table([noise(8 * MIB)]))
     rig.engine.open()
     soon(lambda: rig.engine.progress() > 0, "the first block")
-    rig.engine.set_pace(0)
+    set_pace(rig.engine, 0)
     soon(lambda: rig.engine.state == EngineState.DONE, "the copy at full speed")
     rig.check()
 
@@ -561,7 +560,7 @@ def test_random_life(rig: Rig) -> None:
                     with cancelling:
                         rig.engine.cancel()  # as the I/O thread does when a newer start has taken over
                 case _:
-                    rig.engine.set_pace(dice.choice([0, 10**9]))
+                    set_pace(rig.engine, dice.choice([0, 10**9]))
 
     other = threading.Thread(target=windows)
     other.start()

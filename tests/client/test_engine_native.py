@@ -20,7 +20,7 @@ from baft_client.engine.base import CHUNK, SPANS, EngineState
 from baftd.memory import control
 from baftd.memory.control import FIELDS, ControlPage, Gate
 from baftd.pipeline.events import EventKind
-from tests.support.engines import MIB, Rig, expected_digests, noise, soon
+from tests.support.engines import MIB, Rig, expected_digests, noise, set_pace, soon
 from tests.support.scheduling import slice_of
 
 
@@ -89,9 +89,9 @@ def test_the_page_tells_what_the_engine_does(rig: Rig) -> None:
         rig.engine.close_window()
         assert page.get("gate") & 15 == Gate.CLOSED
         assert page.get("window_opened") == page.get("window_closed") == turn
-    rig.engine.set_pace(12345)
+    set_pace(rig.engine, 12345)
     assert page.get("pace") == 12345
-    rig.engine.set_pace(0)
+    set_pace(rig.engine, 0)
     rig.engine.cancel()
     assert page.get("engine") == EngineState.IDLE
     rig.engine.stop()
@@ -109,7 +109,7 @@ def test_a_wild_page_makes_no_unarmed_copy(rig: Rig) -> None:
             other.set("window", word)
             other.set("budget", 1 << 40)
             other.set("outside_pace", 1 << 40)
-            rig.engine.set_pace(0)  # wakes the thread
+            set_pace(rig.engine, 0)  # wakes the thread
             other.set("bytes_total", 1 << 40)
             other.set("bytes_copied", 1 << 41)
             assert rig.engine.progress() == 0
@@ -121,7 +121,7 @@ def test_a_wild_page_makes_no_unarmed_copy(rig: Rig) -> None:
         for _ in range(20):
             other.set("budget", 1 << 40)
             other.set("spent", 0)
-            rig.engine.set_pace(0)
+            set_pace(rig.engine, 0)
     soon(lambda: rig.engine.progress() == 4096, "the budget that was given")
     rig.engine.close_window()
     assert rig.engine.flush(20.0)

@@ -17,7 +17,7 @@ import pytest
 
 from baft_client.engine.base import EngineHooks, EngineState
 from baftd.errors import UsageError
-from tests.support.engines import MIB, Rig, noise, soon
+from tests.support.engines import MIB, Rig, noise, set_pace, soon
 
 Name = Literal["native", "python"]
 
@@ -73,7 +73,7 @@ def test_a_forked_child_has_no_engine_and_the_parent_goes_on(slow: Rig) -> None:
         assert slow.engine.progress() == 0
         assert not slow.engine.flush(1.0)
         slow.engine.open()
-        slow.engine.set_pace(1)
+        set_pace(slow.engine, 1)
         slow.engine.close_window()
         slow.engine.cancel()
         with pytest.raises(UsageError, match="ABSENT"):

@@ -13,6 +13,9 @@ import xxhash
 
 from baft_client.engine.base import CHUNK, CopyEngine, EngineHooks, EngineState, Segment, SegmentTable
 from baft_client.engine.factory import load_engine
+from baft_client.engine.fallback import PythonEngine
+from baft_client.engine.native import NativeEngine
+from baftd.errors import UsageError
 from baftd.memory.control import ControlPage
 
 Bytes = npt.NDArray[np.uint8]
@@ -92,3 +95,29 @@ class Rig:
         self.engine.stop()
         self.control.close()
         self.control.path.unlink()
+
+
+def copy_verify(
+    engine: CopyEngine, source: int, destination: int, nbytes: int, digests: bytes, *, threads: int = 1
+) -> int:
+    """Copy a range (restore: slot to tensor) and compare with its chunks' digests.
+
+    Returns the index of the first chunk that is not what its digest says, -1 if all are. The bytes are in
+    `destination` either way.
+    """
+    found = engine.copy_digest(source, destination, nbytes, threads=threads)
+    if found == digests:
+        return -1
+    if len(found) != len(digests):
+        raise UsageError(f"{len(digests) // 16} digests for {len(found) // 16} chunks.")
+    return next(i for i in range(len(found) // 16) if found[16 * i : 16 * i + 16] != digests[16 * i : 16 * i + 16])
+
+
+def set_pace(engine: CopyEngine, bytes_per_second: int) -> None:
+    """Limit the copy rate after `open()`; 0 means full speed. Windows and `flush` ignore the limit."""
+    if isinstance(engine, NativeEngine):
+        engine.native.pace(bytes_per_second)
+    elif isinstance(engine, PythonEngine) and not engine._absent:
+        with engine._changed:
+            engine._grants.pace, engine._not_before = bytes_per_second, 0
+            engine._notify()

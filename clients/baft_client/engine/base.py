@@ -45,7 +45,6 @@ __all__ = [
     "SegmentTable",
     "check_addresses",
     "check_timed",
-    "copy_verify",
     "first_difference",
     "pack_segments",
 ]
@@ -169,9 +168,6 @@ class CopyEngine(Protocol):
         while no copy is armed. UsageError when they overlap, are not in order of time, or end before they begin.
         """
 
-    def set_pace(self, bytes_per_second: int) -> None:
-        """Copy at most this fast after `open`; 0: full speed (the beginning). Windows and `flush` ignore it."""
-
     def flush(self, deadline: float) -> bool:
         """Copy the rest at full speed, whatever gate and pace say; the GIL is released.
 
@@ -293,19 +289,3 @@ def first_difference(before: bytes, after: bytes, count: int) -> int:
     a = np.frombuffer(before, dtype=np.uint8).reshape(count, -1)
     b = np.frombuffer(after, dtype=np.uint8).reshape(count, -1)
     return int(np.nonzero((a != b).any(axis=1))[0][0])
-
-
-def copy_verify(
-    engine: CopyEngine, source: int, destination: int, nbytes: int, digests: bytes, *, threads: int = 1
-) -> int:
-    """Copy a range (restore: slot to tensor) and compare with its chunks' digests.
-
-    Returns the index of the first chunk that is not what its digest says, -1 if all are. The bytes are in
-    `destination` either way.
-    """
-    found = engine.copy_digest(source, destination, nbytes, threads=threads)
-    if found == digests:
-        return -1
-    if len(found) != len(digests):
-        raise UsageError(f"{len(digests) // 16} digests for {len(found) // 16} chunks.")
-    return next(i for i in range(len(found) // 16) if found[16 * i : 16 * i + 16] != digests[16 * i : 16 * i + 16])

@@ -245,13 +245,6 @@ class PythonEngine:
                     self._grants.set_timed(rows)
                     self._notify()
 
-    def set_pace(self, bytes_per_second: int) -> None:
-        """Limit the speed while the gate is open."""
-        if not self._absent:
-            with self._changed:
-                self._grants.pace, self._not_before = bytes_per_second, 0
-                self._notify()
-
     def flush(self, deadline: float) -> bool:
         """Copy the rest in the calling thread: the engine's would have to fight for the GIL."""
         if self._absent:

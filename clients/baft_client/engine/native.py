@@ -119,10 +119,6 @@ class NativeEngine:
         rows = check_timed(windows)
         self.native.timed(rows.ctypes.data, len(rows))
 
-    def set_pace(self, bytes_per_second: int) -> None:
-        """Limit the speed in windows."""
-        self.native.pace(bytes_per_second)
-
     def flush(self, deadline: float) -> bool:
         """Copy the rest, the calling thread helping."""
         return self.native.flush(deadline, True)
