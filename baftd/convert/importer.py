@@ -17,7 +17,7 @@ from baftd.checkpoint.model.ids import CheckpointId, Token
 from baftd.checkpoint.serialization.header import ImageLayout, plan_image
 from baftd.checkpoint.serialization.shard import CHUNK, DIGEST_BYTES, TensorEntry, digest
 from baftd.errors import BaftError
-from baftd.storage.base.interface import DurableCheckpoint, FileSink, ShardRecord, Tier
+from baftd.storage.base.interface import DurableCheckpoint, FileSink, ShardRecord, ShardWrite, Tier
 from baftd.storage.base.os_errors import explained
 
 __all__ = ["ForeignShard", "import_checkpoint"]
@@ -66,20 +66,23 @@ def import_checkpoint(
                 os.makedirs(where, exist_ok=True)
                 with tempfile.TemporaryFile(dir=where) as file:
                     digests = _build(file.fileno(), image, shard, token, step, updates)
-                    record = tier.write_shard(
-                        job,
-                        checkpoint,
-                        rank,
-                        file.fileno(),
-                        0,
-                        length,
-                        image.chunks(len(shard.small)),
-                        digests,
+                    request = ShardWrite(
+                        job=job,
+                        checkpoint=checkpoint,
+                        rank=rank,
+                        world=world,
+                        fd=file.fileno(),
+                        offset=0,
+                        length=length,
+                        chunks=image.chunks(len(shard.small)),
+                        digests=digests,
                         token=token,
                         tree_digest=image.tree_digest,
                         updates=updates,
-                        world=world,
                         parent=parent,
+                    )
+                    record = tier.write_shard(
+                        request,
                         progress=lambda written, before=done: progress(before + written),  # type: ignore[misc]
                     )
             records.append(record)

@@ -19,7 +19,7 @@ from _report import Report, arguments, interleave, median, ratio
 
 from baftd.checkpoint.model.ids import CheckpointId, Token
 from baftd.checkpoint.serialization.shard import CHUNK, root_digest
-from baftd.storage.base.interface import FileSink, ShardRecord
+from baftd.storage.base.interface import FileSink, ShardRecord, ShardWrite
 from baftd.storage.filesystem.tier import DirectoryTier
 
 MIB = 1 << 20
@@ -66,20 +66,21 @@ class Bench:
 
     def save(self, checkpoint: CheckpointId) -> ShardRecord:
         """Write and commit."""
-        record = self.tier.write_shard(
-            "bench",
-            checkpoint,
-            0,
-            self.slot,
-            HEADER,
-            self.nbytes,
-            self.table,
-            self.digests,
+        shard = ShardWrite(
+            job="bench",
+            checkpoint=checkpoint,
+            rank=0,
+            world=1,
+            fd=self.slot,
+            offset=HEADER,
+            length=self.nbytes,
+            chunks=self.table,
+            digests=self.digests,
             token=TOKEN,
             tree_digest=bytes(16),
             updates=1,
-            world=1,
         )
+        record = self.tier.write_shard(shard)
         self.tier.commit("bench", checkpoint, [record], plan_digest=bytes(16), token=TOKEN, updates=1, world=1)
         return record
 

@@ -7,6 +7,7 @@ import os
 import random
 import threading
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -282,10 +283,7 @@ def test_any_chunk_table(lengths: list[int], block: int, threads: int) -> None:
 def test_a_source_must_begin_on_a_page(shm: Path, disk: Path) -> None:
     slot = make_slot(shm)
     with open(slot.path, "rb") as file, pytest.raises(UsageError, match="not at a multiple of 4096"):
-        DirectoryTier(disk, node="n0").write_shard(
-            "gpt", slot.checkpoint, 0, file.fileno(), 512, slot.length, slot.chunks, slot.digests,
-            token=slot.token, tree_digest=slot.tree_digest, updates=1, world=1,
-        )  # fmt: skip
+        DirectoryTier(disk, node="n0").write_shard(replace(slot.request("gpt", file.fileno()), offset=512))
 
 
 # ---------------------------------------------------------------------------------------------- rate and priority

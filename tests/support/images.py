@@ -5,13 +5,14 @@ from __future__ import annotations
 import os
 import random
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, fields, replace
 from pathlib import Path
+from typing import Any
 
 from baftd.checkpoint.model.ids import CheckpointId, Token
 from baftd.checkpoint.serialization.header import plan_image
 from baftd.checkpoint.serialization.shard import TensorEntry, digest_chunks
-from baftd.storage.base.interface import DurableCheckpoint, ShardRecord, Tier
+from baftd.storage.base.interface import DurableCheckpoint, ShardRecord, ShardWrite, Tier
 
 IMAGE_OFFSET = 4096
 PLAN = b"plan-digest-0123"
@@ -51,28 +52,29 @@ class Slot:
     tree_digest: bytes
     image: bytes
 
-    def write(self, tier: Tier, job: str, **more: object) -> ShardRecord:
-        """Have `tier` write it."""
+    def request(self, job: str, fd: int) -> ShardWrite:
+        """Return the write request for this slot, which is open as `fd`."""
+        return ShardWrite(
+            job=job,
+            checkpoint=self.checkpoint,
+            rank=self.rank,
+            world=self.world,
+            fd=fd,
+            offset=IMAGE_OFFSET,
+            length=self.length,
+            chunks=self.chunks,
+            digests=self.digests,
+            token=self.token,
+            tree_digest=self.tree_digest,
+            updates=self.updates,
+        )
+
+    def write(self, tier: Tier, job: str, **options: Any) -> ShardRecord:
+        """Write the shard to `tier`. `options` are `ShardWrite` fields to override, or `write_shard` arguments."""
+        overrides = {field.name: options.pop(field.name) for field in fields(ShardWrite) if field.name in options}
         fd = os.open(self.path, os.O_RDONLY)
         try:
-            arguments: dict[str, object] = {
-                "token": self.token,
-                "tree_digest": self.tree_digest,
-                "updates": self.updates,
-                "world": self.world,
-                **more,
-            }
-            return tier.write_shard(
-                job,
-                self.checkpoint,
-                self.rank,
-                fd,
-                IMAGE_OFFSET,
-                self.length,
-                self.chunks,
-                self.digests,
-                **arguments,  # type: ignore[arg-type]
-            )
+            return tier.write_shard(replace(self.request(job, fd), **overrides), **options)
         finally:
             os.close(fd)
 

@@ -31,7 +31,7 @@ from baftd.daemon.runtime.context import Context
 from baftd.daemon.runtime.throttle import AT_ONCE, Work
 from baftd.errors import BaftError, Degraded, NoRoom, TryAgain, Unreachable
 from baftd.memory.slot_file import IMAGE_OFFSET
-from baftd.storage.base.interface import ShardRecord, Tier
+from baftd.storage.base.interface import ShardRecord, ShardWrite, Tier
 from baftd.wire.messages import Ack
 from baftd.wire.messages.nodes import NameCheckpoint
 
@@ -245,25 +245,23 @@ class DurableWriter:
         shard, file = order.shard, job.files.get(order.rank, order.slot)
         layout = job.files.layout_of(order.rank, order.slot, shard.tree_digest)
         epoch = job.core.history.find(shard.token.epoch)
-        return self._tier.write_shard(
-            job.name,
-            shard.checkpoint,
-            order.rank,
-            file.fd,
-            IMAGE_OFFSET,
-            shard.image_length,
-            layout.chunks(shard.small_length),
-            shard.digests,
+        request = ShardWrite(
+            job=job.name,
+            checkpoint=shard.checkpoint,
+            rank=order.rank,
+            world=shard.world,
+            fd=file.fd,
+            offset=IMAGE_OFFSET,
+            length=shard.image_length,
+            chunks=layout.chunks(shard.small_length),
+            digests=shard.digests,
             token=shard.token,
             tree_digest=shard.tree_digest,
-            plan=shard.plan,
             updates=shard.updates,
-            world=shard.world,
+            plan=shard.plan,
             parent=epoch.parent if epoch is not None else None,
-            by=order.token,
-            limiter=write.work,
-            cancel=write.cancel,
         )
+        return self._tier.write_shard(request, by=order.token, limiter=write.work, cancel=write.cancel)
 
     def given_up(self, job: JobOnNode, news: GivenUp) -> None:
         """A checkpoint does not become durable. What has failed on this node is known already."""

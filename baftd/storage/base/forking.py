@@ -9,7 +9,7 @@ from pathlib import Path
 from baftd.checkpoint.model.ids import CheckpointId, Token
 from baftd.checkpoint.serialization.header import header_length, parse_image_header, plan_image
 from baftd.checkpoint.serialization.shard import CHUNK, DIGEST_BYTES, MAX_BYTES, PAGE, digest
-from baftd.storage.base.interface import Cancel, FileSink, ShardRecord, Tier
+from baftd.storage.base.interface import Cancel, FileSink, ShardRecord, ShardWrite, Tier
 from baftd.storage.base.os_errors import explained
 
 __all__ = ["copy_shard"]
@@ -52,19 +52,19 @@ def copy_shard(
         offset = PAGE + old.data_offset - new.data_offset
         FileSink(fd, offset, len(header)).write(0, memoryview(header))
         header_digests = b"".join(digest(header[start : start + CHUNK]) for start in range(0, len(header), CHUNK))
-        return tier.write_shard(
-            new_job,
-            CheckpointId(token.epoch, old.step),
-            rank,
-            fd,
-            offset,
-            new.image_length(old.small_length),
-            new.chunks(old.small_length),
-            header_digests + fetched.digests[DIGEST_BYTES * old.header_chunks :],
+        shard = ShardWrite(
+            job=new_job,
+            checkpoint=CheckpointId(token.epoch, old.step),
+            rank=rank,
+            world=old.world,
+            fd=fd,
+            offset=offset,
+            length=new.image_length(old.small_length),
+            chunks=new.chunks(old.small_length),
+            digests=header_digests + fetched.digests[DIGEST_BYTES * old.header_chunks :],
             token=token,
             tree_digest=new.tree_digest,
-            plan=old.plan,
             updates=old.updates,
-            world=old.world,
-            cancel=cancel,
+            plan=old.plan,
         )
+        return tier.write_shard(shard, cancel=cancel)

@@ -29,6 +29,7 @@ __all__ = [
     "LentShard",
     "Limiter",
     "ShardRecord",
+    "ShardWrite",
     "Sink",
     "Sweep",
     "Tier",
@@ -52,6 +53,33 @@ class Cancel(Protocol):
     def wait(self, timeout: float | None = None) -> bool:
         """Sleep until set or `timeout` seconds; True when set."""
         ...
+
+
+@dataclass(frozen=True, kw_only=True)
+class ShardWrite:
+    """A request to persist one rank's serialized shard: where its bytes are, and the metadata to store with them."""
+
+    job: str
+    checkpoint: CheckpointId
+    rank: int
+    world: int
+    fd: int
+    """File that contains the shard. It must support mmap, and the caller keeps it open during the write."""
+    offset: int
+    """Start of the shard in `fd`, a multiple of 4096."""
+    length: int
+    chunks: ChunkTable
+    digests: bytes
+    """16 bytes per chunk."""
+    token: Token
+    """Fencing token of the attempt that took the snapshot."""
+    tree_digest: bytes
+    updates: int
+    """Number of optimizer updates applied to the saved state."""
+    plan: bytes = b""
+    """Digest of the deduplication plan, or empty if the shard is not deduplicated."""
+    parent: CheckpointId | None = None
+    """The checkpoint that this epoch resumed from."""
 
 
 @dataclass(frozen=True)
@@ -267,33 +295,19 @@ class Tier(Protocol):
 
     def write_shard(
         self,
-        job: str,
-        checkpoint: CheckpointId,
-        rank: int,
-        source_fd: int,
-        source_offset: int,
-        length: int,
-        chunk_table: ChunkTable,
-        digests: bytes,
+        shard: ShardWrite,
         *,
-        token: Token,
-        tree_digest: bytes,
-        plan: bytes = b"",
-        updates: int,
-        world: int,
-        parent: CheckpointId | None = None,
         by: Token | None = None,
         limiter: Limiter | None = None,
         cancel: Cancel | None = None,
         deadline: float | None = None,
         progress: Callable[[int], None] | None = None,
     ) -> ShardRecord:
-        """Make `length` bytes at `source_offset` of `source_fd` durable as the shard of `rank`.
+        """Write a shard and its manifest durably, and return its record.
 
-        `plan`: as in `ShardRecord`. `token`: of the start that has saved it; `by`: of the one that writes it, where
-        that is a later one, which began from this checkpoint.
-        `digests`: 16 bytes a chunk of `chunk_table`; every chunk that is handed to the storage is digested again and
-        compared. Calling it again for a shard that is there already with the same digests returns its record.
+        Every chunk is hashed again as it is written and compared with `shard.digests`. If an identical shard is already
+        stored, its record is returned. `by` is the writer's fencing token if that differs from `shard.token`: a later
+        attempt may persist the checkpoint that it resumed from.
         `progress` is told the bytes written so far, by worker threads, not always in order.
 
         Raises `VerificationFailed` (rank, file and chunk named; nothing is named in the tier), `Fenced`, `NoRoom`,

@@ -7,6 +7,7 @@ format version is refused by name.
 from __future__ import annotations
 
 import struct
+from collections.abc import Sequence
 from typing import Annotated, Any, TypeVar
 
 import msgspec
@@ -16,9 +17,9 @@ from msgspec import Meta, Struct
 from baftd.checkpoint.model.ids import CheckpointId, Token
 from baftd.checkpoint.serialization.framing import encode_record, read_manifest
 from baftd.checkpoint.serialization.shard import CHUNK, root_digest
-from baftd.errors import FormatError, UsageError
+from baftd.errors import FormatError, UsageError, VerificationFailed
 from baftd.limits import LARGEST
-from baftd.storage.base.interface import ChunkTable, ShardRecord
+from baftd.storage.base.interface import ChunkTable, ShardRecord, ShardWrite
 from baftd.storage.base.tags import Tag
 
 __all__ = [
@@ -108,46 +109,30 @@ class ShardManifest(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """16 bytes a chunk, xxh3-128 as `xxhash.xxh3_128_digest` gives it."""
 
     @classmethod
-    def of(
-        cls,
-        job: str,
-        checkpoint: CheckpointId,
-        rank: int,
-        length: int,
-        chunk_table: ChunkTable,
-        digests: bytes,
-        *,
-        token: Token,
-        tree_digest: bytes,
-        plan: bytes,
-        updates: int,
-        world: int,
-        parent: CheckpointId | None,
-        node: str,
-    ) -> ShardManifest:
-        """That of a shard which `node` is about to write, from the arguments of `Tier.write_shard`. Raises `UsageError`
-        where they contradict each other."""
-        check_chunks(chunk_table, length, digests)
+    def from_write(cls, shard: ShardWrite, node: str) -> ShardManifest:
+        """Build the manifest of a shard that `node` will write. Raise `UsageError` if `shard` is inconsistent."""
+        checkpoint, token, parent = shard.checkpoint, shard.token, shard.parent
+        check_chunks(shard.chunks, shard.length, shard.digests)
         if token.epoch != checkpoint.epoch:
-            raise UsageError(f"a token of epoch {token.epoch} cannot write {checkpoint} of job {job}")
-        if not 0 <= rank < world:
-            raise UsageError(f"rank {rank} is not one of a world of {world}")
+            raise UsageError(f"a token of epoch {token.epoch} cannot write {checkpoint} of job {shard.job}")
+        if not 0 <= shard.rank < shard.world:
+            raise UsageError(f"rank {shard.rank} is not one of a world of {shard.world}")
         return cls(
-            job=job,
+            job=shard.job,
             epoch=checkpoint.epoch,
             incarnation=token.incarnation,
             step=checkpoint.step,
-            updates=updates,
+            updates=shard.updates,
             parent=(parent.epoch, parent.step) if parent else None,
-            rank=rank,
-            world=world,
+            rank=shard.rank,
+            world=shard.world,
             node=node,
-            nbytes=length,
-            root_digest=root_digest(digests, length),
-            tree_digest=tree_digest,
-            plan=plan,
-            lengths=pack_lengths(chunk_table),
-            digests=digests,
+            nbytes=shard.length,
+            root_digest=root_digest(shard.digests, shard.length),
+            tree_digest=shard.tree_digest,
+            plan=shard.plan,
+            lengths=pack_lengths(shard.chunks),
+            digests=shard.digests,
         )
 
     @property
@@ -244,6 +229,59 @@ class CheckpointManifest(Struct, frozen=True, kw_only=True):
     """Node that wrote it."""
     parts: list[PartOfCheckpoint] = []
     """By rank, each rank once."""
+
+    @classmethod
+    def from_records(
+        cls,
+        job: str,
+        checkpoint: CheckpointId,
+        records: Sequence[ShardRecord],
+        *,
+        plan_digest: bytes,
+        token: Token,
+        updates: int,
+        world: int,
+        parent: CheckpointId | None,
+        node: str,
+        where: str,
+    ) -> CheckpointManifest:
+        """Build the manifest that `node` commits. Store IDs are recorded only if the shards span several stores.
+
+        Raises `VerificationFailed`, naming `where`, unless there is exactly one record per rank.
+        """
+        ordered = sorted(records, key=lambda record: record.rank)
+        ranks = [record.rank for record in ordered]
+        if ranks != list(range(world)):
+            raise VerificationFailed(
+                f"{where} cannot be committed: it takes one shard of each of {world} ranks, there are those of "
+                f"{ranks[:8]}."
+            )
+        spans_stores = len({record.store for record in records}) > 1
+        return cls(
+            job=job,
+            epoch=checkpoint.epoch,
+            incarnation=token.incarnation,
+            step=checkpoint.step,
+            updates=updates,
+            parent=(parent.epoch, parent.step) if parent else None,
+            world=world,
+            plan_digest=plan_digest,
+            nbytes=sum(record.nbytes for record in ordered),
+            committed_by=node,
+            parts=[
+                PartOfCheckpoint(
+                    rank=record.rank,
+                    node=record.node,
+                    nbytes=record.nbytes,
+                    root_digest=record.root_digest,
+                    tree_digest=record.tree_digest,
+                    manifest_digest=record.manifest_digest,
+                    plan=record.plan,
+                    store=record.store if spans_stores else "",
+                )
+                for record in ordered
+            ],
+        )
 
     @property
     def checkpoint(self) -> CheckpointId:

@@ -16,20 +16,20 @@ from functools import partial
 from pathlib import Path
 
 from baftd.checkpoint.model.ids import CheckpointId, Token, check_job_name
-from baftd.errors import Degraded, JobNameError, NoRoom, UsageError, VerificationFailed
+from baftd.errors import Degraded, JobNameError, NoRoom, UsageError
 from baftd.storage.base.interface import (
     Cancel,
-    ChunkTable,
     DurableCheckpoint,
     FetchedShard,
     LentShard,
     Limiter,
     ShardRecord,
+    ShardWrite,
     Sink,
     Sweep,
     VerifyLine,
 )
-from baftd.storage.base.manifests import CheckpointManifest, PartOfCheckpoint, ShardManifest, manifest_digest
+from baftd.storage.base.manifests import CheckpointManifest, ShardManifest, manifest_digest
 from baftd.storage.base.os_errors import explained
 from baftd.storage.base.paths import CHECKPOINT_MANIFEST, Writer, checkpoint_of, shard_manifest_name, shard_name
 from baftd.storage.base.relocated import check_not_relocated, check_verifiable
@@ -123,40 +123,26 @@ class DirectoryTier:
 
     def write_shard(
         self,
-        job: str,
-        checkpoint: CheckpointId,
-        rank: int,
-        source_fd: int,
-        source_offset: int,
-        length: int,
-        chunk_table: ChunkTable,
-        digests: bytes,
+        shard: ShardWrite,
         *,
-        token: Token,
-        tree_digest: bytes,
-        plan: bytes = b"",
-        updates: int,
-        world: int,
-        parent: CheckpointId | None = None,
         by: Token | None = None,
         limiter: Limiter | None = None,
         cancel: Cancel | None = None,
         deadline: float | None = None,
         progress: Callable[[int], None] | None = None,
     ) -> ShardRecord:
-        """See `Tier.write_shard`. `source_offset` is a multiple of 4096; `source_fd` can be mapped."""
-        place = self._place(job, checkpoint)
-        if source_offset % PAGE:
-            raise UsageError(f"the image begins at {source_offset} of its file, not at a multiple of {PAGE}")
-        manifest = ShardManifest.of(
-            job, checkpoint, rank, length, chunk_table, digests, token=token, tree_digest=tree_digest, plan=plan,
-            updates=updates, world=world, parent=parent, node=self.node,
-        )  # fmt: skip
+        """See `Tier.write_shard`."""
+        place = self._place(shard.job, shard.checkpoint)
+        if shard.offset % PAGE:
+            raise UsageError(f"the image begins at {shard.offset} of its file, not at a multiple of {PAGE}")
+        manifest = ShardManifest.from_write(shard, self.node)
         encoded = manifest.encode()
         store = self.identity()
         bounds = Bounds(self._clock, limiter, cancel, deadline, progress)
-        shard = f"{place.path}/{shard_name(rank)}"
-        with place.writing(by or token, f"writing the shard of rank {rank}", shard, length) as writing:
+        rank = shard.rank
+        path = f"{place.path}/{shard_name(rank)}"
+        what = f"rank {rank}: {path}"
+        with place.writing(by or shard.token, f"writing the shard of rank {rank}", path, shard.length) as writing:
             writing.enter()
             existing = writing.existing(manifest)
             if existing is not None:
@@ -164,13 +150,13 @@ class DirectoryTier:
             with writing.temporary(shard_name(rank)) as temporary:
                 writer = BulkWriter(
                     self._ops,
-                    source_fd,
-                    source_offset,
-                    length,
-                    chunk_table,
-                    digests,
+                    shard.fd,
+                    shard.offset,
+                    shard.length,
+                    shard.chunks,
+                    shard.digests,
                     bounds,
-                    f"rank {rank}: {shard}",
+                    what,
                     self._block,
                     self._threads,
                 )
@@ -179,13 +165,13 @@ class DirectoryTier:
                     self._ops.fsync(fd)
                     if self._readback:
                         BulkReader(
-                            self._ops, chunk_table, digests, Bounds(self._clock), f"rank {rank}: {shard} read back"
+                            self._ops, shard.chunks, shard.digests, Bounds(self._clock), f"{what} read back"
                         ).read_open(fd)
                 finally:
                     self._ops.close(fd)
-                writing.name(temporary, shard)
+                writing.name(temporary, path)
             writing.publish(shard_manifest_name(rank), encoded)
-        return replace(manifest.record(shard, manifest_digest(encoded)), store=store)
+        return replace(manifest.record(path, manifest_digest(encoded)), store=store)
 
     def commit(
         self,
@@ -202,39 +188,21 @@ class DirectoryTier:
     ) -> DurableCheckpoint:
         """See `Tier.commit`."""
         place = self._place(job, checkpoint)
+        manifest = CheckpointManifest.from_records(
+            job,
+            checkpoint,
+            records,
+            plan_digest=plan_digest,
+            token=token,
+            updates=updates,
+            world=world,
+            parent=parent,
+            node=self.node,
+            where=place.path,
+        )
         ordered = sorted(records, key=lambda record: record.rank)
-        if [record.rank for record in ordered] != list(range(world)):
-            raise VerificationFailed(
-                f"{place.path} cannot be committed: it takes one shard of each of {world} ranks, there are those of "
-                f"{[record.rank for record in ordered][:8]}."
-            )
         store = self.identity()
         several = len({record.store for record in records}) > 1
-        manifest = CheckpointManifest(
-            job=job,
-            epoch=checkpoint.epoch,
-            incarnation=token.incarnation,
-            step=checkpoint.step,
-            updates=updates,
-            parent=(parent.epoch, parent.step) if parent else None,
-            world=world,
-            plan_digest=plan_digest,
-            nbytes=sum(record.nbytes for record in ordered),
-            committed_by=self.node,
-            parts=[
-                PartOfCheckpoint(
-                    rank=record.rank,
-                    node=record.node,
-                    nbytes=record.nbytes,
-                    root_digest=record.root_digest,
-                    tree_digest=record.tree_digest,
-                    manifest_digest=record.manifest_digest,
-                    plan=record.plan,
-                    store=record.store if several else "",
-                )
-                for record in ordered
-            ],
-        )
         with place.writing(by or token, "committing", f"{place.path}/{CHECKPOINT_MANIFEST}", 0) as writing:
             place.fence.check(by or token)
             until = self._clock() + self._late

@@ -28,19 +28,18 @@ from baftd.checkpoint.serialization.header import header_length
 from baftd.errors import BaftError, Degraded, FormatError, JobNameError, NoRoom, UsageError, VerificationFailed
 from baftd.storage.base.interface import (
     Cancel,
-    ChunkTable,
     DurableCheckpoint,
     FetchedShard,
     LentShard,
     Limiter,
     ShardRecord,
+    ShardWrite,
     Sink,
     Sweep,
     VerifyLine,
 )
 from baftd.storage.base.manifests import (
     CheckpointManifest,
-    PartOfCheckpoint,
     ShardManifest,
     decode_tag,
     encode_tag,
@@ -129,21 +128,8 @@ class ObjectTier:
 
     def write_shard(
         self,
-        job: str,
-        checkpoint: CheckpointId,
-        rank: int,
-        source_fd: int,
-        source_offset: int,
-        length: int,
-        chunk_table: ChunkTable,
-        digests: bytes,
+        shard: ShardWrite,
         *,
-        token: Token,
-        tree_digest: bytes,
-        plan: bytes = b"",
-        updates: int,
-        world: int,
-        parent: CheckpointId | None = None,
         by: Token | None = None,
         limiter: Limiter | None = None,
         cancel: Cancel | None = None,
@@ -151,15 +137,13 @@ class ObjectTier:
         progress: Callable[[int], None] | None = None,
     ) -> ShardRecord:
         """See `Tier.write_shard`."""
+        job, checkpoint, rank, length = shard.job, shard.checkpoint, shard.rank, shard.length
         inventory = self._inventory(job, f"writing the shard of rank {rank} of {checkpoint}")
         store = inventory.store
-        manifest = ShardManifest.of(
-            job, checkpoint, rank, length, chunk_table, digests, token=token, tree_digest=tree_digest, plan=plan,
-            updates=updates, world=world, parent=parent, node=self.node,
-        )  # fmt: skip
+        manifest = ShardManifest.from_write(shard, self.node)
         until = self._clock() + self._timeout
         bounds = Bounds(self._clock, limiter, cancel, until if deadline is None else min(until, deadline), progress)
-        fence, writer = ObjectFence(store, job), by or token
+        fence, writer = ObjectFence(store, job), by or shard.token
         fence.open(writer)
         place = inventory.place(checkpoint)
         if writer.epoch > checkpoint.epoch:  # else a sweep takes it for one of an overtaken epoch
@@ -171,11 +155,11 @@ class ObjectTier:
         what = f"rank {rank}: {self.url}/{name}"
         upload = Upload(
             store,
-            source_fd,
-            source_offset,
+            shard.fd,
+            shard.offset,
             length,
-            chunk_table,
-            digests,
+            shard.chunks,
+            shard.digests,
             bounds,
             what,
             lambda: fence.check(writer),
@@ -192,7 +176,7 @@ class ObjectTier:
                 )
             if self._readback:
                 again = replace(bounds, limiter=None, progress=None)
-                Download(store, chunk_table, digests, again, f"{what} read back", stall=self._stall).run(name)
+                Download(store, shard.chunks, shard.digests, again, f"{what} read back", stall=self._stall).run(name)
             fence.check(writer)
             store.put(f"{place}/{shard_manifest_name(rank)}", encoded)
         record = manifest.record(f"{self.url}/{name}", manifest_digest(encoded))
@@ -234,12 +218,19 @@ class ObjectTier:
         inventory = self._inventory(job, f"committing {checkpoint}")
         place = inventory.place(checkpoint)
         refusal = f"{self.url}/{place} cannot be committed"
+        manifest = CheckpointManifest.from_records(
+            job,
+            checkpoint,
+            records,
+            plan_digest=plan_digest,
+            token=token,
+            updates=updates,
+            world=world,
+            parent=parent,
+            node=self.node,
+            where=f"{self.url}/{place}",
+        )
         ordered = sorted(records, key=lambda record: record.rank)
-        if [record.rank for record in ordered] != list(range(world)):
-            raise VerificationFailed(
-                f"{refusal}: it takes one shard of each of {world} ranks, there are those of "
-                f"{[record.rank for record in ordered][:8]}."
-            )
         foreign = next((record for record in ordered if record.store != ordered[0].store), None)
         if foreign is not None:
             raise UsageError(
@@ -249,30 +240,6 @@ class ObjectTier:
         fence = ObjectFence(inventory.store, job)
         fence.check(by or token)
         stored = self._check_parts(inventory, checkpoint, ordered, token, world, refusal)
-        manifest = CheckpointManifest(
-            job=job,
-            epoch=checkpoint.epoch,
-            incarnation=token.incarnation,
-            step=checkpoint.step,
-            updates=updates,
-            parent=(parent.epoch, parent.step) if parent else None,
-            world=world,
-            plan_digest=plan_digest,
-            nbytes=sum(record.nbytes for record in ordered),
-            committed_by=self.node,
-            parts=[
-                PartOfCheckpoint(
-                    rank=record.rank,
-                    node=record.node,
-                    nbytes=record.nbytes,
-                    root_digest=record.root_digest,
-                    tree_digest=record.tree_digest,
-                    manifest_digest=record.manifest_digest,
-                    plan=record.plan,
-                )
-                for record in ordered
-            ],
-        )
         fence.check(by or token)
         name = f"{place}/{CHECKPOINT_MANIFEST}"
         if not inventory.store.create(name, manifest.encode()) and not self._is_committed(inventory, manifest):
