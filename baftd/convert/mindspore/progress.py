@@ -11,8 +11,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from baftd.cli.common.options import MOST_STEP
 from baftd.errors import FormatError, UsageError
+from baftd.limits import LARGEST
 
 if TYPE_CHECKING:
     from baftd.convert.mindspore.importer import OpenCheckpoint
@@ -46,13 +46,13 @@ def read_progress(files: Sequence[OpenCheckpoint], step: int | None) -> Training
     counters = _common_counters(files)
     named = _common_file_position(files)
     updates, batches = counters.get("global_step"), counters.get("step_num")
-    if updates is not None and not 0 <= updates <= MOST_STEP:
+    if updates is not None and not 0 <= updates <= LARGEST:
         updates = None
     deferred = None
     # step_num and file names start over in each Model.train call; they are totals only if they cover all updates.
     if step is not None:
         source = "--step"
-    elif batches is not None and (updates or 0) <= batches <= MOST_STEP:
+    elif batches is not None and (updates or 0) <= batches <= LARGEST:
         step, source = batches, "step_num"
     elif named is not None and named[0] == 1 and named[1] >= (updates or 0):
         step, source = named[1], "the file name"
