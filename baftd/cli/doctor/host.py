@@ -21,7 +21,7 @@ from typing import Literal
 from baftd.cli.doctor.child_process import aside
 from baftd.cli.doctor.logind import LogoutPolicy
 from baftd.display import format_bytes
-from baftd.errors import BaftError, UsageError
+from baftd.errors import BaftError, Degraded, UsageError
 from baftd.memory import preflight
 from baftd.procfs import start_time
 from baftd.settings import Settings
@@ -281,8 +281,7 @@ def check_store(settings: Settings) -> Finding:
         first, second = store.create(probe, b"baftd doctor"), store.create(probe, b"baftd doctor")
         store.remove([probe])
     except BaftError as error:
-        advice = "See whether it runs, and whether this node reaches it: `durable_url`, `durable_endpoint`."
-        return Finding(name, "fail", error.message, advice if "baftd doctor" in error.hint else error.hint)
+        return Finding(name, "fail", error.message, _store_advice(error, settings.durable_url))
     seconds = (time.monotonic() - begin) / 4
     if (first, second) != (True, False):
         text = "it lets an object be created twice, so two starts of a job could take one epoch"
@@ -292,6 +291,21 @@ def check_store(settings: Settings) -> Finding:
         rule = "With keys of a role, a lifecycle rule (AbortIncompleteMultipartUpload) has to end interrupted uploads."
         return Finding(name, "ok", text, rule)
     return Finding(name, "ok", text)
+
+
+def _store_advice(error: BaftError, url: str) -> str:
+    """Return the error's hint if the cause is known. The generic hint would only refer the user back to the doctor."""
+    from baftd.storage.objectstore.credentials import find_keys
+    from baftd.storage.objectstore.errors import translate
+
+    cause = error.__cause__
+    if cause is None:  # no error from the client library: the request ran into our own timeout
+        is_generic = isinstance(error, Degraded) and not (url.startswith("s3://") and find_keys() is None)
+    else:
+        is_generic = error.hint == translate(Exception(), "", url).hint
+    if is_generic:
+        return "Check that the store is running and reachable from this node (`durable_url`, `durable_endpoint`)."
+    return error.hint
 
 
 def check_durable(directory: Path | None) -> Finding:

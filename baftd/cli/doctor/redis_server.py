@@ -16,6 +16,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from urllib.parse import urlsplit
 
+from redis.exceptions import OutOfMemoryError, ReadOnlyError
+
 from baftd.cli.doctor.host import Finding
 from baftd.coordination.redis_link import Address, RedisLink, info_fields
 from baftd.display import format_bytes
@@ -30,6 +32,8 @@ OLDEST = (6, 2)
 SLOW = 0.005
 """Seconds of a round trip from which on ranks feel it: each snapshot is reported in one."""
 _PINGS = 9
+_WRITE_ERRORS = ("MISCONF", "NOREPLICAS")
+"""Error codes of a server that rejects writes. redis-py has no exception classes for them."""
 
 _SCRIPT = "return 1"
 COMMANDS: Sequence[tuple[str, ...]] = (
@@ -96,16 +100,27 @@ async def _check(address: Address) -> list[Finding]:
     try:
         return judge(address, await read(link))
     except BaftError as error:
-        advice = "Does it run, and does a firewall let this node through? Training goes on without it."
-        if link.refused:
-            advice = "Check the user in `redis`, and `redis_password_file`."
-        elif "does not answer" not in error.message:  # it does, with a reason of its own
-            advice = error.hint
-        elif "certificate" in error.message.lower() or "ssl" in error.message.lower():
-            advice = "`redis_ca` names the certificate that signed the server's; its name must be that in `redis`."
-        return [Finding("redis", "fail", error.message, advice)]
+        return [Finding("redis", "fail", error.message, _connection_advice(link, error))]
     finally:
         await link.close()
+
+
+def _connection_advice(link: RedisLink, error: BaftError) -> str:
+    """Choose the advice for a failed request from the error's class and the exception behind it."""
+    if link.refused:
+        return "Check the user name in `redis` and the password in `redis_password_file`."
+    cause = error.__cause__ or error.__context__
+    # The link raises a plain ConnectionError for a server that it cannot use: a replica, a Sentinel or a cluster node.
+    is_unusable = type(cause) is ConnectionError
+    rejects_writes = isinstance(cause, OutOfMemoryError | ReadOnlyError) or str(cause).startswith(_WRITE_ERRORS)
+    if not isinstance(error, Unreachable) or is_unusable or rejects_writes:
+        return error.hint
+    if re.search("certificate|ssl", str(cause), re.IGNORECASE):  # OpenSSL's text, which redis-py wraps
+        return (
+            "Set `redis_ca` to the CA certificate that signed the server's certificate. The host name in `redis` must "
+            "match the server's certificate."
+        )
+    return "Check that the server is running and that no firewall blocks this node. Training continues without it."
 
 
 async def read(link: RedisLink) -> Readings:
@@ -144,7 +159,7 @@ async def _refusal(link: RedisLink, *command: str) -> str:
     except Unreachable:
         raise
     except BaftError as error:
-        return error.message.partition(": ")[2]  # what precedes it names server and command
+        return str(error.__cause__ or error.__context__ or error)  # the server's own error text
     return ""
 
 
