@@ -1,9 +1,12 @@
-"""baftd for MindSpore: a snapshot of the training state at every step.
+"""MindSpore adapter for baftd: frequent, asynchronous checkpoints of the training state.
+
+With `Model.train`, add a callback. A restarted script resumes automatically:
 
     from baft_mindspore import BaftCallback
-    model.train(epochs, dataset, callbacks=[BaftCallback(job="pangu", model=model)])       # resumes by itself
 
-A loop of your own:
+    model.train(epochs, dataset, callbacks=[BaftCallback(job="pangu", model=model)])
+
+With a custom training loop:
 
     with baft_mindspore.attach(network, optimizer, job="pangu") as ckpt:
         ckpt.resume()
@@ -34,13 +37,13 @@ def __dir__() -> list[str]:
 
 
 def __getattr__(name: str) -> object:
-    """Import on first use, so that packages which cannot work together are named before one of them fails."""
-    place = _PLACES.get(name)
-    if place is None:
+    """Import on first use, so that incompatible package versions are reported before importing MindSpore fails."""
+    module = _PLACES.get(name)
+    if module is None:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     from importlib import import_module
 
     from baft_mindspore._versions import check_versions
 
     check_versions()
-    return getattr(import_module(f"{__name__}.{place}"), name)
+    return getattr(import_module(f"{__name__}.{module}"), name)

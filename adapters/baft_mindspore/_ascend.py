@@ -1,15 +1,15 @@
-"""Ascend: streams, events and copies of libascendcl.
+"""Streams, events and copies on Ascend devices, through libascendcl.
 
-Signatures, constants and return codes are those of CANN's "AscendCL API reference (C)", one page for each function
-(aclrtMemcpyAsync, aclrtMemcpy2dAsync, aclrtRecordEvent, aclrtStreamWaitEvent, aclrtCreateEventExWithFlag,
-aclrtQueryEventStatus, aclrtSynchronizeStreamWithTimeout, aclrtHostRegisterV2, ...), and of its header `acl/acl_rt.h`.
-What those pages say and this file lives by:
+Signatures, constants and return codes follow CANN's "AscendCL API reference (C)" (aclrtMemcpyAsync, aclrtMemcpy2dAsync,
+aclrtRecordEvent, aclrtStreamWaitEvent, aclrtCreateEventExWithFlag, aclrtQueryEventStatus,
+aclrtSynchronizeStreamWithTimeout, aclrtHostRegisterV2, ...) and the header `acl/acl_rt.h`. This module relies on the
+following documented behavior:
 
-- A context belongs to a thread; streams and events belong to a context. MindSpore makes one of its own and sets it in
-  the thread that trains, so it is taken from there.
-- A copy into host memory that is not locked returns when it is done.
-- Host memory that the runtime has not allocated may be locked on kernels newer than Linux 5.10 only.
-- The newest error text belongs to the thread, and is cleared when it is read.
+- A context is set per thread, and streams and events belong to a context. MindSpore creates its own context and sets it
+  on the training thread, so this module takes it from there.
+- A copy into pageable host memory is synchronous.
+- Host memory that the runtime did not allocate can be page-locked only on kernels newer than Linux 5.10.
+- The latest error message is per thread, and reading it clears it.
 """
 
 from __future__ import annotations
@@ -28,15 +28,15 @@ __all__ = ["AscendRuntime"]
 HOST_TO_DEVICE, DEVICE_TO_HOST = 1, 2
 """aclrtMemcpyKind."""
 SYNC, TIME_LINE = 0x1, 0x8
-"""Flags of events: streams can wait for them; they know their time."""
+"""Event flags: streams can wait for the event (SYNC), and it records a timestamp (TIME_LINE)."""
 COMPLETE = 1
-"""aclrtEventRecordedStatus of an event that has passed."""
+"""aclrtEventRecordedStatus of a completed event."""
 PINNED = 0x10000000
 """ACL_HOST_REG_PINNED."""
 STREAM_SYNC_TIMEOUT = 507046
 """ACL_ERROR_RT_STREAM_SYNC_TIMEOUT."""
 LOCKS_ABOVE = (5, 10)
-"""Kernels up to this one must not lock memory that the runtime has not allocated."""
+"""The newest kernel version that cannot page-lock memory that the runtime did not allocate."""
 
 FUNCTIONS: dict[str, Sequence[type]] = {
     "aclrtSetDevice": [c_int32],
@@ -62,23 +62,24 @@ OPTIONAL = frozenset({"aclrtHostRegisterV2", "aclrtHostUnregister"})
 
 
 class AscendRuntime(Library):
-    """`DeviceRuntime` of the device that the calling thread computes on."""
+    """Implements `DeviceRuntime` for the Ascend device that the calling thread uses."""
 
     device = "The Ascend device"
     hint = (
-        "Run `source <CANN toolkit>/set_env.sh` before the training, with the CANN release that this MindSpore names."
+        "Run `source <CANN toolkit>/set_env.sh` before training, using the CANN release that this MindSpore version "
+        "requires."
     )
 
     def __init__(self, device: int, *, library: str = "libascendcl.so", kernel: str = "") -> None:
-        """Take the context of the calling thread.
+        """Load the runtime and use the calling thread's context.
 
         Args:
-            device: its number, for a thread that has no context yet.
-            library: name or path.
-            kernel: release of Linux; the running one by default.
+            device: Device ID, used if the thread has no context yet.
+            library: Name or path of the runtime library.
+            kernel: Linux kernel release. Defaults to the running kernel.
 
         Raises:
-            Degraded: the library or a function is missing, or the device refuses.
+            Degraded: The library or a function is missing, or a runtime call fails.
         """
         super().__init__([library], FUNCTIONS, optional=OPTIONAL, explain="aclGetRecentErrMsg")
         self._kernel = kernel or platform.release()
@@ -104,10 +105,10 @@ class AscendRuntime(Library):
                 self.call("aclrtSetCurrentContext", before)
 
     def _current_context(self) -> int:
-        """0 where the thread has none, for which the runtime has an error code."""
+        """Return the thread's context, or 0 if it has none, which the runtime reports as an error."""
         context = c_void_p()
         if self.code("aclrtGetCurrentContext", byref(context)):
-            self.text()  # nobody is to find it beside an error of his own
+            self.text()  # clear the message so that it is not attributed to a later error
             return 0
         return context.value or 0
 
@@ -126,7 +127,7 @@ class AscendRuntime(Library):
         milliseconds = max(1, min(int(seconds * 1e3), 0x7FFFFFFF))
         code = self.code("aclrtSynchronizeStreamWithTimeout", stream, milliseconds)
         if code == STREAM_SYNC_TIMEOUT:
-            self.text()  # an answer here, no error for others to find
+            self.text()  # a timeout is expected here, so clear the error message
         elif code:
             raise self.refusal("aclrtSynchronizeStreamWithTimeout", code)
         return code == 0
@@ -174,12 +175,12 @@ class AscendRuntime(Library):
         self.call("aclrtMemcpyAsync", device, nbytes, host, nbytes, HOST_TO_DEVICE, stream)
 
     def register_host(self, address: int, nbytes: int) -> None:
-        """See `DeviceRuntime`. Raises Degraded on kernels that must not do it, too."""
+        """See `DeviceRuntime`. Also raises Degraded if the kernel is too old."""
         found = re.match(r"(\d+)\.(\d+)", self._kernel)
         if found is None or (int(found[1]), int(found[2])) <= LOCKS_ABOVE:
             raise Degraded(
-                f"Linux {self._kernel} cannot lock the memory of a slot for an Ascend device.",
-                hint="A kernel newer than 5.10 can.",
+                f"Linux {self._kernel} cannot page-lock slot memory for an Ascend device.",
+                hint="Use a kernel newer than 5.10.",
             )
         self.call("aclrtHostRegisterV2", address, nbytes, PINNED)
 

@@ -1,4 +1,4 @@
-"""Attaching a training run to the daemon of its node."""
+"""Attach a MindSpore training run to this node's daemon."""
 
 from __future__ import annotations
 
@@ -49,27 +49,56 @@ def attach(
     settings: Settings | None = None,
     launches: bool = True,
 ) -> Checkpointer:
-    """Attach a training loop of your own to the daemon of this node. Call it on every rank, after communication is
-    initialised and the optimizer made; in (semi-)auto parallel jobs after the network is compiled.
+    """Attach a custom training loop to this node's baftd daemon. With `Model.train`, use `BaftCallback` instead.
 
-    network: a cell with all parameters of this rank. optimizer: an optimizer, a cell that wraps one, or a list.
-    extra: loss scalers (`amp.DynamicLossScaler`), parameters that no cell holds (one, or a tuple, list or dict of them:
-        gradients accumulated over several steps), objects with state_dict() and load_state_dict(), dicts of data,
-        learning rate schedulers, other cells.
-    stable: patterns of parameters that no optimizer updates and that never change (frozen weights).
-    strategy: strategy file of this rank, the merged one, or one for each stage or rank. Needed only where the compiled
-        network does not say how it is cut. profile: what MindSpore's profiler wrote in an earlier run
-        (`step_trace_time.csv` or its directory), to know how long the rank waits in a step.
-    rank, world: checked against MindSpore's communication and the launcher; read from them when left out.
-    strict: raise at the next call what is otherwise only logged (None: as in the settings). audit: compare every byte
-        of every N-th snapshot at its fence.
-    launches: the next step begins when `step()` returns; False: `launch()` says when.
+    Call this on every rank, after initializing communication and creating the optimizer. In (semi-)auto parallel jobs,
+    compile the network first. Then call `resume()` once on the result, and `step()` at the end of every training step.
 
-    Raises UsageError and its kin (UnsupportedTensor, StateTreeError, RankError, JobNameError, SettingsError,
-    LayoutError), Degraded where the library of a device is missing.
+    Args:
+        network: A cell that contains all parameters of this rank.
+        optimizer: An optimizer, a cell that wraps one, or a list of these.
+        job: Name of the job. A restart with the same name resumes from the job's checkpoints.
+        extra: Other state to save, by name: loss scalers (`amp.DynamicLossScaler`), LR schedulers, other cells, objects
+            with `state_dict()` and `load_state_dict()`, dicts of plain data, and parameters that belong to no cell,
+            such as accumulated gradients (one parameter, or a tuple, list or dict of them).
+        stable: `fnmatch` patterns for parameters that no optimizer updates and that never change, such as frozen
+            weights. These are copied in the background instead of while `step()` blocks.
+        strategy: This rank's strategy file, the merged file, or one file per stage or rank. It is needed only if the
+            compiled network does not expose its sharding.
+        profile: MindSpore profiler output from an earlier run (`step_trace_time.csv` or its directory), used to
+            estimate how long this rank is idle in each step.
+        rank: Rank of this process. Defaults to, and is checked against, MindSpore's communication and the launcher.
+        world: World size. Its default and checks are the same as for `rank`.
+        strict: If True, snapshot errors are raised by the next call instead of only logged. None uses the setting.
+        audit: Compare every byte of every N-th snapshot with the live tensors before the optimizer update. None uses
+            the setting.
+        settings: Settings to use instead of those from the environment and baftd.toml.
+        launches: If True, the next step is assumed to start when `step()` returns. If False, call `launch()` when it
+            starts.
+
+    Returns:
+        A `Checkpointer`. Use it as a context manager.
+
+    Raises:
+        UsageError: An argument is invalid. The next six errors are subclasses of it.
+        UnsupportedTensor: A parameter cannot be saved, for example because it has no data yet.
+        StateTreeError: A value in `extra` cannot be serialized.
+        RankError: `rank` or `world` conflicts with MindSpore's communication or the launcher.
+        JobNameError: `job` is not a valid job name.
+        SettingsError: A setting is invalid.
+        LayoutError: The strategy does not match the network, the job or this rank.
+        Degraded: The device's runtime library is missing or fails.
+
+    Example:
+        with baft_mindspore.attach(network, optimizer, job="pangu") as ckpt:
+            ckpt.resume()
+            for x, y in ckpt.batches(dataset, epochs=3):
+                loss, gradients = forward_backward(x, y)
+                optimizer(gradients)
+                ckpt.step()
     """
     if not isinstance(network, nn.Cell):
-        raise UsageError(f"network is a {type(network).__name__}, not a mindspore.nn.Cell.")
+        raise UsageError(f"invalid network: expected a mindspore.nn.Cell, got {type(network).__name__}.")
     optimizers = list(optimizer) if isinstance(optimizer, (list, tuple)) else [optimizer]
     for one in optimizers:
         check_optimizer(one)
@@ -151,10 +180,10 @@ def _paths(strategy: str | Path | Sequence[str | Path] | None) -> Path | list[Pa
 
 
 def scalers_of(network: Any) -> dict[str, Any]:
-    """Loss scalers that cells hold as plain attributes, by "<cell>.<attribute>"."""
+    """Return the loss scalers that cells hold as plain attributes, keyed by "<cell>.<attribute>"."""
     found = {}
-    for place, cell in network.cells_and_names():
+    for path, cell in network.cells_and_names():
         for attribute, value in vars(cell).items():
             if isinstance(value, amp.LossScaler):
-                found[f"{place}.{attribute}".lstrip(".")] = value
+                found[f"{path}.{attribute}".lstrip(".")] = value
     return found

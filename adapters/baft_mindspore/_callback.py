@@ -1,4 +1,4 @@
-"""`Model.train` with a snapshot at every step: a callback, and what resumes a run in the middle of an epoch."""
+"""Checkpoint `Model.train` with a callback that can resume in the middle of an epoch."""
 
 from __future__ import annotations
 
@@ -29,10 +29,15 @@ __all__ = ["BaftCallback"]
 
 
 class BaftCallback(Callback):  # type: ignore[misc]
-    """Give it to `Model.train(callbacks=[...])` or `Model.fit`.
+    """Checkpoints a `Model.train` or `Model.fit` run.
 
-    With `model=` a run resumes by itself: parameters, optimizer, seeds, epoch and position in the data. It is then
-    called behind all other callbacks; without, put it behind those that change parameters.
+    With `model=`, a restarted script resumes automatically: the parameters, optimizer, seeds, epoch and data position
+    are restored. The callback then also runs after all other callbacks. Without `model=`, it can only save, and it must
+    be listed after any callback that modifies parameters.
+
+    Example:
+        model = mindspore.Model(network, loss_fn, optimizer)
+        model.train(epochs, dataset, callbacks=[BaftCallback(job="pangu", model=model)])
     """
 
     def __init__(
@@ -53,19 +58,34 @@ class BaftCallback(Callback):  # type: ignore[misc]
         audit: int | None = None,
         settings: Settings | None = None,
     ) -> None:
-        """job: name of the run. model: the `Model` that trains; needed to go on from a checkpoint.
+        """Create the callback. It attaches to the daemon when training begins.
 
-        extra, stable, strategy, profile, strict, audit: as for `baft_mindspore.attach`.
-        fresh, takeover, reshard, keep: as for `resume()`.
-        finish: the job is done when `train` returns. False where `train` is called several times with this callback;
-            call `finish()` then when the last one has returned.
+        Args:
+            job: Name of the job. A restart with the same name resumes from the job's checkpoints.
+            model: The `Model` whose `train()` or `fit()` gets this callback. It is required for resuming.
+            extra: Other state to save, by name. See `attach`.
+            stable: Patterns for frozen parameters, which are then copied in the background. See `attach`.
+            strategy: Strategy files, if the compiled network does not expose its sharding. See `attach`.
+            profile: Profiler output from an earlier run, used to estimate idle time. See `attach`.
+            fresh: Start from step 0 even if the job has checkpoints.
+            takeover: Fence a previous run of the job that is still alive, instead of waiting for it.
+            reshard: Accept a checkpoint saved with a different world size or layout, and reshard it.
+            keep: Hyperparameters ("lr", "momentum") for which a value changed in the script replaces the saved one.
+            finish: If True, the job finishes when `train()` returns. Pass False to use this callback in several
+                `train()` calls, and call `finish()` after the last one.
+            strict: If True, snapshot errors are raised instead of only logged. None uses the setting.
+            audit: Compare every byte of every N-th snapshot with the live tensors. None uses the setting.
+            settings: Settings to use instead of those from the environment and baftd.toml.
 
-        Raises UsageError where `model` is none.
+        Raises:
+            UsageError: `model` is not a `mindspore.train.Model`, or `keep` has an unknown name.
         """
         super().__init__()
         self.job = job
         self.ckpt: Checkpointer | None = None
-        """What it drives: counters, steps, save()."""
+        """The `Checkpointer` of the current run, with `counters`, `steps` and `save()`. None before and after the
+        run.
+        """
         self._extra = dict(extra or {})
         self._attach: dict[str, Any] = {
             "stable": stable, "strategy": strategy, "profile": profile, "strict": strict, "audit": audit,
@@ -83,9 +103,11 @@ class BaftCallback(Callback):  # type: ignore[misc]
         self._epoch_offset = 0
         """Batches of the call's first epoch that the script skipped with `set_init_step`."""
         self._seen = 0
-        """`cur_step_num` at the last boundary."""
+        """`cur_step_num` at the last step boundary."""
         self._unbegun: Callable[[], list[str]] | None = None
-        """Undoes what other callbacks do to parameters as a resumed run begins: the run began long ago."""
+        """Reverts the parameter changes that other callbacks make when training begins, which a resumed run must
+        skip.
+        """
         self._on_first_batch: Callable[[], None] | None = None
         self._network: Any = None
         self._log = get_logger("mindspore").bind(job=job)
@@ -93,10 +115,10 @@ class BaftCallback(Callback):  # type: ignore[misc]
         if model is not None:
             _watch(model, self)
 
-    # ------------------------------------------------------------ what Model calls
+    # ------------------------------------------------------------ hooks called by Model
 
     def on_train_begin(self, run_context: Any) -> None:
-        """Attach, where `model` has not told of the run before."""
+        """Attach to the daemon, unless the patched `model` has already done so."""
         params = run_context.original_args()
         if self._runs:
             if self._on_first_batch is None:
@@ -113,23 +135,23 @@ class BaftCallback(Callback):  # type: ignore[misc]
             return
         if self.ckpt.steps:
             raise UsageError(
-                f"job {self.job} goes on from step {self.ckpt.steps}, and a callback alone cannot bring Model.train "
-                "there.",
-                hint="Write BaftCallback(job=..., model=model).",
+                f"job {self.job} has a checkpoint at step {self.ckpt.steps}, but the callback cannot resume "
+                "Model.train without the model.",
+                hint="Use BaftCallback(job=..., model=model).",
             )
         self._epoch_offset = self.ckpt.data.pin_origin("init_step", int(params.train_dataset.get_init_step()))
         note = "checkpoints are saved, but a restart will fail until you write BaftCallback(job=..., model=model)"
         self._log.warning("no_model", note=note)
 
     def on_train_epoch_begin(self, run_context: Any) -> None:
-        """The first epoch of a resumed run may have begun long ago, too."""
+        """Revert other callbacks' epoch-begin changes if the run resumes in the middle of an epoch."""
         params = run_context.original_args()
         if self._unbegun is not None and not self._between_epochs(params):
             self._unbegin()
         self._unbegun = None
 
     def on_train_step_begin(self, run_context: Any) -> None:
-        """The step is launched."""
+        """Record that the step is being launched."""
         if self._on_first_batch is not None:
             self._on_first_batch()
             self._on_first_batch = None
@@ -137,18 +159,21 @@ class BaftCallback(Callback):  # type: ignore[misc]
             self.ckpt.launch()
 
     def on_train_step_end(self, run_context: Any) -> None:
-        """The boundary; of an epoch's last step behind what is done at the end of the epoch (evaluation, callbacks that
-        change the learning rate), so that a run that dies in between does not go on without it."""
+        """Mark a step boundary, except after the last step of an epoch.
+
+        That boundary is deferred until after the end-of-epoch work (evaluation, learning rate callbacks), so that a run
+        that dies in between does not resume without it.
+        """
         params = run_context.original_args()
         if not self._between_epochs(params):
             self._pass(params)
 
     def on_train_epoch_end(self, run_context: Any) -> None:
-        """The boundary of its last step."""
+        """Mark the step boundary of the epoch's last step."""
         self._pass(run_context.original_args())
 
     def _between_epochs(self, params: Any) -> bool:
-        # batch_num is the sink size that was asked for, also where nothing sinks (CPU).
+        # batch_num is the requested sink size, even where data sinking is unavailable (CPU).
         steps = 0 if self.ckpt is None else self.ckpt.epoch_steps
         return (self._epoch_offset + int(params.cur_step_num)) % (steps or int(params.batch_num)) == 0
 
@@ -159,7 +184,7 @@ class BaftCallback(Callback):  # type: ignore[misc]
         self._seen = now
 
     def on_train_end(self, run_context: Any) -> None:
-        """The run is over."""
+        """Finish the job, unless the callback was created with `finish=False`."""
         if self._finishes:
             self.finish()
 
@@ -168,15 +193,15 @@ class BaftCallback(Callback):  # type: ignore[misc]
         if kind is not None:
             self._end(*error)
 
-    # ------------------------------------------------------------ a run
+    # ------------------------------------------------------------ run lifecycle
 
     @property
     def counters(self) -> Counters:
-        """What has been copied, sealed, skipped and torn."""
+        """Return the snapshot counters: copied, sealed, skipped and torn. They stay available after the run."""
         return self._counters if self.ckpt is None else self.ckpt.counters
 
     def finish(self) -> None:
-        """The job is done: its last step is made durable, where there is a durable tier, and the slots are freed."""
+        """Finish the job: make its last step durable if a durable tier is configured, and free its slots."""
         self._end(None, None, None)
 
     def _end(self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None) -> None:
@@ -192,12 +217,12 @@ class BaftCallback(Callback):  # type: ignore[misc]
                 self._counters = ckpt.counters
 
     def begin_run(self, params: Any) -> None:
-        """A call of `train` begins; attaches and resumes in the first one. `params`: as callbacks see them."""
+        """Start a `train()` call. The first call attaches and resumes. `params` is MindSpore's callback parameters."""
         self._seen = int(params.cur_step_num)
         if self._over:
             raise UsageError(
-                f"job {self.job} was finished by the call of train() before this one.",
-                hint="Where train() is called several times, write BaftCallback(..., finish=False).",
+                f"job {self.job} was already finished by the previous call of train().",
+                hint="To call train() several times, use BaftCallback(..., finish=False).",
             )
         if self.ckpt is not None:
             return
@@ -214,7 +239,7 @@ class BaftCallback(Callback):  # type: ignore[misc]
             if ckpt.resume(keep=self._keep, **self._resume):
                 self._unbegun = ckpt.remember()
             if _seeds.fix_data_seed(ckpt.incarnation):
-                note = "data sets had no seed: they have one now, so that a resumed run can shuffle alike"
+                note = "the datasets had no seed, so one was set to let a resumed run reproduce the shuffle order"
                 self._log.info("data_seed", note=note)
         except BaseException:
             ckpt.close()
@@ -222,7 +247,7 @@ class BaftCallback(Callback):  # type: ignore[misc]
         self.ckpt = ckpt
 
     def nothing_left(self) -> None:
-        """All epochs of a call of `train` were trained by earlier starts."""
+        """Handle a `train()` call whose epochs were all trained by earlier runs."""
         step = 0 if self.ckpt is None else self.ckpt.steps
         note = "all epochs are trained"
         if self._finishes:
@@ -232,8 +257,11 @@ class BaftCallback(Callback):  # type: ignore[misc]
             self.finish()
 
     def say_sinks(self, steps: int) -> None:
-        """One launch runs so many steps, and callbacks are called once for it."""
-        note = f"a snapshot is taken every {steps} steps at the most; train(sink_size=1) makes each step one"
+        """Warn that data sinking runs `steps` steps per launch, and calls the callbacks only once for them."""
+        note = (
+            f"with data sinking, a snapshot is taken at most every {steps} steps; use train(sink_size=1) to allow "
+            "one per step"
+        )
         self._log.warning("sinks", sink_size=steps, note=note)
 
     def place(
@@ -277,51 +305,53 @@ class BaftCallback(Callback):  # type: ignore[misc]
 
 
 def _optimizers(given: Any, network: Any) -> list[Any]:
-    """The optimizer that `Model` was given, or those within a ready cell that trains a step."""
+    """Return the optimizer passed to `Model`, or else the optimizers inside a custom train-step cell."""
     if given is not None:
         return [given]
     found = [cell for _, cell in network.cells_and_names() if isinstance(cell, OPTIMIZERS)]
     if not found:
         raise UsageError(
-            f"{type(network).__name__} holds no mindspore.nn.Optimizer, so nobody knows when parameters change.",
-            hint="Give Model(optimizer=...) one, or use baft_mindspore.attach() in a loop of your own.",
+            f"{type(network).__name__} holds no mindspore.nn.Optimizer, so parameter updates cannot be detected.",
+            hint="Pass one to Model(optimizer=...), or use baft_mindspore.attach() in a custom training loop.",
         )
     return found
 
 
 def _watch(model: Any, callback: BaftCallback) -> None:
-    """Have `callback` told before `model` makes the iterator of a run's data, which then stands where it stands."""
+    """Patch `model` to call `callback` before it creates the data iterator, whose position cannot be set later."""
     for name in ("_train_process", "_train_dataset_sink_process"):
         process = getattr(model, name, None)
         if process is None:
-            raise UsageError(f"model is a {type(model).__name__}, not a mindspore.train.Model.")
+            raise UsageError(f"invalid model: expected a mindspore.train.Model, got {type(model).__name__}.")
         setattr(model, name, _placed(model, process, callback, sinks=name == "_train_dataset_sink_process"))
 
 
 def _placed(model: Any, process: Callable[..., None], callback: BaftCallback, *, sinks: bool) -> Callable[..., None]:
-    """`process` of `model`, beginning where the job stands."""
+    """Wrap one of `model`'s training methods so that it starts at the job's saved position."""
 
-    def placed(epoch: int, train_dataset: Any, list_callback: Any = None, cb_params: Any = None, *rest: Any) -> None:
+    def resuming_process(
+        epoch: int, train_dataset: Any, list_callback: Any = None, cb_params: Any = None, *rest: Any
+    ) -> None:
         if callback not in cb_params.list_callback:
             process(epoch, train_dataset, list_callback, cb_params, *rest)
             return
-        at = 1 if sinks else 0  # behind sink_size
-        more = [*rest, *([-1, 0] if sinks else [0])[len(rest) :]]
+        epoch_index = 1 if sinks else 0  # index of initial_epoch, which follows sink_size
+        args = [*rest, *([-1, 0] if sinks else [0])[len(rest) :]]
         if parallel_of(cb_params.train_network).mode in GRAPH_PARALLEL:
-            # How the network is cut, and with it the parameters, comes about when it is compiled.
-            model.build(train_dataset, sink_size=more[0] if sinks else -1, epoch=epoch, sink_mode=sinks)
+            # The network is sharded, and its parameters get their shapes, only when it is compiled.
+            model.build(train_dataset, sink_size=args[0] if sinks else -1, epoch=epoch, sink_mode=sinks)
         callback.begin_run(cb_params)
         order = list_callback._callbacks
         order.sort(key=lambda one: one is callback)
         steps = int(train_dataset.get_dataset_size())
-        if sinks and more[0] > 0:
-            steps = more[0]  # so many make an epoch then, whatever the data set has
+        if sinks and args[0] > 0:
+            steps = args[0]  # sink_size then defines the epoch length, regardless of the dataset's size
         if sinks and steps > 1:
             callback.say_sinks(steps)
-        more[at] = callback.place(epoch, cb_params, train_dataset, more[at], steps, sinks=sinks)
-        if more[at] < epoch:
-            process(epoch, train_dataset, list_callback, cb_params, *more)
+        args[epoch_index] = callback.place(epoch, cb_params, train_dataset, args[epoch_index], steps, sinks=sinks)
+        if args[epoch_index] < epoch:
+            process(epoch, train_dataset, list_callback, cb_params, *args)
         else:
             callback.nothing_left()
 
-    return placed
+    return resuming_process

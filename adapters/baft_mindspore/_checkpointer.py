@@ -1,4 +1,4 @@
-"""The object that a training loop of MindSpore holds."""
+"""The `Checkpointer` that `baft_mindspore.attach()` returns."""
 
 from __future__ import annotations
 
@@ -35,16 +35,32 @@ from baftd.pipeline.schedules import build
 __all__ = ["Checkpointer"]
 
 LOAD_TIMEOUT = 60.0
-"""Seconds that a device may take for one tensor."""
+"""Timeout in seconds for copying one tensor to the device."""
 FORMAT = 1
-"""Of the small state that this adapter writes."""
+"""Version of the auxiliary state that this adapter writes."""
 
 
 class Checkpointer(LoopCheckpointer):
-    """Made by `attach`; see `LoopCheckpointer` for what a loop calls.
+    """Saves and restores the state of a MindSpore training loop. Create it with `attach()`.
 
-    A snapshot is copied beside the next forward and backward pass only behind a gate: something in front of the update
-    that has been seen to fire in the step before. Else it is copied within `step()`, and that is said.
+    Call `resume()` once before the loop, and `step()` at the end of every training step. Snapshot errors are logged and
+    do not interrupt training, unless the job is `strict`.
+
+    A snapshot is copied concurrently with the next forward and backward pass only if there is a *gate*: a hook or graph
+    operation before the optimizer update that was seen to fire in the previous step. Otherwise it is copied inside
+    `step()`, and this is logged.
+
+    Use it as a context manager. A normal exit calls `finish()`, which makes the last step durable if a durable tier is
+    configured. After an exception the snapshots stay in memory for the restart.
+
+    `save()`, `fence()`, `paused()`, `finish()` and `close()` are inherited from `baft_client.loop.LoopCheckpointer`.
+
+    Example:
+        with baft_mindspore.attach(network, optimizer, job="pangu") as ckpt:
+            for step in range(ckpt.resume(), steps):
+                loss, gradients = forward_backward(*get_batch(step))
+                optimizer(gradients)
+                ckpt.step()
     """
 
     def __init__(
@@ -60,10 +76,20 @@ class Checkpointer(LoopCheckpointer):
         hooks: bool,
         launches: bool = True,
     ) -> None:
-        """`strategy`: how MindSpore cuts the parameters, encoded. `copier`: of the device that they lie on; None: they
-        lie in host memory. `alike`: parameters that mean the same on every rank though their bytes differ (moving
-        averages of data-parallel ranks). `hooks`: the optimizers' hooks fire (PYNATIVE mode).
-        `launches`: the next step begins when `step()` returns; else `launch()` says when."""
+        """Install the update hooks. Users call `attach()` instead.
+
+        Args:
+            session: The attached session.
+            parameters: The registered state of this rank.
+            optimizers: The optimizers, or cells that wrap them.
+            extra: The values of `attach(extra=)` that are saved by value.
+            strategy: MindSpore's encoded sharding of the parameters.
+            copier: The copier for the parameters' device, or None if they are in host memory.
+            alike: Parameters that are interchangeable across ranks although their bytes differ, such as the moving
+                averages of data-parallel ranks.
+            hooks: True if optimizer hooks fire (PYNATIVE mode).
+            launches: If True, the next step starts when `step()` returns. Otherwise it starts at `launch()`.
+        """
         self._hooks: OptimizerUpdates = OptimizerUpdates(
             optimizers, self._before_update, hooks=hooks, device=copier is not None
         )
@@ -83,18 +109,19 @@ class Checkpointer(LoopCheckpointer):
         self._launches = launches
         self._thread = get_ident()
         self._looked = False
-        """At this very boundary: a look at every parameter takes 0.6 us."""
+        """True if the addresses were already read at this step boundary. Reading them takes 0.6 us per parameter."""
         self._seen: list[tuple[int, ...]] = []
         """Identities of the stable sources when the step was launched."""
         self._count = 1
         self.data = DataPosition(self._log)
         self.callbacks = CountingCallbacks()
-        """Counters of MindSpore's own callbacks. Saved at each boundary and restored by `resume()`."""
+        """Counters of MindSpore's own callbacks. Saved with each snapshot and restored by `resume()`."""
         for name, nbytes in self._parameters.large_volatile:
             self._log.warning(
                 "large_buffer", name=name, bytes=nbytes,
-                note="no optimizer updates it, so it is copied at the boundary, while training waits; stable=[pattern] "
-                "moves it beside the next step if it does not change between two updates",
+                note="no optimizer updates this parameter, so training blocks while it is copied at each snapshot. "
+"If it does not change between optimizer updates, pass stable=[pattern] to copy it in the "
+"background",
             )  # fmt: skip
 
     @property
@@ -103,7 +130,7 @@ class Checkpointer(LoopCheckpointer):
 
     @property
     def epoch_steps(self) -> int:
-        """Batches per epoch; 0 if unknown."""
+        """Return the number of batches per epoch, or 0 if it is unknown."""
         return self.data.epoch_steps
 
     @epoch_steps.setter
@@ -112,7 +139,7 @@ class Checkpointer(LoopCheckpointer):
 
     @property
     def data_random(self) -> dict[str, Any]:
-        """Python's and NumPy's random state when the first batch was read."""
+        """Return Python's and NumPy's RNG state from when the first batch was read."""
         return self.data.initial_rng
 
     @data_random.setter
@@ -128,9 +155,28 @@ class Checkpointer(LoopCheckpointer):
         timeout: float | None = None,
         keep: str | Iterable[str] = (),
     ) -> int:
-        """Load the newest checkpoint and return its step. See `LoopCheckpointer.resume`.
+        """Load the newest checkpoint that all ranks can restore. Call it once on every rank, before the loop.
 
-        `keep` names hyperparameters ("lr", "momentum") for which a value changed in the script replaces the saved one.
+        Args:
+            fresh: Start from step 0 even if the job has checkpoints or the daemon is not running yet.
+            takeover: Fence a previous run of the job that is still alive, instead of waiting for it.
+            reshard: Accept a checkpoint saved with a different world size or layout, and reshard it. `not_carried` then
+                lists the per-rank state that was not restored. It has no effect if the layout is unchanged. Pass the
+                same value on all ranks.
+            timeout: Seconds to wait for the daemon. None uses the `connect_timeout` setting.
+            keep: Hyperparameters ("lr", "momentum") for which a value changed in the script replaces the saved one.
+
+        Returns:
+            The number of completed steps, which is the index of the next step to run. A new job returns 0.
+
+        Raises:
+            UsageError: `resume()` was already called, or `keep` has an unknown name.
+            NothingRestorable: The job has run before, but none of its checkpoints can be restored.
+            ModelMismatch: The checkpoint does not match the attached network and optimizers.
+            VerificationFailed: The checkpoint is corrupt or has an unsupported format.
+            RankError: The daemon has a different world size for the job, or another process with this rank.
+            Unreachable: The daemon cannot be reached.
+            TryAgain: A temporary failure, such as a previous run of the job that is still training.
         """
         if self._step is None:
             settle()
@@ -144,8 +190,17 @@ class Checkpointer(LoopCheckpointer):
 
     @contextmanager
     def window(self, kind: EventKind = EventKind.WAIT_RECV) -> Iterator[None]:
-        """The loop waits within (for another stage, for data), so the snapshot under way may be copied. Use it around
-        every such wait, at every step. `kind` is for reports."""
+        """Mark a block in which the loop is idle, so that the pending snapshot can be copied during it.
+
+        Use it around every wait for another stage or for data, in every step.
+
+        Args:
+            kind: What the loop waits for. It is used in reports.
+
+        Example:
+            with ckpt.window(EventKind.WAIT_RECV):
+                activations = receive_from_previous_stage()
+        """
         windows = self._session.windows
         windows.register("loop")
         began = windows.enter(kind)
@@ -156,8 +211,16 @@ class Checkpointer(LoopCheckpointer):
 
     @contextmanager
     def operation(self, kind: EventKind, stage: int, micro: int) -> Iterator[None]:
-        """The loop runs a forward or backward pass of one micro-batch within. For `baftd show --bubbles`, `baftd trace`
-        and the daemon, which learns from it what copying costs; nothing waits for it."""
+        """Mark a block that runs the forward or backward pass of one micro-batch. This never blocks.
+
+        The timing appears in `baftd show --bubbles` and `baftd trace`, and the daemon uses it to estimate the cost of
+        copying.
+
+        Args:
+            kind: The operation, such as `EventKind.FORWARD` or `EventKind.BACKWARD`.
+            stage: Index of the pipeline stage.
+            micro: Index of the micro-batch.
+        """
         began = time.monotonic_ns()
         try:
             yield
@@ -165,13 +228,20 @@ class Checkpointer(LoopCheckpointer):
             self._session.recorder.add(kind, stage, micro, began, time.monotonic_ns())
 
     def pipeline(self, stage: int, stages: int, micro: int, schedule: str = "1F1B") -> None:
-        """Say that this rank is one stage of a pipeline that the loop runs by itself, with `micro` micro-batches in a
-        step. Call it before the first step. `schedule`: "1F1B", "GPipe", or another name that `baftd plan` knows.
+        """Register this rank as one stage of a pipeline that the loop implements itself. Call before the first step.
 
-        Raises UsageError for what is no pipeline."""
+        Args:
+            stage: This rank's stage, counted from 0.
+            stages: Total number of stages.
+            micro: Number of micro-batches per step.
+            schedule: "1F1B", "GPipe", or another schedule name that `baftd plan` accepts.
+
+        Raises:
+            UsageError: The arguments do not describe a valid pipeline.
+        """
         build(schedule, stages, micro, 1)
         if not 0 <= stage < stages:
-            raise UsageError(f"stage {stage} is none of a pipeline of {stages} stages: they are counted from 0.")
+            raise UsageError(f"invalid pipeline stage: expected 0 <= stage < {stages}, got {stage}.")
         self._session.stages = (stage,)
         self._session.schedule = ScheduleSaid(
             name=schedule, ranks=stages, place=stage, stages=stages, own=[stage], micro=micro
@@ -190,38 +260,56 @@ class Checkpointer(LoopCheckpointer):
         yield from self.data.batches(dataset, epochs, prefetch)
 
     def launch(self) -> None:
-        """The next step begins now. Raises nothing."""
+        """Mark the start of the next step. Needed only with `attach(launches=False)`. Never raises."""
         if self._since_resume:
-            # Where time has passed since the boundary, they are read again.
+            # Read the identities again if other code may have run since the step boundary.
             self._seen = self._parameters.known() if self._launches else self._parameters.identities()
             if self._hooks.uncounted:
                 self._session.clock_windows.distrust("an optimizer does not count its updates")
             self._session.clock_windows.step_begin()
 
     def gate(self, optimizer: int = 0) -> Callable[[], None]:
-        """What a gate in front of the updates of that optimizer calls: in whatever thread, raising nothing."""
+        """Return the callback for a gate before the updates of the optimizer with this index.
+
+        The callback may run on any thread and never raises.
+        """
         return lambda: self._hooks.begins(optimizer)
 
     def remember(self) -> Callable[[], list[str]]:
-        """Remember as they are now: volatile parameters (learning rates, counters, moving averages), `extra`, and what
-        callbacks count. The function that is returned gives them these values back, and returns the names of parameters
-        that had others."""
+        """Capture the volatile parameters, `extra` and the callback counters, so that changes to them can be undone.
+
+        Volatile parameters include learning rates, counters and moving averages.
+
+        Returns:
+            A function that restores the captured values and returns the names of the parameters that had changed.
+        """
         settle()
-        give_back, extra, counted = self._parameters.remember(self._put), self._extra.state(), self.callbacks.state()
+        restore_parameters, extra, callback_state = (
+            self._parameters.remember(self._put),
+            self._extra.state(),
+            self.callbacks.state(),
+        )
 
         def undo() -> list[str]:
             settle()
             self._extra.load(extra)
-            self.callbacks.load(counted)
-            return give_back()
+            self.callbacks.load(callback_state)
+            return restore_parameters()
 
         return undo
 
-    # ------------------------------------------------------------ boundary and fence
+    # ------------------------------------------------------------ step boundary and staging barrier
 
     def step(self, count: int = 1) -> None:
-        """The boundary: the step is complete, and no part of the next one has begun. `count`: of several steps, where
-        one launch runs them all (data sinking)."""
+        """Mark a step boundary: the step is complete, and no part of the next one has started.
+
+        Args:
+            count: Number of steps completed. It is greater than 1 if one launch runs several steps (data sinking).
+
+        Raises:
+            UsageError: `resume()` was not called.
+            BaftError: A snapshot failed and the job is `strict`.
+        """
         self._count = count
         super().step()
 
@@ -235,7 +323,7 @@ class Checkpointer(LoopCheckpointer):
         step += self._count - 1
         self._hooks.learn(self._updates_at_boundary)
         if self._hooks.twice:
-            self._session.clock_windows.distrust("an optimizer began two updates in one step")
+            self._session.clock_windows.distrust("an optimizer started two updates in one step")
         super()._pass(step)
         if self._launches:
             self.launch()
@@ -250,7 +338,7 @@ class Checkpointer(LoopCheckpointer):
         self._looked = False
         updates = self._hooks.updates
         if self._hooks.counting and updates == self._updates_at_boundary:
-            # Nothing was updated (an overflow; save() right after step()): that no gate fired says nothing.
+            # No update ran (an overflow, or save() right after step()), so a gate that did not fire is not a failure.
             self._session.clock_windows.called_off()
         return self._session.fence(updates)
 
@@ -280,7 +368,7 @@ class Checkpointer(LoopCheckpointer):
             )
 
     def _identities(self) -> Iterable[tuple[int, ...]]:
-        # Within a launch MindSpore would wait for that launch. Nobody can give parameters other memory there.
+        # Reading addresses from inside a launch would deadlock on that launch. Parameters cannot be reallocated there.
         return self._parameters.identities() if get_ident() == self._thread else self._seen
 
     def _marks_now(self) -> object:
@@ -314,55 +402,56 @@ class Checkpointer(LoopCheckpointer):
     def _load(self, resumed: Resumed) -> None:
         shards, image = resumed.shards, resumed.image
         if shards is not None and shards.world == self.world:
-            mine = shards.image(self.rank)
-            sources, ignored = self._select(_known(mine.small), mine.entries)
-            saved = {name: entry for name, entry in mine.entries.items() if name not in ignored}
+            own_shard = shards.image(self.rank)
+            sources, ignored = self._select(_known(own_shard.small), own_shard.entries)
+            saved = {name: entry for name, entry in own_shard.entries.items() if name not in ignored}
             if {name: source.entry for name, source in sources.items()} == saved:
-                image = mine
+                image = own_shard
         if image is not None:
-            small = _known(image.small)
-            sources, ignored = self._select(small, image.entries)
+            aux_state = _known(image.small)
+            sources, ignored = self._select(aux_state, image.entries)
             saved = {name: entry for name, entry in image.entries.items() if name not in ignored}
             check_same({name: source.entry for name, source in sources.items()}, saved, image.step)
             load_same(image, sources, self._put, partly=True)
-            self._report_unloaded(small, sources, ignored)
-            self._load_small(small, resumed.step)
+            self._report_unloaded(aux_state, sources, ignored)
+            self._load_small(aux_state, resumed.step)
             return
         assert shards is not None
         self._load_shards(shards)
 
     def _load_shards(self, shards: SavedShards) -> None:
-        """What other ranks saved, or these in another layout, cut for this rank."""
-        smalls = smalls_of(shards)
-        first = _known(smalls[0])
-        alike = set(str(first.get("alike", "")).split("\n"))
+        """Load from the shards of all saved ranks, resharding them for this rank."""
+        aux_states = smalls_of(shards)
+        first = _known(aux_states[0])
+        interchangeable = set(str(first.get("alike", "")).split("\n"))
         saved = {name: entry for rank in range(shards.world) for name, entry in shards.entries(rank).items()}
         selected, ignored = self._select(first, saved)
         sources = list(selected.values())
-        load_parts(shards, [one for one in sources if one.entry.name not in alike], self.rank, self._put)
-        one_rank = shards.image(self.rank % shards.world)
+        load_parts(shards, [one for one in sources if one.entry.name not in interchangeable], self.rank, self._put)
+        source_shard = shards.image(self.rank % shards.world)
         for source in sources:
             name, nbytes = source.entry.name, source.entry.nbytes
-            if name in alike:
-                self._put(source.address, nbytes, partial(copy_tensor, one_rank, name, nbytes))
+            if name in interchangeable:
+                self._put(source.address, nbytes, partial(copy_tensor, source_shard, name, nbytes))
         self._report_unloaded(first, selected, ignored)
-        carried, dropped = split_small({rank: _flat(small) for rank, small in smalls.items()})
-        small: dict[str, Any] = {"imported": first.get("imported", False), "extra": {}}
+        carried, dropped = split_small({rank: _flat(aux_state) for rank, aux_state in aux_states.items()})
+        aux_state: dict[str, Any] = {"imported": first.get("imported", False), "extra": {}}
         for name, value in carried.items():
             if name.startswith("extra."):
-                small["extra"][name.removeprefix("extra.")] = value
+                aux_state["extra"][name.removeprefix("extra.")] = value
             else:
-                small[name] = value
+                aux_state[name] = value
         if shards.world != self.world:
-            small.pop("epoch_and_batch", None)  # an epoch had a different number of batches
+            aux_state.pop("epoch_and_batch", None)  # an epoch had a different number of batches
         bookkeeping = ("strategy", "alike", "optional", "hyperparameters")
         self._not_carried = tuple(name for name in dropped if name not in bookkeeping)
         if self._not_carried:
             self._log.warning(
                 "not_carried", step=shards.step, names=",".join(self._not_carried),
-                note=f"saved by {shards.world} ranks, loaded by {self.world}: each had its own, and begins anew",
+                note=f"not restored when resharding from {shards.world} to {self.world} ranks: the value differs "
+"between the ranks that saved it",
             )  # fmt: skip
-        self._load_small(small, shards.step, partly=True)
+        self._load_small(aux_state, shards.step, partly=True)
 
     def _select(self, small: Mapping[str, Any], saved: Mapping[str, TensorEntry]) -> tuple[dict[str, Source], set[str]]:
         """Return the sources that must be loaded, by stored name, and the saved names that may be left unused."""
@@ -403,7 +492,7 @@ class Checkpointer(LoopCheckpointer):
 
 
 def _through(copier: StreamCopier) -> Put:
-    """Bytes are read and verified in host memory, and go on to the device: one tensor at a time."""
+    """Return a writer that reads and verifies each tensor in host memory, and then copies it to the device."""
 
     def put(address: int, nbytes: int, read: Callable[[int], None]) -> None:
         host = np.empty(nbytes, np.uint8)
@@ -414,16 +503,16 @@ def _through(copier: StreamCopier) -> Put:
 
 
 def _flat(small: Mapping[str, Any]) -> dict[str, object]:
-    """The small state with each of the user's own objects as an item of its own."""
+    """Return the auxiliary state with each value of `extra` as a top-level item."""
     rest = {name: value for name, value in small.items() if name != "extra"}
     return rest | {f"extra.{name}": value for name, value in small.get("extra", {}).items()}
 
 
 def _known(small: Any) -> dict[str, Any]:
-    """Small state that this adapter can read."""
+    """Return the auxiliary state. Raise ModelMismatch or FormatError if this adapter cannot read it."""
     if not isinstance(small, dict) or small.get("framework") != "mindspore":
         raise ModelMismatch("the checkpoint was not saved by a MindSpore program.", hint="Use another job name.")
     if small.get("format") != FORMAT:
-        known = small.get("format")
-        raise FormatError(f"the small state of the checkpoint has format {known!r}, this adapter reads {FORMAT}.")
+        actual = small.get("format")
+        raise FormatError(f"unsupported auxiliary state in the checkpoint: expected format {FORMAT}, got {actual!r}.")
     return small

@@ -1,4 +1,4 @@
-"""What MindSpore's own callbacks count: the best value so far, and epochs without a better one."""
+"""Save and restore the counters of MindSpore's own callbacks, such as the best metric and epochs since it."""
 
 from __future__ import annotations
 
@@ -12,25 +12,25 @@ from mindspore.train import EarlyStopping, ReduceLROnPlateau
 __all__ = ["CountingCallbacks"]
 
 COUNTED = ("best", "wait", "cooldown_counter", "stopped_epoch")
-"""Attributes of `EarlyStopping` and `ReduceLROnPlateau` that are numbers and change from epoch to epoch."""
+"""Numeric attributes of `EarlyStopping` and `ReduceLROnPlateau` that change between epochs."""
 
 
 class CountingCallbacks:
-    """Those among the callbacks of a run."""
+    """The counters of a run's `EarlyStopping` and `ReduceLROnPlateau` callbacks."""
 
     def __init__(self, callbacks: Iterable[Any] = ()) -> None:
         found = [one for one in callbacks if isinstance(one, (EarlyStopping, ReduceLROnPlateau))]
         self._callbacks = {f"{type(one).__name__}.{number}": one for number, one in enumerate(found)}
 
     def state(self) -> dict[str, object]:
-        """All their counts, as plain data."""
+        """Return the counters as plain data."""
         return {
             name: {key: _plain(getattr(callback, key)) for key in COUNTED if hasattr(callback, key)}
             for name, callback in self._callbacks.items()
         }
 
     def load(self, saved: Mapping[str, Any]) -> None:
-        """Give them their counts back. Callbacks may have been added or left out since."""
+        """Restore the counters. Callbacks that were added or removed since the checkpoint are skipped."""
         for name in self._callbacks.keys() & saved.keys():
             for key, value in saved[name].items():
                 setattr(self._callbacks[name], key, value)

@@ -49,7 +49,7 @@ class DataPosition:
         }
 
     def load(self, small: Mapping[str, Any], step: int) -> None:
-        """Load the position from a checkpoint's small state. Without a saved position, each step was one batch."""
+        """Load the position from a checkpoint's auxiliary state. Without a saved position, each step was one batch."""
         saved = small.get("data", {})
         origin = {"init_step": 0, "initial_epoch": 0} if small.get("imported") else {"init_step": 0}
         self.trained = int(saved.get("trained", step))

@@ -1,21 +1,22 @@
-"""Tensors on a device: copied by address into locked slot memory, on a stream of their own.
+"""Copy device tensors by address into page-locked slot memory, on a dedicated stream.
 
-At the boundary the copy stream waits for the stream that the framework computes on: the state is complete there.
-Without windows it then copies everything beside the next step; with windows (`gated`) each `anchor` lets a share travel
-in the gap behind what was launched last. `rest` at the fence enqueues what is left and has the next update wait for the
-last copy. What is volatile, and the canary's samples, are copied on the computing stream itself, before anything can
-change them. How gaps share the bytes is said in `baft_client.adapter.device_budget`.
+At the step boundary, the copy stream waits for the compute stream, so that it sees the complete state. Without copy
+windows, it then copies everything concurrently with the next step. With copy windows (`gated`), each `anchor` enqueues
+a share of the bytes for the gap after the last launched kernel. At the staging barrier, `rest` enqueues the remainder
+and makes the next update wait for the last copy. Volatile tensors and the samples for the mutation check are copied on
+the compute stream, before anything can modify them. `baft_client.adapter.device_budget` describes how bytes are divided
+among the gaps.
 
-Two things may be missing, and cost time, never bytes:
+Two features may be unavailable, which costs time but not correctness:
 
-- A handle of the computing stream. The host then waits instead of the device: at the boundary until all is computed, at
-  the fence until all is copied.
-- Locked slot memory. A copy into other memory holds the calling thread until it is done, so all of it is copied at the
-  fence, and `flush` watches the deadline between blocks.
+- Without a handle to the compute stream, the host waits instead of the device: for the computation at the step
+  boundary, and for the copies at the staging barrier.
+- Without page-locked slot memory, copies block the calling thread. Everything is then copied at the staging barrier,
+  and `flush` checks the deadline between blocks.
 
-A refusal of the device ends a snapshot, never the training: what the session calls raises `Degraded`, which it counts
-as a skip; what hooks call raises nothing. While nobody knows whether the device still writes to a slot, no other
-snapshot begins, so that none is ever sealed that a late copy could reach.
+A device error aborts the snapshot, never the training. Methods that the session calls raise `Degraded`, which counts as
+a skipped snapshot; methods that hooks call never raise. While the device might still be writing to a slot, no new
+snapshot starts, so a late copy can never corrupt a sealed one.
 """
 
 from __future__ import annotations
@@ -35,21 +36,21 @@ from baftd.telemetry import get_logger
 __all__ = ["StreamCopier"]
 
 SAMPLED = 16
-"""Elements of each tensor that the canary takes."""
+"""Number of elements per tensor sampled for the mutation check."""
 POLL = 0.0002
-"""Seconds between two looks at an event, where the host must wait."""
+"""Seconds between event queries when the host has to wait."""
 PATIENCE = 60.0
-"""Seconds that the device may take for what was enqueued when a copy is given up."""
+"""Seconds to wait for enqueued copies of volatile tensors, or for those of a canceled snapshot."""
 BLOCK = 64
-"""Pieces that are copied between two looks at the clock, where a copy holds the calling thread."""
+"""Number of pieces copied between deadline checks when copies block the calling thread."""
 MOST_GAPS = 1024
-"""Gaps whose length has not been read yet: older ones are forgotten."""
+"""Maximum number of gaps whose timing has not been read yet. Older ones are dropped."""
 INSIDE, OUTSIDE, LATE = range(3)
-"""How bytes were copied: in windows, outside of them, at the fence."""
+"""Indices of the byte counters: copied in windows, outside windows, and at the staging barrier."""
 
 
 class _Sample(NamedTuple):
-    """Evenly spaced elements of a tensor: `rows` of `width` bytes, `pitch` apart; `offset`: where they are kept."""
+    """Evenly spaced elements of a tensor: `rows` of `width` bytes, `pitch` apart, at `offset` in the sample buffer."""
 
     name: str
     address: int
@@ -60,7 +61,7 @@ class _Sample(NamedTuple):
 
 
 class StreamCopier:
-    """What a session calls `DeviceCopier`, for one device. `Source.address` is the tensor's address on it."""
+    """Implements `DeviceCopier` for one device. `Source.address` is the tensor's device address."""
 
     def __init__(
         self,
@@ -71,9 +72,17 @@ class StreamCopier:
         clock: Callable[[], float] = time.monotonic,
         pause: Callable[[float], None] = time.sleep,
     ) -> None:
-        """`piece`: see `baft_client.adapter.device_budget`; `clock` gives monotonic seconds, `pause` lets some of them pass."""
+        """Create a copier.
+
+        Args:
+            runtime: The device's runtime library.
+            computing: The framework's compute stream.
+            piece: Bytes per copy call; see `baft_client.adapter.device_budget`.
+            clock: Returns monotonic time in seconds.
+            pause: Sleeps for a number of seconds.
+        """
         self.lost = ""
-        """Why nobody knows whether the device still writes to a slot; empty while it is known."""
+        """Why the device might still be writing to a slot, or "" if its state is known."""
         self._runtime = runtime
         self._computing = computing
         self._piece = piece
@@ -81,82 +90,88 @@ class StreamCopier:
         self._pause = pause
         self._registered: list[int] = []
         self._locked = False
-        """All slot memory is registered."""
+        """True if all slot memory is page-locked."""
         self._stream = 0
         self._spare: list[int] = []
-        """Events that stand for nothing any more."""
+        """Events that can be reused."""
         self._memory = self._room = 0
-        """Of the samples: address, and bytes of each half (before and after)."""
+        """Address of the sample buffer, and the size in bytes of each half (before and after the copy)."""
         self._stable: list[tuple[Source, int]] = []
         self._remainder = Remainder((), piece)
         self._samples: list[_Sample] = []
         self._marks: dict[int, int] = {}
-        """Streams with copies that may not be done, and the event after them; 0: none was recorded yet."""
+        """Maps each stream with possibly unfinished copies to the event after them, or 0 if none was recorded yet."""
         self._copied = [0, 0, 0]
         self._at_fence = True
         self._open: list[tuple[int, int, int]] = []
-        """Gaps that have begun: number, event, computing stream."""
+        """(ordinal, start event, compute stream) of the gaps that have started."""
         self._passed: deque[tuple[int, int, int]] = deque()
-        """Gaps whose length is to be read: number and two events."""
+        """(ordinal, start event, end event) of the gaps whose duration has not been read."""
         self._gaps = Gaps()
         self._windows = self._timed = True
-        """The device has refused neither copies in windows nor the length of gaps."""
+        """Whether copy windows and gap timing are enabled. A device error disables each of them."""
         self._said: set[str] = set()
         self._log = get_logger("mindspore")
 
     # ------------------------------------------------------------ slots
 
     def slots(self, ranges: Sequence[tuple[int, int]]) -> None:
-        """Register the memory of mapped slots, and give back all that belonged to those before. Raises nothing."""
+        """Page-lock the mapped slots, and release the resources of the previous ones. Never raises."""
         self.cancel()
-        if self.lost:  # memory that the device may still write to stays locked
+        if self.lost:  # keep memory locked while the device might still write to it
             return
         try:
             with self._runtime.current():
                 self._release()
-                refused = [address for address, nbytes in ranges if not self._register(address, nbytes)]
-                self._locked = not refused
+                failed = [address for address, nbytes in ranges if not self._register(address, nbytes)]
+                self._locked = not failed
         except Degraded as error:
             self._locked = False
-            self._say("no_device", error, "no snapshot of what lies on the device")
+            self._say("no_device", error, "device tensors cannot be snapshotted")
 
     def _register(self, address: int, nbytes: int) -> bool:
         try:
             self._runtime.register_host(address, nbytes)
         except Degraded as error:
-            self._say("not_registered", error, "what lies on the device is copied at the fence and holds the training")
+            self._say(
+                "not_registered",
+                error,
+                "device tensors are copied just before the optimizer update, which blocks training",
+            )
             return False
         self._registered.append(address)
         return True
 
     def _release(self) -> None:
-        """Give back what the runtime holds for us, as far as it lets us."""
+        """Release all runtime resources. Failures are logged and skipped."""
         runtime = self._runtime
-        for _, begins, ends in self._passed:
-            self._spare += begins, ends
+        for _, start_event, end_event in self._passed:
+            self._spare += start_event, end_event
         self._passed.clear()
-        held: list[tuple[Callable[[int], None], int]] = []
-        held += ((runtime.unregister_host, address) for address in self._registered)
-        held += ((runtime.destroy_event, event) for event in self._spare)
+        resources: list[tuple[Callable[[int], None], int]] = []
+        resources += ((runtime.unregister_host, address) for address in self._registered)
+        resources += ((runtime.destroy_event, event) for event in self._spare)
         if self._stream:
-            held.append((runtime.destroy_stream, self._stream))
+            resources.append((runtime.destroy_stream, self._stream))
         if self._memory:
-            held.append((runtime.free_host, self._memory))
+            resources.append((runtime.free_host, self._memory))
         self._registered, self._spare = [], []
         self._stream = self._memory = self._room = 0
-        for give_back, handle in held:
+        for release, handle in resources:
             try:
-                give_back(handle)
+                release(handle)
             except Degraded as error:
-                self._say("not_released", error, "it is held until this process ends")
+                self._say("not_released", error, "the resource stays allocated until this process exits")
 
-    # ------------------------------------------------------------ from boundary to fence
+    # ------------------------------------------------------------ from step boundary to staging barrier
 
     def start(self, jobs: Sequence[tuple[Source, int]], *, gated: bool = False) -> None:
-        """Enqueue the copy of every source to its address. `gated`: of volatile ones only; windows take the others.
+        """Enqueue the copy of each source to its address.
+
+        If `gated`, enqueue only the volatile sources and leave the stable ones to the copy windows.
 
         Raises:
-            Degraded: the device refuses, or it has not said yet that a former copy is over.
+            Degraded: A device call failed, or an earlier copy is not known to have finished.
         """
         self.cancel()
         if self.lost:
@@ -164,31 +179,33 @@ class StreamCopier:
         self._copied = [0, 0, 0]
         with self._runtime.current():
             self._read_gaps()
-            computing = self._computing.stream()
-            if not computing:
+            compute_stream = self._computing.stream()
+            if not compute_stream:
                 self._computing.synchronise()
             if not self._stream:
                 self._stream = self._runtime.create_stream()
             stable = [job for job in jobs if job[0].entry.kind == "stable"]
             self._place_samples(source for source, _ in stable)
-            on = computing or self._stream
+            stream = compute_stream or self._stream
             for source, address in jobs:
                 if source.entry.kind == "volatile":
-                    self._copy(address, source.address, source.entry.nbytes, on)
-            self._sample(0, on)
-            complete = self._mark(on)
-            if computing:
+                    self._copy(address, source.address, source.entry.nbytes, stream)
+            self._sample(0, stream)
+            complete = self._mark(stream)
+            if compute_stream:
                 self._runtime.wait(self._stream, complete)
             elif not self._await([complete], self._clock() + PATIENCE):
-                raise Degraded(f"The device has not copied what may change next within {PATIENCE:.0f} s.")
+                raise Degraded(f"The device did not finish copying the volatile tensors within {PATIENCE:.0f} s.")
             self._stable, self._remainder = stable, Remainder([job[0].entry.nbytes for job in stable], self._piece)
             self._at_fence = False
             if self._locked and not gated:
                 self._enqueue(None, OUTSIDE)
 
     def anchor(self, ordinal: int, budget: int) -> None:
-        """A gap follows what was launched last: let its share travel once that is done. Waits for no copy, raises
-        nothing: what the device refuses is said once, and left to the fence."""
+        """Enqueue this gap's share of the bytes after the last launched kernel. Never blocks on a copy or raises.
+
+        A device error is logged once and defers the copy to the staging barrier.
+        """
         if self._at_fence or not (self._locked and self._windows):
             return
         try:
@@ -198,39 +215,43 @@ class StreamCopier:
             self._refuse(error)
 
     def _anchor(self, ordinal: int, budget: int) -> None:
-        computing, begins = self._computing.stream(), 0
-        if computing:
-            begins = self._event(computing)
-            self._open.append((ordinal, begins, computing))
+        compute_stream, start_event = self._computing.stream(), 0
+        if compute_stream:
+            start_event = self._event(compute_stream)
+            self._open.append((ordinal, start_event, compute_stream))
             share = self._gaps.share(ordinal, self._remainder.left, self._piece)
             budget = budget if share is None else share
         if self._remainder.left and budget > 0:
-            if begins:
-                self._runtime.wait(self._stream, begins)
+            if start_event:
+                self._runtime.wait(self._stream, start_event)
             self._enqueue(budget, INSIDE)
 
     def passed(self, ordinal: int) -> None:
-        """What was waited for in that gap has been launched: the gap ends behind it. Raises nothing."""
+        """Record the end of a gap, after the awaited operation has been launched. Never raises."""
         ended = [gap for gap in self._open if gap[0] == ordinal]
         if not (ended and self._timed and self._windows):
             return
         try:
             with self._runtime.current():
-                self._computing.stream()  # for what it does first: launch what was called
+                self._computing.stream()  # called for its side effect of launching pending operations
                 for gap in ended:
-                    _, begins, computing = gap
-                    self._passed.append((ordinal, begins, self._event(computing)))
+                    _, start_event, compute_stream = gap
+                    self._passed.append((ordinal, start_event, self._event(compute_stream)))
                     self._open.remove(gap)
         except Degraded as error:
             self._refuse(error)
 
     def _refuse(self, error: Degraded) -> None:
         self._windows = False
-        self._say("no_windows", error, "tensors on the device are copied at the fence")
+        self._say(
+            "no_windows", error, "copy windows are disabled: device tensors are copied just before the optimizer update"
+        )
 
     def rest(self) -> None:
-        """The fence: enqueue what no window took, and order later work of the device behind the copies. Where there is
-        no handle of the computing stream, or no locked memory, only `flush` does that. Raises Degraded."""
+        """Run the staging barrier: enqueue the remaining bytes and order later device work after the copies.
+
+        Without a compute stream handle or page-locked memory, only `flush` provides this ordering. Raises Degraded.
+        """
         if self._at_fence:
             return
         self._at_fence = True
@@ -242,11 +263,11 @@ class StreamCopier:
         self._enqueue(None, LATE)
         self._sample(self._room, self._stream)
         last = self._mark(self._stream)
-        if computing := self._computing.stream():
-            self._runtime.wait(computing, last)
+        if compute_stream := self._computing.stream():
+            self._runtime.wait(compute_stream, last)
 
     def flush(self, deadline: float) -> bool:
-        """`rest`, and wait for the last byte; False after `deadline` seconds. Raises Degraded."""
+        """Run the staging barrier and wait for the copies. Return False after `deadline` seconds. Raises Degraded."""
         until = self._clock() + deadline
         self.rest()
         with self._runtime.current():
@@ -263,12 +284,12 @@ class StreamCopier:
         return True
 
     def copied(self) -> tuple[int, int, int]:
-        """Bytes of stable tensors since `start`: enqueued in windows, outside of them, and at the fence."""
+        """Return the stable bytes enqueued since `start`: in windows, outside windows, and at the staging barrier."""
         inside, outside, late = self._copied
         return inside, outside, late
 
     def check(self) -> str | None:
-        """Name of a tensor whose sampled elements changed between `start` and `flush`."""
+        """Return the name of a tensor whose sampled elements changed between `start` and `flush`, or None."""
         if not self._samples:
             return None
         before, after = (ctypes.string_at(self._memory + half, self._room) for half in (0, self._room))
@@ -279,20 +300,21 @@ class StreamCopier:
         return None
 
     def cancel(self) -> None:
-        """Wait until nothing writes to a slot any more: a copy that was enqueued cannot be taken back. Raises nothing.
+        """Wait until nothing writes to the slot, since an enqueued copy cannot be canceled. Never raises.
 
-        Where the device does not say within a minute that it is over, no other snapshot begins in this process."""
+        If the device does not confirm this within COPY_TIMEOUT, this process takes no further snapshots.
+        """
         if self._marks and not self.lost:
             try:
                 with self._runtime.current():
                     running = [stream for stream, event in self._marks.items() if not self._over(stream, event)]
-                over = not running
-                why = f"the device has not finished its copies within {PATIENCE:.0f} s"
+                finished = not running
+                reason = f"the device did not finish its copies within {PATIENCE:.0f} s"
             except Degraded as error:
-                over, why = False, error.message
-            if not over:
-                self.lost = f"It is not known whether the device still writes to a slot: {why}"
-                self._log.error("copies_lost", why=why, note="this process takes no snapshots any more")
+                finished, reason = False, error.message
+            if not finished:
+                self.lost = f"The device may still be writing to a slot: {reason}"
+                self._log.error("copies_lost", why=reason, note="this process takes no further snapshots")
         self._forget()
 
     def _over(self, stream: int, event: int) -> bool:
@@ -300,37 +322,37 @@ class StreamCopier:
             try:
                 return self._await([event], self._clock() + PATIENCE)
             except Degraded as error:
-                self._say("event_failed", error, "waiting for its whole stream")
+                self._say("event_failed", error, "synchronizing the whole stream instead")
         return self._runtime.synchronise(stream, PATIENCE)
 
     # ------------------------------------------------------------ restore
 
     def load(self, ranges: Iterable[tuple[int, int, int]], deadline: float) -> None:
-        """Write saved bytes into tensors on the device, in place.
+        """Write saved bytes into device tensors, in place.
 
         Args:
-            ranges: (address on the device, address in host memory, bytes) of each.
-            deadline: seconds that it may take.
+            ranges: (device address, host address, size in bytes) of each tensor.
+            deadline: Timeout in seconds.
 
         Raises:
-            Degraded: the device refuses, or needs longer. The tensors then hold a part of what was saved.
+            Degraded: A device call failed or timed out. The tensors may then be partly loaded.
         """
-        self._computing.synchronise()  # nothing reads or writes them meanwhile
+        self._computing.synchronise()  # no kernel may use the tensors during the load
         with self._runtime.current():
             stream = self._runtime.create_stream()
             try:
                 for device, host, nbytes in ranges:
                     self._runtime.copy_to_device(device, host, nbytes, stream)
-            finally:  # the memory at `host` belongs to the caller again when this returns
-                if over := self._runtime.synchronise(stream, deadline):
+            finally:  # the caller may reuse the host memory once this returns
+                if finished := self._runtime.synchronise(stream, deadline):
                     self._runtime.destroy_stream(stream)
-            if not over:
-                raise Degraded(f"The device has not taken the saved tensors within {deadline:.3g} s.")
+            if not finished:
+                raise Degraded(f"Copying the saved tensors to the device did not finish within {deadline:.3g} s.")
 
-    # ------------------------------------------------------------ within
+    # ------------------------------------------------------------ internals
 
     def _forget(self) -> None:
-        """There is no copy in progress, nothing to compare, and no gap open."""
+        """Clear the state of the current snapshot: pending copies, samples and open gaps."""
         self._spare += (event for event in self._marks.values() if event)
         self._spare += (begins for _, begins, _ in self._open)
         self._marks.clear()
@@ -343,7 +365,7 @@ class StreamCopier:
         self._runtime.copy_to_host(host, device, nbytes, stream)
 
     def _enqueue(self, budget: int | None, how: int) -> None:
-        """Enqueue up to `budget` bytes (None: all) of what is left, and count those that were, whatever happens."""
+        """Enqueue up to `budget` of the remaining bytes (all if None). Count the enqueued bytes even after an error."""
         before = self._remainder.left
         try:
             for index, begin, end in self._remainder.take(budget):
@@ -359,9 +381,9 @@ class StreamCopier:
         for source in sources:
             width = source.itemsize
             elements = source.entry.nbytes // width
-            apart = max(1, elements // SAMPLED)
-            rows = min(SAMPLED, -(-elements // apart))
-            samples.append(_Sample(source.entry.name, source.address, width, apart * width, rows, end))
+            stride = max(1, elements // SAMPLED)
+            rows = min(SAMPLED, -(-elements // stride))
+            samples.append(_Sample(source.entry.name, source.address, width, stride * width, rows, end))
             end += width * rows
         if end > self._room:
             if self._memory:
@@ -374,11 +396,13 @@ class StreamCopier:
     def _sample(self, half: int, stream: int) -> None:
         self._unmark(stream)
         for sample in self._samples:
-            place = self._memory + half + sample.offset
-            self._runtime.copy_rows_to_host(place, sample.address, sample.width, sample.pitch, sample.rows, stream)
+            destination = self._memory + half + sample.offset
+            self._runtime.copy_rows_to_host(
+                destination, sample.address, sample.width, sample.pitch, sample.rows, stream
+            )
 
     def _event(self, stream: int) -> int:
-        """An event after all that is on the stream now."""
+        """Record and return an event after all work that is now on the stream."""
         event = self._spare.pop() if self._spare else self._runtime.create_event()
         try:
             self._runtime.record(event, stream)
@@ -388,7 +412,7 @@ class StreamCopier:
         return event
 
     def _unmark(self, stream: int) -> None:
-        """Copies follow on the stream that no event stands for."""
+        """Note that the stream is getting copies that no recorded event covers."""
         if event := self._marks.get(stream, 0):
             self._spare.append(event)
         self._marks[stream] = 0
@@ -400,7 +424,7 @@ class StreamCopier:
         return event
 
     def _await(self, events: Iterable[int], until: float) -> bool:
-        """Wait until all events have passed; False at `until`."""
+        """Wait until all events have completed. Return False if the clock reaches `until` first."""
         for event in events:
             while not self._runtime.passed(event):
                 if self._clock() > until:
@@ -409,25 +433,27 @@ class StreamCopier:
         return True
 
     def _read_gaps(self) -> None:
-        """Learn the length of the gaps that have gone by."""
-        seen = []
+        """Read the durations of the gaps that have completed."""
+        durations = []
         try:
             while self._passed and self._timed:
-                number, begins, ends = self._passed[0]
-                if not self._runtime.passed(ends):
+                number, start_event, end_event = self._passed[0]
+                if not self._runtime.passed(end_event):
                     break
-                seen.append((number, self._runtime.milliseconds(begins, ends)))
+                durations.append((number, self._runtime.milliseconds(start_event, end_event)))
                 self._passed.popleft()
-                self._spare += begins, ends
+                self._spare += start_event, end_event
         except Degraded as error:
             self._timed = False
-            self._say("gaps_unknown", error, "each takes what the copy plan says")
+            self._say(
+                "gaps_unknown", error, "gap durations cannot be measured, so each gap uses the copy plan's budget"
+            )
         while len(self._passed) > (MOST_GAPS if self._timed else 0):
             self._spare += self._passed.popleft()[1:]
-        self._gaps.learn(seen)
+        self._gaps.learn(durations)
 
     def _say(self, event: str, error: Degraded, note: str) -> None:
-        """A refusal of the device: once for each kind."""
+        """Log a device error once per event name."""
         if event not in self._said:
             self._said.add(event)
             self._log.warning(event, why=str(error), note=note)

@@ -1,4 +1,4 @@
-"""What the adapter needs of MindSpore beyond its public interface, in one place."""
+"""All uses of MindSpore internals that several modules of the adapter share."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ except ImportError:  # before 2.9
 __all__ = ["OPTIMIZERS", "SCHEDULERS", "in_compiled", "settle"]
 
 OPTIMIZERS = (nn.Optimizer, experimental.Optimizer)
-"""Those of `mindspore.nn`, and those of `mindspore.experimental.optim` and `mindspore.mint.optim`."""
+"""The optimizer base classes of `mindspore.nn`, `mindspore.experimental.optim` and `mindspore.mint.optim`."""
 SCHEDULERS = (lr_scheduler.LRScheduler, lr_scheduler.SequentialLR, lr_scheduler.ReduceLROnPlateau)
 
 
 def settle() -> None:
-    """Wait for what was launched: an update may still be under way when its call has returned."""
+    """Wait for all launched operations, since an update may still be running after its call returns."""
     _pynative_executor.sync()
     if _on_device():
         ms.runtime.synchronize()
@@ -32,7 +32,9 @@ def settle() -> None:
 
 @cache
 def _on_device() -> bool:
-    """It stays as it is once something was computed, and to ask MindSpore takes a quarter of a millisecond."""
+    """Return True unless the target is CPU. Cached: it is fixed once computation starts, and the query takes 0.25
+    ms.
+    """
     return bool(ms.get_context("device_target") != "CPU")
 
 
@@ -46,6 +48,9 @@ def _is_none(value: Any) -> bool:
 
 
 def in_compiled() -> Any:
-    """Whether this is being compiled. Write `if in_compiled():  # @jit.cond: True`, and MindSpore's compiler leaves
-    the other branch out. It hands functions to constant expressions as None: MindSpore itself knows by the same."""
+    """Return True while MindSpore is compiling the caller.
+
+    Write `if is_compiling():  # @jit.cond: True`, and the compiler omits the other branch. This works because the
+    compiler passes functions to constant expressions as None; MindSpore uses the same test.
+    """
     return _is_none(_function)

@@ -1,8 +1,9 @@
-"""A gate in front of the update, inside a compiled step.
+"""A gate operation that runs before the optimizer update inside a compiled step.
 
-In GRAPH mode a step is one launch: forward, backward and update. On the CPU an operation that calls back into Python
-can stand between the gradients and the optimizer; the launch goes on when it returns. It must be put in before the
-network is compiled: later it is ignored without a word, so nobody relies on it before it has been seen to fire.
+In GRAPH mode, forward, backward and update are one launch. On the CPU, an operation that calls back into Python can be
+placed between the gradients and the optimizer, and the launch continues when it returns. The gate must be inserted
+before the network is compiled. A later insertion is silently ignored, so a gate is trusted only after it has been seen
+to fire.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ __all__ = ["GatedOptimizer", "insert_gates", "remove_gates"]
 
 
 class GatedOptimizer(nn.Cell):  # type: ignore[misc]
-    """An optimizer, and in front of it an operation that calls `fire` once in each execution."""
+    """Wraps an optimizer with an operation that calls `fire` once before each update."""
 
     def __init__(self, optimizer: Any, fire: Callable[[], None]) -> None:
         super().__init__(auto_prefix=False)
@@ -31,12 +32,12 @@ class GatedOptimizer(nn.Cell):  # type: ignore[misc]
             return token
 
         self.gate = ops.Custom(fired, out_shape=lambda shape: shape, out_dtype=lambda dtype: dtype, func_type="pyfunc")
-        # Operations with side effects keep their order: without it the optimizer counts its step before the gate.
+        # Side-effect operations keep their order. Otherwise the optimizer increments its step count before the gate.
         self.gate.add_prim_attr("side_effect_mem", True)
         self.token = Tensor(np.ones(1, np.float32))
 
     def __getattr__(self, name: str) -> Any:
-        """Cells that train a step may read and call whatever their optimizer has."""
+        """Forward unknown attributes to the optimizer, since train-step cells may use any of them."""
         try:
             return super().__getattr__(name)
         except AttributeError:
@@ -79,7 +80,7 @@ def _after(value: Any, passed: Any) -> Any:
 
 
 def insert_gates(network: Any, optimizer: Any, fire: Callable[[], None]) -> int:
-    """Put a gate in front of `optimizer` wherever a cell of `network` calls it. Returns how many."""
+    """Insert a gate before `optimizer` in every cell of `network` that holds it. Return the number of gates."""
     gates = 0
     for _, cell in list(network.cells_and_names()):
         if isinstance(cell, GatedOptimizer):
@@ -89,13 +90,13 @@ def insert_gates(network: Any, optimizer: Any, fire: Callable[[], None]) -> int:
                 cell.insert_child_to_cell(name, GatedOptimizer(optimizer, fire))  # setattr() would rename parameters
                 gates += 1
             elif isinstance(child, GatedOptimizer) and child.optimizer is optimizer:
-                child.fire = fire  # of an earlier run: the network may be compiled with it
+                child.fire = fire  # reuse an earlier run's gate, which may already be compiled in
                 gates += 1
     return gates
 
 
 def remove_gates(network: Any) -> None:
-    """Silence all gates. They stay where they are: the compiled network has them."""
+    """Disable all gates. They stay in place, because they are part of the compiled network."""
     for _, cell in network.cells_and_names():
         if isinstance(cell, GatedOptimizer):
             cell.fire = None

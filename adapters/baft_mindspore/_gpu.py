@@ -1,8 +1,8 @@
-"""GPU: streams, events and copies of libcudart, for the backend of MindSpore that computes on CUDA.
+"""Streams, events and copies for MindSpore's CUDA backend, through libcudart.
 
-Signatures and constants are those of NVIDIA's "CUDA Runtime API" (memory, stream, event and error management) in its
-version 11, which MindSpore is linked with. `cudaErrorNotReady` is an answer, not an error. Every code that is not 0
-stays behind as the thread's last error, which MindSpore would take for one of its own kernels: it is read away at once.
+Signatures and constants follow version 11 of NVIDIA's "CUDA Runtime API" (memory, stream, event and error management),
+which MindSpore links against. `cudaErrorNotReady` is a status, not an error. Every nonzero code remains as the thread's
+last error, which MindSpore would attribute to one of its own kernels, so it is cleared immediately.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ __all__ = ["CudaRuntime"]
 HOST_TO_DEVICE, DEVICE_TO_HOST = 1, 2
 """cudaMemcpyKind."""
 NON_BLOCKING = 1
-"""cudaStreamNonBlocking: the stream does not wait for the default one."""
+"""cudaStreamNonBlocking: the stream does not synchronize with the default stream."""
 NOT_READY = 600
 """cudaErrorNotReady."""
 POLL = 0.0002
-"""Seconds between two looks at a stream."""
+"""Seconds between stream queries."""
 
 FUNCTIONS: dict[str, Sequence[type]] = {
     "cudaGetDevice": [c_void_p],
@@ -48,20 +48,20 @@ FUNCTIONS: dict[str, Sequence[type]] = {
 
 
 class CudaRuntime(Library):
-    """`DeviceRuntime` of one GPU."""
+    """Implements `DeviceRuntime` for one GPU."""
 
     device = "The GPU"
-    hint = "Put the directory of the CUDA 11 runtime that this MindSpore uses into LD_LIBRARY_PATH."
+    hint = "Add the directory of the CUDA 11 runtime that this MindSpore build uses to LD_LIBRARY_PATH."
 
     def __init__(self, device: int, *, libraries: Sequence[str] = ("libcudart.so.11.0", "libcudart.so")) -> None:
         """Load the runtime.
 
         Args:
-            device: number of the GPU, among those that this process sees.
-            libraries: names or paths; the first that is there is taken.
+            device: Index of the GPU among those visible to this process.
+            libraries: Names or paths of the runtime library. The first that loads is used.
 
         Raises:
-            Degraded: the library or a function is missing.
+            Degraded: The library or a function is missing.
         """
         super().__init__(libraries, FUNCTIONS, explain="cudaGetErrorString", text=[c_int])
         self._device = device
@@ -160,7 +160,7 @@ class CudaRuntime(Library):
         self.call("cudaFreeHost", address)
 
     def _ready(self, name: str, handle: int) -> bool:
-        """Ask whether something is done."""
+        """Call a query function, and return True if the stream or event has completed."""
         code = self.code(name, handle)
         if code == NOT_READY:
             self.code("cudaGetLastError")

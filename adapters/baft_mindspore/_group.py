@@ -1,4 +1,4 @@
-"""Who this process is in the job: rank, world and incarnation from MindSpore's own communication."""
+"""Determine the rank, world size and attempt ID from MindSpore's communication."""
 
 from __future__ import annotations
 
@@ -12,9 +12,10 @@ __all__ = ["identify"]
 
 
 def identify(rank: int | None = None, world: int | None = None) -> GroupIdentity:
-    """Ask the world group, and agree on 128 random bits drawn by its rank 0 (one small broadcast).
+    """Read the rank and world size, and broadcast a random 128-bit attempt ID from rank 0.
 
-    Every rank must call it. Without initialised communication only the arguments are passed on. Errors as `agree`.
+    Every rank must call this. Without initialized communication, it returns the arguments unchanged. It raises the same
+    errors as `agree`.
     """
     from mindspore.communication import GlobalComm, get_group_size, get_rank
 
@@ -26,6 +27,6 @@ def identify(rank: int | None = None, world: int | None = None) -> GroupIdentity
 def _share(own: bytes) -> bytes:
     from mindspore import Tensor, ops
 
-    # In int32, which every backend can send.
-    drawn: Any = ops.Broadcast(0)((Tensor(np.frombuffer(own, np.int32)),))
-    return bytes(drawn[0].asnumpy().astype(np.int32).tobytes())
+    # Use int32, which every backend supports.
+    received: Any = ops.Broadcast(0)((Tensor(np.frombuffer(own, np.int32)),))
+    return bytes(received[0].asnumpy().astype(np.int32).tobytes())

@@ -1,10 +1,10 @@
-"""Which part of which whole each parameter of this rank is, and who else may hold the same part.
+"""Determine which shard of a global tensor each parameter is, and whether other ranks replicate it.
 
-    data parallel           what the optimizer updates is whole and equal on every rank
-    (semi-)auto parallel    as MindSpore has cut it: `parameter_layout_dict`, or a strategy file
-    stand alone, hybrid     the rank's own: what a hand-written loop shares, MindSpore does not know
+- Data parallel: parameters that the optimizer updates are replicated on all ranks.
+- (Semi-)auto parallel: the sharding comes from `parameter_layout_dict` or a strategy file.
+- Stand-alone and hybrid: parameters are rank-local, because MindSpore does not know what a custom loop shares.
 
-What nobody speaks of belongs to its rank alone: names that agree make no replicas.
+Any other parameter is rank-local: equal names do not imply replicas.
 """
 
 from __future__ import annotations
@@ -26,16 +26,16 @@ __all__ = ["Parts", "lives_here", "parts_of"]
 
 @dataclass(frozen=True)
 class Parts:
-    """What a rank holds."""
+    """The shards that one rank holds, and its position in the job."""
 
     held: Mapping[str, tuple[tuple[int, ...], Box]] = field(default_factory=dict)
-    """By parameter `global_shape` and `ranges` of its `TensorEntry`. Not there: it is the rank's own."""
+    """(`global_shape`, `ranges`) of each parameter's `TensorEntry`, by name. Missing parameters are rank-local."""
     cuts: Mapping[str, Cut] = field(default_factory=dict)
-    """The same in MindSpore's words, for the small state."""
+    """The same sharding in MindSpore's terms, for the auxiliary state."""
     stages: tuple[int, ...] = ()
-    """Pipeline stages of the rank as the session wants them; empty without a pipeline."""
+    """The rank's pipeline stages, for the session. Empty without a pipeline."""
     coordinates: Mapping[str, int] = field(default_factory=dict)
-    """Its place on each named axis."""
+    """The rank's coordinate on each named axis."""
 
 
 def parts_of(
@@ -50,18 +50,28 @@ def parts_of(
     groups: Path | None = None,
     redundancy: Mapping[str, Sequence[Sequence[int]]] | None = None,
 ) -> Parts:
-    """What this rank holds of the parameters of its job.
+    """Return this rank's shards of the job's parameters.
 
-    parameters: the shape of each that this rank holds, of a compiled network; also of those that are not saved.
-    updated: those that an optimizer updates (`Named.updated`). Others, such as moving averages, differ from rank to
-        rank in data-parallel jobs.
-    layouts: `parameter_layout_dict` of the compiled network; empty where MindSpore took it from its compile cache.
-    strategy: the strategy file of this rank, the merged one, or one for each stage or rank in their order; binary or
-        JSON. groups: the rank's group file. redundancy: what `get_parameter_redundancy` returns. All of them only count
-        in (semi-)auto parallel jobs, and are compared with one another.
+    `layouts`, `strategy`, `groups` and `redundancy` apply only to (semi-)auto parallel jobs, and are checked against
+    each other.
 
-    Raises FormatError for a file that is none, LayoutError for one of another network, another job or another rank,
-    UsageError for one that cannot be read, and for a number of files that is none of the above.
+    Args:
+        parameters: The local shape of each parameter of the compiled network, including unsaved ones.
+        rank: Rank of this process.
+        world: World size.
+        parallel: The job's parallel configuration.
+        updated: Parameters that an optimizer updates. In data-parallel jobs the others, such as moving averages, differ
+            between ranks.
+        layouts: The network's `parameter_layout_dict`. It is empty if the network came from the compile cache.
+        strategy: This rank's strategy file, the merged file, or one file per stage or rank in order. Files may be
+            binary or JSON.
+        groups: This rank's group file.
+        redundancy: The result of `get_parameter_redundancy`.
+
+    Raises:
+        FormatError: A file is malformed.
+        LayoutError: A file belongs to another network, job or rank.
+        UsageError: A file cannot be read, or the number of strategy files is invalid.
     """
     if world == 1:
         return Parts()
@@ -91,16 +101,22 @@ def parts_of(
 
 
 def lives_here(parameter: Any, parallel: Parallel, *, graph: bool) -> bool:
-    """Whether this rank holds a parameter. In a pipeline that MindSpore has cut, the network has those of all stages;
-    the others' were never made here, or are sent in each step (an embedding that is shared with another stage)."""
+    """Return True if this rank holds the parameter.
+
+    In a pipeline that MindSpore partitions, the network lists the parameters of all stages. Those of other stages are
+    never initialized here, or are received in each step (an embedding shared with another stage).
+    """
     if parameter.param_info.is_pipeline_shared_param:
         return False
     return not (graph and parallel.mode in GRAPH_PARALLEL) or bool(parameter.sliced and not parameter.has_init)
 
 
 def _data_parallel(parameters: Mapping[str, Sequence[int]], rank: int, world: int, equal: Collection[str]) -> Parts:
-    """Where the optimizer's work is shared (Lamb, AdamWeightDecay on Ascend), each rank has moments of its own part
-    alone and zeros for the rest, under the same names: nothing is equal for sure."""
+    """Return a layout in which the parameters named in `equal` are replicated.
+
+    With a parallel optimizer (Lamb, AdamWeightDecay on Ascend), each rank has only its own moments and zeros for the
+    rest, under the same names. The caller then passes no names, since nothing is certain to be equal.
+    """
     shapes = {name: tuple(shape) for name, shape in parameters.items() if name in equal}
     return Parts(
         held={name: (shape, whole(shape)) for name, shape in shapes.items()},
@@ -110,16 +126,16 @@ def _data_parallel(parameters: Mapping[str, Sequence[int]], rank: int, world: in
 
 
 def _own(strategy: Path | Sequence[Path] | None, rank: int, stage: int, world: int, stages: int) -> Path | None:
-    """The file that speaks of this rank."""
+    """Return the strategy file for this rank."""
     if strategy is None or isinstance(strategy, Path):
         return strategy
-    places = {1: 0, stages: stage, world: rank}
-    if len(strategy) not in places:
+    index_by_count = {1: 0, stages: stage, world: rank}
+    if len(strategy) not in index_by_count:
         raise UsageError(
             f"{len(strategy)} strategy files were given for a job of {world} ranks in {stages} pipeline stages.",
-            hint="Give the file of this rank, the merged one, or one for each stage or rank in their order.",
+            hint="Pass this rank's file, the merged file, or one file per stage or rank in order.",
         )
-    return strategy[places[len(strategy)]]
+    return strategy[index_by_count[len(strategy)]]
 
 
 def _read(path: Path | None) -> File | None:

@@ -1,4 +1,4 @@
-"""A device's runtime library, called through ctypes: what is missing or refused becomes one sentence."""
+"""Call a device's runtime library through ctypes, and convert missing functions and error codes to `Degraded`."""
 
 from __future__ import annotations
 
@@ -12,16 +12,16 @@ from baftd.errors import Degraded
 __all__ = ["Argument", "Library"]
 
 Argument: TypeAlias = object
-"""What ctypes takes for the declared type: a number, or `ctypes.byref` of a place for the answer."""
+"""A ctypes argument: a number, or `ctypes.byref` of an output variable."""
 
 
 class Library(ABC):
-    """Functions that return a code, 0 for success."""
+    """A C library whose functions return an error code, with 0 for success."""
 
     device: str
-    """What the library drives, as a sentence begins with it."""
+    """Name of the device, capitalized for the start of a message."""
     hint: str
-    """What to do where the library or a function is missing."""
+    """What to do if the library or a function is missing."""
 
     def __init__(
         self,
@@ -32,17 +32,17 @@ class Library(ABC):
         text: Sequence[type] = (),
         explain: str,
     ) -> None:
-        """Load the first library of `names` that is there.
+        """Load the first available library in `names`.
 
         Args:
-            names: file names, as the dynamic linker looks for them, or paths.
-            functions: ctypes types of the arguments of each function.
-            optional: functions that older versions lack; `call` raises for those.
-            explain: the one function that returns text, and
-            text: the types of its arguments.
+            names: File names for the dynamic linker, or paths.
+            functions: The ctypes argument types of each function.
+            optional: Functions that older versions lack. Calling a missing one raises Degraded.
+            text: The ctypes argument types of `explain`.
+            explain: The name of the function that returns an error message.
 
         Raises:
-            Degraded: no such library, or it lacks a function that is not optional.
+            Degraded: No library loads, or a required function is missing.
         """
         self._name, library = self._load(names)
         self._functions: dict[str, Callable[..., int]] = {}
@@ -54,7 +54,9 @@ class Library(ABC):
         missing = [name for name in functions if name not in self._functions and name not in optional]
         if self._text is None or missing:
             missing += [explain] * (self._text is None)
-            raise Degraded(f"{self._name} has no {', '.join(missing)}, so nothing can be copied.", hint=self.hint)
+            raise Degraded(
+                f"{self._name} has no {', '.join(missing)}, so device tensors cannot be copied.", hint=self.hint
+            )
         self._text.argtypes, self._text.restype = list(text), ctypes.c_char_p
 
     def _load(self, names: Sequence[str]) -> tuple[str, ctypes.CDLL]:
@@ -64,36 +66,38 @@ class Library(ABC):
                 return name.rpartition("/")[2], ctypes.CDLL(name)
             except OSError as error:
                 reasons.append(str(error))
-        raise Degraded(f"{names[0]} cannot be loaded, so nothing can be copied: {reasons[0]}.", hint=self.hint)
+        raise Degraded(
+            f"{names[0]} cannot be loaded, so device tensors cannot be copied: {reasons[0]}.", hint=self.hint
+        )
 
     @abstractmethod
     def explained(self, code: int) -> str:
-        """What the library says of the call that has just failed in this thread. Leaves nothing of it behind."""
+        """Return the message for the call that just failed on this thread, and clear the error state."""
 
     def text(self, *arguments: Argument) -> str:
-        """What the function says that returns text."""
+        """Call the library's error message function, and return one line of at most 300 characters."""
         assert self._text is not None
         return " ".join((self._text(*arguments) or b"").decode(errors="replace").split())[:300]
 
     def code(self, name: str, *arguments: Argument) -> int:
-        """Call a function; what it returns. Raises Degraded where this version lacks it."""
+        """Call a function and return its error code. Raise Degraded if this version of the library lacks it."""
         function = self._functions.get(name)
         if function is None:
             raise Degraded(f"{self._name} has no {name}.", hint=self.hint)
         return function(*arguments)
 
     def call(self, name: str, *arguments: Argument) -> None:
-        """Call a function. Raises Degraded where it fails."""
+        """Call a function. Raise Degraded if it fails."""
         if code := self.code(name, *arguments):
             raise self.refusal(name, code)
 
     def made(self, name: str, *arguments: Argument) -> int:
-        """The handle or address that a function gives back through its first argument. Raises Degraded."""
-        place = ctypes.c_void_p()
-        self.call(name, ctypes.byref(place), *arguments)
-        return place.value or 0
+        """Call a function, and return the handle or address that it stores in its first argument. Raises Degraded."""
+        handle = ctypes.c_void_p()
+        self.call(name, ctypes.byref(handle), *arguments)
+        return handle.value or 0
 
     def refusal(self, name: str, code: int) -> Degraded:
-        """The error for a code that the function has just returned."""
-        said = self.explained(code)
-        return Degraded(f"{self.device} refuses {name}: code {code}{': ' if said else ''}{said.rstrip('.')}.")
+        """Return the exception for an error code that the function `name` just returned."""
+        detail = self.explained(code)
+        return Degraded(f"{self.device} failed in {name}: code {code}{': ' if detail else ''}{detail.rstrip('.')}.")

@@ -36,7 +36,9 @@ def check_optimizer(optimizer: Any) -> None:
             "If it wraps optimizers, pass those in a list. If it updates the weights itself, pass optimizer=[], put "
             "its state in extra=, and call ckpt.fence() before each update and ckpt.step() after it."
         )
-    raise UsageError(f"optimizer is a {type(optimizer).__name__}, not a mindspore.nn.Optimizer.", hint=hint)
+    raise UsageError(
+        f"invalid optimizer: expected a mindspore.nn.Optimizer, got {type(optimizer).__name__}.", hint=hint
+    )
 
 
 def find_unsaved(network: Any, optimizers: Sequence[Any], saved: Collection[int]) -> Iterator[tuple[str, str]]:

@@ -1,4 +1,4 @@
-"""How a job is parallel, as MindSpore says it: in its auto-parallel context, or in an `AutoParallel` cell."""
+"""Read a job's parallel configuration from MindSpore's auto-parallel context or an `AutoParallel` cell."""
 
 from __future__ import annotations
 
@@ -9,34 +9,35 @@ from typing import Any
 __all__ = ["GRAPH_PARALLEL", "Parallel", "chunks_of", "parallel_of"]
 
 GRAPH_PARALLEL = ("semi_auto_parallel", "auto_parallel")
-"""Modes in which MindSpore cuts the network itself."""
+"""Modes in which MindSpore shards the network itself."""
 
 
 @dataclass(frozen=True)
 class Parallel:
-    """How a job is parallel, in MindSpore's words."""
+    """A job's parallel configuration, in MindSpore's terms."""
 
     mode: str = "stand_alone"
-    """Its `parallel_mode`."""
+    """The `parallel_mode`."""
     stages: int = 1
-    """`pipeline_stages`: ranks of a pipeline, whatever number of stages each of them has."""
+    """`pipeline_stages`: the number of ranks in a pipeline, regardless of how many stages each one holds."""
     scheduler: str = "1f1b"
     interleave: bool = False
-    """Whether `scheduler` counts, and a rank may have several stages."""
+    """True if `scheduler` applies and a rank may hold several stages."""
     micro: int = 0
-    """Micro-batches of a step; 0: the network does not say."""
+    """Micro-batches per step, or 0 if unknown."""
     pieces: int = 1
-    """Pieces of the sequence of each micro-batch (SeqPipe)."""
+    """Sequence splits per micro-batch (SeqPipe)."""
     chunks: int = 1
-    """Stages of a rank, where they are interleaved."""
+    """Stages per rank in an interleaved pipeline."""
     optimizer_shared: bool = False
-    """The work of the optimizer is shared among the ranks (`enable_parallel_optimizer`)."""
+    """True if the optimizer's work is sharded across ranks (`enable_parallel_optimizer`)."""
 
 
 def parallel_of(network: Any) -> Parallel:
-    """What holds for a network: the train network, or any cell that contains the `PipelineCell`.
+    """Return the configuration of the train network, or of any cell that contains the `PipelineCell`.
 
-    An `AutoParallel` cell counts before the context, which MindSpore sets by it only while it compiles."""
+    An `AutoParallel` cell takes precedence over the context, which reflects the cell only during compilation.
+    """
     import mindspore
 
     cells = [cell for _, cell in network.cells_and_names()]
@@ -57,10 +58,11 @@ def parallel_of(network: Any) -> Parallel:
 
 
 def chunks_of(numbers: Iterable[int]) -> int:
-    """Stages of a rank, from the `pipeline_stage` of the cells in the order of the network: 0 0 1 1 0 0 1 1 makes 2.
+    """Return the stages per rank, given each cell's `pipeline_stage` in network order: 0 0 1 1 0 0 1 1 gives 2.
 
-    What stands in another place than it runs (a head defined first) counts for its own rank alone, so the fewest are
-    right."""
+    A cell defined out of execution order (a head defined first) inflates only its own rank's count, so the minimum over
+    ranks is correct.
+    """
     runs: dict[int, int] = {}
     before = None
     for number in numbers:
@@ -83,8 +85,10 @@ def _of_auto_parallel(cell: Any) -> Parallel:
 
 
 def _with_network(found: Parallel, cells: Sequence[Any]) -> Parallel:
-    """The same with what only the network knows. `MicroBatchInterleaved` does not count: the pieces that it makes of a
-    micro-batch pass a stage together."""
+    """Add the values that only the network's cells provide.
+
+    `MicroBatchInterleaved` is ignored, because its pieces of a micro-batch pass through a stage together.
+    """
     if found.stages == 1:
         return found
     micro = next((cell.micro_size for cell in cells if isinstance(getattr(cell, "micro_size", None), int)), 0)

@@ -1,7 +1,7 @@
-"""All parameters of a training run, as sources that the session copies by pointer.
+"""Find all parameters of a training run, and expose them as sources that the session copies by pointer.
 
-MindSpore keeps everything in named parameters: weights, moments, step counters, loss scale. They are found on the
-network, on the optimizers, and on loss scalers, which are no cells.
+MindSpore keeps all state in named parameters: weights, moments, step counters and the loss scale. They belong to the
+network, the optimizers, and loss scalers, which are not cells.
 """
 
 from __future__ import annotations
@@ -30,33 +30,38 @@ LEFT_OUT = (
     "accu_grads.*", "fi_parameter*", "zeros_k_pe*", "zeros_k_nope*", "zeros_value_states*", "*_cache",
     "*_device_local_norm*", "*_device_local_loss*", "*max_logits_val*",
 )  # fmt: skip
-"""Patterns of names of parameters that hold nothing at a boundary where MindSpore cuts the network: accumulated
-gradients, caches of inference, norms and losses of one step. MindFormers leaves out the same ones. What an optimizer
-updates is never left out. In other jobs nothing is: gradients that a user's cell accumulates over several steps are
-state."""
+"""Name patterns of parameters that hold no state at a step boundary in (semi-)auto parallel jobs.
+
+These are accumulated gradients, inference caches, and per-step norms and losses; MindFormers excludes the same ones.
+Parameters that an optimizer updates are never excluded. Other jobs exclude nothing, because gradients that a user's
+cell accumulates over several steps are state.
+"""
 SMALL = 256
-"""Bytes up to which a parameter is copied at the boundary: counters, learning rates and powers of Adam's betas are
-written by the optimizer without waiting for gradients, so that a gate may come too late for them."""
+"""Parameters of at most this many bytes are copied at the step boundary.
+
+The optimizer writes counters, learning rates and Adam's beta powers without waiting for gradients, so a gate may fire
+too late for them.
+"""
 LARGE = 16 << 20
-"""Bytes of a volatile parameter that are worth a warning."""
+"""Size in bytes from which a volatile parameter causes a warning."""
 
 
 @dataclass(frozen=True)
 class Named:
-    """A parameter, and the name under which it is saved."""
+    """A parameter and its saved name."""
 
     name: str
     parameter: Any
     updated: bool
-    """An optimizer updates it, or it is the optimizer's own: constant between two updates."""
+    """True if only optimizer updates modify it: it is a trained weight or optimizer state."""
     weight: bool = True
-    """The network is not the same without it: neither state of an optimizer nor of the user's own objects."""
+    """True if it is part of the network, as opposed to optimizer state or a value of `extra`."""
     optional: bool = False
     """`get_parameters()` does not list it, so imported checkpoints and those of earlier versions lack it."""
 
     @property
     def passing(self) -> bool:
-        """By its name it holds nothing at a boundary."""
+        """Return True if its name indicates that it holds no state at a step boundary."""
         return not self.updated and _matches(self.name, LEFT_OUT)
 
 
@@ -66,11 +71,13 @@ def find_parameters(
     others: Mapping[str, Mapping[str, Any]] | None = None,
     names: Mapping[int, str] | None = None,
 ) -> list[Named]:
-    """Every parameter once, in a fixed order.
+    """Return every parameter once, in a deterministic order.
 
-    network: a cell, or None. others: parameters that no cell holds, by owner and name: they are saved as
-    "<owner>.<name>". Parameters of several optimizers that share a name get the optimizer's number before it.
-    names: names to keep, by id of the parameter.
+    Args:
+        network: A cell, or None.
+        optimizers: The optimizers. If their parameter names collide, the optimizer's index is prepended.
+        others: Parameters that belong to no cell, by owner and name. They are saved as "<owner>.<name>".
+        names: Names to keep, by `id` of the parameter.
     """
     found: dict[int, Named] = {}
     taken: set[str] = set()
@@ -99,7 +106,7 @@ def find_parameters(
 
 
 def _parameters_of(optimizer: Any) -> list[Any]:
-    """What an optimizer updates, and its own state. Those with `param_groups` keep their learning rates only there."""
+    """Return an optimizer's weights and state, including learning rates that are stored only in `param_groups`."""
     if not isinstance(optimizer, OPTIMIZERS):  # a wrapper may write its own parameters at any time
         return [parameter for inner in unwrap(optimizer) for parameter in _parameters_of(inner)]
     rates = [group["lr"] for group in getattr(optimizer, "param_groups", ()) if hasattr(group.get("lr"), "_data_ptr")]
@@ -107,10 +114,12 @@ def _parameters_of(optimizer: Any) -> list[Any]:
 
 
 def parameters_in(value: object, name: str) -> dict[str, Any]:
-    """Parameters by name, where `value` is a loss scaler (`amp.DynamicLossScaler`), a parameter, or a tuple, list or
-    dict of them; else empty. They are saved and restored in place, for whoever else holds them.
+    """Return the parameters in a loss scaler, a parameter, or a tuple, list or dict of parameters, by name.
 
-    Raises UsageError for a dict that holds other things, too: `name` says which.
+    Other values give an empty dict. The parameters are restored in place, so other references to them stay valid.
+
+    Raises:
+        UsageError: A dict mixes parameters with other values. The message includes `name`.
     """
     if isinstance(value, Parameter):
         return {value.name: value}
@@ -121,7 +130,7 @@ def parameters_in(value: object, name: str) -> dict[str, Any]:
     if type(value) is dict and any(isinstance(one, Parameter) for one in value.values()):
         if not all(isinstance(one, Parameter) for one in value.values()):
             raise UsageError(
-                f"extra[{name!r}] holds parameters and other data.", hint="Give parameters in a dict of their own."
+                f"extra[{name!r}] holds parameters and other data.", hint="Put the parameters in a separate dict."
             )
         return {str(key): one for key, one in value.items()}
     return {}
@@ -142,15 +151,21 @@ class Parameters:
         held: Mapping[str, tuple[tuple[int, ...], Box]] | None = None,
         device: bool = False,
     ) -> None:
-        """`stable`: patterns of parameters that no optimizer updates and that do not change between updates either.
-        `held`: shape of the whole, and this rank's ranges, by name; any other parameter belongs to this rank alone.
-        `device`: they do not lie in host memory.
+        """Create a source for each parameter.
 
-        Raises UnsupportedTensor for a parameter without data, UsageError for a pattern that matches nothing.
+        Args:
+            found: The parameters.
+            stable: Patterns for parameters that no optimizer updates and that do not change between updates.
+            shards: The global shape and this rank's ranges, by name. Other parameters are rank-local.
+            device: True if the parameters are in device memory.
+
+        Raises:
+            UnsupportedTensor: A parameter has no data.
+            UsageError: A pattern matches no parameter.
         """
         for pattern in stable:
             if not any(fnmatchcase(one.name, pattern) for one in found):
-                raise UsageError(f"stable names {pattern!r}, which is no parameter.")
+                raise UsageError(f"stable={pattern!r} matches no parameter.")
         self.named = list(found)
         self._device = device
         self._parameters = [one.parameter for one in found]
@@ -162,30 +177,30 @@ class Parameters:
         self.stored: dict[str, Source] = dict(
             zip(check_entries([source.entry for source in self.sources]), self.sources, strict=True)
         )
-        """By the name under which each is stored."""
+        """The sources by stored name."""
         self._stable = [index for index, source in enumerate(self.sources) if source.entry.kind == "stable"]
         self.addresses: list[int] = []
-        """Of all parameters, at the last `refresh`."""
+        """The addresses of all parameters at the last `refresh`."""
         self.stale = False
         """A parameter changed its shape or type, or lost its memory: the sources must be created again."""
 
     @property
     def large_volatile(self) -> list[tuple[str, int]]:
-        """Names and bytes of large parameters that are copied while training waits."""
+        """Return the name and size in bytes of large volatile parameters, whose copies stall training."""
         entries = (source.entry for source in self.sources)
         return [(entry.name, entry.nbytes) for entry in entries if entry.kind == "volatile" and entry.nbytes >= LARGE]
 
     def found_in(self, saved: Collection[str]) -> dict[str, Source]:
-        """Sources by stored name, for a checkpoint of another program: without state of optimizers that it lacks."""
+        """Return the sources to load from an imported checkpoint: all weights, and the other state that it has."""
         weights = {one.name for one in self.named if one.weight}
         return {name: source for name, source in self.stored.items() if name in saved or source.entry.name in weights}
 
     def marks(self) -> list[int]:
-        """Addresses of all parameters."""
+        """Return the current addresses of all parameters."""
         return [parameter._data_ptr() for parameter in self._parameters]
 
     def refresh(self) -> list[Source]:
-        """All sources, where they lie now."""
+        """Update the sources' addresses and return the sources."""
         addresses = self.marks()
         if addresses != self.addresses:
             before = self.addresses or [0] * len(addresses)
@@ -195,37 +210,38 @@ class Parameters:
                         self.stale = True
                         return self.sources
                     source.address, source.identity = new, (new,)
-                    # The view owns the memory, even when the parameter is given another; of a device it is a copy.
+                    # A NumPy view keeps the memory alive if the parameter is reallocated. On a device it would be a
+                    # copy.
                     source.keep = parameter if self._device else parameter.asnumpy()
             self.addresses = addresses
         return self.sources
 
     def known(self) -> list[tuple[int, ...]]:
-        """Identities of all stable sources at the last `refresh`."""
+        """Return the identities of all stable sources at the last `refresh`."""
         return [self.sources[index].identity for index in self._stable]
 
     def identities(self) -> list[tuple[int, ...]]:
-        """Of all stable sources, read again."""
+        """Return the current identities of all stable sources."""
         return [(self._parameters[index]._data_ptr(),) for index in self._stable]
 
     def remember(self, put: Put) -> Callable[[], list[str]]:
-        """See `Checkpointer.remember`. `put` brings bytes to a parameter."""
-        kept = [
+        """Capture the volatile parameters for `Checkpointer.remember`. `put` writes bytes to a parameter."""
+        captured = [
             (source, parameter, parameter.get_bytes())
             for source, parameter in zip(self.sources, self._parameters, strict=True)
             if source.entry.kind == "volatile"
         ]
 
-        def give_back() -> list[str]:
+        def restore() -> list[str]:
             self.refresh()
             names = []
-            for source, parameter, saved in kept:
+            for source, parameter, saved in captured:
                 if parameter.get_bytes() != saved:
                     put(source.address, len(saved), partial(_copy, saved))
                     names.append(source.entry.name)
             return names
 
-        return give_back
+        return restore
 
 
 def _describes(entry: TensorEntry, parameter: Any) -> bool:
@@ -238,12 +254,12 @@ def _source(one: Named, part: tuple[tuple[int, ...], Box] | None, *, constant: b
     shape, nbytes = tuple(int(size) for size in parameter.shape), int(parameter.nbytes)
     if nbytes and not parameter._data_ptr():
         raise UnsupportedTensor(
-            f"parameter {one.name!r} has no memory yet.", hint="Call model.build(...) or init_data() before."
+            f"parameter {one.name!r} has no memory yet.", hint="Call model.build(...) or init_data() first."
         )
-    whole, ranges = part if part is not None else (None, None)
+    global_shape, ranges = part if part is not None else (None, None)
     kind: Kind = "stable" if constant and nbytes > SMALL else "volatile"
     entry = TensorEntry(
-        one.name, tag_of(str(parameter.dtype)), shape, nbytes, kind, global_shape=whole, ranges=ranges
+        one.name, tag_of(str(parameter.dtype)), shape, nbytes, kind, global_shape=global_shape, ranges=ranges
     )  # fmt: skip
     return Source(entry, 0, None, int(parameter.itemsize), device=device and nbytes > 0)
 

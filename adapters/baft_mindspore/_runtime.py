@@ -1,7 +1,7 @@
-"""What copying needs of a device: streams, events and asynchronous copies by raw address.
+"""The device interface for snapshots: streams, events and asynchronous copies by raw address.
 
-`_ascend.py` and `_gpu.py` have it for the two kinds of device that MindSpore computes on, `_device.py` copies with it.
-Streams and events are the runtime's own handles, never 0.
+`_ascend.py` and `_gpu.py` implement it for MindSpore's two device types, and `_device.py` uses it. Streams and events
+are the runtime's own handles and are never 0.
 """
 
 from __future__ import annotations
@@ -13,70 +13,77 @@ __all__ = ["Computing", "DeviceRuntime"]
 
 
 class DeviceRuntime(Protocol):
-    """One device. Every method but `current` must be called within `current()`, and raises `Degraded` with what the
-    device says where it refuses."""
+    """The runtime of one device.
+
+    All other methods must be called inside `current()`. They raise `Degraded` with the runtime's message on failure.
+    """
 
     def current(self) -> AbstractContextManager[None]:
-        """The calling thread works with this device; afterwards with the one that it had before."""
+        """Make this device current for the calling thread, and restore the previous one on exit."""
 
     def create_stream(self) -> int:
-        """A stream that waits for no other by itself."""
+        """Create a stream that does not implicitly synchronize with any other."""
 
     def destroy_stream(self, stream: int) -> None:
-        """Nothing may run on it any more."""
+        """Destroy a stream. It must have no pending work."""
 
     def synchronise(self, stream: int, seconds: float) -> bool:
-        """Wait until everything on the stream is done; False after `seconds`."""
+        """Wait until all work on the stream is done. Return False if that takes more than `seconds`."""
 
     def create_event(self) -> int:
-        """An event that streams can wait for, and that knows its time. May be recorded again and again: what waits for
-        it waits for the newest record at the time of the call."""
+        """Create an event that streams can wait for and that records a timestamp.
+
+        It may be recorded repeatedly. A wait applies to the latest record at the time of the call.
+        """
 
     def destroy_event(self, event: int) -> None:
-        """No stream may wait for it any more."""
+        """Destroy an event. No stream may be waiting for it."""
 
     def record(self, event: int, stream: int) -> None:
-        """The event stands for all that is on the stream now."""
+        """Record the event after all work that is now on the stream."""
 
     def wait(self, stream: int, event: int) -> None:
-        """What comes on the stream from here on runs after the event. Returns at once."""
+        """Make later work on the stream wait for the event. This does not block the host."""
 
     def passed(self, event: int) -> bool:
-        """Whether all that the event stands for is done."""
+        """Return True if all work before the event's latest record is done."""
 
     def milliseconds(self, begins: int, ends: int) -> float:
-        """Time between two events that have passed."""
+        """Return the time in milliseconds between two completed events."""
 
     def copy_to_host(self, host: int, device: int, nbytes: int, stream: int) -> None:
-        """Enqueue a copy of `nbytes` from address `device` to address `host`. Returns at once where the memory at
-        `host` is registered or allocated here, else when the copy is done."""
+        """Enqueue a copy of `nbytes` from address `device` to address `host`.
+
+        It is asynchronous if the host memory was registered or allocated through this runtime, and blocks otherwise.
+        """
 
     def copy_rows_to_host(self, host: int, device: int, width: int, pitch: int, rows: int, stream: int) -> None:
-        """The same for `rows` pieces of `width` bytes that begin `pitch` bytes apart on the device; they lie side by
-        side at `host`."""
+        """Like `copy_to_host`, but gather `rows` pieces of `width` bytes, `pitch` bytes apart, into `host`."""
 
     def copy_to_device(self, device: int, host: int, nbytes: int, stream: int) -> None:
         """Enqueue a copy of `nbytes` from address `host` to address `device`."""
 
     def register_host(self, address: int, nbytes: int) -> None:
-        """Lock host memory, so that copies to and from it are asynchronous. `address` is that of a page."""
+        """Page-lock host memory, so that copies to and from it are asynchronous. `address` must be page-aligned."""
 
     def unregister_host(self, address: int) -> None:
-        """Undo it."""
+        """Undo `register_host`."""
 
     def allocate_host(self, nbytes: int) -> int:
-        """Host memory that is locked from the beginning."""
+        """Allocate page-locked host memory and return its address."""
 
     def free_host(self, address: int) -> None:
-        """Give it back."""
+        """Free memory from `allocate_host`."""
 
 
 class Computing(Protocol):
-    """What the framework computes on."""
+    """Access to the stream on which the framework computes."""
 
     def stream(self) -> int:
-        """Handle of the stream that operations go to, once all that were called so far have been launched on it.
-        0: the framework gives none, so `synchronise` is all there is. Raises Degraded."""
+        """Launch all pending operations and return the handle of their stream. Raises Degraded.
+
+        Return 0 if the framework exposes no handle, in which case only `synchronize` is available.
+        """
 
     def synchronise(self) -> None:
-        """Wait until the device has done everything that was called so far. Raises Degraded."""
+        """Wait until the device has finished all operations issued so far. Raises Degraded."""

@@ -1,19 +1,20 @@
-"""What the daemon is told of a pipeline that MindSpore runs in one piece, so that it knows when this rank is idle.
+"""Describe a compiled MindSpore pipeline to the daemon, so that it can predict when this rank is idle.
 
-In GRAPH mode a step is one launch, and nothing shows where in it the rank waits. That follows from the order of its
-operations, and the order from the scheduler that the job has chosen:
+In GRAPH mode a step is one launch, so the rank's waits cannot be observed. They follow from the order of operations,
+which depends on the job's scheduler:
 
-    interleaved  scheduler       model               differs in
+    interleaved  scheduler       modeled as          notes
     no           1f1b            1F1B
-    yes          1f1b            interleaved         where p does not divide m: UnevenInterleaved
-    yes          gpipe           GPipe, LoopedBFS    the order of backwards, which moves no gap
+    yes          1f1b            interleaved         UnevenInterleaved if p does not divide m
+    yes          gpipe           GPipe, LoopedBFS    the order of backwards differs, which moves no bubble
     yes          seqpipe         SeqPipe
     yes          seqvpp          SeqVPP
     yes          seqsmartvpp     SeqSmartVPP
-    yes          zero_bubble_v   DualPipeV           what overlaps on the device runs one after the other;
-                                                     with fewer than 2p micro-batches: ZBV, near to it
+    yes          zero_bubble_v   DualPipeV           overlapped operations are modeled as sequential;
+                                                     approximated by ZBV with fewer than 2p micro-batches
 
-The daemon stretches the model to the measured step. How much of a step is idle in truth, a profile tells.
+Here p is the number of pipeline ranks and m the number of micro-batches. The daemon scales the model to the measured
+step time. A profile supplies the actual idle fraction.
 """
 
 from __future__ import annotations
@@ -33,22 +34,23 @@ _SEQUENCES = {"seqpipe": "SeqPipe", "seqvpp": "SeqVPP", "seqsmartvpp": "SeqSmart
 
 
 def schedule_of(parallel: Parallel, rank: int, world: int, idle: float = 0.0) -> ScheduleSaid | None:
-    """The schedule of a rank; None where MindSpore runs no pipeline, or the number of micro-batches is not known.
+    """Return a rank's schedule, or None if there is no MindSpore pipeline or its micro-batch count is unknown.
 
-    idle: part of a step for which the rank waits for other stages (`idle_of_profile`); 0: not known.
-    Raises LayoutError where the ranks do not make equal stages."""
+    `idle` is the fraction of a step that the rank waits for other stages (see `profiled_idle_fraction`), or 0 if
+    unknown. Raises LayoutError if the ranks do not divide evenly into stages.
+    """
     ranks = parallel.stages
     if parallel.mode not in GRAPH_PARALLEL or ranks == 1 or not parallel.micro:
         return None
-    place = rank // devices_of_stage(world, ranks)
+    pipeline_rank = rank // devices_of_stage(world, ranks)
     name, chunks = _model(parallel)
-    held = v_shaped(ranks) if name in ("DualPipeV", "ZBV") else looped(ranks, chunks)
+    stage_ranks = v_shaped(ranks) if name in ("DualPipeV", "ZBV") else looped(ranks, chunks)
     return ScheduleSaid(
         name=name,
         ranks=ranks,
-        place=place,
-        stages=len(held),
-        own=[stage for stage, holder in enumerate(held) if holder == place],
+        place=pipeline_rank,
+        stages=len(stage_ranks),
+        own=[stage for stage, holder in enumerate(stage_ranks) if holder == pipeline_rank],
         micro=parallel.micro,
         pieces=parallel.pieces if name in _SEQUENCES.values() else 1,
         idle=idle,
@@ -56,11 +58,18 @@ def schedule_of(parallel: Parallel, rank: int, world: int, idle: float = 0.0) ->
 
 
 def idle_of_profile(path: Path, rank: int) -> float:
-    """Part of a step for which a rank waits for other stages, by what MindSpore's profiler wrote in an earlier run.
+    """Return the fraction of a step that a rank waits for other stages, from MindSpore profiler output.
 
-    path: a `step_trace_time.csv`, or the directory that was given to the profiler; there the newest profile of this
-        rank counts. 0: the profile shows no sends and receives.
-    Raises UsageError where there is none, or it cannot be read, FormatError for a damaged one."""
+    The result is 0 if the profile has no sends or receives.
+
+    Args:
+        path: A `step_trace_time.csv`, or the profiler's output directory, in which the rank's newest profile is used.
+        rank: The rank whose profile to find.
+
+    Raises:
+        UsageError: The profile is missing or cannot be read.
+        FormatError: The profile is malformed.
+    """
     if path.is_dir():
         found = [*path.glob(f"profiler_info_{rank}.json"), *path.glob(f"*/profiler_info_{rank}.json")]
         files = [one.parent / "ASCEND_PROFILER_OUTPUT" / "step_trace_time.csv" for one in found]
@@ -68,7 +77,7 @@ def idle_of_profile(path: Path, rank: int) -> float:
         if not files:
             raise UsageError(
                 f"{path} has no profile of rank {rank}.",
-                hint="Give the directory that the profiler wrote to, after it has analysed its data.",
+                hint="Pass the profiler's output directory, after the profiler has analyzed its data.",
             )
         path = max(files, key=lambda one: (one.stat().st_mtime_ns, one))
     try:
@@ -79,7 +88,7 @@ def idle_of_profile(path: Path, rank: int) -> float:
 
 
 def _model(parallel: Parallel) -> tuple[str, int]:
-    """Name of the model, and stages of a rank."""
+    """Return the name of the schedule that models the pipeline, and the number of stages per rank."""
     ranks, micro, chunks = parallel.stages, parallel.micro, parallel.chunks
     if not parallel.interleave:
         return "1F1B", 1

@@ -1,7 +1,7 @@
-"""Seeds and random states of a MindSpore program, as plain data.
+"""Capture and restore the seeds and RNG state of a MindSpore program as plain data.
 
-The order of a shuffled data set follows from the data sets' seed and the position. Random operations of the CPU keep a
-state inside their kernels that nobody can read: what they draw after a restart is not what they would have drawn.
+The order of a shuffled dataset follows from the dataset seed and the position. CPU random operations keep their state
+inside the kernels, where it cannot be read, so they draw different numbers after a restart.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ from baftd.errors import FormatError
 __all__ = ["DEFAULT_SEED", "Replay", "capture", "drawn_alike", "fix_data_seed", "rereads", "restore"]
 
 DEFAULT_SEED = 5489
-"""What the data sets' seed reads where nobody has set one: each iterator then draws its own."""
+"""The value of the dataset seed if none was set. Each iterator then draws its own seed."""
 
 
 def capture() -> dict[str, Any]:
-    """Python, NumPy, MindSpore's seed and default generator, and the data sets' seed."""
+    """Return the Python and NumPy RNG state, MindSpore's seed and default generator, and the dataset seed."""
     state = rng.capture()
     state["seed"] = ms.get_seed()
     state["generator"] = np.asarray(ms.get_rng_state().asnumpy()).tobytes()
@@ -34,16 +34,16 @@ def capture() -> dict[str, Any]:
 
 
 def restore(state: Mapping[str, Any]) -> None:
-    """Set everything to what `capture` saw. Raises FormatError."""
+    """Restore the result of `capture`. Raise FormatError if it is malformed."""
     try:
         rng.restore(state)
         if state["seed"] is not None:
-            ms.set_seed(int(state["seed"]))  # sets the others too, so it comes first
+            ms.set_seed(int(state["seed"]))  # this also reseeds the other RNGs, so restore them again
             rng.restore(state)
         ms.set_rng_state(ms.Tensor(np.frombuffer(state["generator"], np.uint8).copy()))
         dataset.config.set_seed(int(state["data_seed"]))
-    except (KeyError, TypeError, ValueError, RuntimeError) as problem:
-        raise FormatError(f"the saved state of the random number generators cannot be used: {problem}.") from problem
+    except (KeyError, TypeError, ValueError, RuntimeError) as error:
+        raise FormatError(f"cannot restore the saved RNG state: {error}.") from error
 
 
 def rereads() -> bool:
@@ -52,13 +52,15 @@ def rereads() -> bool:
 
 
 def drawn_alike(data: Any) -> bool:
-    """Whether random operations and Python's samplers in a data set's pipeline draw the same numbers where it begins in
-    the middle. MindSpore passes over what was read before, unless `set_fast_recovery(False)` has it all read again."""
+    """Return True if a dataset's random operations and Python samplers repeat their draws after a resume.
+
+    MindSpore skips the data that was already read, unless `set_fast_recovery(False)` makes it read everything again.
+    """
     return rereads() or not _computes(data)
 
 
 def _computes(data: Any) -> bool:
-    """Whether the pipeline runs functions on data, or has it ordered by one of the user's."""
+    """Return True if the data pipeline applies functions to the data or uses a Python sampler."""
     own = isinstance(data, MapDataset) or getattr(data, "per_batch_map", None) is not None
     if isinstance(data, dataset.GeneratorDataset):
         own = not isinstance(data, dataset.NumpySlicesDataset)
@@ -67,25 +69,29 @@ def _computes(data: Any) -> bool:
 
 
 class Replay:
-    """Data is read again from its beginning, with the random numbers of Python and NumPy that it was begun with.
+    """Rewinds the Python and NumPy RNGs to their initial state while a dataset is read again from its start.
 
-    Threads of the pipeline draw from them, or else the loop does: who, is seen when the first batch has come."""
+    Either the data pipeline's threads or the training loop draw from these RNGs. The first batch shows which: if
+    loading it drew nothing, the checkpoint's RNG state is put back.
+    """
 
     def __init__(self, begun: Mapping[str, Any]) -> None:
-        """`begun`: as `random_state.capture` gave it then."""
+        """Rewind the RNGs to `initial_state`, the result of `rng.capture()` when the data was first read."""
         self._now = rng.capture()
         rng.restore(begun)
         self._begun = state_tree.encode(rng.capture())
 
     def arrived(self) -> None:
-        """The first batch has come."""
+        """Restore the checkpoint's RNG state if loading the first batch drew no random numbers."""
         if state_tree.encode(rng.capture()) == self._begun:
             rng.restore(self._now)
 
 
 def fix_data_seed(incarnation: str) -> bool:
-    """Give the data sets a seed where they have none, the same on all ranks, so that a resumed run can shuffle as this
-    one does. Returns whether there was none."""
+    """Set the dataset seed from the attempt ID if it is unset, so that a resumed run can reproduce the shuffle.
+
+    All ranks get the same seed. Return True if the seed was unset.
+    """
     if int(dataset.config.get_seed()) != DEFAULT_SEED:
         return False
     dataset.config.set_seed(int(incarnation[:7], 16))

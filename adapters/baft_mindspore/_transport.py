@@ -1,17 +1,16 @@
-"""How the tensors of a job are copied, and when: by pointer, or through the runtime of the device they lie on.
+"""Choose how and when a job's tensors are copied: by pointer, or through the device's runtime.
 
-When they may be read depends on what MindSpore lets be put before the next update:
+When they can be read depends on whether MindSpore allows a gate before the next update:
 
-| target | mode | read |
+| Target | Mode | Tensors are read |
 |---|---|---|
-| CPU | both | until the next update, behind a gate of the adapter's |
-| GPU, Ascend | PYNATIVE | the same |
-| GPU, Ascend | GRAPH | at the end of the step, all at once |
+| CPU | both | until the next update, behind the adapter's gate |
+| GPU, Ascend | PYNATIVE | until the next update, behind the adapter's gate |
+| GPU, Ascend | GRAPH | all at once, at the end of the step |
 
-In GRAPH mode a step is one launch, and no function of Python runs before the update on a device. The optimizer that
-`TrainFaultTolerance.get_optimizer_wrapper` makes does have a gate there, but it holds the update back for copies of
-MindSpore's own alone: those that it begins itself, of the steps that it chooses.
-It is recognised (`own_snapshot`), no more.
+In GRAPH mode on a device, a step is one launch and no Python function can run before the update. The optimizer from
+`TrainFaultTolerance.get_optimizer_wrapper` has a gate there, but it waits only for copies that MindSpore starts itself,
+at steps that MindSpore chooses. The adapter detects that optimizer (`own_snapshot`) but does not use it.
 """
 
 from __future__ import annotations
@@ -29,28 +28,34 @@ __all__ = ["Launched", "Span", "Transport", "transport_for"]
 
 
 class Span(str, Enum):
-    """How long after a boundary its tensors may be read."""
+    """How long after a step boundary the tensors may be read."""
 
     UNTIL_UPDATE = "until_update"
-    """Beside the next forward and backward pass, where the adapter has a gate before the update."""
+    """During the next forward and backward pass, because the adapter has a gate before the update."""
     STEP_END = "step_end"
-    """Not at all: boundary and fence come one behind the other, before the next step is launched."""
+    """Only at the step boundary: the staging barrier follows immediately, before the next step is launched."""
 
 
 @dataclass(frozen=True)
 class Transport:
-    """What copies the tensors of this process, and what may be promised."""
+    """The copy mechanism for this process's tensors, and when it may read them."""
 
     copier: StreamCopier | None
-    """For `Session.device`; its sources have `device=True` and the tensor's address on it. None: the tensors lie in
-    host memory, and the session copies them itself."""
+    """The value for `Session.device`. Its sources have `device=True` and a device address.
+
+    It is None if the tensors are in host memory, where the session copies them itself.
+    """
     span: Span
     own_snapshot: bool = False
-    """MindSpore copies trainable parameters into host memory beside the next step, too. Nothing here reads that."""
+    """True if MindSpore also copies the trainable parameters to the host during the next step. baftd ignores that
+    copy.
+    """
 
 
 class Launched:
-    """`Computing` of MindSpore. With `graph` it gives no stream: a graph may run on several."""
+    """Implements `ComputeStream` for MindSpore. With `graph` it has no handle, since a graph may use several
+    streams.
+    """
 
     def __init__(self, *, graph: bool) -> None:
         self._graph = graph
@@ -62,9 +67,9 @@ class Launched:
         from mindspore import _c_expression as native
 
         try:
-            # Not `mindspore.runtime.current_stream()`, which makes another stream in 2.10.
+            # `mindspore.runtime.current_stream()` would create a new stream in MindSpore 2.10.
             current = native.current_stream()
-            current.query()  # returns when all is launched, not when it is done
+            current.query()  # waits until pending operations are launched, not until they finish
             return int(current.stream_ptr()) if hasattr(current, "stream_ptr") else 0
         except RuntimeError as error:
             raise _refusal(error) from error
@@ -81,31 +86,31 @@ class Launched:
 
 def _refusal(error: RuntimeError) -> Degraded:
     first = str(error).strip().partition("\n")[0].rstrip(".")
-    return Degraded(f"MindSpore cannot say what it computes on the device: {first}.")
+    return Degraded(f"MindSpore cannot query or synchronize its compute stream: {first}.")
 
 
 def transport_for(
     device_target: str, *, graph: bool, device: int = 0, optimizer: object = None, environ: Mapping[str, str]
 ) -> Transport:
-    """Choose the transport. On a device it is called in the thread that trains, after MindSpore has been set up.
+    """Choose the transport. For a device, call this on the training thread after MindSpore is initialized.
 
     Args:
-        device_target: MindSpore's name of what it computes on: CPU, GPU or Ascend.
-        graph: the job runs in GRAPH mode.
+        device_target: MindSpore's `device_target`: "CPU", "GPU" or "Ascend".
+        graph: True if the job runs in GRAPH mode.
         device: MindSpore's `device_id`.
-        optimizer: the job's, to recognise a snapshot operation of MindSpore's.
-        environ: the process's variables, for the same.
+        optimizer: The job's optimizer, used to detect MindSpore's own snapshot operation.
+        environ: The process's environment variables, used for the same purpose.
 
     Raises:
-        UsageError: MindSpore has no such target.
-        Degraded: the device's library or one of its functions is missing, or the device refuses.
+        UsageError: The target is unknown.
+        Degraded: The device's library or one of its functions is missing, or a device call fails.
     """
     if device_target == "CPU":
         return Transport(None, Span.UNTIL_UPDATE)
     if device_target not in ("GPU", "Ascend"):
-        raise UsageError(f"device_target {device_target!r} is none of CPU, GPU and Ascend.")
+        raise UsageError(f"unsupported device_target: expected CPU, GPU or Ascend, got {device_target!r}.")
     computing = Launched(graph=graph)
-    computing.synchronise()  # afterwards the thread has MindSpore's context
+    computing.synchronise()  # this sets MindSpore's context on the calling thread
     runtime = AscendRuntime(device) if device_target == "Ascend" else CudaRuntime(device)
     return Transport(
         StreamCopier(runtime, computing),
@@ -115,8 +120,7 @@ def transport_for(
 
 
 def has_snapshot_operation(optimizer: object, environ: Mapping[str, str]) -> bool:
-    """Whether the optimizer's class is one that `TrainFaultTolerance.get_optimizer_wrapper` has made for snapshots, and
-    they are switched on."""
+    """Return True if `TrainFaultTolerance.get_optimizer_wrapper` built the optimizer and its snapshots are enabled."""
     attributes = getattr(getattr(optimizer, "report", None), "attrs", {})
-    asked = environ.get("MS_ENABLE_CKPT_D2H_ASYNC") == "1" or "TRE:2" in environ.get("MS_ENABLE_TFT", "")
-    return asked and attributes.get("snapshot") is True
+    enabled = environ.get("MS_ENABLE_CKPT_D2H_ASYNC") == "1" or "TRE:2" in environ.get("MS_ENABLE_TFT", "")
+    return enabled and attributes.get("snapshot") is True

@@ -1,8 +1,9 @@
-"""When an update begins: hooks of MindSpore's optimizers where they fire, and the optimizers' own count of updates.
+"""Detect and count the updates of MindSpore optimizers.
 
-In PYNATIVE mode an optimizer's forward hooks fire. In GRAPH mode none does; there `_gate.py` has an operation in the
-graph tell. Either may stay silent (an optimizer called inside a function that was compiled), so what counts updates is
-a parameter that nearly every optimizer counts up by itself, in whatever mode (`global_step`).
+In PYNATIVE mode, an optimizer's forward hooks signal an update. In GRAPH mode they do not fire, and the graph operation
+in `_gate.py` signals it instead. Either can miss an update, for example if the optimizer is called inside a compiled
+function. Updates are therefore counted with the step parameter (`global_step`) that nearly every optimizer increments
+in both modes.
 """
 
 from __future__ import annotations
@@ -16,34 +17,42 @@ from baft_mindspore._optimizers import unwrap
 __all__ = ["OptimizerUpdates"]
 
 COUNTS = ("global_step", "state_step", "step_t")
-"""What optimizers call their count of updates; each has one of them, or none."""
+"""Names that optimizers use for their update counter. Each has at most one of them."""
 
 
 class OptimizerUpdates:
-    """What `baft_client.loop.Updates` asks for. `fence` is called before an update begins, and must not raise."""
+    """Implements the update tracking of `baft_client.loop`. `fence` is called before each update and must not raise."""
 
     def __init__(
         self, optimizers: Sequence[Any], fence: Callable[[], None], *, hooks: bool, device: bool = False
     ) -> None:
-        """`hooks`: in PYNATIVE mode, where they fire. `device`: the count lies on a device."""
+        """Install forward hooks if `hooks` is True (PYNATIVE mode). `device` is True if the counters are on a
+        device.
+        """
         self.hooked = False
         self.twice = False
-        """A gate has fired twice since `forget()`: nobody knows what it stands in front of. Hooks fire before each
-        update; how many of those a loop has between two boundaries is its own business."""
+        """True if a gate fired twice in this step, so it is unknown which update it guards.
+
+        This does not apply to hooks: they fire before every update, so a step may have any number of updates.
+        """
         self._fence = fence
         inner = [one for optimizer in optimizers for one in unwrap(optimizer)]
         counts = [getattr(one, name) for one in inner for name in COUNTS if hasattr(one, name)]
         self._steps = list({id(count): count for count in counts}.values())  # a wrapper may share its optimizer's
         self._device = device
         self._views: list[Any] = []
-        """Of the counts, in host memory: reading a parameter waits for all that was launched, and within a launch for
-        ever."""
+        """NumPy views of the counters. Reading a parameter waits for all launched work, which deadlocks inside a
+        launch.
+        """
         self.uncounted = not counts or len(counts) < len(inner)
-        """Some optimizer has no such count. Then nobody can tell a step without an update from one whose update no hook
-        saw."""
+        """True if some optimizer has no counter. A step without an update then looks like one whose update no hook
+        saw.
+        """
         self.counting = not self.uncounted and all(_of_mindspore(optimizer) for optimizer in optimizers)
-        """The optimizers count their updates: the count rose in the last step in which an update was seen to begin.
-        Those of MindSpore do so from the start, which matters where loss scaling begins with overflows."""
+        """True if the counters work: they increased in the last step in which an update was seen.
+
+        MindSpore's own optimizers are trusted from the start, which matters if loss scaling begins with overflows.
+        """
         self._counted = 0
         self._fired: set[int] = set()
         self._open: set[int] = set()
@@ -56,7 +65,7 @@ class OptimizerUpdates:
 
     @property
     def updates(self) -> int:
-        """Updates begun since the job began, of all optimizers together."""
+        """Return the number of updates started since the job began, summed over all optimizers."""
         if self.uncounted:
             return self._counted
         views = [step.asnumpy() for step in self._steps] if self._device else self._views
@@ -69,30 +78,30 @@ class OptimizerUpdates:
 
     @property
     def inside(self) -> bool:
-        """An update has begun and not ended."""
+        """Return True if an update has started but not finished."""
         return bool(self._open)
 
     def learn(self, before: int) -> None:
-        """At a boundary: `before` is what `updates` said at the one before."""
+        """Check at a step boundary that the counters increased. `before` is `updates` at the previous boundary."""
         if self.hooked:
             self.counting = not self.uncounted and self.updates > before
 
     def forget(self) -> None:
-        """A boundary: no hook has fired since."""
+        """Reset the per-step flags at a step boundary."""
         self.hooked = self.twice = False
         self._fired.clear()
         self._open.clear()
 
     def by_hand(self) -> None:
-        """An update of which only `ckpt.fence()` told."""
+        """Count an update that was announced only by `ckpt.fence()`."""
         self._counted += 1
 
     def resumed(self, updates: int) -> None:
-        """The state is loaded, and there were so many updates until then."""
+        """Set the update count to that of the loaded checkpoint."""
         self._counted = updates
 
     def begins(self, optimizer: int) -> None:
-        """An update of that optimizer begins. Raises nothing: it is called from within a step."""
+        """Handle the start of an update by the optimizer with this index. It runs inside a step and never raises."""
         self._fence()
         self.twice |= optimizer in self._fired and not self._handles
         self._fired.add(optimizer)
@@ -100,7 +109,7 @@ class OptimizerUpdates:
         self._counted += 1
 
     def remove(self) -> None:
-        """Take the hooks away."""
+        """Remove the hooks."""
         for handle in self._handles:
             handle.remove()
         self._handles.clear()
@@ -108,7 +117,7 @@ class OptimizerUpdates:
     def _before(self, number: int) -> Callable[..., None]:
         def before(cell: Any, inputs: Any) -> None:
             if in_compiled():  # @jit.cond: True
-                return  # MindSpore compiles the hooks of what is called in a compiled function
+                return  # MindSpore also compiles the hooks of cells that a compiled function calls
             begins()
 
         def begins() -> None:
@@ -130,5 +139,5 @@ class OptimizerUpdates:
 
 
 def _of_mindspore(optimizer: Any) -> bool:
-    """Whether its update is MindSpore's own code, not that of a class derived from it."""
+    """Return True if the optimizer's update is MindSpore's own code and not a subclass's override."""
     return str(type(optimizer).construct.__module__).startswith("mindspore.nn.optim.")

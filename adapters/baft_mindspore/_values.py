@@ -1,4 +1,4 @@
-"""Values of MindSpore to and from the typed tree of small state."""
+"""Convert MindSpore values to and from the state tree that stores auxiliary state."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ __all__ = ["from_tree", "to_tree"]
 
 
 def to_tree(value: object, path: str = "") -> object:
-    """Plain data for `value`, sharing nothing with it. What is no data is left for the tree to refuse by its path."""
-    if isinstance(value, ms.Tensor):  # a Parameter is one
+    """Convert `value` to plain data that shares no memory with it. The tree later rejects unsupported values."""
+    if isinstance(value, ms.Tensor):  # includes Parameter
         return TreeTensor(str(value.dtype), tuple(value.shape), _bytes_of(value))
     if isinstance(value, np.ndarray):
         return value.copy()
@@ -35,11 +35,14 @@ def _bytes_of(tensor: Any) -> bytes:
 
 
 def from_tree(value: object) -> Any:
-    """The value that `to_tree` was given, in fresh memory. Raises FormatError for a type that MindSpore lacks."""
+    """Invert `to_tree`, using new memory. Raise FormatError for a dtype that this version of MindSpore lacks."""
     if isinstance(value, TreeTensor):
         dtype = getattr(ms, value.dtype.lower(), None)
         if dtype is None:
-            raise FormatError(f"small state holds a tensor of type {value.dtype}, which this MindSpore does not have.")
+            raise FormatError(
+                f"the auxiliary state has a tensor of dtype {value.dtype}, which this version of MindSpore does not "
+                "support."
+            )
         return ms.Tensor(ms.Tensor.convert_bytes_to_tensor(bytes(value.data), value.shape, dtype))
     if isinstance(value, dict):
         return {key: from_tree(item) for key, item in value.items()}

@@ -1,4 +1,4 @@
-"""Which MindSpore this is, and whether the adapter can work with it."""
+"""Check that the installed versions of MindSpore and NumPy work with the adapter."""
 
 from __future__ import annotations
 
@@ -9,18 +9,18 @@ from baftd.errors import UsageError
 __all__ = ["OLDEST", "check_versions", "installed"]
 
 OLDEST = (2, 8)
-"""The oldest MindSpore that the adapter was tried with; 2.7 keeps parameters otherwise."""
+"""The oldest MindSpore version that the adapter was tested with. Version 2.7 stores parameters differently."""
 
 
 def check_versions(mindspore: str | None = None, numpy: str | None = None) -> None:
-    """Raise UsageError, with the command that mends it, where the installed packages cannot work together.
+    """Raise UsageError, with the command that fixes it, if the package versions are incompatible.
 
-    `mindspore`, `numpy`: their versions; None: of the installed ones. Imports neither.
+    The arguments are version strings and default to the installed versions. Neither package is imported.
     """
     mindspore = installed("mindspore") if mindspore is None else mindspore
     numpy = installed("numpy") if numpy is None else numpy
     if not mindspore:
-        raise UsageError("MindSpore is not installed.", hint="pip install 'baftd[mindspore]'")
+        raise UsageError("MindSpore is not installed.", hint="Run `pip install '.[mindspore]'` in the baftd checkout.")
     if _numbers(mindspore) < OLDEST:
         oldest = ".".join(map(str, OLDEST))
         raise UsageError(
@@ -29,14 +29,13 @@ def check_versions(mindspore: str | None = None, numpy: str | None = None) -> No
         )
     if _numbers(numpy) >= (2,):
         raise UsageError(
-            f"MindSpore {mindspore} does not work with numpy {numpy}: data sets and bfloat16 fail.",
+            f"MindSpore {mindspore} does not work with numpy {numpy}: datasets and bfloat16 fail.",
             hint="pip install 'numpy<2'",
         )
 
 
 def installed(package: str) -> str:
-    """Version of what `import package` finds; empty: nothing. Its distribution may be called otherwise
-    (`mindspore-dev`)."""
+    """Return the version of an importable package, or "". Its distribution name may differ (`mindspore-dev`)."""
     try:
         return metadata.version(package)
     except metadata.PackageNotFoundError:
@@ -45,7 +44,7 @@ def installed(package: str) -> str:
 
 
 def _numbers(version: str) -> tuple[int, ...]:
-    """The leading numbers: "2.7.1.post1" -> (2, 7, 1)."""
+    """Return the leading numeric components: "2.7.1.post1" -> (2, 7, 1)."""
     found = []
     for part in version.split("."):
         if not part.isdigit():

@@ -1,10 +1,13 @@
-"""baftd for PyTorch: a snapshot of the training state at every step.
+"""PyTorch adapter for baftd: frequent, asynchronous checkpoints of the training state.
 
-with baft_torch.attach(model, optimizer, job="gpt", dataloader=loader, extra={"lr": scheduler}) as ckpt:
-    for step in range(ckpt.resume(), steps):
-        loss = train(...)
-        optimizer.step(); scheduler.step(); optimizer.zero_grad()
-        ckpt.step()
+Example:
+    with baft_torch.attach(model, optimizer, job="gpt", dataloader=loader, extra={"lr": scheduler}) as ckpt:
+        for step in range(ckpt.resume(), steps):
+            train(...)
+            optimizer.step()
+            scheduler.step()
+            optimizer.zero_grad()
+            ckpt.step()
 """
 
 from __future__ import annotations
@@ -50,32 +53,66 @@ def attach(
     layout: LayoutSource | None = None,
     settings: Settings | None = None,
 ) -> Checkpointer:
-    """Attach a training run to the daemon of this node. Call it on every rank, after the model is wrapped and the
-    optimizer made.
+    """Attach a model and its optimizer to this node's baftd daemon.
 
-    model: a module, or a list or dict of them (pipeline stages, a generator and its critic); plain, DDP, or sharded
-        by `fully_shard`. optimizer: one torch.optim.Optimizer, a wrapper or container of optimizers, or several.
-    schedule: of torch.distributed.pipelining; its stages name the tensors, and its waits are windows to copy in.
-        What observes them is taken away by close().
-    dataloader: with state_dict() and load_state_dict(), such as StatefulDataLoader; not needed with `ckpt.batches()`.
-    extra: LR schedulers, GradScaler, generators, dicts of data.
-    rank, world: checked against process group and launcher; read from them when left out.
-    strict: raise at the next call what is otherwise only logged (None: as in the settings). audit: compare every byte
-        of every N-th snapshot at its fence. stable: patterns of buffers that do not change between updates.
-    group: process group whose ranks are the job's ranks (None: the default group, if there is one).
+    Call this on every rank, after wrapping the model and creating the optimizer. Then call `resume()` once on the
+    result, and `step()` at the end of every training step.
 
-    Which tensors are replicas, and which are parts of one whole, is read from DTensors, DistributedDataParallel and the
-    schedule. What they do not say, these do; a tensor of which nobody speaks belongs to its rank alone:
-    parallel: degrees such as "tp=2,pp=2,dp=2,order=tp-cp-ep-dp-pp" (None: as in the settings). Plain parameters are
-        read by the attributes that Megatron puts on them (tensor_model_parallel, partition_dim, partition_stride;
-        allreduce=False for experts); with pp > 1 give the list of this rank's model chunks, or schedule=.
-    names: from a name as it is saved ("model.stage1.layers.0.weight") to one that means the same tensor on every rank
-        ("model.layers.8.weight"), so that another number of stages or experts a rank can be started from it.
-    layout: {pattern of names: "replicated", "own", or (global shape, ranges)}, or a function of name and tensor that
-        returns one of these or None. It is asked first.
+    The sharding and replication of tensors are inferred from DTensors, DistributedDataParallel and `schedule`. Use
+    `parallel`, `names` and `layout` to describe any other parallelism. A tensor that none of these describes is saved
+    as rank-local.
 
-    Raises UsageError and its kin (UnsupportedTensor, StateTreeError, RankError, JobNameError, SettingsError,
-    LayoutError).
+    Args:
+        model: A module, or a list or dict of modules (pipeline stages, or a generator and a discriminator). Modules may
+            be plain, wrapped in DDP, or sharded with `fully_shard`.
+        optimizer: A `torch.optim.Optimizer`, a wrapper or container of optimizers, or a list or dict of these.
+        job: Name of the job. A restart with the same name resumes from the job's checkpoints.
+        schedule: A `torch.distributed.pipelining` schedule. Its stage indices become part of the tensor names, and
+            snapshots are copied in its pipeline bubbles. `close()` removes the instrumentation.
+        dataloader: A loader with `state_dict()` and `load_state_dict()`, such as `StatefulDataLoader`. Not needed if
+            the loop uses `ckpt.batches()`.
+        extra: Other state to save, by name: LR schedulers, a `GradScaler`, generators or dicts of plain data.
+        rank: Rank of this process. Defaults to, and is checked against, the process group and the launcher.
+        world: World size. Its default and checks are the same as for `rank`.
+        strict: If True, snapshot errors are raised by the next call instead of only logged. None uses the setting.
+        audit: Compare every byte of every N-th snapshot with the live tensors before the optimizer update. None uses
+            the setting.
+        stable: `fnmatch` patterns for the names of buffers that do not change between optimizer updates. These are
+            copied in the background, like parameters. Other buffers are copied while `step()` blocks.
+        group: Process group whose ranks are the job's ranks. None uses the default group, if there is one.
+        parallel: Parallelism degrees, such as `"tp=2,pp=2,dp=2,order=tp-cp-ep-dp-pp"`. None uses the setting. The
+            sharding of plain parameters is then read from Megatron's attributes: `tensor_model_parallel`,
+            `partition_dim`, `partition_stride`, and `allreduce=False` for experts. With pp > 1, pass the list of this
+            rank's model chunks as `model`, or pass `schedule`.
+        names: Function that maps a rank-local name (`"model.stage1.layers.0.weight"`) to a global name that identifies
+            the same tensor on every rank (`"model.layers.8.weight"`). Global names let a job resume with a different
+            number of stages, or of experts per rank.
+        layout: Explicit sharding, which takes precedence over everything else. Either a dict from name patterns to
+            `"replicated"`, `"own"` (rank-local) or `(global_shape, ranges)`, or a function of `(name, tensor)` that
+            returns one of these or None. See `Declared`.
+        settings: Settings to use instead of those from the environment and baftd.toml.
+
+    Returns:
+        A `Checkpointer`. Use it as a context manager.
+
+    Raises:
+        UsageError: An argument is invalid. The errors below are subclasses of it.
+        UnsupportedTensor: A tensor cannot be saved as raw bytes, for example a meta or quantized tensor.
+        StateTreeError: A value in `extra` cannot be serialized.
+        RankError: `rank` or `world` conflicts with the process group or the launcher.
+        JobNameError: `job` is not a valid job name.
+        SettingsError: A setting is invalid.
+        LayoutError: The described sharding does not match a tensor.
+
+    Example:
+        with baft_torch.attach(model, optimizer, job="gpt", extra={"lr": scheduler}) as ckpt:
+            ckpt.resume()
+            for inputs, targets in ckpt.batches(loader, epochs=3):
+                loss_fn(model(inputs), targets).backward()
+                optimizer.step()
+                scheduler.step()
+                optimizer.zero_grad()
+                ckpt.step()
     """
     optimizers = unwrap_optimizers(optimizer)
     extras = ExtraState(extra)
@@ -84,13 +121,13 @@ def attach(
         job, **identity._asdict(), settings=settings, strict=strict, framework="torch", audit=audit
     )  # fmt: skip
     try:
-        told = JobLayout(session.rank, session.world, _degrees(parallel, session), names, layout)
-        models = ModelTree(model, schedule, world=session.world, layout=told)
+        job_layout = JobLayout(session.rank, session.world, _degrees(parallel, session), names, layout)
+        models = ModelTree(model, schedule, world=session.world, layout=job_layout)
         state = TrainingState(models, optimizers.optimizers, stable)
         session.stages, session.coordinates = models.stages, models.coordinates()
         for name, remark, count in state.remarks():
             get_logger("torch").bind(job=session.job, rank=session.rank).warning(
-                "own_tensors", name=name, tensors=count, note=f"saved as this rank's own: {remark}"
+                "own_tensors", name=name, tensors=count, note=f"saved as rank-local: {remark}"
             )
         if state.on_device:
             session.device = CudaCopier(state.device_tensor)
@@ -101,13 +138,14 @@ def attach(
 
 
 def _degrees(parallel: str | ParallelDescription | None, session: Session) -> ParallelDescription | None:
-    """What attach(parallel=) or the setting says; UsageError where it makes no sense or does not fit the ranks."""
+    """Parse `attach(parallel=)` or the setting. Raise UsageError if it is invalid or does not match the world size."""
     given = session.settings.parallel if parallel is None else parallel
     if isinstance(given, ParallelDescription):
         return given
     if not isinstance(given, str):
         raise UsageError(
-            f"attach(parallel=) is a {type(given).__name__}.", hint='Write it as "tp=2,pp=2,dp=2", or leave it out.'
+            f"invalid attach(parallel=): expected a string or a ParallelDescription, got {type(given).__name__}.",
+            hint='Pass a string such as "tp=2,pp=2,dp=2", or omit it.',
         )
     try:
         return ParallelDescription.parse(given, session.world) if given else None
@@ -115,5 +153,5 @@ def _degrees(parallel: str | ParallelDescription | None, session: Session) -> Pa
         if parallel is not None:
             raise
         raise UsageError(
-            error.message, hint=f"{error.hint} It is the setting `parallel` (BAFTD_PARALLEL or baftd.toml).".lstrip()
+            error.message, hint=f"{error.hint} Check the `parallel` setting (BAFTD_PARALLEL or baftd.toml).".lstrip()
         ) from None

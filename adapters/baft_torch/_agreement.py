@@ -1,4 +1,4 @@
-"""What the ranks of a start must know of each other before they load another layout: one small all-reduce each time."""
+"""Cross-rank checks made before resharding. Each check is one small all-reduce."""
 
 from __future__ import annotations
 
@@ -14,23 +14,32 @@ __all__ = ["Agreement"]
 
 
 class Agreement:
-    """Asks all ranks of a process group. Without an initialised group, or alone in it, a rank speaks for itself."""
+    """Reduces Boolean flags over a process group.
+
+    Without an initialized group, or in a group of one, each call returns this rank's own flags.
+    """
 
     def __init__(self, group: Any = None, *, world: int = 1, timeout: float = 60.0) -> None:
-        """`group`: None: the default one, if there is one. `world`: ranks of the job. `timeout`: seconds to wait for
-        the others."""
+        """Prepare the reductions.
+
+        Args:
+            group: The process group, or None for the default group, if there is one.
+            world: World size of the job.
+            timeout: Seconds to wait for the other ranks.
+        """
         self._group = group
         self._timeout = timedelta(seconds=timeout)
         dist = torch.distributed
         self.alone = not dist.is_available() or not dist.is_initialized() or dist.get_world_size(group) == 1
-        """Nobody else can be asked."""
+        """True if there is no other rank to communicate with."""
         self.complete = world == 1 or not self.alone
-        """The answers are those of all ranks."""
+        """True if the results include every rank of the job."""
 
     def any(self, flags: Sequence[bool]) -> list[bool]:
-        """Which flags some rank has set. All ranks come here with equally many.
+        """Return, for each flag, whether any rank has set it. All ranks must pass the same number of flags.
 
-        Raises TryAgain if the others do not come in time: one of them has failed, and says itself why.
+        Raises:
+            TryAgain: The reduction timed out or failed, which means that another rank has failed.
         """
         if self.alone:
             return list(flags)
@@ -38,18 +47,19 @@ class Agreement:
         device = torch.device("cpu")
         if dist.get_backend(self._group) == "nccl":
             device = torch.device("cuda", torch.cuda.current_device())
-        mine = torch.tensor([int(flag) for flag in flags], dtype=torch.uint8, device=device)
+        reduced = torch.tensor([int(flag) for flag in flags], dtype=torch.uint8, device=device)
         try:
-            work = dist.all_reduce(mine, op=dist.ReduceOp.MAX, group=self._group, async_op=True)
+            work = dist.all_reduce(reduced, op=dist.ReduceOp.MAX, group=self._group, async_op=True)
             assert work is not None
             work.wait(self._timeout)
-        except RuntimeError as problem:
+        except RuntimeError as error:
             raise TryAgain(
-                f"the other ranks did not come to compare layouts in {self._timeout.total_seconds():g} s: {problem}",
-                hint="One of them has failed: its own log says why.",
-            ) from problem
-        return [bool(flag) for flag in mine.tolist()]
+                f"the layout check with the other ranks did not complete within {self._timeout.total_seconds():g} s: "
+                f"{error}",
+                hint="Another rank has failed; see its log for the cause.",
+            ) from error
+        return [bool(flag) for flag in reduced.tolist()]
 
     def all(self, flag: bool) -> bool:
-        """Whether every rank has set its flag. Errors as `any`."""
+        """Return True if every rank has set its flag. Raises the same errors as `any`."""
         return not self.any([not flag])[0]

@@ -214,7 +214,7 @@ class BatchCursor:
             self._warn("random_numbers", message)
 
     def _restore(self) -> None:
-        """Bring the loader and the RNGs to the saved position."""
+        """Restore the loader and the RNGs to the saved position."""
         position, loader = self._position, self.loader
         rng = {**_rng.capture(self._generators), **(self._checkpoint_rng if position.index else {})}
         rng.update(position.rng or {})

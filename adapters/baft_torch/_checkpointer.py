@@ -1,4 +1,4 @@
-"""The object that a training loop of torch holds."""
+"""The `Checkpointer` that `baft_torch.attach()` returns."""
 
 from __future__ import annotations
 
@@ -35,12 +35,31 @@ from baftd.errors import FormatError, ModelMismatch, UsageError
 __all__ = ["Checkpointer"]
 
 FORMAT = 1
-"""Of the small state that this adapter writes."""
+"""Version of the auxiliary state that this adapter writes."""
 
 
 class Checkpointer(LoopCheckpointer):
-    """Made by `attach`; see `LoopCheckpointer` for what a loop calls. `step()` belongs after the update, the schedulers
-    and `zero_grad()`."""
+    """Saves and restores the state of a PyTorch training loop. Create it with `attach()`.
+
+    Call `resume()` once before the loop. Call `step()` at the end of every training step, after the optimizer, the LR
+    schedulers and `zero_grad()`. `step()` starts a snapshot when one is due; the copy runs in the background, and the
+    next optimizer update waits for it. Snapshot errors are logged and do not interrupt training, unless the job is
+    `strict`.
+
+    Use it as a context manager. A normal exit calls `finish()`, which makes the last step durable if a durable tier is
+    configured. After an exception the snapshots stay in memory for the restart.
+
+    `step()`, `save()`, `fence()`, `paused()`, `finish()` and `close()` are inherited from
+    `baft_client.loop.LoopCheckpointer`.
+
+    Example:
+        with baft_torch.attach(model, optimizer, job="gpt") as ckpt:
+            for step in range(ckpt.resume(), steps):
+                compute_loss(model, step).backward()
+                optimizer.step()
+                optimizer.zero_grad()
+                ckpt.step()
+    """
 
     def __init__(
         self,
@@ -81,7 +100,7 @@ class Checkpointer(LoopCheckpointer):
             pipeline=schedule is not None,
             device=state.on_device,
         )
-        """Windows around what the training thread waits for. An observer of a pipeline's schedule tells it more."""
+        """Opens copy windows while the training thread waits. The pipeline observer also reports to it."""
         try:
             self._observer = None if schedule is None else PipelineObserver.attach(schedule, session, self.waits)
         except BaseException:
@@ -92,8 +111,8 @@ class Checkpointer(LoopCheckpointer):
         for name, nbytes in state.large_buffers():
             self._log.warning(
                 "large_buffer", name=name, bytes=nbytes,
-                note="copied at the boundary, while training waits; stable=[pattern] moves it to the windows if it "
-                "does not change between two updates",
+                note="training blocks while this buffer is copied at each snapshot. If it does not change between "
+"optimizer updates, pass stable=[pattern] to copy it in the background",
             )  # fmt: skip
 
     def resume(
@@ -105,14 +124,30 @@ class Checkpointer(LoopCheckpointer):
         timeout: float | None = None,
         keep: Iterable[str] = (),
     ) -> int:
-        """Load the newest checkpoint and return the number of completed steps. See `LoopCheckpointer.resume`.
+        """Load the newest checkpoint that all ranks can restore. Call it once on every rank, before the loop.
 
         Args:
-            keep: hyperparameters, such as `("lr", "weight_decay")`, for which a value changed in the script replaces
+            fresh: Start from step 0 even if the job has checkpoints or the daemon is not running yet.
+            takeover: Fence a previous run of the job that is still alive, instead of waiting for it.
+            reshard: Accept a checkpoint saved with a different world size or layout, and reshard it. `not_carried` then
+                lists the per-rank state that was not restored. It has no effect if the layout is unchanged. Pass the
+                same value on all ranks.
+            timeout: Seconds to wait for the daemon. None uses the `connect_timeout` setting.
+            keep: Hyperparameters, such as `("lr", "weight_decay")`, for which a value changed in the script replaces
                 the checkpoint's. A scheduler continues from its saved position with the new base rate.
 
+        Returns:
+            The number of completed steps, which is the index of the next step to run. A new job returns 0.
+
         Raises:
-            UsageError: `keep` has a name that no optimizer, scheduler or `extra` dict uses.
+            UsageError: `resume()` was already called, or `keep` has a name that no optimizer, scheduler or `extra` dict
+                uses.
+            NothingRestorable: The job has run before, but none of its checkpoints can be restored.
+            ModelMismatch: The checkpoint does not match the attached model, optimizer or data loader.
+            VerificationFailed: The checkpoint is corrupt or has an unsupported format.
+            RankError: The daemon has a different world size for the job, or another process with this rank.
+            Unreachable: The daemon cannot be reached.
+            TryAgain: A temporary failure, such as a previous run of the job that is still training.
         """
         if self._step is not None:
             raise UsageError("resume() was called twice.")
@@ -134,8 +169,11 @@ class Checkpointer(LoopCheckpointer):
         with `set_epoch()` receive the current epoch.
 
         Args:
-            loader: a DataLoader, a StatefulDataLoader, one prepared by Accelerate, or another re-iterable object.
-            epochs: total number of epochs of the job, including those of earlier calls and runs.
+            loader: A DataLoader, a StatefulDataLoader, one prepared by Accelerate, or another re-iterable object.
+            epochs: Total number of epochs of the job, including those of earlier calls and runs.
+
+        Returns:
+            An iterator over the remaining batches of all epochs.
 
         Raises:
             UsageError: `resume()` was not called, or an argument is invalid.
@@ -165,7 +203,7 @@ class Checkpointer(LoopCheckpointer):
         self.waits.close()
         self._data.close()
 
-    # ------------------------------------------------------------ boundary and fence
+    # ------------------------------------------------------------ step boundary and staging barrier
 
     def _pass(self, step: int) -> None:
         self._data.step()
@@ -199,14 +237,20 @@ class Checkpointer(LoopCheckpointer):
 
     def _unready(self) -> str:
         if self._hooks.updates == 0 and self._optimizers:
-            return "no update yet: the optimizer's tensors are not known"
+            return "the optimizer has not run yet, so its state tensors are unknown"
         if not self._moved and self._gradients_alive():
-            return "gradients of an unfinished accumulation are alive: ckpt.step() belongs after zero_grad()"
+            return (
+                "gradient accumulation is in progress (nonzero gradients, no update): call ckpt.step() after "
+                "zero_grad()"
+            )
         return ""
 
     def _gradients_alive(self) -> bool:
-        """Whether a gradient exists that is not zero. After an update gradients may be alive because the loop clears
-        them at its beginning; without one they are the sum of micro-batches that a resumed run would lack."""
+        """Return True if any gradient is nonzero.
+
+        After an update this is harmless, because the loop may clear gradients at the start of the next step. Without an
+        update, the gradients hold accumulated micro-batches that a resumed run would lose.
+        """
         groups = [group for each in self._optimizers for group in each.param_groups]
         grads = [param.grad for group in groups for param in group["params"] if param.grad is not None]
         return any(_holds_something(grad) for grad in grads)
@@ -214,7 +258,7 @@ class Checkpointer(LoopCheckpointer):
     def _small(self) -> dict[str, object]:
         small = self._state.small()
         small["format"] = FORMAT
-        # The loader comes first: asking some for their state draws random numbers.
+        # Read the loader before the RNGs: some loaders draw random numbers in state_dict().
         small.update(self._data.state())
         small["extra"] = self._extra.state()
         if self._check_extras:
@@ -228,7 +272,10 @@ class Checkpointer(LoopCheckpointer):
         return small
 
     def _small_in_between(self) -> dict[str, object]:
-        """A run that is not resumed would not be asked at this step, and both must draw the same random numbers."""
+        """Capture the auxiliary state outside the snapshot schedule, without advancing any RNG.
+
+        Other runs of the job may not capture it at this step, and all runs must draw the same random numbers.
+        """
         with _rng.preserved(self._generators):
             return self._small()
 
@@ -259,11 +306,13 @@ class Checkpointer(LoopCheckpointer):
         state.rebuild()
 
     def _load_image(self, image: Any) -> None:
-        """What this rank saved, as it is."""
+        """Load the shard that this rank saved, without resharding."""
         small = _known_format(image.small)
         if not self._data.matches(small):
             had = "a" if "loader" in small else "no"
-            raise ModelMismatch(f"the checkpoint was saved with {had} data loader attached, and this run differs.")
+            raise ModelMismatch(
+                f"data loader mismatch: the checkpoint was saved with {had} data loader attached, but this run differs."
+            )
         self._custom.prepare_load(small.get("custom", {}))
         load(image, self._state, small)
         for tree in self._state.optimizers[len(small["optimizers"]) :]:
@@ -276,37 +325,37 @@ class Checkpointer(LoopCheckpointer):
         image.verify_rest()
 
     def _load_shards(self, shards: SavedShards) -> None:
-        """What other ranks saved, or these in another layout, cut for this rank."""
-        smalls = {rank: _known_format(shards.small(rank)) for rank in range(shards.world)}
-        mine = smalls.get(self.rank)
-        same = shards.world == self.world and mine is not None and self._fits(shards.image(self.rank), mine)
+        """Load from the shards of all saved ranks, resharding them unless every rank's layout is unchanged."""
+        aux_states = {rank: _known_format(shards.small(rank)) for rank in range(shards.world)}
+        own_state = aux_states.get(self.rank)
+        same = shards.world == self.world and own_state is not None and self._fits(shards.image(self.rank), own_state)
         if self._agreement.all(same):
             self._load_image(shards.image(self.rank))
             return
         plan = plan_reshard(
             shards,
-            smalls,
+            aux_states,
             self._state,
             rank=self.rank,
             extra=self._extra.names,
             loader=self._data.attached is not None,
             agreement=self._agreement,
         )
-        self._custom.prepare_load({name for small in smalls.values() for name in small.get("custom", {})})
+        self._custom.prepare_load({name for small in aux_states.values() for name in small.get("custom", {})})
         plan.apply(self._state)
         self._custom.load(plan.common.custom)
-        nearest = smalls[self.rank % shards.world]
+        nearest = aux_states[self.rank % shards.world]
         if [each["params"] for each in nearest["optimizers"]] == [t.names_of_groups for t in self._state.optimizers]:
             self._saved_hyperparameters = nearest.get("hyperparameters")
         if "batches" in nearest:
             self._data.cursor.load(nearest["batches"], None)
-        for sentence in plan.said:
-            self._say_once("reshard", sentence)
+        for message in plan.said:
+            self._say_once("reshard", message)
         self._load_common(plan.common)
         self._say_not_carried(shards, plan.common)
 
     def _fits(self, image: Any, small: Mapping[str, Any]) -> bool:
-        """Whether this rank is laid out as the one was that saved `image`."""
+        """Return True if this rank has the same layout as the rank that saved the given shard."""
         self._state.rebuild()
         return (
             self._data.matches(small)
@@ -315,18 +364,18 @@ class Checkpointer(LoopCheckpointer):
         )
 
     def _load_common(self, common: Common) -> None:
-        """The small state that all saved ranks agreed on."""
+        """Load the auxiliary state that was identical on all saved ranks."""
         self._extra.load(common.extra, partly=True)
 
-        def put_back() -> None:
-            # What is not carried keeps the numbers that it has at this moment.
+        def restore_rng() -> None:
+            # Generators that are not restored keep their current state.
             now = _rng.capture(self._generators)
             carried = {**common.rng}
             if "generators" in carried:
                 carried["generators"] = {**now.get("generators", {}), **carried["generators"]}
             self._put_back({**now, **carried})()
 
-        self._data.load({} if common.loader is None else {"loader": common.loader, "extra": common.extra}, put_back)
+        self._data.load({} if common.loader is None else {"loader": common.loader, "extra": common.extra}, restore_rng)
 
     def _say_not_carried(self, shards: SavedShards, common: Common) -> None:
         self._not_carried = common.not_carried
@@ -334,32 +383,32 @@ class Checkpointer(LoopCheckpointer):
         for name in common.not_carried:
             reasons[common.why[name]].append(name)
         for why, names in reasons.items():
-            # All ranks have read the same; only which modules have states of their own may differ.
+            # Every rank finds the same items, so only rank 0 warns. Module states are the exception: they vary by rank.
             shared = self.rank != 0 and not any(name.startswith("modules.") for name in names)
             (self._log.info if shared else self._log.warning)(
                 "not_carried",
                 step=shards.step,
                 names=",".join(names),
-                note=f"saved by {shards.world} ranks, loaded by {self.world}: each {why}, and begins anew",
+                note=f"not restored when resharding from {shards.world} to {self.world} ranks: {why}",
             )
 
     def _put_back(self, saved: Mapping[str, Any]) -> Callable[[], None]:
-        def put_back() -> None:
-            for sentence in _rng.restore(dict(saved), self._generators):
-                self._say_once("random_numbers", sentence)
+        def restore_rng() -> None:
+            for message in _rng.restore(dict(saved), self._generators):
+                self._say_once("random_numbers", message)
 
-        return put_back
+        return restore_rng
 
 
 def _known_format(small: Any) -> dict[str, Any]:
-    """Small state that this adapter can read; FormatError for another."""
+    """Return the auxiliary state, or raise FormatError if this adapter cannot read its version."""
     if not isinstance(small, dict) or small.get("format") != FORMAT:
-        known = small.get("format") if isinstance(small, dict) else type(small).__name__
-        raise FormatError(f"the small state of the checkpoint has format {known!r}, this adapter reads {FORMAT}.")
+        actual = small.get("format") if isinstance(small, dict) else type(small).__name__
+        raise FormatError(f"unsupported auxiliary state in the checkpoint: expected format {FORMAT}, got {actual!r}.")
     return small
 
 
 def _holds_something(grad: torch.Tensor) -> bool:
-    """Whether the part of a gradient that this rank holds is not all zero. Asks no other rank."""
+    """Return True if this rank's shard of a gradient has a nonzero element. Does not communicate."""
     local = grad._local_tensor if is_dtensor(grad) else grad
     return local.layout is not torch.strided or bool(local.count_nonzero())

@@ -1,8 +1,8 @@
-"""What of the small state all saved ranks agree on: that much goes on in another layout, the rest begins anew.
+"""Select the auxiliary state that survives resharding.
 
-A rank of the new layout is no rank of the saved one: a random number generator, a position in the data or a counter
-belongs to nobody where it differs among the ranks that saved it. What is equal in every byte on all of them has no
-owner, and carries over. Everything else is named.
+Ranks of the new layout do not correspond to saved ranks, so an RNG state, data position or counter that differs between
+the saved ranks has no owner. Values that are byte-identical on all saved ranks are restored. All others keep their
+initial values and are reported by name.
 """
 
 from __future__ import annotations
@@ -18,28 +18,28 @@ __all__ = ["Common", "agreed", "common_state"]
 
 @dataclass
 class Common:
-    """Small state for a rank of the new layout. Values are as saved (typed trees)."""
+    """Auxiliary state to load after resharding. Values are in their saved form (state trees)."""
 
     extra: dict[str, Any] = field(default_factory=dict)
     custom: dict[str, Any] = field(default_factory=dict)
     modules: dict[str, Any] = field(default_factory=dict)
-    """Extra states of modules by the module's name in the new layout."""
+    """Extra states of modules, by module name in the new layout."""
     rng: dict[str, Any] = field(default_factory=dict)
-    """As `_rng.capture` makes it, without what is not carried."""
+    """RNG state in the format of `_rng.capture`, without the generators that are not restored."""
     loader: Mapping[str, Any] | None = None
     not_carried: tuple[str, ...] = ()
-    """Names, sorted: "extra.<name>", "modules.<name>", "rng.<generator>", "dataloader"."""
+    """Sorted names of what is not restored: "extra.<name>", "modules.<name>", "rng.<generator>", "dataloader"."""
     why: dict[str, str] = field(default_factory=dict)
-    """Of each of them, in a few words."""
+    """A short reason for each name in `not_carried`."""
 
     def leave(self, name: str, why: str) -> None:
-        """Note an item that is not carried."""
+        """Record an item that is not restored, and the reason."""
         self.why[name] = why
         self.not_carried = tuple(sorted(self.why))
 
 
 def agreed(values: Mapping[int, Any]) -> bool:
-    """Whether the values of all ranks are equal in every byte."""
+    """Return True if the values of all ranks have identical encodings."""
     encoded = iter(values.values())
     first = encode(next(encoded))
     return all(encode(value) == first for value in encoded)
@@ -52,44 +52,44 @@ def common_state(
     saved_modules: Mapping[int, Mapping[str, Any]],
     same_data: str,
 ) -> Common:
-    """Sort the small state of all saved ranks into what carries over and what does not.
+    """Split the auxiliary state of all saved ranks into what is restored and what is not.
 
     Args:
-        smalls: decoded small state by rank.
-        modules: live modules with an extra state: base name -> name.
-        saved_modules: extra states of modules by rank and base name.
-        same_data: why a position in the data means something else in the new layout; empty where it means the same.
+        aux_states: Decoded auxiliary state by rank.
+        modules: Live modules that have an extra state, as a map from base name to name.
+        saved_modules: Extra states of modules, by rank and base name.
+        data_mismatch: Why the saved data position is invalid in the new layout, or "" if it is valid.
     """
-    found = Common()
-    _each(found, "extra", found.extra, {rank: small.get("extra", {}) for rank, small in smalls.items()})
-    _each(found, "custom", found.custom, {rank: small.get("custom", {}) for rank, small in smalls.items()})
+    shared = Common()
+    _each(shared, "extra", shared.extra, {rank: small.get("extra", {}) for rank, small in smalls.items()})
+    _each(shared, "custom", shared.custom, {rank: small.get("custom", {}) for rank, small in smalls.items()})
     states: dict[str, Any] = {}
     wanted = {rank: {k: v for k, v in items.items() if k in modules} for rank, items in saved_modules.items()}
-    _each(found, "modules", states, wanted)
-    found.modules = {modules[name]: state for name, state in states.items()}
+    _each(shared, "modules", states, wanted)
+    shared.modules = {modules[name]: state for name, state in states.items()}
     rng = {rank: dict(small.get("rng", {})) for rank, small in smalls.items()}
     generators = {rank: items.pop("generators", {}) for rank, items in rng.items()}
-    _each(found, "rng", found.rng, rng)
+    _each(shared, "rng", shared.rng, rng)
     named: dict[str, Any] = {}
-    _each(found, "rng", named, generators)
+    _each(shared, "rng", named, generators)
     if named:
-        found.rng["generators"] = named
+        shared.rng["generators"] = named
     loaders = {rank: small["loader"] for rank, small in smalls.items() if "loader" in small}
     if loaders:
         if not agreed(loaders):
-            found.leave("dataloader", "differs among the ranks that saved it")
+            shared.leave("dataloader", "the value differs between the ranks that saved it")
         elif same_data:
-            found.leave("dataloader", same_data)
+            shared.leave("dataloader", same_data)
         else:
-            found.loader = next(iter(loaders.values()))
-    return found
+            shared.loader = next(iter(loaders.values()))
+    return shared
 
 
 def _each(found: Common, kind: str, into: dict[str, Any], items: Mapping[int, Mapping[str, Any]]) -> None:
-    """Put each item that all its holders agree on into `into`; note the others."""
+    """Store each item that is equal on all ranks that saved it in `into`, and mark the others as not carried."""
     for name in dict.fromkeys(name for named in items.values() for name in named):
         values = {rank: named[name] for rank, named in items.items() if name in named}
         if agreed(values):
             into[name] = next(iter(values.values()))
         else:
-            found.leave(f"{kind}.{name}", "differs among the ranks that saved it")
+            found.leave(f"{kind}.{name}", "the value differs between the ranks that saved it")

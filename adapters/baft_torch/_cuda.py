@@ -1,19 +1,18 @@
-"""Tensors on CUDA devices: copied into registered slot memory by a stream of their own.
+"""Copy CUDA tensors into page-locked slot memory on a dedicated stream.
 
-At the boundary the copy stream waits for the compute stream (the state is complete there). Without windows it then
-copies every stable tensor while the next step computes. With windows (`gated`) it copies nothing yet: at each `anchor`
-it waits for what was launched on the compute stream so far, and then copies as many bytes as the window's budget says:
-so the bytes travel in the gap that follows that operation on the device, and the host never waits. `rest` at the fence
-enqueues what no window took, and has the compute stream wait for the copy stream's last event, so that no update runs
-before the last byte was read. Volatile tensors are copied on the compute stream itself, so that no later kernel can
-change them first.
+At the step boundary, the copy stream waits for the compute stream, so that it sees the complete state. Without copy
+windows, it then copies all stable tensors while the next step computes. With copy windows (`gated`), it waits at each
+`anchor` for the kernels launched so far, and then copies up to the window's byte budget. The transfer thus runs in the
+idle gap that follows on the device, and the host never blocks. At the staging barrier, `rest` enqueues the remaining
+bytes and makes the compute stream wait for the copy stream, so no update runs before the last byte is read. Volatile
+tensors are copied on the compute stream, so that no later kernel can modify them first.
 
-How long a gap is only the device knows: events with times are recorded before and after it (`anchor`, `passed`) and
-read at a later boundary. Once the gaps of a step are known, each takes bytes in proportion to its length, and the last
-one what is left; the budgets of the copy plan, which knows the host's waits alone, hold until then.
+Gap lengths can only be measured on the device. Timing events are recorded before and after each gap (`anchor`,
+`passed`) and read at a later step boundary. Once a step's gaps are known, each gets bytes in proportion to its length
+and the last gets the remainder. Until then the budgets come from the copy plan, which sees only host-side waits.
 
-The canary is sampled on the compute stream at the boundary, so that it comes before whatever could change a tensor
-next, and by the copy stream after the last byte; the host compares.
+To detect mutation, each tensor is sampled twice and the host compares the samples: on the compute stream at the step
+boundary, before anything can modify it, and on the copy stream after the last byte.
 """
 
 from __future__ import annotations
@@ -35,37 +34,37 @@ from baftd.telemetry import get_logger
 __all__ = ["CudaCopier"]
 
 SAMPLED = 16
-"""Elements of each tensor that the canary takes."""
+"""Number of elements per tensor sampled for the mutation check."""
 POLL = 0.0002
-"""Seconds between two looks at an event, where the host must wait."""
+"""Seconds between event queries when the host has to wait."""
 GAPS = 4096
-"""Gaps whose length has not been read yet, at most: older ones are forgotten."""
+"""Maximum number of gaps whose timing has not been read yet. Older ones are dropped."""
 
 _CUDA: Any = torch.cuda
-"""Typed loosely: its stubs leave out most of what is used here."""
+"""Typed as Any because the stubs omit most of the functions used here."""
 
 
 @dataclass
 class _Device:
-    """What happens on one device for one snapshot."""
+    """The state of one snapshot on one device."""
 
     stream: Any
-    """For copies."""
+    """The copy stream."""
     stable: list[tuple[torch.Tensor, torch.Tensor]]
-    """Bytes of each stable tensor, and where they go."""
+    """(source, destination) byte views for each stable tensor."""
     remainder: Remainder
-    """What of them is not enqueued yet."""
+    """The bytes of `stable` that are not enqueued yet."""
     sampled: list[tuple[str, torch.Tensor]]
-    """The same tensors by name."""
+    """The stable tensors with their names, for the mutation check."""
     before: list[torch.Tensor] = field(default_factory=list)
     after: list[torch.Tensor] = field(default_factory=list)
-    """Samples of them, at the boundary and when the copying was over."""
+    """Samples taken at the step boundary (`before`) and after the copy (`after`)."""
     event: Any = None
-    """After all that was enqueued so far."""
+    """Event recorded after the last enqueued work."""
 
 
 class CudaCopier:
-    """What a session calls `DeviceCopier`. `tensor_of` gives the device tensor that a source stands for."""
+    """Implements `DeviceCopier` for CUDA. `tensor_of` maps a source to its device tensor."""
 
     def __init__(self, tensor_of: Callable[[Source], torch.Tensor]) -> None:
         self._tensor_of = tensor_of
@@ -81,7 +80,7 @@ class CudaCopier:
         self._log = get_logger("torch")
 
     def slots(self, ranges: Sequence[tuple[int, int]]) -> None:
-        """Register the memory of mapped slots, so that copies into it are asynchronous; forget what was before."""
+        """Page-lock the mapped slots so that copies into them are asynchronous, and unregister the previous ones."""
         self.cancel()
         runtime = _CUDA.cudart()
         for address in self._registered:
@@ -93,14 +92,21 @@ class CudaCopier:
             if code == 0:
                 self._registered.append(address)
             else:
-                # Copies into ordinary memory are right too, only slower: the driver stages them.
-                self._log.warning("not_registered", bytes=nbytes, code=code, note="copies to the slot are slower")
+                # Copies into pageable memory still work, but the driver stages them, which is slower.
+                self._log.warning(
+                    "not_registered",
+                    bytes=nbytes,
+                    code=code,
+                    note="cudaHostRegister failed, so copies to the slot are slower",
+                )
 
-    # ------------------------------------------------------------ from boundary to fence
+    # ------------------------------------------------------------ from step boundary to staging barrier
 
     def start(self, jobs: Sequence[tuple[Source, int]], *, gated: bool = False) -> None:
-        """Enqueue the copy of every source to its address, and return. `gated`: of volatile ones only, and leave the
-        others to windows."""
+        """Enqueue the copy of each source to its address, without blocking.
+
+        If `gated`, enqueue only the volatile sources and leave the stable ones to the copy windows.
+        """
         self._forget()
         self._read_gaps()
         self._inside = self._outside = self._late = 0
@@ -116,26 +122,26 @@ class CudaCopier:
 
     def _start_on(self, device: torch.device, work: list[tuple[Source, torch.Tensor, torch.Tensor]]) -> None:
         compute = _CUDA.current_stream(device)
-        copies = self._streams.get(device)
-        if copies is None:
-            copies = self._streams[device] = _CUDA.Stream(device)
+        copy_stream = self._streams.get(device)
+        if copy_stream is None:
+            copy_stream = self._streams[device] = _CUDA.Stream(device)
         stable = [(_bytes_of(tensor), view) for source, tensor, view in work if source.entry.kind == "stable"]
         sampled = [(source.entry.name, tensor) for source, tensor, _ in work if source.entry.kind == "stable"]
         remainder = Remainder([tensor.numel() for tensor, _ in stable], PIECE)
-        at = self._devices[device] = _Device(copies, stable, remainder, sampled)
+        copy = self._devices[device] = _Device(copy_stream, stable, remainder, sampled)
         with torch.no_grad(), _CUDA.device(device):
             for source, tensor, view in work:
                 if source.entry.kind == "volatile":
                     view.copy_(_bytes_of(tensor), non_blocking=True)
-            at.before = [_sample(tensor) for _, tensor in at.sampled]
-            copies.wait_stream(compute)
-            at.event = _recorded(copies)
+            copy.before = [_sample(tensor) for _, tensor in copy.sampled]
+            copy_stream.wait_stream(compute)
+            copy.event = _recorded(copy_stream)
 
     def anchor(self, ordinal: int, budget: int) -> None:
-        """A gap follows what was launched last: let up to `budget` bytes travel once that is done. Nothing waits.
+        """Enqueue up to `budget` bytes for the gap after the last launched kernel. Never blocks or raises.
 
-        While a graph is captured nothing is enqueued: a copy would become a part of the graph. Raises nothing: what a
-        device refuses is said once, and left to the fence, where it fails once more and is counted as torn.
+        Nothing is enqueued during graph capture, because the copy would become part of the graph. A CUDA error is
+        logged once and defers the copy to the staging barrier. If it fails there too, the snapshot counts as torn.
         """
         if self._at_fence or self._refused:
             return
@@ -147,70 +153,74 @@ class CudaCopier:
 
     def _refuse(self, error: RuntimeError) -> None:
         self._refused = True
-        self._log.warning("no_windows", why=str(error), note="tensors on the device are copied at the fence")
+        self._log.warning(
+            "no_windows",
+            why=str(error),
+            note="copy windows are disabled: device tensors are copied just before the optimizer update",
+        )
 
     def _anchor(self, ordinal: int, budget: int) -> None:
-        for device, at in self._devices.items():
+        for device, copy in self._devices.items():
             compute = _CUDA.current_stream(device)
-            begins = _CUDA.Event(enable_timing=True)
-            begins.record(compute)
-            self._open.append((ordinal, begins, compute))
-            share = self._lengths.share(ordinal, at.remainder.left, PIECE)
-            most = budget if share is None else share
-            if at.remainder.left and most > 0:
-                at.stream.wait_event(begins)
-                taken = self._enqueue(device, most)
-                self._inside += taken
+            start_event = _CUDA.Event(enable_timing=True)
+            start_event.record(compute)
+            self._open.append((ordinal, start_event, compute))
+            share = self._lengths.share(ordinal, copy.remainder.left, PIECE)
+            limit = budget if share is None else share
+            if copy.remainder.left and limit > 0:
+                copy.stream.wait_event(start_event)
+                enqueued = self._enqueue(device, limit)
+                self._inside += enqueued
                 if share is None:
-                    budget -= taken
+                    budget -= enqueued
 
     def passed(self, ordinal: int) -> None:
-        """What was waited for in that gap has been launched: the gap ends behind it. Raises nothing."""
-        still = []
-        for number, begins, compute in self._open:
+        """Record the end of a gap, after the awaited operation has been launched. Never raises."""
+        still_open = []
+        for number, start_event, compute in self._open:
             if number != ordinal or self._refused:
-                still.append((number, begins, compute))
+                still_open.append((number, start_event, compute))
                 continue
             try:
                 if not _CUDA.is_current_stream_capturing():
-                    ends = _CUDA.Event(enable_timing=True)
-                    ends.record(compute)
-                    self._gaps.append((number, begins, ends))
+                    end_event = _CUDA.Event(enable_timing=True)
+                    end_event.record(compute)
+                    self._gaps.append((number, start_event, end_event))
             except RuntimeError as error:
                 self._refuse(error)
-        self._open = still
+        self._open = still_open
 
     def _read_gaps(self) -> None:
-        """Learn the length of the gaps that have gone by."""
-        seen = []
+        """Read the durations of the gaps that have completed."""
+        durations = []
         while self._gaps and self._gaps[0][2].query():
-            number, begins, ends = self._gaps.popleft()
-            seen.append((number, begins.elapsed_time(ends)))
-        self._lengths.learn(seen)
+            number, start_event, end_event = self._gaps.popleft()
+            durations.append((number, start_event.elapsed_time(end_event)))
+        self._lengths.learn(durations)
 
     def rest(self) -> None:
-        """The fence: enqueue what no window took, and order later kernels behind the copies. Nothing waits."""
+        """Run the staging barrier: enqueue the remaining bytes and order later kernels after them. Never blocks."""
         if self._at_fence:
             return
         self._at_fence = True
         self._open.clear()
-        for device, at in self._devices.items():
+        for device, copy in self._devices.items():
             self._late += self._enqueue(device, None)
-            with torch.no_grad(), _CUDA.device(device), _CUDA.stream(at.stream):
-                at.after = [_sample(tensor) for _, tensor in at.sampled]
-                at.event = _recorded(at.stream)
-            _CUDA.current_stream(device).wait_event(at.event)
+            with torch.no_grad(), _CUDA.device(device), _CUDA.stream(copy.stream):
+                copy.after = [_sample(tensor) for _, tensor in copy.sampled]
+                copy.event = _recorded(copy.stream)
+            _CUDA.current_stream(device).wait_event(copy.event)
 
     def arrived(self) -> bool:
-        """Whether the last byte that was enqueued has arrived."""
-        return all(at.event.query() for at in self._devices.values())
+        """Return True if all enqueued copies have completed."""
+        return all(copy.event.query() for copy in self._devices.values())
 
     def copied(self) -> tuple[int, int, int]:
-        """Bytes of stable tensors since `start`: enqueued in windows, outside of them, and at the fence."""
+        """Return the stable bytes enqueued since `start`: in windows, outside windows, and at the staging barrier."""
         return self._inside, self._outside, self._late
 
     def flush(self, deadline: float) -> bool:
-        """`rest`, and wait for the last byte; False after `deadline` seconds."""
+        """Run the staging barrier and wait for the copies. Return False if that takes over `deadline` seconds."""
         self.rest()
         until = time.monotonic() + deadline
         while not self.arrived():
@@ -220,40 +230,40 @@ class CudaCopier:
         return True
 
     def cancel(self) -> None:
-        """Wait until nothing writes to a slot any more: a copy that was enqueued cannot be taken back."""
-        for at in self._devices.values():
-            at.event.synchronize()
+        """Wait until nothing writes to the slot, since an enqueued copy cannot be canceled."""
+        for copy in self._devices.values():
+            copy.event.synchronize()
         self._forget()
 
     def check(self) -> str | None:
-        """Name of a tensor whose sampled elements changed between `start` and `rest`. Waits for the copy stream."""
-        for at in self._devices.values():
-            with _CUDA.stream(at.stream):
-                for (name, _), before, after in zip(at.sampled, at.before, at.after, strict=True):
+        """Return the name of a tensor whose sampled elements changed during the copy. Waits for the copy stream."""
+        for copy in self._devices.values():
+            with _CUDA.stream(copy.stream):
+                for (name, _), before, after in zip(copy.sampled, copy.before, copy.after, strict=True):
                     if not torch.equal(before, after):
                         return name
         return None
 
-    # ------------------------------------------------------------ within
+    # ------------------------------------------------------------ internals
 
     def _forget(self) -> None:
         self._devices.clear()
         self._open.clear()
 
     def _enqueue(self, device: torch.device, budget: int | None) -> int:
-        """Enqueue up to `budget` bytes (None: all) of what is left; returns how many."""
-        at, taken = self._devices[device], 0
-        with torch.no_grad(), _CUDA.device(device), _CUDA.stream(at.stream):
-            for index, begin, end in at.remainder.take(budget):
-                tensor, view = at.stable[index]
+        """Enqueue up to `budget` of the remaining bytes (all if None), and return the number enqueued."""
+        copy, enqueued = self._devices[device], 0
+        with torch.no_grad(), _CUDA.device(device), _CUDA.stream(copy.stream):
+            for index, begin, end in copy.remainder.take(budget):
+                tensor, view = copy.stable[index]
                 view[begin:end].copy_(tensor[begin:end], non_blocking=True)
-                taken += end - begin
-            if taken:
-                at.event = _recorded(at.stream)
-        return taken
+                enqueued += end - begin
+            if enqueued:
+                copy.event = _recorded(copy.stream)
+        return enqueued
 
     def _view(self, address: int, nbytes: int) -> torch.Tensor:
-        """Slot memory as a tensor of bytes."""
+        """Return a uint8 tensor that views slot memory."""
         view = self._views.get((address, nbytes))
         if view is None:
             memory = (ctypes.c_uint8 * nbytes).from_address(address)
@@ -262,14 +272,14 @@ class CudaCopier:
 
 
 def _recorded(stream: Any) -> Any:
-    """An event after all that was enqueued on the stream."""
+    """Record and return an event after all work enqueued on the stream."""
     event = _CUDA.Event()
     event.record(stream)
     return event
 
 
 def _flat(tensor: torch.Tensor) -> torch.Tensor:
-    """The elements of a dense tensor in memory order."""
+    """Return a 1-D view of a dense tensor in memory order."""
     return torch.as_strided(tensor.detach(), (tensor.numel(),), (1,), tensor.storage_offset())
 
 
@@ -278,7 +288,7 @@ def _bytes_of(tensor: torch.Tensor) -> torch.Tensor:
 
 
 def _sample(tensor: torch.Tensor) -> torch.Tensor:
-    """Bytes of up to SAMPLED elements, evenly spaced."""
+    """Return the bytes of up to SAMPLE_SIZE evenly spaced elements."""
     flat = _flat(tensor)
     taken = flat[:: max(1, flat.numel() // SAMPLED)][:SAMPLED]
     return taken.clone(memory_format=torch.contiguous_format).view(torch.uint8)

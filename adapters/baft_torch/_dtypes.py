@@ -1,4 +1,4 @@
-"""Names of torch's element types: safetensors' tags where it has one, else the type's own name in capitals."""
+"""Saved names of torch dtypes: the safetensors tag if there is one, otherwise the dtype's name in uppercase."""
 
 from __future__ import annotations
 
@@ -38,10 +38,10 @@ _DTYPES = {tag: dtype for dtype, tag in _TAGS.items()}
 
 
 def tag_of(dtype: torch.dtype) -> str | None:
-    """The name under which `dtype` is saved; None for quantised types, which need more than their bytes."""
+    """Return the saved name of `dtype`, or None for quantized types, whose bytes alone do not define their values."""
     return _TAGS.get(dtype)
 
 
 def dtype_of(tag: str) -> torch.dtype | None:
-    """The type that a tag stands for; None if this torch has no such type."""
+    """Return the dtype for a saved name, or None if this version of torch lacks it."""
     return _DTYPES.get(tag)

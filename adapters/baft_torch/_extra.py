@@ -1,4 +1,4 @@
-"""The user's own objects in a checkpoint: LR schedulers, a GradScaler, counters, generators."""
+"""User objects saved with a checkpoint: LR schedulers, a GradScaler, counters and generators."""
 
 from __future__ import annotations
 
@@ -15,20 +15,20 @@ __all__ = ["ExtraState"]
 
 
 class ExtraState(PlainExtraState):
-    """Values of `attach(extra={name: value})`: also a torch.Generator."""
+    """The values of `attach(extra=)`, with added support for tensors and `torch.Generator`."""
 
     def __init__(self, values: Mapping[str, Any] | None) -> None:
-        """Reads every value once: UsageError or StateTreeError, with the path, for what cannot be saved."""
+        """Read every value once. Raise UsageError or StateTreeError, with its path, if one cannot be saved."""
         given = dict(values or {})
         self._generators = {name: value for name, value in given.items() if isinstance(value, torch.Generator)}
         for name, value in given.items():
             if isinstance(value, torch.nn.Module):
                 raise UsageError(
-                    f"extra[{name!r}] is a module: its tensors would be copied while training waits.",
-                    hint="Give it to attach() in the list of models.",
+                    f"extra[{name!r}] is a module: training would block while its tensors are copied.",
+                    hint="Pass it to attach() in the list of models.",
                 )
             if isinstance(value, torch.optim.Optimizer):
-                hint = "Give it to attach() in the list of optimizers."
+                hint = "Pass it to attach() in the list of optimizers."
                 raise UsageError(f"extra[{name!r}] is an optimizer.", hint=hint)
         others = {name: value for name, value in given.items() if name not in self._generators}
         super().__init__(others, to_tree=to_tree, from_tree=from_tree)
@@ -39,5 +39,5 @@ class ExtraState(PlainExtraState):
         return self._values
 
     def generators(self) -> dict[str, torch.Generator]:
-        """Generators among the values: they are saved with the other random numbers."""
+        """Return the generators among the values. They are saved with the rest of the RNG state."""
         return {f"extra.{name}": value for name, value in self._generators.items()}

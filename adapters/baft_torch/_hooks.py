@@ -1,7 +1,7 @@
-"""When an update begins and ends: hooks of torch's optimizers, filtered to the attached ones.
+"""Detect the start and end of optimizer updates with torch's global step hooks.
 
-torch calls global hooks before any hook of an instance, in compiled steps too. An update that is given a closure
-begins when the closure first returns: until then it only computes a loss.
+torch calls global hooks before instance hooks, including in compiled steps. An update with a closure starts when the
+closure first returns, because until then it only computes the loss.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ __all__ = ["UpdateHooks"]
 
 
 class UpdateHooks:
-    """Counts updates and calls `fence` before each one begins. `fence` must not raise."""
+    """Counts the updates of the attached optimizers and calls `fence` before each one. `fence` must not raise."""
 
     def __init__(self, optimizers: Sequence[Any], fence: Callable[[], None], wrappers: Sequence[Any] = ()) -> None:
         """Install the hooks. Updates inside the hooked `step()` of one of `wrappers` count as one."""
         self.updates = 0
-        """Updates begun, of all attached optimizers together."""
+        """Number of updates started, summed over all attached optimizers."""
         self.hooked = False
-        """A hook has fired since `forget()`."""
+        """True if a hook has fired since the last step boundary."""
         self._wrappers = {id(wrapper) for wrapper in wrappers}
         self._ids = {id(optimizer) for optimizer in optimizers} | self._wrappers
         self._open: set[int] = set()
@@ -56,24 +56,24 @@ class UpdateHooks:
 
     @property
     def inside(self) -> bool:
-        """An update has begun and not ended: its optimizer is at work, or it raised."""
+        """Return True if an update has started but not finished: the optimizer is running, or it raised."""
         return bool(self._open)
 
     def forget(self) -> None:
-        """A boundary: no hook has fired since."""
+        """Reset the per-step flags at a step boundary."""
         self.hooked = False
         self._open.clear()
 
     def by_hand(self) -> None:
-        """An update of which only `ckpt.fence()` tells."""
+        """Count an update that was announced only by `ckpt.fence()`."""
         self.updates += 1
 
     def resumed(self, updates: int) -> None:
-        """The state is loaded, and there were so many updates until then."""
+        """Set the update count to that of the loaded checkpoint."""
         self.updates = updates
 
     def remove(self) -> None:
-        """Take the hooks away."""
+        """Remove the hooks."""
         for handle in self._handles:
             handle.remove()
         while self._patched:

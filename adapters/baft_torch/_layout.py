@@ -1,9 +1,15 @@
-"""Where the tensors of a live job belong: which part of a whole each one is, and who else may hold the same part.
+"""Determine which shard of a global tensor each live tensor is, and whether other ranks replicate it.
 
-Said by, in this order: `attach(layout=)`, written by hand; the placements of a DTensor; `attach(parallel=)` together
-with the attributes that Megatron puts on parameters (`tensor_model_parallel`, `partition_dim`, `partition_stride`,
-`allreduce`); DistributedDataParallel. What nobody speaks of belongs to its rank alone: names that agree make no
-replicas. A name is *job-wide* when it means one tensor on all ranks; only then may parts be told to others.
+The sources are, in order of precedence:
+
+- `attach(layout=)`
+- the placements of a DTensor
+- `attach(parallel=)` with Megatron's parameter attributes (`tensor_model_parallel`, `partition_dim`,
+  `partition_stride`, `allreduce`)
+- DistributedDataParallel
+
+A tensor that none of them describes is rank-local: equal names do not imply replicas. A name is *global* if it
+identifies the same tensor on all ranks. Shard ranges are registered with the daemon only for global names.
 """
 
 from __future__ import annotations
@@ -37,23 +43,34 @@ __all__ = [
 ]
 
 Declared: TypeAlias = "str | tuple[Sequence[int], Sequence[Any]] | None"
-"""What a user may say of one tensor: "replicated" (every rank that has the name holds the same elements), "own"
-(this rank's alone), (global shape, ranges) with one (start, stop) a dimension, with a list of such ranges where the
-local tensor is several of them one behind the other along dimension 0, or with one (start, stop) of the flattened whole
-where the local tensor has one dimension; None: nothing."""
+"""The sharding of one tensor, as given in `attach(layout=)`. One of:
+
+- `"replicated"`: every rank that has this name holds the same elements.
+- `"own"`: the tensor is rank-local.
+- `(global_shape, ranges)`: the tensor is a shard. `ranges` has one `(start, stop)` per dimension. It may also be a list
+  of such ranges, if the local tensor concatenates them along dimension 0, or a single `(start, stop)` of the flattened
+  global tensor, if the local tensor is 1-D.
+- None: infer the sharding.
+
+Example:
+    rows = (rank * 512, (rank + 1) * 512)
+    layout = {"model.embed.weight": ((4096, 1024), (rows, (0, 1024))), "model.norm.*": "replicated"}
+"""
 
 LayoutSource: TypeAlias = "Mapping[str, Declared] | Callable[[str, torch.Tensor], Declared]"
-"""`attach(layout=)`: patterns of names (fnmatch, the first match counts) with what they are, or a function."""
+"""The type of `attach(layout=)`: a dict keyed by `fnmatch` name patterns (the first match wins), or a function."""
 
 _PREFIX = re.compile(r"(model\.|optim\.\d+\.)?stage(\d+)\.")
 
 
 def base_name(name: str, stages: Collection[int]) -> str:
-    """`name` without the pipeline stage that the adapter put before it: "model.stage1.3.weight" -> "model.3.weight",
-    "optim.0.stage1.3.weight.step" -> "optim.0.3.weight.step", "stage1.3.weight" -> "3.weight".
+    """Return `name` without the pipeline stage prefix that the adapter added.
 
-    `stages`: those of the rank that has the name, since a model's own module may be called "stage1", too. A rank's
-    small state holds them under "stages" (no such key: none).
+    For example, "model.stage1.3.weight" -> "model.3.weight", "optim.0.stage1.3.weight.step" -> "optim.0.3.weight.step",
+    and "stage1.3.weight" -> "3.weight".
+
+    Only the rank's own `stages` are stripped, because a model may have a submodule called "stage1". The auxiliary state
+    stores them under "stages"; a missing key means none.
     """
     match = _PREFIX.match(name)
     if match is None or int(match[2]) not in stages:
@@ -63,70 +80,75 @@ def base_name(name: str, stages: Collection[int]) -> str:
 
 @dataclass(frozen=True)
 class Held:
-    """What a rank holds of one tensor. Always known, since a rank must know what to ask for when it starts from
-    another layout; `declared` says whether it is also told to the daemon."""
+    """The shard of one tensor that a rank holds.
+
+    It is computed for every tensor, because resharding needs to know what to read. `declared` tells whether the ranges
+    are also registered with the daemon.
+    """
 
     shape: tuple[int, ...]
-    """Of the whole."""
+    """Shape of the global tensor."""
     parts: tuple[Part, ...]
-    """In the order of the local tensor. One empty part where the rank holds nothing."""
+    """The rank's chunks in local order, or one empty chunk if it holds nothing."""
     declared: bool
-    """The parts go into the entries: whoever holds the same range of the same name holds the same elements. Not:
-    the tensor is this rank's own, and `shape` and `parts` are only what it would need."""
+    """True if the ranges go into the tensor entries, so that equal names and ranges imply equal elements.
+
+    If False, the tensor is saved as rank-local, and `shape` and `parts` only describe what this rank needs to load.
+    """
     problem: str = ""
-    """Why the elements cannot be taken to (or from) another layout, as the end of a sentence; "" where they can."""
+    """Why the tensor cannot be resharded, as a clause for a message, or "" if it can."""
     remark: str = ""
-    """Why a tensor that looks like part of a whole is not declared as one, as the end of a sentence."""
+    """Why a tensor that looks sharded is saved as rank-local, as a clause for a message."""
     flat: tuple[int, int] | None = None
-    """The parts are this one range of the flattened whole, and the local tensor has one dimension."""
+    """The range in the flattened global tensor, if the local tensor is a 1-D slice of it."""
     cut: bool = False
-    """Not every rank that has the name holds all of it (one may, where sizes do not divide)."""
+    """True if some rank holds only part of the tensor. With uneven sharding, another may still hold all of it."""
 
     @property
     def box(self) -> Box | None:
-        """The one rectangle, where it is one."""
+        """Return the box of the only chunk, or None if there are several."""
         return self.parts[0].box if len(self.parts) == 1 else None
 
     @property
     def bound(self) -> str:
-        """Why what this rank saves cannot be taken to another layout: beside a problem, that a part is not declared."""
+        """Return why the saved tensor cannot be resharded: `problem`, or else `remark` for an unregistered shard."""
         return self.problem or (self.remark if self.cut and not self.declared else "")
 
     @property
     def told(self) -> list[Any]:
-        """Shape of the whole and boxes of the parts as plain data: what is known of parts that are not declared. See
-        `parts_of_small`."""
+        """Return the global shape and the chunk boxes as plain data. See `unregistered_chunks`."""
         return [list(self.shape), [[list(span) for span in part.box] for part in self.parts]]
 
     def own(self, *, problem: str = "", remark: str = "") -> Held:
-        """The same, told to nobody."""
+        """Return a copy that is saved as rank-local."""
         return replace(self, declared=False, problem=problem or self.problem, remark=remark or self.remark)
 
 
 def whole(shape: Sequence[int], *, declared: bool) -> Held:
-    """All of a tensor."""
+    """Return the spec of a tensor that the rank holds in full."""
     box = tuple((0, int(size)) for size in shape)
     return Held(tuple(int(size) for size in shape), (Part(box, box),), declared)
 
 
 @dataclass(frozen=True)
 class Origin:
-    """Where a tensor was found, and what that says of it."""
+    """What the module that owns a tensor implies about its replication."""
 
     stage: int | None = None
-    """Pipeline stage of the module that holds it."""
+    """Pipeline stage of the module."""
     replicated: bool = False
-    """DistributedDataParallel keeps it equal on all ranks that have its name."""
+    """True if DistributedDataParallel keeps the tensor equal on all ranks that have its name."""
     stage_ranks: int | None = None
-    """Ranks that hold the tensors of this stage (without stages: the world); None: unknown."""
+    """Number of ranks that hold this stage (the world size without a pipeline), or None if unknown."""
 
 
 @dataclass(frozen=True)
 class JobLayout:
-    """What a job has said of its ranks: `attach(parallel=, names=, layout=)`.
+    """The layout that the user described with `attach(parallel=, names=, layout=)`.
 
-    names: from a name as the adapter makes it ("model.stage1.layers.0.weight") to one that means the same tensor on
-    every rank ("model.layers.8.weight"). source: see `LayoutSource`.
+    Attributes:
+        names: Maps a rank-local name ("model.stage1.layers.0.weight") to a global one ("model.layers.8.weight").
+        source: The `layout` argument. See `LayoutSource`.
     """
 
     rank: int = 0
@@ -135,32 +157,37 @@ class JobLayout:
     names: Callable[[str], str] | None = None
     source: LayoutSource | None = None
     used: set[str] = field(default_factory=set, compare=False)
-    """Patterns of `source` that have matched."""
+    """The patterns of `source` that have matched a tensor."""
 
     def __post_init__(self) -> None:
         if self.parallel is not None and self.parallel.world != self.world:
             raise UsageError(
-                f"attach(parallel=) describes {self.parallel.world} ranks, and the job has {self.world}.",
-                hint="tp x cp x dp x pp must be the number of ranks.",
+                f"attach(parallel=) describes {self.parallel.world} ranks, but the job has {self.world}.",
+                hint="tp x cp x dp x pp must equal the world size.",
             )
         if self.names is not None and not callable(self.names):
-            raise UsageError(f"attach(names=) is a {type(self.names).__name__}, not a function from name to name.")
+            raise UsageError(
+                f"invalid attach(names=): expected a function from name to name, got {type(self.names).__name__}."
+            )
         if self.source is not None and not callable(self.source) and not isinstance(self.source, Mapping):
-            raise UsageError(f"attach(layout=) is a {type(self.source).__name__}, neither a dict nor a function.")
+            raise UsageError(
+                f"invalid attach(layout=): expected a dict or a function, got {type(self.source).__name__}."
+            )
 
     @property
     def coordinates(self) -> dict[str, int]:
-        """Of this rank, by `parallel`; empty without it."""
+        """Return this rank's coordinates according to `parallel`, or an empty dict without it."""
         return self.parallel.coordinates(self.rank) if self.parallel is not None else {}
 
     # ------------------------------------------------------------ names
 
     def name(self, prefix: str, path: str, tensor: torch.Tensor, origin: Origin) -> str:
-        """The name under which a tensor is saved. `prefix`: "model." and the stage or the model's key.
+        """Return the saved name of a tensor. `prefix` is "model." followed by the stage or the model's key.
 
-        Experts of expert parallelism (`allreduce=False` on a parameter) are numbered on each rank from 0: without
-        `names` their rank in the expert group becomes part of the name, so that they are no replicas of each other, and
-        the size of the group, so that another number of experts a rank is never taken for the same experts.
+        With expert parallelism (`allreduce=False` on a parameter), each rank numbers its experts from 0. Without
+        `names`, the name therefore includes the expert-parallel rank, so that different experts are not treated as
+        replicas. It also includes the group size, so that names never match across different numbers of experts per
+        rank.
         """
         if self.names is None:
             return f"{prefix}{self._expert_prefix(tensor, origin)}{path}"
@@ -168,7 +195,7 @@ class JobLayout:
         name = self.names(local)
         if not isinstance(name, str) or not name.startswith("model.") or name == "model.":
             raise UsageError(
-                f"attach(names=) made {name!r} of {local!r}.",
+                f"attach(names=) returned the invalid name {name!r} for {local!r}.",
                 hint="It must return a name that begins with 'model.', such as 'model.layers.8.weight'.",
             )
         return name
@@ -177,108 +204,110 @@ class JobLayout:
         if self.parallel is None or self.parallel.ep == 1 or not _is_expert(tensor):
             return ""
         if is_dtensor(tensor) and tensor.device_mesh.size() == origin.stage_ranks:
-            return ""  # a mesh over all ranks of the stage has the expert axis in it
+            return ""  # A mesh over all ranks of the stage already includes the expert axis.
         return f"ep{self.coordinates['ep']}of{self.parallel.ep}."
 
-    # ------------------------------------------------------------ parts
+    # ------------------------------------------------------------ shards
 
     def held(self, name: str, tensor: torch.Tensor, origin: Origin) -> Held:
-        """What this rank holds of a parameter or buffer. Raises LayoutError where what was said does not fit it,
-        UnsupportedTensor for what cannot be saved."""
+        """Return this rank's shard of a parameter or buffer.
+
+        Raises:
+            LayoutError: The described sharding does not match the tensor.
+            UnsupportedTensor: The tensor cannot be saved.
+        """
         plain(tensor, name)
-        said_by_hand = self._by_hand(name, tensor)
-        if said_by_hand is not None:
-            return said_by_hand
+        explicit = self._by_hand(name, tensor)
+        if explicit is not None:
+            return explicit
         if is_dtensor(tensor):
             return self._of_dtensor(name, tensor, origin)
         if self.parallel is not None:
-            found = self._of_attributes(name, tensor, origin)
-            if found is not None:
-                return found
+            spec = self._of_attributes(name, tensor, origin)
+            if spec is not None:
+                return spec
         replicated = origin.replicated and not _is_expert(tensor)
         return whole(tensor.shape, declared=replicated)
 
     def held_of_state(self, name: str, tensor: torch.Tensor, param: Held, param_shape: Sequence[int]) -> Held:
-        """What this rank holds of a tensor of an optimizer's state, whose parameter it holds as `param` says."""
+        """Return this rank's shard of an optimizer state tensor. `param` is the spec of its parameter."""
         plain(tensor, name)
-        said_by_hand = self._by_hand(name, tensor)
-        if said_by_hand is not None:
-            return said_by_hand
+        explicit = self._by_hand(name, tensor)
+        if explicit is not None:
+            return explicit
         if is_dtensor(tensor):
-            found = held_of_dtensor(name, tensor)
-            return found if param.declared else found.own(remark=param.remark)
+            spec = held_of_dtensor(name, tensor)
+            return spec if param.declared else spec.own(remark=param.remark)
         if tensor.dim() and tuple(tensor.shape) == tuple(param_shape):
             return param
         return self.derived(tensor.shape, param)
 
     def held_of_stray(self, name: str, tensor: torch.Tensor) -> Held:
-        """What this rank holds of a parameter that an optimizer has and no attached module: its name means nothing to
-        other ranks."""
+        """Return this rank's shard of an optimizer parameter that no attached module owns. Its name is not global."""
         plain(tensor, name)
-        said_by_hand = self._by_hand(name, tensor)
-        if said_by_hand is not None:
-            return said_by_hand
+        explicit = self._by_hand(name, tensor)
+        if explicit is not None:
+            return explicit
         if not is_dtensor(tensor):
             return whole(tensor.shape, declared=False)
-        found = held_of_dtensor(name, tensor)
-        return found.own(remark="no attached module has it, so that its name means nothing to other ranks" if found.cut
-                         else "")  # fmt: skip
+        spec = held_of_dtensor(name, tensor)
+        remark = "it belongs to no attached module, so its name does not identify it across ranks"
+        return spec.own(remark=remark if spec.cut else "")
 
     @staticmethod
     def derived(shape: Sequence[int], param: Held) -> Held:
-        """What a rank holds of plain optimizer state whose shape is not its parameter's. `shape`: of the state."""
+        """Return the spec of a plain optimizer state tensor whose `shape` differs from its parameter's."""
         if not param.cut or not len(shape):
             return whole(shape, declared=param.declared and not param.cut)
         return replace(
             whole(shape, declared=False),
-            problem=f"it has the shape {list(shape)} beside a parameter of which each rank holds a part, "
-            "and how it is cut is not known",
+            problem=f"its shape {list(shape)} differs from that of its sharded parameter, so its sharding is unknown",
         )
 
     def _of_dtensor(self, name: str, tensor: Any, origin: Origin) -> Held:
-        found = held_of_dtensor(name, tensor)
+        spec = held_of_dtensor(name, tensor)
         ranks = int(tensor.device_mesh.size())
-        if not found.declared or self.parallel is not None or self.names is not None:
-            return found
+        if not spec.declared or self.parallel is not None or self.names is not None:
+            return spec
         if origin.stage_ranks is None or ranks == origin.stage_ranks:
-            return found
+            return spec
         where = "" if origin.stage is None else " of its stage"
-        return found.own(
-            remark=f"its device mesh has {ranks} of the {origin.stage_ranks} ranks{where}, and on the others the name "
-            "may stand for another tensor (attach(parallel=) or attach(names=) would say)"
+        return spec.own(
+            remark=f"its device mesh covers {ranks} of the {origin.stage_ranks} ranks{where}, so other ranks may use "
+            "its name for a different tensor (pass attach(parallel=) or attach(names=) to resolve this)"
         )
 
     def _of_attributes(self, name: str, tensor: torch.Tensor, origin: Origin) -> Held | None:
-        """By the degrees of parallelism and what Megatron writes on a parameter; None: they do not say."""
+        """Infer the shard from the parallelism degrees and Megatron's attributes. Return None if they do not apply."""
         parallel = self.parallel
         assert parallel is not None
         if not isinstance(tensor, torch.nn.Parameter) or parallel.zero == 3:
-            return None  # a buffer is nobody's replica; with zero=3 a plain tensor is an unknown part of something
+            return None  # Buffers are not replicated. With zero=3, a plain tensor is a shard of unknown position.
         expert = _is_expert(tensor)
         degree = parallel.expert_tp if expert else parallel.tp
-        cut = getattr(tensor, "tensor_model_parallel", None)
-        if degree > 1 and cut is None:
+        is_sharded = getattr(tensor, "tensor_model_parallel", None)
+        if degree > 1 and is_sharded is None:
             return None
-        if not cut or degree == 1:
+        if not is_sharded or degree == 1:
             return whole(tensor.shape, declared=True)
         dim, stride = int(getattr(tensor, "partition_dim", -1)), int(getattr(tensor, "partition_stride", 1))
         if not 0 <= dim < tensor.dim() or stride < 1 or tensor.shape[dim] % stride:
             raise LayoutError(
-                f"tensor {name!r} says tensor_model_parallel, but partition_dim {dim} and partition_stride {stride} "
-                f"do not fit its shape {list(tensor.shape)}.",
+                f"tensor {name!r} has tensor_model_parallel set, but partition_dim {dim} and partition_stride "
+                f"{stride} do not match its shape {list(tensor.shape)}.",
                 tensor=name,
                 rank=self.rank,
             )
         shape = [int(size) for size in tensor.shape]
         shape[dim] *= degree
         coordinates = self.coordinates
-        mine = coordinates["etp"] if expert and "etp" in coordinates else coordinates["tp"]
+        index = coordinates["etp"] if expert and "etp" in coordinates else coordinates["tp"]
         runs: list[Runs] = [((0, size),) if size else () for size in shape]
-        runs[dim] = strided_runs(runs[dim], stride, degree, mine)
-        held = Held(tuple(shape), parts_of(runs), declared=True, cut=True)
-        return _split(held, frozenset({dim} if stride > 1 else ()))
+        runs[dim] = strided_runs(runs[dim], stride, degree, index)
+        spec = Held(tuple(shape), parts_of(runs), declared=True, cut=True)
+        return _split(spec, frozenset({dim} if stride > 1 else ()))
 
-    # ------------------------------------------------------------ by hand
+    # ------------------------------------------------------------ explicit layout
 
     def _by_hand(self, name: str, tensor: torch.Tensor) -> Held | None:
         source = self.source
@@ -308,37 +337,42 @@ class JobLayout:
                 return self._flat(name, shape, boxes[0][0], size)
         except (TypeError, ValueError) as error:
             raise LayoutError(
-                f"attach(layout=) says {given!r} of tensor {name!r}, which is not understood.",
-                hint="It must be 'replicated', 'own', or (global shape, ranges) with one (start, stop) a dimension, "
-                "or a list of such ranges.",
+                f"invalid attach(layout=) value for tensor {name!r}: {given!r}.",
+                hint="Expected 'replicated', 'own', or (global shape, ranges), where ranges is one (start, stop) "
+                "per dimension or a list of such ranges.",
                 tensor=name,
                 rank=self.rank,
             ) from error
         for box in boxes:
             if outside(box, shape):
-                raise self._unfit(name, boxes, f"the range {said(box)} is outside of the shape {list(shape)}")
+                raise self._unfit(name, boxes, f"the range {said(box)} is outside the global shape {list(shape)}")
         runs = [tuple(box[0] for box in boxes), *((each,) for each in boxes[0][1:])] if shape else []
         fits = [sum(stop - start for start, stop in each) for each in runs]
         if fits != size or any(box[1:] != boxes[0][1:] for box in boxes):
-            raise self._unfit(name, boxes, f"they are not what a tensor of shape {size} holds")
+            raise self._unfit(name, boxes, f"they do not match the local shape {size}")
         parts = parts_of(runs if all(map(volume, boxes)) else [(each,) for each in boxes[0]])
         return Held(shape, parts, declared=True, cut=sum(map(volume, boxes)) < prod(shape))
 
     def _flat(self, name: str, shape: tuple[int, ...], span: tuple[int, int], size: list[int]) -> Held:
         start, stop = span
         if not 0 <= start <= stop <= prod(shape) or size != [stop - start]:
-            raise self._unfit(name, [(span,)], f"as elements of {list(shape)}, flattened, they are not its {size}")
-        parts, at = [], 0
+            raise self._unfit(
+                name,
+                [(span,)],
+                f"as a slice of the flattened shape {list(shape)}, they do not match the local shape {size}",
+            )
+        parts, offset = [], 0
         for box in flat_boxes(shape, start, stop):
-            parts.append(Part(box, ((at, at + volume(box)),)))
-            at += volume(box)
-        nothing = (Part(tuple((0, 0) for _ in shape), ((0, 0),)),)
-        return Held(shape, tuple(parts) or nothing, declared=True, flat=span, cut=stop - start < prod(shape))
+            parts.append(Part(box, ((offset, offset + volume(box)),)))
+            offset += volume(box)
+        empty = (Part(tuple((0, 0) for _ in shape), ((0, 0),)),)
+        return Held(shape, tuple(parts) or empty, declared=True, flat=span, cut=stop - start < prod(shape))
 
     def _unfit(self, name: str, boxes: Sequence[Box], why: str) -> LayoutError:
         return LayoutError(
-            f"attach(layout=) gives rank {self.rank} the ranges {said_all(boxes)} of tensor {name!r}: {why}.",
-            hint="Several ranges of one tensor lie one behind the other along dimension 0 and agree in all others.",
+            f"invalid ranges {said_all(boxes)} in attach(layout=) for tensor {name!r} on rank {self.rank}: {why}.",
+            hint="Multiple ranges of one tensor are concatenated along dimension 0 and must be equal in all other "
+            "dimensions.",
             tensor=name,
             rank=self.rank,
             ranges=said_all(boxes),
@@ -351,23 +385,23 @@ class JobLayout:
                 if pattern not in self.used and not pattern.startswith("optim."):
                     raise UsageError(
                         f"layout={{{pattern!r}: ...}} matches no tensor.",
-                        hint=f"The tensors are: {', '.join(names[:20]) or 'none'}. The first pattern that fits counts.",
+                        hint=f"The tensors are: {', '.join(names[:20]) or 'none'}. The first matching pattern wins.",
                     )
 
 
 def parts_of_small(small: Mapping[str, Any]) -> dict[str, Any]:
-    """By name, what a rank knew of the parts that it did not declare (`Held.told`), from its small state."""
+    """Return the `ShardSpec.serialized_chunks` of the shards that a rank saved as rank-local, by tensor name."""
     try:
         found = json.loads(small.get("parts", "{}"))
-    except (TypeError, ValueError) as problem:
-        raise FormatError(f"small state does not say which parts of tensors it is of: {problem}.") from problem
+    except (TypeError, ValueError) as error:
+        raise FormatError(f"invalid shard ranges in the auxiliary state: {error}.") from error
     if not isinstance(found, dict):
-        raise FormatError(f"small state says of parts of tensors {type(found).__name__}, not a dict.")
+        raise FormatError(f"invalid shard ranges in the auxiliary state: expected a dict, got {type(found).__name__}.")
     return found
 
 
 def held_of_dtensor(name: str, tensor: Any) -> Held:
-    """The part of a DTensor that this rank holds. Raises LayoutError where its local tensor has another shape."""
+    """Return this rank's shard of a DTensor. Raise LayoutError if the local shape contradicts the placements."""
     found = runs_of(tensor)
     local = tuple(int(size) for size in tensor._local_tensor.shape)
     if isinstance(found, str):
@@ -375,9 +409,9 @@ def held_of_dtensor(name: str, tensor: Any) -> Held:
     expected = tuple(sum(stop - start for start, stop in each) for each in found.runs)
     if expected != local:
         raise LayoutError(
-            f"tensor {name!r} is a DTensor of shape {list(tensor.shape)} whose placements {tuple(tensor.placements)} "
-            f"leave {list(expected)} on this rank, but its local tensor has the shape {list(local)}.",
-            hint=f"If that is meant, say attach(layout={{{name!r}: 'own'}}) or give its ranges.",
+            f"local shape mismatch for DTensor {name!r} of shape {list(tensor.shape)}: placements "
+            f"{tuple(tensor.placements)} imply {list(expected)} on this rank, got {list(local)}.",
+            hint=f"If this is intended, pass attach(layout={{{name!r}: 'own'}}) or specify its ranges.",
             tensor=name,
         )
     shape = tuple(int(size) for size in tensor.shape)
@@ -385,18 +419,22 @@ def held_of_dtensor(name: str, tensor: Any) -> Held:
 
 
 def _split(held: Held, irregular: frozenset[int]) -> Held:
-    """`held`, if ranks hold several ranges along dimension 0 at most: those are consecutive bytes of a local tensor.
+    """Return the spec, marked as rank-local if ranks hold several ranges along a dimension other than 0.
 
-    Ranges along an inner dimension interleave in memory, and one entry for each row would be too many.
+    Ranges along dimension 0 are contiguous in the local tensor. Ranges along an inner dimension interleave in memory,
+    and would need one entry per row.
     """
     if irregular <= {0}:
         return held
-    why = f"ranks hold several separate ranges of it along dimension {max(irregular)}, not 0"
-    return held.own(problem=why, remark=why)
+    reason = (
+        f"ranks hold several disjoint ranges of it along dimension {max(irregular)}, which is supported only for "
+        "dimension 0"
+    )
+    return held.own(problem=reason, remark=reason)
 
 
 def _is_expert(tensor: torch.Tensor) -> bool:
-    """Megatron's and DeepSpeed's mark of a parameter that is not summed over all data-parallel ranks."""
+    """Return True for a parameter that Megatron or DeepSpeed does not reduce over all data-parallel ranks."""
     return getattr(tensor, "allreduce", True) is False
 
 

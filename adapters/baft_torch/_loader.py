@@ -1,12 +1,12 @@
-"""The data loader's place in a checkpoint: its position, and the moment at which random numbers are put back.
+"""Save and restore a data loader's position, and restore the RNGs at the right point relative to it.
 
-`iter(loader)` draws from the default generator (a seed for its workers, some samplers a seed of their own), in the
-first run once, long before the boundary. A resumed run draws again, so the generators are set to their saved state
-as soon as the iterator exists, and before it fetches anything: a dataset that draws while it loads (augmentation)
-then sees the numbers that the uninterrupted run saw.
+`iter(loader)` draws from the default generator: a seed for the workers, and for some samplers a seed of their own. The
+first run did this long before the checkpoint, but a resumed run does it again. The RNGs are therefore restored after
+the iterator is created and before it fetches a batch, so that random augmentations see the same numbers as in an
+uninterrupted run.
 
-Where the loader has workers, the wait for their next batch is a window. Without workers the batch is made by the
-training thread itself, which is work and no wait.
+Waiting for the loader's workers opens a copy window. Without workers the training thread loads the batch itself, so no
+window opens.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class LoaderState:
     """Saves and loads the position of one loader: anything with state_dict() and load_state_dict()."""
 
     def __init__(self, loader: Any) -> None:
-        """Raises UsageError for a loader that cannot say where it is."""
+        """Wrap the loader. Raise UsageError if it cannot save and load its position."""
         self._loader = loader
         self._disarm: Callable[[], None] | None = None
         self._base = base_loader(loader)
@@ -55,13 +55,13 @@ class LoaderState:
             )
 
     def generators(self) -> dict[str, torch.Generator]:
-        """Generators of the loader and its sampler: they belong to the state of random numbers."""
+        """Return the generators of the loader and its sampler, which are saved with the RNG state."""
         return generators_of(self._loader)
 
     def state(self) -> dict[str, object]:
-        """Where the loader is: the batches it has handed out, and no further."""
+        """Return the loader's position, counting only the batches that it has yielded."""
         if _is_untouched(self._loader):
-            # Asking it would make its iterator, which draws random numbers that training would not have drawn.
+            # state_dict() would create the iterator, which draws random numbers that training would not draw.
             state = getattr(self._loader, "next_iter_state", None)
             return {"iterated": False, "position": None if state is None else to_tree(state, "dataloader")}
         saved = {"iterated": True, "position": to_tree(self._loader.state_dict(), "dataloader")}
@@ -101,14 +101,17 @@ class LoaderState:
         return self._yielded == length and not state.get("_iterator_finished")
 
     def load(self, saved: Mapping[str, Any], put_back: Callable[[], None]) -> None:
-        """Set the position. `put_back`, which restores random numbers, is called now, and again when the next iterator
-        exists, if one existed when the state was saved.
+        """Restore the position.
 
-        Raises UsageError if an iterator exists already: it would go on from where it is.
+        `restore_rng` is called now. If the loader had an iterator when it was saved, it is called again after the next
+        iterator is created.
+
+        Raises:
+            UsageError: The loader already has an iterator, which would ignore the restored position.
         """
         if self.started:
             raise UsageError(
-                "the data loader was iterated before resume(), so its position cannot be set.",
+                "the data loader was iterated before resume(), so its position cannot be restored.",
                 hint="Call iter(dataloader) after ckpt.resume().",
             )
         if saved["position"] is not None:
@@ -122,7 +125,7 @@ class LoaderState:
             self._arm(put_back)
 
     def disarm(self) -> None:
-        """Forget `put_back`: training has begun, so whatever iterator comes next is made by training itself."""
+        """Stop restoring the RNGs on `iter()`. Once training has begun, new iterators are part of the run."""
         if self._disarm is not None:
             self._disarm()
             self._disarm = None
@@ -130,45 +133,45 @@ class LoaderState:
     def _arm(self, put_back: Callable[[], None]) -> None:
         loader = self._base
         if isinstance(loader, DataLoader):
-            # `DataLoader.__iter__` makes its iterator with self._get_iterator(). StatefulDataLoader calls it twice
-            # where the saved epoch had ended; numbers belong between the two, as in the run that was saved.
-            make = loader._get_iterator
+            # `DataLoader.__iter__` calls self._get_iterator(). StatefulDataLoader calls it twice if the saved epoch had
+            # ended. The RNGs must be restored between the two calls to match the original run.
+            original_get_iterator = loader._get_iterator
 
-            def made() -> Any:
+            def get_iterator() -> Any:
                 self.disarm()
-                iterator = make()
+                iterator = original_get_iterator()
                 put_back()
                 if self.skip_empty_pass is not None and self.skip_empty_pass():
                     next(iterator, None)  # StatefulDataLoader.__iter__ replaces a finished iterator
                 return iterator
 
-            self._disarm = _override(loader, "_get_iterator", made)
+            self._disarm = _override(loader, "_get_iterator", get_iterator)
             return
-        kind = type(loader)
-        begin = getattr(kind, "__iter__", None)
-        if begin is None:  # never iterated
+        loader_type = type(loader)
+        original_iter = getattr(loader_type, "__iter__", None)
+        if original_iter is None:  # never iterated
             return
 
-        def iterate(which: Any) -> Any:
-            if which is not loader:
-                return begin(which)
+        def iterate(instance: Any) -> Any:
+            if instance is not loader:
+                return original_iter(instance)
             self.disarm()
-            iterator = begin(which)
+            iterator = original_iter(instance)
             put_back()
             if self.skip_empty_pass is not None and self.skip_empty_pass():
                 return _first_nonempty_pass(iterator, loader)
             return iterator
 
-        own = "__iter__" in kind.__dict__
+        defines_iter = "__iter__" in loader_type.__dict__
 
         def disarm() -> None:
-            if own:
-                kind.__iter__ = begin
+            if defines_iter:
+                loader_type.__iter__ = original_iter
             else:
-                del kind.__iter__
+                del loader_type.__iter__
 
         try:
-            kind.__iter__ = iterate
+            loader_type.__iter__ = iterate
         except (AttributeError, TypeError):  # a type that cannot be patched
             return
         self._disarm = disarm
@@ -258,12 +261,12 @@ def _first_nonempty_pass(iterator: Iterator[Any], loader: Any) -> Iterator[Any]:
 
 
 def _is_untouched(loader: Any) -> bool:
-    """Whether a StatefulDataLoader has no iterator yet."""
+    """Return True for a StatefulDataLoader that has not created an iterator yet."""
     return hasattr(loader, "next_iter_state") and getattr(loader, "_iterator", 0) is None
 
 
 def _override(owner: Any, name: str, method: Callable[..., Any]) -> Callable[[], None]:
-    """Give one object a method of its own; returns what puts back what was there before."""
+    """Override a method on one instance, and return a function that undoes the override."""
     before = owner.__dict__.get(name)
     setattr(owner, name, method)
 
@@ -277,11 +280,11 @@ def _override(owner: Any, name: str, method: Callable[..., Any]) -> Callable[[],
 
 
 def _watched(iterator: Any, waits: Waits) -> Any:
-    """The iterator itself, which from now on tells when it waits for its workers."""
+    """Instrument the iterator in place to report when it waits for its workers, and return it."""
     fetch = getattr(type(iterator), "_next_data", None)
     if fetch is None or not getattr(iterator, "_num_workers", 0):
         return iterator
-    # An iterator stops its workers when the last reference to it goes: this one must not be one.
+    # Use a weak reference: an iterator stops its workers only when its last reference is dropped.
     reference = weakref.ref(iterator)
 
     def next_data() -> Any:

@@ -1,4 +1,4 @@
-"""The names of a model's tensors, and where each one hangs."""
+"""Enumerate and name the tensors of the attached modules."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ __all__ = ["ModelLike", "ModelTree", "Named"]
 ModelLike: TypeAlias = "nn.Module | Sequence[nn.Module] | Mapping[str, nn.Module]"
 
 _WRAPPERS = ("_orig_mod", "_checkpoint_wrapped_module")
-"""Attribute names that torch.compile and activation checkpointing put into a tensor's path."""
+"""Attribute names that torch.compile and activation checkpointing insert into a tensor's path."""
 
 
 @dataclass
 class Named:
-    """One tensor of a model under the name by which it is saved."""
+    """A model tensor and its saved name."""
 
     name: str
     tensor: torch.Tensor
@@ -37,37 +37,41 @@ class _Root:
     prefix: str
     module: nn.Module
     origin: Origin
-    """Of its parameters."""
+    """Origin of the module's parameters."""
     ignored: frozenset[str]
-    """Parameters that DistributedDataParallel leaves alone."""
+    """Parameters that DistributedDataParallel ignores."""
     broadcast: bool
-    """DistributedDataParallel copies the buffers of its first rank to all, before each forward."""
+    """True if DistributedDataParallel broadcasts the buffers from its first rank before each forward pass."""
 
     replicas: int | None
-    """Ranks that see different data, by DistributedDataParallel or `fully_shard`; None: nobody says."""
+    """Data-parallel degree according to DistributedDataParallel or `fully_shard`, or None if unknown."""
 
     @property
     def alone(self) -> Origin:
-        """Of its buffers, and of parameters that are ignored: nobody keeps them equal."""
+        """Return the origin of buffers and ignored parameters, which are not kept equal across ranks."""
         return replace(self.origin, replicated=False)
 
 
 class ModelTree:
     """All parameters, persistent buffers and extra states of the attached modules.
 
-    Parameters are kept as the objects they were outside of forward: in it, FSDP2 puts unsharded ones in their place.
+    It keeps the parameter objects seen outside the forward pass, because FSDP2 swaps in unsharded ones during it.
     """
 
     def __init__(
         self, models: ModelLike, schedule: Any = None, *, world: int = 1, layout: JobLayout | None = None
     ) -> None:
-        """`layout`: what the job has said of its ranks (None: nothing). Raises UsageError for what is not a module, a
-        module given twice, a layout that does not fit it, or two tensors of one name."""
+        """Scan the modules. `layout` is the user's description of the job, if any.
+
+        Raises:
+            UsageError: An object is not a module or is repeated, the layout does not match the modules, or two tensors
+                have the same name.
+        """
         self.layout = layout if layout is not None else JobLayout(world=world)
         modules = _modules(models)
         self.pipeline = Pipeline.of([module for _, module in modules], schedule, self.layout)
         self.given = [module for _, module in modules]
-        """The modules as they were given to attach(), wrappers included."""
+        """The modules passed to attach(), including their wrappers."""
         self._roots = [self._root(prefix, module) for prefix, module in modules]
         self._parameters: dict[str, Named] = {}
         self._holders: list[tuple[dict[str, Any], int]] = []
@@ -75,22 +79,25 @@ class ModelTree:
         self._extra: list[tuple[str, nn.Module]] = []
         self._buffers: list[tuple[str, dict[str, Any], str, Origin]] = []
         self.broadcast_buffers: list[str] = []
-        """Buffers that DistributedDataParallel copies from its first rank to all, before each forward."""
+        """Buffers that DistributedDataParallel broadcasts from its first rank before each forward pass."""
         self._holder_columns: list[list[Any]] = []
         self._slot_columns: list[list[Any]] = []
         self.shard()
         self.walk()
 
     def shard(self) -> None:
-        """Have `fully_shard` give up whole parameters that a forward pass (a first evaluation) has left in the modules:
-        they are no state, and what is loaded into the shards would not be seen in them. Call it outside of forward."""
+        """Free the unsharded parameters that an earlier forward pass, such as an evaluation, left in FSDP2 modules.
+
+        They are not part of the state and would not reflect values loaded into the shards. Call this outside the
+        forward pass.
+        """
         for root in self._roots:
             for module in root.module.modules():
                 if callable(getattr(module, "_get_fsdp_state", None)):
                     module.reshard()  # type: ignore[operator]
 
     def walk(self) -> None:
-        """Read the modules anew: call it outside of forward, when `changed()`."""
+        """Rescan the modules. Call this outside the forward pass, when `changed()` returns True."""
         before, self._parameters = self._parameters, {}
         self._holders, self._slots, self._extra, self._buffers = [], [], [], []
         self.broadcast_buffers = []
@@ -117,7 +124,7 @@ class ModelTree:
             name = self._name(root, inner + key, parameter)
             known = before.get(name)
             if known is not None and is_dtensor(known.tensor) and not is_dtensor(parameter):
-                parameter = known.tensor  # unsharded for a while; the sharded one comes back
+                parameter = known.tensor  # temporarily unsharded; FSDP2 restores the sharded one
             else:
                 self._slots.append((module._parameters, key, parameter))
             ignored = f"{path}.{key}".lstrip(".") in root.ignored
@@ -146,13 +153,13 @@ class ModelTree:
         local = root.prefix + path
         if self._paths.setdefault(name, local) != local:
             raise UsageError(
-                f"attach(names=) gives {local!r} and {self._paths[name]!r} of this rank one name, {name!r}.",
-                hint="A job-wide name means one tensor: put the number of the layer, the expert or the stage into it.",
+                f"attach(names=) maps both {local!r} and {self._paths[name]!r} on this rank to the name {name!r}.",
+                hint="A global name must identify one tensor. Include the layer, expert or stage index in it.",
             )
         return name
 
     def changed(self) -> bool:
-        """Whether a parameter or a buffer was added, removed or replaced since `walk()`."""
+        """Return True if a parameter or buffer was added, removed or replaced since `walk()`."""
         containers, counts = self._holder_columns
         if list(map(len, containers)) != counts:
             return True
@@ -178,22 +185,22 @@ class ModelTree:
         return path in self._local_paths
 
     def parameters(self) -> list[Named]:
-        """Every parameter under each of its names (tied ones have several)."""
+        """Return every parameter once per name. Tied parameters have several names."""
         return list(self._parameters.values())
 
     def buffers(self) -> Iterator[Named]:
-        """Persistent buffers as they are now: forward may replace them."""
+        """Yield the current persistent buffers. The forward pass may replace them."""
         for name, holder, key, origin in self._buffers:
             tensor = holder.get(key)
             if tensor is not None:
                 yield Named(name, tensor, origin)
 
     def extra_states(self) -> dict[str, Any]:
-        """What modules with `get_extra_state` return, by module."""
+        """Return the result of `get_extra_state()` by module name, for the modules that define it."""
         return {name: module.get_extra_state() for name, module in self._extra}
 
     def set_extra_states(self, states: Mapping[str, Any]) -> list[str]:
-        """Give the states back; returns the names in `states` that no module has."""
+        """Call `set_extra_state()` on the modules. Return the names in `states` that match no module."""
         for name, module in self._extra:
             if name in states:
                 module.set_extra_state(states[name])
@@ -201,17 +208,17 @@ class ModelTree:
 
     @property
     def stages(self) -> tuple[int, ...]:
-        """Pipeline stages of this rank, ascending."""
+        """Return this rank's pipeline stages in ascending order."""
         return tuple(sorted(self.pipeline.stages.values()))
 
     @property
     def prefixed(self) -> tuple[int, ...]:
-        """Stages that stand as "stage<k>." in names: none where `names` makes names that mean the same everywhere."""
+        """Return the stages that appear as "stage<k>." in tensor names. There are none if `names` is given."""
         return self.stages if self.layout.names is None else ()
 
     @property
     def data_parallel(self) -> int | None:
-        """Replicas of the job that see different data; None where nobody says."""
+        """Return the data-parallel degree, or None if it is unknown."""
         if self.layout.parallel is not None:
             return self.layout.parallel.dp
         if self.layout.world == 1:
@@ -222,16 +229,19 @@ class ModelTree:
         return self.pipeline.stage_ranks if self.pipeline.stage_ranks == 1 else None
 
     def coordinates(self) -> dict[str, int]:
-        """Place of this rank on each named axis of the job: as `parallel` says, else on the first device mesh that
-        spans all ranks. Smaller meshes do not count: all ranks of a job need the same axes."""
+        """Return this rank's coordinate on each named axis of the job.
+
+        They come from `parallel`, or else from the first device mesh that spans all ranks. Smaller meshes are ignored,
+        because all ranks must report the same axes.
+        """
         if self.layout.parallel is not None:
             return self.layout.coordinates
         for named in (*self._parameters.values(), *self.buffers()):
             if is_dtensor(named.tensor):
                 mesh = _root_of(named.tensor.device_mesh)
-                names, mine = mesh.mesh_dim_names, mesh.get_coordinate()
-                if names and mine is not None and mesh.size() == self.layout.world:
-                    return {name: int(place) for name, place in zip(names, mine, strict=True)}
+                names, coordinate = mesh.mesh_dim_names, mesh.get_coordinate()
+                if names and coordinate is not None and mesh.size() == self.layout.world:
+                    return {name: int(index) for name, index in zip(names, coordinate, strict=True)}
         return {}
 
     def _root(self, prefix: str, module: nn.Module) -> _Root:
@@ -245,8 +255,8 @@ class ModelTree:
             if isinstance(module, nn.parallel.DistributedDataParallel):
                 size = replicas = module.process_group.size()
                 replicated = size == ranks or ranks is None
-                told = self.layout.parallel is not None or self.layout.names is not None
-                broadcast = module.broadcast_buffers and size > 1 and (replicated or told)
+                has_global_names = self.layout.parallel is not None or self.layout.names is not None
+                broadcast = module.broadcast_buffers and size > 1 and (replicated or has_global_names)
                 ignored = frozenset(module.parameters_to_ignore)
                 module = module.module
             elif isinstance(module, nn.parallel.DataParallel):
@@ -259,21 +269,21 @@ class ModelTree:
 
 
 def _root_of(mesh: Any) -> Any:
-    """The mesh of which `mesh` is a part; itself where it is none, or torch does not say."""
+    """Return the root of a sub-mesh, or `mesh` itself if it has none or torch does not expose it."""
     root = getattr(mesh, "_get_root_mesh", None)
     return root() if callable(root) else mesh
 
 
 def _fsdp_replicas(module: nn.Module) -> int | None:
-    """Ranks over which `fully_shard` spreads the data of a module; None for one that it has not touched."""
+    """Return the data-parallel degree of a module sharded with `fully_shard`, or None for other modules."""
     readers: list[Any] = [getattr(each, "_get_fsdp_state", None) for each in module.modules()]
     states = [read() for read in readers if callable(read)]
     sizes = [group.mesh_info.mesh.size() for state in states for group in getattr(state, "_fsdp_param_groups", ())]
-    return int(max(sizes)) if sizes else None  # experts may be spread over fewer
+    return int(max(sizes)) if sizes else None  # experts may use a smaller mesh
 
 
 def _modules(models: ModelLike) -> list[tuple[str, nn.Module]]:
-    """The modules given to attach(), each with the prefix of its names (behind "model.")."""
+    """Return the modules passed to attach(), each with the name prefix that follows "model."."""
     if isinstance(models, nn.Module):
         items: list[tuple[str, nn.Module]] = [("", models)]
     elif isinstance(models, Mapping):
@@ -281,10 +291,14 @@ def _modules(models: ModelLike) -> list[tuple[str, nn.Module]]:
     elif isinstance(models, Sequence):
         items = [("" if len(models) == 1 else f"{i}.", module) for i, module in enumerate(models)]
     else:
-        raise UsageError(f"model is a {type(models).__name__}, not a torch.nn.Module, a list or a dict of them.")
+        raise UsageError(
+            f"invalid model: expected a torch.nn.Module or a list or dict of modules, got {type(models).__name__}."
+        )
     for prefix, module in items:
         if not isinstance(module, nn.Module):
-            raise UsageError(f"model {prefix.rstrip('.')!r} is a {type(module).__name__}, not a torch.nn.Module.")
+            raise UsageError(
+                f"invalid model {prefix.rstrip('.')!r}: expected a torch.nn.Module, got {type(module).__name__}."
+            )
     if len({id(module) for _, module in items}) != len(items):
-        raise UsageError("one module was given to attach() twice.")
+        raise UsageError("the same module was passed to attach() twice.")
     return items

@@ -1,17 +1,15 @@
-"""What a schedule of torch.distributed.pipelining does and when: its operations, its waits, and the windows in them.
+"""Trace the operations and waits of a torch.distributed.pipelining schedule, and open copy windows in the waits.
 
-Nothing of the user's code changes. While it observes, the methods of the schedule's stages and its `step` are replaced
-on those objects, and the two functions through which every point-to-point wait of every schedule passes,
-`_batch_p2p` and `_wait_batch_p2p`, in the modules whose schedules call them. These two are private names: they are
-looked for, and where they are missing, or a schedule waits by other means, only the operations are seen; then every
-gap between two operations of a step counts as a wait (`PipelineObserver.plain`).
+No user code changes. The observer patches the stages' methods and the schedule's `step` on the instances. It also
+patches `_batch_p2p` and `_wait_batch_p2p`, which every point-to-point wait passes through, in the modules whose
+schedules call them. These two functions are private to torch. If they are missing, or a schedule waits in another way,
+only operations are traced, and each gap between two operations counts as a wait (`PipelineObserver.infers_waits`).
 
-A wait for a send is a window like one for a receive: a send is over when its receiver has asked for it, so whoever
-waits for one waits for another rank. `register_custom_function` of torch is of no use here: it replaces an operation,
-and knows no waits.
+Waiting for a send opens a window just like waiting for a receive, because a send completes only when the receiver asks
+for it. torch's `register_custom_function` does not help here: it replaces an operation and does not expose waits.
 
-Times are those of the calling thread. On a device whose operations are launched and not awaited they are the times of
-the launches; a window that is opened there is anchored to the operation launched last (`Windows.enter`).
+Times are measured on the calling thread. On an asynchronous device they are launch times, and a window is anchored to
+the last launched operation (`Windows.enter`).
 """
 
 from __future__ import annotations
@@ -43,28 +41,31 @@ WEIGHT_GRAD, REDUCE, SCHEDULE = EventKind.WEIGHT_GRAD, EventKind.REDUCE, EventKi
 WAIT_RECV, WAIT_SEND, WAIT_MIXED = EventKind.WAIT_RECV, EventKind.WAIT_SEND, EventKind.WAIT_MIXED
 
 BATCH, WAIT = "_batch_p2p", "_wait_batch_p2p"
-"""Private functions of torch.distributed.pipelining.schedules: one starts sends and receives and returns a list of
-works, the other waits for such a list."""
+"""Private functions of torch.distributed.pipelining.schedules. The first starts sends and receives and returns a list
+of `Work` objects, and the second waits for such a list.
+"""
 OPERATIONS = {
     "forward_one_chunk": FORWARD,
     "backward_one_chunk": BACKWARD,
     "backward_weight_one_chunk": WEIGHT_GRAD,
     "perform_reduce_grad": REDUCE,
 }
-"""Methods of a stage, and what they do."""
+"""The stage methods to trace, and the event kind of each."""
 LOSS = "_maybe_compute_loss"
-"""Method of a schedule, called on the last stage after each forward: part of that operation."""
+"""The schedule method that computes the loss after each forward on the last stage. It counts toward that forward."""
 
 
 class _Covers:
-    """In the place of `Waits` where there is none."""
+    """Stand-in for `WaitTracker` when the observer has none."""
 
     covered = False
 
 
 class PipelineObserver:
-    """Observes one schedule from its making until `detach()`. Observers of one schedule, and of several, know nothing
-    of each other, and may end in any order."""
+    """Traces one schedule from construction until `detach()`.
+
+    Observers are independent of each other, even on the same schedule, and may be detached in any order.
+    """
 
     def __init__(
         self,
@@ -75,28 +76,31 @@ class PipelineObserver:
         waits: Waits | None = None,
         say: Callable[[str], None] | None = None,
     ) -> None:
-        """Observe from now on.
+        """Install the patches.
 
-        schedule: of torch.distributed.pipelining, or of its shape (`step`, `_stage` or `_stages`).
-        waits: is told when a step of the schedule begins and ends, and leaves the pipeline's own waits alone.
-        say: told once, in a sentence, where waits cannot be seen.
+        Args:
+            schedule: A torch.distributed.pipelining schedule, or an object with `step` and `_stage` or `_stages`.
+            recorder: Receives the trace events.
+            windows: Opens a copy window during each wait.
+            waits: Is notified when a schedule step begins and ends, and ignores the waits that this observer handles.
+            warn: Is called once with a message if the pipeline's waits cannot be traced.
         """
         self.add, self.enter, self.waited = recorder.add, windows.enter, windows.waited
         self.covers = _Covers() if waits is None else waits
-        """Told that this observer stands for the waits of the thread, while it does."""
+        """Its `covered` flag is set while this observer handles a wait, so that the wait is not counted twice."""
         self.plain = False
-        """Waits cannot be seen: gaps between operations stand for them."""
+        """True if waits cannot be traced, so that gaps between operations are used instead."""
         self.trained = True
-        """The step under way has backward passes."""
+        """True if the current step has backward passes."""
         self._waits, self._windows, self._say = waits, windows, say
         self.pending = False
-        """There is a forward or a gap to end before the next operation: one of the two below."""
+        """True if a forward or a gap (see below) must be closed before the next operation."""
         self.awaits = False
-        """Has other ranks to wait for, and no wait has been seen yet."""
+        """True if the pipeline has other ranks and no wait has been seen yet."""
         self._forward: tuple[int, int, int, int] | None = None
-        """A forward of the last stage whose loss is still to come: stage, micro-batch, begin and end."""
+        """(stage, micro-batch, begin, end) of a last-stage forward whose loss is not computed yet."""
         self._gap = 0
-        """When the last operation ended, in a step that is observed plainly; 0: not between operations."""
+        """End time of the last operation when waits are inferred from gaps, or 0 outside a gap."""
         self._patches: list[_Patch] = []
         stages = stages_of(schedule)
         try:
@@ -111,7 +115,7 @@ class PipelineObserver:
 
     @classmethod
     def attach(cls, schedule: Any, session: Session, waits: Waits | None = None) -> PipelineObserver:
-        """Observe for a session, and give it the schedule's order. Before the first boundary."""
+        """Create an observer for a session and register the schedule with it. Call before the first step boundary."""
         log = get_logger("torch").bind(job=session.job, rank=session.rank)
         session.schedule = schedule_said(schedule)
         return cls(
@@ -119,11 +123,11 @@ class PipelineObserver:
             session.recorder,
             session.windows,
             waits=waits,
-            say=lambda sentence: log.warning("plain_observation", note=sentence),
+            say=lambda message: log.warning("plain_observation", note=message),
         )
 
     def detach(self) -> None:
-        """Put everything back as it was. Safe to call again, and within a step."""
+        """Remove the patches. This is idempotent and safe during a step."""
         with _patching:
             while self._patches:
                 self._patches.pop().give_back(self)
@@ -145,7 +149,7 @@ class PipelineObserver:
             self._patch(module, WAIT, _wait)
         if not modules:
             self._observe_plainly(f"{type(schedule).__module__} has no {BATCH} and {WAIT}")
-        # Last: what is under way in other threads is noticed from here on, by wrappers that are all there.
+        # Patch step() last: it enables tracing, so other threads must find all the other wrappers in place.
         self._patch(schedule, "step", functools.partial(_step, schedule))
 
     def _patch(self, owner: Any, name: str, make: Make) -> None:
@@ -154,12 +158,12 @@ class PipelineObserver:
     def _observe_plainly(self, why: str) -> None:
         self.plain = True
         if self._say is not None:
-            self._say(f"{why}: waits of the pipeline cannot be seen, gaps between its operations are taken for them.")
+            self._say(f"{why}: pipeline waits cannot be traced, so the gaps between operations are treated as waits.")
 
     # ------------------------------------------------------------ called by the wrappers, in the training thread
 
     def entered(self, now: int, trained: bool) -> None:
-        """A step of the schedule begins. `trained`: with backward passes."""
+        """Handle the start of a schedule step."""
         self.trained, self._forward, self._gap, self.pending = trained, None, 0, False
         if self._waits is not None:
             self._waits.schedule_entered()
@@ -167,7 +171,7 @@ class PipelineObserver:
             self._gap_begins(now)
 
     def left(self, begin: int, end: int, returned: bool) -> None:
-        """It is over. `returned`: without an exception."""
+        """Handle the end of a schedule step. `returned` is False if it raised."""
         if self.pending:
             self.end_pending(end)
         self.add(SCHEDULE, -1, -1, begin, end, 0 if self.trained else 1)
@@ -176,12 +180,12 @@ class PipelineObserver:
         if self.awaits:
             self.awaits = False
             if not self.plain:
-                self._observe_plainly(f"the schedule does not wait by {WAIT}")
+                self._observe_plainly(f"the schedule does not call {WAIT}")
         if self._waits is not None:
             self._waits.schedule_returned()
 
     def end_pending(self, now: int) -> None:
-        """An operation or a wait begins: a gap ends, and a forward after which no loss was computed ended before."""
+        """Close the open gap, or a forward that no loss followed, because an operation or a wait begins."""
         self.pending = False
         if self._gap:
             self._gap_ends(now)
@@ -191,11 +195,11 @@ class PipelineObserver:
             self.add(FORWARD, stage, micro, begin, end)
 
     def forward_ended(self, stage: int, micro: int, begin: int, end: int) -> None:
-        """A forward of the last stage: its loss comes next."""
+        """Hold back a last-stage forward until its loss is computed."""
         self._forward, self.pending = (stage, micro, begin, end), True
 
     def loss_ended(self, now: int) -> None:
-        """The loss of that forward is there."""
+        """Record the held-back forward, including its loss."""
         if self._forward is not None:
             stage, micro, begin, _ = self._forward
             self._forward, self.pending = None, False
@@ -215,14 +219,16 @@ class PipelineObserver:
         self.add(WAIT_MIXED, -1, -1, begin, now)
 
     def operation_ended(self, kind: EventKind, stage: int, micro: int, begin: int, end: int) -> None:
-        """One of them, in a step that is observed plainly."""
+        """Record an operation and start a gap. Used when waits are inferred from gaps."""
         self.add(kind, stage, micro, begin, end)
         self._gap_begins(end)
 
 
 def _modules_with_waits(kind: type) -> Iterator[Any]:
-    """Modules in whose namespace the schedule's code finds the two functions: that of torch, and those of classes
-    derived elsewhere that have imported them."""
+    """Yield the modules in which the schedule's code looks up the two p2p functions.
+
+    These are torch's module and the modules of subclasses that have imported the functions.
+    """
     seen = set()
     for base in kind.__mro__:
         module = sys.modules.get(base.__module__)
@@ -236,26 +242,26 @@ def _modules_with_waits(kind: type) -> Iterator[Any]:
 # ------------------------------------------------------------------------------------ wrappers
 
 _running: dict[int, tuple[PipelineObserver, ...]] = {}
-"""Observers of the schedule whose step() is on the stack, by thread. What runs outside of one is nobody's."""
+"""Observers of the schedule whose step() is running, by thread ID. Calls outside step() are not traced."""
 _patching = threading.RLock()
 
 
 class _Works(list[Any]):
-    """A list of works that knows what they are."""
+    """A list of `Work` objects, tagged with the kind of wait."""
 
     __slots__ = ("kind",)
     kind: EventKind
 
 
 Make = Callable[[Callable[..., Any], list[PipelineObserver]], Callable[..., Any]]
-"""Makes a wrapper of what it wraps and the observers that use it."""
+"""Builds a wrapper from the wrapped function and the list of observers that use it."""
 
 
 _wrappers: weakref.WeakSet[Callable[..., Any]] = weakref.WeakSet()
 
 
 class _Patch:
-    """A wrapper in the place of `owner.name`, shared by all observers that want it there."""
+    """A wrapper installed as `owner.name`, shared by all observers that need it."""
 
     _all: ClassVar[dict[tuple[int, str], _Patch]] = {}
 
@@ -264,7 +270,7 @@ class _Patch:
         self._users: list[PipelineObserver] = []
         self._own = name in vars(owner)
         self._before = getattr(owner, name)
-        # A module that was imported while another one was wrapped has our wrapper for the function.
+        # A module imported while torch's function was patched holds our wrapper instead of the original.
         inner = self._before.__wrapped__ if self._before in _wrappers else self._before
         self._wrapper = functools.wraps(inner)(make(inner, self._users))
         _wrappers.add(self._wrapper)
@@ -272,7 +278,7 @@ class _Patch:
 
     @classmethod
     def take(cls, user: PipelineObserver, owner: Any, name: str, make: Make) -> _Patch:
-        """The wrapper that is there, or a new one."""
+        """Return the existing patch, or install one, and add `user` to its users."""
         patch = cls._all.get((id(owner), name))
         if patch is None:
             patch = cls._all[id(owner), name] = cls(owner, name, make)
@@ -280,8 +286,10 @@ class _Patch:
         return patch
 
     def give_back(self, user: PipelineObserver) -> None:
-        """Take the wrapper away with its last user. One that somebody has wrapped in turn stays where it is, passes
-        everything through, and serves the next observer."""
+        """Remove `user`, and uninstall the wrapper if it was the last.
+
+        If other code has wrapped the wrapper since, it stays as a pass-through and is reused by the next observer.
+        """
         self._users.remove(user)
         if self._users or vars(self._owner).get(self._name) is not self._wrapper:
             return
@@ -293,20 +301,20 @@ class _Patch:
 
 
 def _step(schedule: Any, inner: Callable[..., Any], users: list[PipelineObserver]) -> Callable[..., Any]:
-    """Around schedule.step(), which schedule.eval() calls, too."""
+    """Wrap `schedule.step()`, which `schedule.eval()` also calls."""
 
     def step(*args: Any, **kwargs: Any) -> Any:
         if not users:
             return inner(*args, **kwargs)
         thread, observers = get_ident(), tuple(users)
         outer = _running.get(thread)
-        trained = bool(getattr(schedule, "_has_backward", True))
+        has_backward = bool(getattr(schedule, "_has_backward", True))
         returned = False
         begin = monotonic_ns()
         _running[thread] = observers
         try:
             for observer in observers:
-                observer.entered(begin, trained)
+                observer.entered(begin, has_backward)
             result = inner(*args, **kwargs)
             returned = True
             return result
@@ -325,12 +333,12 @@ def _step(schedule: Any, inner: Callable[..., Any], users: list[PipelineObserver
 def _operation(
     kind: EventKind, stage: int, loss: bool, inner: Callable[..., Any], _: list[PipelineObserver]
 ) -> Callable[..., Any]:
-    """Around a method of a stage. `loss`: the loss belongs to it, and comes later."""
+    """Wrap a stage method. If `loss` is True, the operation ends only after the loss is computed."""
 
     def operation(*args: Any, **kwargs: Any) -> Any:
         observers = _running.get(get_ident())
         if observers is None or (kind is not FORWARD and not observers[0].trained):
-            return inner(*args, **kwargs)  # a step without backward passes calls those, too, and they do nothing
+            return inner(*args, **kwargs)  # Evaluation steps also call the backward methods, which do nothing there.
         begin = monotonic_ns()
         for observer in observers:
             if observer.pending:
@@ -356,8 +364,10 @@ def _operation(
 
 
 def _by_position(inner: Callable[..., Any], operation: Callable[..., Any]) -> Callable[..., Any]:
-    """`operation`, whose calls pass by position what schedules pass by name: keywords that go through `**` cost 0.5 us.
-    Only where `inner` has the parameters that torch's stages have."""
+    """Return a wrapper that passes keyword arguments to `operation` by position, since `**` costs 0.5 us per call.
+
+    Return `operation` itself unless `inner` has the same signature as the method of torch's stages.
+    """
 
     def forward(fwd_chunk_id: Any, args: Any, kwargs: Any = None, save_forward_output: Any = True) -> Any:
         return operation(fwd_chunk_id, args, kwargs, save_forward_output)
@@ -378,7 +388,7 @@ def _parameters(function: Callable[..., Any]) -> list[tuple[str, Any, Any]]:
 
 
 def _loss(inner: Callable[..., Any], _: list[PipelineObserver]) -> Callable[..., Any]:
-    """Around a schedule's call of the loss function."""
+    """Wrap the schedule's loss computation."""
 
     def loss(*args: Any, **kwargs: Any) -> Any:
         result = inner(*args, **kwargs)
@@ -391,21 +401,21 @@ def _loss(inner: Callable[..., Any], _: list[PipelineObserver]) -> Callable[...,
 
 
 def _batch(inner: Callable[..., Any], _: list[PipelineObserver]) -> Callable[..., Any]:
-    """Around the start of sends and receives: says what the returned works are."""
+    """Wrap `_batch_p2p` to tag the returned works as sends, receives or both."""
 
     def batch(p2p_ops: Any, desc: Any = None, **more: Any) -> Any:
         if more:
             works = inner(p2p_ops, desc=desc, **more)
-        else:  # a call with `**` takes four times as long, also where there is nothing in it
+        else:  # a call with `**` takes four times as long, even with an empty dict
             works = inner(p2p_ops) if desc is None else inner(p2p_ops, desc=desc)
         if not works or type(works) is not list or get_ident() not in _running:
             return works
-        said = _Works(works)
+        tagged = _Works(works)
         first = p2p_ops[0].op.__name__
-        said.kind = _DIRECTIONS.get(first, WAIT_MIXED)
+        tagged.kind = _DIRECTIONS.get(first, WAIT_MIXED)
         if len(p2p_ops) > 1 and any(other.op.__name__ != first for other in p2p_ops):
-            said.kind = WAIT_MIXED
-        return said
+            tagged.kind = WAIT_MIXED
+        return tagged
 
     return batch
 
@@ -414,7 +424,7 @@ _DIRECTIONS = {"irecv": WAIT_RECV, "isend": WAIT_SEND}
 
 
 def _wait(inner: Callable[..., Any], _: list[PipelineObserver]) -> Callable[..., Any]:
-    """Around the wait for a list of works: a window."""
+    """Wrap `_wait_batch_p2p` in a copy window."""
 
     def wait(work: Any, *args: Any, **kwargs: Any) -> Any:
         observers = _running.get(get_ident())

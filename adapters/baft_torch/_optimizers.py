@@ -1,9 +1,9 @@
-"""The state of an optimizer: its tensors by the names of their parameters, and everything beside them.
+"""Enumerate an optimizer's state: its tensors, named after their parameters, and its non-tensor values.
 
-torch makes an optimizer's state lazily, at the first update of each parameter, as a dict for every parameter. Values
-of that dict that are tensors are declared one by one and copied in the windows; numbers, None and containers are
-small state, where a tensor inside a container leaves a reference to its name. Sparse tensors change size at every
-step, so they are small state too.
+torch creates optimizer state lazily, as one dict per parameter at that parameter's first update. Tensors in these dicts
+are registered individually and copied in the background. Numbers, None and containers are auxiliary state, in which a
+nested tensor is replaced by a reference to its name. Sparse tensors change size at every step, so they are auxiliary
+state too.
 """
 
 from __future__ import annotations
@@ -22,7 +22,9 @@ from baftd.errors import UsageError
 __all__ = ["MOVING", "OptimizerTree", "StateTensor", "placement_of"]
 
 MOVING = 5
-"""Boundaries in a row at which the tree had changed, after which an optimizer is saved as a whole."""
+"""Number of consecutive step boundaries with a changed set of state tensors after which an optimizer is saved
+opaquely.
+"""
 
 
 @dataclass(frozen=True)
@@ -36,13 +38,19 @@ class StateTensor:
 
 
 class OptimizerTree:
-    """State of one optimizer. `name_of` gives the name of a parameter (group and place in it for unknown ones)."""
+    """The state of one optimizer.
+
+    `name_of(param, group, index)` returns a parameter's name. It uses the group and index for parameters that no module
+    owns.
+    """
 
     def __init__(self, index: int, optimizer: Any, name_of: Callable[[torch.Tensor, int, int], str]) -> None:
         self.index = index
         self.optimizer = optimizer
         self.whole = isinstance(optimizer, torch.optim.LBFGS)
-        """Everything is small state: the tree of its tensors differs from step to step."""
+        """True if the entire state is saved as auxiliary state, because its set of tensors changes from step to
+        step.
+        """
         self.is_wrapper = False
         """The optimizer contains other optimizers, which have their own trees."""
         self.attached_as: str | None = type(optimizer).__name__
@@ -64,39 +72,41 @@ class OptimizerTree:
         self._zero = is_zero(optimizer)
         if self._zero and getattr(optimizer, "_overlap_with_ddp", False):
             raise UsageError(
-                f"optimizer {index} is a ZeroRedundancyOptimizer with overlap_with_ddp=True: it updates parameters "
-                "within the backward pass, and no hook tells of it.",
-                hint="Leave overlap_with_ddp out.",
+                f"optimizer {index} is a ZeroRedundancyOptimizer with overlap_with_ddp=True, which is unsupported: "
+                "it updates parameters during the backward pass without calling optimizer hooks.",
+                hint="Use overlap_with_ddp=False.",
             )
         self.walk()
 
     @property
     def state(self) -> dict[Any, Any]:
-        """State of the parameters that this rank updates. ZeroRedundancyOptimizer keeps it in an optimizer within."""
+        """Return the state of the parameters that this rank updates. ZeroRedundancyOptimizer keeps it in `optim`."""
         found: dict[Any, Any] = self.optimizer.optim.state if self._zero else self.optimizer.state
         return found
 
     @property
     def kind(self) -> str:
-        """Name of the class that updates parameters: of the one within a ZeroRedundancyOptimizer."""
+        """Return the optimizer's class name, or that of the local optimizer for ZeroRedundancyOptimizer."""
         return type(self.optimizer.optim if self._zero else self.optimizer).__name__
 
     def owns(self, param: torch.Tensor) -> bool:
-        """Whether this rank updates a parameter: under ZeroRedundancyOptimizer one rank does, and has the state."""
+        """Return True if this rank updates `param`. With ZeroRedundancyOptimizer, only one rank does and has its
+        state.
+        """
         return not self._zero or bool(self.optimizer._param_to_rank[param] == self.optimizer.rank)
 
     @property
     def names_of_groups(self) -> list[list[str]]:
-        """Names of the parameters of each group."""
+        """Return the parameter names of each group."""
         return self._groups
 
     @property
     def prefix(self) -> str:
-        """Of the names of this optimizer's tensors."""
+        """Return the prefix of this optimizer's tensor names."""
         return f"optim.{self.index}."
 
     def walk(self) -> None:
-        """Read state and groups anew."""
+        """Rescan the state and the parameter groups."""
         before = [each.name for each in self.tensors]
         state = self.state
         self.params, self.tensors, self._groups = [], [], []
@@ -110,7 +120,7 @@ class OptimizerTree:
         if self.whole:
             return
         for name, param in self.params:
-            if param in state:  # a defaultdict: asking for an absent one would make it
+            if param in state:  # state is a defaultdict, so indexing would create the entry
                 self._walk_param(name, param, state[param])
         self._judge(before, [each.name for each in self.tensors])
 
@@ -130,9 +140,9 @@ class OptimizerTree:
 
     def _add(self, path: str, tensor: torch.Tensor, param: torch.Tensor, param_name: str) -> None:
         self.tensors.append(StateTensor(path, tensor, param, param_name))
-        odd = placement_of(tensor, param)
-        if odd:
-            self._odd[path] = odd
+        override = placement_of(tensor, param)
+        if override:
+            self._odd[path] = override
 
     def _judge(self, before: list[str], after: list[str]) -> None:
         self._moved = self._moved + 1 if before and before != after else 0
@@ -141,7 +151,7 @@ class OptimizerTree:
             self.tensors, self._slots, self._others, self._dicts, self._nested, self._odd = [], [], [], [], [], {}
 
     def changed(self) -> bool:
-        """Whether a tensor or a parameter was added, removed or replaced since `walk()`."""
+        """Return True if a tensor or parameter was added, removed or replaced since `walk()`."""
         if self._ids != self._param_ids():
             return True
         if self.whole:
@@ -177,7 +187,12 @@ class OptimizerTree:
         return [id(param) for group in self.optimizer.param_groups for param in group["params"]]
 
     def small(self) -> dict[str, Any]:
-        """Groups' options and what of the state is no tensor, as plain data."""
+        """Return the group options and the non-tensor state as plain data.
+
+        These keys of the result are part of the checkpoint format: "whole" is the entire state of an opaque optimizer,
+        "other" the non-tensor state by parameter, "free" the state that is not keyed by a parameter, and "odd" the
+        placement overrides (see `placement_of`).
+        """
         where = f"optimizer[{self.index}]"
         found: dict[str, Any] = {
             "class": type(self.optimizer).__name__,
@@ -218,25 +233,27 @@ class OptimizerTree:
 
 
 def placement_of(tensor: torch.Tensor, param: torch.Tensor) -> dict[str, Any] | None:
-    """Where a state tensor lies, if not as its parameter does; None for the usual: same device, and sharded as the
-    parameter is when it has the parameter's shape."""
-    odd: dict[str, Any] = {}
+    """Describe how a state tensor's placement differs from its parameter's.
+
+    Return None in the usual case: the same device type, and the same sharding if the shapes are equal.
+    """
+    override: dict[str, Any] = {}
     if tensor.device.type != param.device.type:
-        odd["device"] = tensor.device.type
-    like = is_dtensor(param) and tensor.dim() > 0 and tensor.shape == param.shape
+        override["device"] = tensor.device.type
+    same_shape = is_dtensor(param) and tensor.dim() > 0 and tensor.shape == param.shape
     if is_dtensor(tensor):
         placements = [_spell(each) for each in tensor.placements]
-        usual = like and placements == [_spell(each) for each in param.placements]  # type: ignore[attr-defined]
+        usual = same_shape and placements == [_spell(each) for each in param.placements]  # type: ignore[attr-defined]
         if not usual:
-            odd["placements"] = placements
-            odd["shape"] = list(tensor.shape)
+            override["placements"] = placements
+            override["shape"] = list(tensor.shape)
     elif is_dtensor(param) and tensor.dim() > 0 and tensor.shape == plain(param, "").shape:
-        odd["plain"] = True
-    return odd or None
+        override["plain"] = True
+    return override or None
 
 
 def _spell(placement: Any) -> list[Any]:
-    """A DTensor placement as plain data: kind, dimension, split factor."""
+    """Encode a DTensor placement as plain data: kind, dimension and split factor."""
     if placement.is_replicate():
         return ["replicate"]
     if placement.is_partial():
@@ -245,7 +262,7 @@ def _spell(placement: Any) -> list[Any]:
 
 
 def _inside(value: object, path: str) -> Iterator[tuple[str, torch.Tensor]]:
-    """Tensors within a container, with their names."""
+    """Yield (name, tensor) for the dense tensors nested in a container."""
     if isinstance(value, torch.Tensor):
         if not is_sparse(value):
             yield path, value
@@ -258,7 +275,7 @@ def _inside(value: object, path: str) -> Iterator[tuple[str, torch.Tensor]]:
 
 
 def _with_references(value: object, path: str) -> object:
-    """`value` with each tensor within replaced by a reference to its name."""
+    """Return `value` with each nested dense tensor replaced by a reference to its name."""
     if isinstance(value, torch.Tensor) and not is_sparse(value):
         return {KIND: "reference", "value": path}
     if type(value) is dict:

@@ -1,5 +1,4 @@
-"""Which pipeline stages this rank has, and how many ranks have them: from a schedule, or from `attach(parallel=)`; and
-in which order the schedule works on them."""
+"""Determine this rank's pipeline stages from a schedule or `attach(parallel=)`, and the schedule's operation order."""
 
 from __future__ import annotations
 
@@ -23,30 +22,30 @@ KINDS = {
     "W": EventKind.WEIGHT_GRAD,
     "REDUCE_GRAD": EventKind.REDUCE,
 }
-"""Computations by torch's word for them (`_ComputationType`)."""
+"""Event kinds by the value of torch's `_ComputationType`."""
 TRANSFERS = frozenset({"SEND_F", "RECV_F", "SEND_B", "RECV_B", "UNSHARD", "RESHARD"})
-"""Its words for what is no computation."""
+"""Values of `_ComputationType` that are communication, not computation."""
 LONGEST_ORDER = 1 << 20
-"""Bytes of an order that a message may hold."""
+"""Maximum size in bytes of a packed operation order in one message."""
 
 
 @dataclass(frozen=True)
 class Pipeline:
-    """Stages of this rank by the id of their module; empty without a pipeline."""
+    """This rank's pipeline stages. `stages` maps `id(module)` to a stage index, and is empty without a pipeline."""
 
     stages: Mapping[int, int] = field(default_factory=dict)
     count: int = 0
-    """Stages of the whole pipeline; 0: there is none, or it does not say."""
+    """Total number of stages, or 0 if there is no pipeline or the number is unknown."""
     stage_ranks: int | None = 1
-    """Ranks that hold what this one holds parts of: those of its stage, or all; None: unknown."""
+    """Number of ranks that hold this rank's stage (the world size without a pipeline), or None if unknown."""
 
     def stage_of(self, module: nn.Module) -> int | None:
-        """Stage of a module given to attach()."""
+        """Return the stage of a module passed to attach(), or None."""
         return self.stages.get(id(module))
 
     @classmethod
     def of(cls, modules: Sequence[nn.Module], schedule: Any, layout: JobLayout) -> Pipeline:
-        """Raises UsageError for a schedule without stages, or stages that `parallel` does not have."""
+        """Find this rank's stages. Raise UsageError if the schedule has none or they conflict with `parallel`."""
         if schedule is not None:
             return cls._of_schedule(schedule, layout)
         parallel = layout.parallel
@@ -55,9 +54,9 @@ class Pipeline:
         numbers = parallel.stages(layout.rank)
         if len(modules) != len(numbers):
             raise UsageError(
-                f"attach(parallel=) says that this rank holds {len(numbers)} stages of the pipeline (pp {parallel.pp}, "
-                f"vpp {parallel.vpp}), and {len(modules)} modules were given.",
-                hint="Give attach() the list of model chunks in the order of their stages, or schedule=.",
+                f"attach(parallel=) assigns {len(numbers)} pipeline stages to this rank (pp {parallel.pp}, vpp "
+                f"{parallel.vpp}), but got {len(modules)} modules.",
+                hint="Pass attach() the list of model chunks in stage order, or pass schedule=.",
             )
         stages = {id(module): number for module, number in zip(modules, numbers, strict=True)}
         return cls(stages, parallel.virtual_stages, layout.world // parallel.pp)
@@ -67,89 +66,94 @@ class Pipeline:
         stages = [stage for stage in stages_of(schedule) if isinstance(getattr(stage, "submod", None), nn.Module)]
         if not stages:
             raise UsageError(
-                f"schedule is a {type(schedule).__name__}, in which no pipeline stage can be found.",
-                hint="Give attach() a schedule of torch.distributed.pipelining, or leave schedule= out.",
+                f"no pipeline stage found in the schedule of type {type(schedule).__name__}.",
+                hint="Pass a torch.distributed.pipelining schedule, or omit schedule=.",
             )
         numbers = {id(stage.submod): int(stage.stage_index) for stage in stages}
         size = getattr(stages[0], "group_size", None)
-        place = getattr(stages[0], "group_rank", None)
+        pipeline_rank = getattr(stages[0], "group_rank", None)
         parallel = layout.parallel
         if parallel is not None and size is not None:
             expected = layout.coordinates["pp"]
-            if size != parallel.pp or (place is not None and place != expected):
+            if size != parallel.pp or (pipeline_rank is not None and pipeline_rank != expected):
                 raise UsageError(
-                    f"the schedule's group has {size} ranks and this one is number {place} of them; attach(parallel=) "
-                    f"says pp {parallel.pp} and number {expected}.",
-                    hint="Correct pp=, or order= (the fastest axis first).",
+                    f"pipeline mismatch: this is rank {pipeline_rank} of {size} in the schedule's group, but "
+                    f"attach(parallel=) implies rank {expected} of pp {parallel.pp}.",
+                    hint="Correct pp= or order= (the fastest-varying axis comes first).",
                 )
         ranks = layout.world // size if size and layout.world % size == 0 else None
         return cls(numbers, int(getattr(stages[0], "num_stages", 0) or 0), ranks)
 
 
 def stages_of(schedule: Any) -> list[Any]:
-    """Stages that this rank has in a schedule of torch.distributed.pipelining; empty where none can be found."""
+    """Return this rank's stages in a torch.distributed.pipelining schedule, or [] if none are found."""
     found = getattr(schedule, "_stages", None) or [getattr(schedule, "_stage", None)]
     return [stage for stage in found if hasattr(stage, "stage_index")]
 
 
 def schedule_said(schedule: Any) -> ScheduleSaid | None:
-    """What a schedule says of itself; None for one that has no stages. Its `order` is empty where torch has no table of
-    operations, or one that does not hold together: the order is then what the name says."""
+    """Describe a schedule for the daemon, or return None if it has no stages.
+
+    `order` is empty if torch has no operation table or an inconsistent one. The order is then derived from the
+    schedule's name.
+    """
     stages = stages_of(schedule)
     if not stages:
         return None
     own = [int(stage.stage_index) for stage in stages]
     micro = int(getattr(schedule, "_n_microbatches", 0) or 0)
-    place = int(getattr(stages[0], "group_rank", 0) or 0)
+    pipeline_rank = int(getattr(stages[0], "group_rank", 0) or 0)
     return ScheduleSaid(
         name=type(schedule).__name__,
         ranks=int(getattr(stages[0], "group_size", 0) or 0),
-        place=place,
+        place=pipeline_rank,
         stages=int(getattr(stages[0], "num_stages", 0) or 0),
         own=own,
         micro=micro,
-        order=_order(schedule, place, own, micro),
+        order=_order(schedule, pipeline_rank, own, micro),
     )
 
 
 def _order(schedule: Any, place: int, own: Sequence[int], micro: int) -> bytes:
     table = getattr(schedule, "pipeline_order_with_comms", None) or getattr(schedule, "pipeline_order", None)
     row = table.get(place) if isinstance(table, Mapping) else None
-    found = None if row is None else _operations(row)
-    if not found or {stage for _, stage, _ in found} != set(own):
+    operations = None if row is None else _operations(row)
+    if not operations or {stage for _, stage, _ in operations} != set(own):
         return b""
-    found = _numbered_from_zero(found, micro)
-    if not _is_whole(found, own, micro):
+    operations = _numbered_from_zero(operations, micro)
+    if not _is_whole(operations, own, micro):
         return b""
-    packed = pack_order(found)
+    packed = pack_order(operations)
     return packed if len(packed) <= LONGEST_ORDER else b""
 
 
 def _operations(row: Sequence[Any]) -> list[tuple[EventKind, int, int]] | None:
-    """Of a row of torch's table: (kind, stage, micro-batch), pairs that it overlaps one by one, as they are carried
-    out; None for a row with words that are not known."""
-    found: list[tuple[EventKind, int, int]] = []
+    """Convert a row of torch's table to (kind, stage, micro-batch) tuples in execution order.
+
+    Overlapped pairs are listed one after the other. Return None if the row has an unknown action type.
+    """
+    operations: list[tuple[EventKind, int, int]] = []
     for action in row:
         if action is None:
             continue
         inner = getattr(action, "sub_actions", None)
         if inner:
-            within = _operations(inner)
-            if within is None:
+            nested = _operations(inner)
+            if nested is None:
                 return None
-            found.extend(within)
+            operations.extend(nested)
             continue
-        word = str(getattr(action.computation_type, "value", action.computation_type))
-        if word in KINDS:
+        action_type = str(getattr(action.computation_type, "value", action.computation_type))
+        if action_type in KINDS:
             micro = action.microbatch_index
-            found.append((KINDS[word], int(action.stage_index), -1 if micro is None else int(micro)))
-        elif word not in TRANSFERS:
+            operations.append((KINDS[action_type], int(action.stage_index), -1 if micro is None else int(micro)))
+        elif action_type not in TRANSFERS:
             return None
-    return found
+    return operations
 
 
 def _numbered_from_zero(found: list[tuple[EventKind, int, int]], micro: int) -> list[tuple[EventKind, int, int]]:
-    """Schedule1F1B's table (torch 2.13) numbers the forwards of the last stage from 1; they are carried out from 0."""
+    """Fix Schedule1F1B's table (torch 2.13), which numbers the last stage's forwards from 1 but runs them from 0."""
     numbers = [number for kind, _, number in found if kind is EventKind.FORWARD]
     if numbers != list(range(1, micro + 1)):
         return found
@@ -157,16 +161,19 @@ def _numbered_from_zero(found: list[tuple[EventKind, int, int]], micro: int) -> 
 
 
 def _is_whole(found: list[tuple[EventKind, int, int]], own: Sequence[int], micro: int) -> bool:
-    """Whether every micro-batch goes forward once on every stage, and back once: in one piece, or input and weights."""
-    everything = list(range(micro))
+    """Return True if each micro-batch has one forward and one backward (full or split) on every local stage."""
+    all_micro_batches = list(range(micro))
 
-    def done(kind: EventKind, at: int) -> list[int]:
-        return sorted(number for each, stage, number in found if each is kind and stage == at)
+    def micro_batches_of(kind: EventKind, stage_index: int) -> list[int]:
+        return sorted(number for each, stage, number in found if each is kind and stage == stage_index)
 
-    for at in own:
-        weights = done(EventKind.WEIGHT_GRAD, at)
-        if done(EventKind.FORWARD, at) != everything or done(EventKind.INPUT_GRAD, at) != weights:
+    for stage_index in own:
+        weights = micro_batches_of(EventKind.WEIGHT_GRAD, stage_index)
+        if (
+            micro_batches_of(EventKind.FORWARD, stage_index) != all_micro_batches
+            or micro_batches_of(EventKind.INPUT_GRAD, stage_index) != weights
+        ):
             return False
-        if sorted(done(EventKind.BACKWARD, at) + weights) != everything:
+        if sorted(micro_batches_of(EventKind.BACKWARD, stage_index) + weights) != all_micro_batches:
             return False
     return True

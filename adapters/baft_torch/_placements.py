@@ -1,9 +1,9 @@
-"""Which elements of a whole tensor the placements of a DTensor leave on this rank.
+"""Compute which elements of a global tensor a DTensor's placements assign to this rank.
 
-Everything is reckoned a dimension at a time with *runs*: consecutive indices (start, stop) in the order in which the
-local tensor holds them. `Shard` cuts as torch.chunk does: pieces of ceil(n / parts), the last ones shorter or missing
-(torch.distributed.tensor.placement_types, `Shard.local_shard_size_and_offset`). `_StridedShard(split_factor=f)` first
-cuts into f pieces, then each of them, and holds its share of every piece: several runs.
+Each dimension is described by *runs*: (start, stop) index ranges, in the order in which the local tensor stores them.
+`Shard` splits like torch.chunk, into pieces of ceil(n / parts), of which the last may be shorter or missing (see
+`Shard.local_shard_size_and_offset`). `_StridedShard(split_factor=f)` first splits into f pieces and then shards each
+piece, so a rank holds several runs.
 """
 
 from __future__ import annotations
@@ -23,29 +23,28 @@ Runs: TypeAlias = tuple[tuple[int, int], ...]
 
 @dataclass(frozen=True)
 class Part:
-    """One rectangle of a whole tensor that a rank holds, and where in the rank's own tensor it lies."""
+    """A rectangular block of a global tensor, and its position in the local tensor."""
 
     box: Box
-    """In the coordinates of the whole."""
+    """Position in the global tensor."""
     local: Box
-    """In the coordinates of the rank's own tensor; of the same extents as `box`, or of one dimension where the rank
-    holds a range of the flattened whole."""
+    """Position in the local tensor. It has the extents of `box`, or is 1-D if the rank holds a flattened range."""
 
     @property
     def where(self) -> tuple[slice, ...]:
-        """`local` as an index: `tensor[part.where]` is a view of the part's elements."""
+        """Return `local` as an index, so that `tensor[chunk.slices]` is a view of the chunk."""
         return tuple(slice(start, stop) for start, stop in self.local)
 
     @property
     def shape(self) -> tuple[int, ...]:
-        """Extents of `box`."""
+        """Return the extents of `box`."""
         return tuple(stop - start for start, stop in self.box)
 
 
 def parts_of(runs: Sequence[Runs]) -> tuple[Part, ...]:
-    """The rectangles that runs of every dimension make, in the order in which the local tensor holds them.
+    """Return the Cartesian product of each dimension's runs as chunks, in local order.
 
-    A dimension of which nothing is held has no run: the result is then one empty rectangle.
+    If a dimension has no run, the rank holds nothing and the result is one empty chunk.
     """
     if not all(runs):
         empty = tuple(each[0] if len(each) == 1 else (0, sum(stop - start for start, stop in each)) for each in runs)
@@ -57,15 +56,15 @@ def parts_of(runs: Sequence[Runs]) -> tuple[Part, ...]:
 
 
 def _placed(runs: Runs) -> Iterator[tuple[tuple[int, int], tuple[int, int]]]:
-    """Each run with its place in the local tensor."""
-    at = 0
+    """Yield each run with its range in the local tensor."""
+    offset = 0
     for start, stop in runs:
-        yield (start, stop), (at, at + stop - start)
-        at += stop - start
+        yield (start, stop), (offset, offset + stop - start)
+        offset += stop - start
 
 
 class _Cut(NamedTuple):
-    """What one placement does: a tensor dimension is cut over a mesh dimension."""
+    """The effect of one placement: tensor dimension `dim` is sharded over mesh dimension `mesh_dim`."""
 
     mesh_dim: int
     dim: int
@@ -75,41 +74,40 @@ class _Cut(NamedTuple):
 
 
 class Cutting(NamedTuple):
-    """How a DTensor is cut."""
+    """The sharding of a DTensor."""
 
     runs: list[Runs]
-    """Of every dimension, on this rank."""
+    """This rank's runs in each dimension."""
     irregular: frozenset[int]
-    """Dimensions of which some rank holds several runs."""
+    """Dimensions in which some rank holds several runs."""
     cut: bool
-    """Not every rank holds all of it."""
+    """True if some rank holds only part of the tensor."""
 
 
 def runs_of(tensor: Any) -> Cutting | str:
-    """What the placements of a DTensor leave on this rank; or, as the end of a sentence, why that is no part of a
-    whole."""
+    """Return this rank's share of a DTensor or, if it is not a shard of a global tensor, a clause that explains why."""
     mesh = tensor.device_mesh
     coordinate = mesh.get_coordinate()
     if coordinate is None:
         return "this rank is not in its device mesh"
-    cuts: list[_Cut] = []
+    splits: list[_Cut] = []
     shape = tuple(int(size) for size in tensor.shape)
     for mesh_dim, placement in enumerate(tensor.placements):
         if placement.is_replicate() or (placement.is_partial() and mesh.size(mesh_dim) == 1):
             continue
         if placement.is_partial():
-            return f"it is a partial sum ({placement} over {_axis(mesh, mesh_dim)}), which is part of no whole"
+            return f"it is a partial sum ({placement} over {_axis(mesh, mesh_dim)}), not a shard of a global tensor"
         dim = getattr(placement, "dim", None)
         if not isinstance(dim, int) or not 0 <= dim < len(shape) or type(placement).__name__ not in _SHARDS:
-            return f"the placement {placement} over {_axis(mesh, mesh_dim)} is not known"
+            return f"the placement {placement} over {_axis(mesh, mesh_dim)} is not supported"
         factor = int(getattr(placement, "split_factor", 1))
-        cuts.append(_Cut(mesh_dim, dim, factor, int(mesh.size(mesh_dim)), int(coordinate[mesh_dim])))
+        splits.append(_Cut(mesh_dim, dim, factor, int(mesh.size(mesh_dim)), int(coordinate[mesh_dim])))
     runs: list[Runs] = [((0, size),) if size else () for size in shape]
-    order = _order(tensor, cuts)
-    for cut in order:
-        runs[cut.dim] = strided_runs(runs[cut.dim], cut.factor, cut.parts, cut.mine)
-    several = frozenset(cut.dim for cut in order if cut.factor > 1 and cut.parts > 1)
-    return Cutting(runs, several, any(cut.parts > 1 for cut in cuts))
+    order = _order(tensor, splits)
+    for split in order:
+        runs[split.dim] = strided_runs(runs[split.dim], split.factor, split.parts, split.mine)
+    strided_dims = frozenset(split.dim for split in order if split.factor > 1 and split.parts > 1)
+    return Cutting(runs, strided_dims, any(split.parts > 1 for split in splits))
 
 
 _SHARDS = ("Shard", "_StridedShard")
@@ -121,39 +119,39 @@ def _axis(mesh: Any, mesh_dim: int) -> str:
 
 
 def _order(tensor: Any, cuts: list[_Cut]) -> list[_Cut]:
-    """The cuts in the order in which they were made: left to right, or as `DTensorSpec.shard_order` says.
+    """Return the splits in the order in which they apply: by `DTensorSpec.shard_order`, or else left to right.
 
-    `_StridedShard` over an outer axis says that the inner ones were cut first, as `fully_shard` over tensor parallel
-    does: torch reads it so (`DTensorSpec.use_strided_shard_as_shard_order`), and where sizes do not divide, no other
-    reading is right (`compute_local_shape_and_global_offset` of torch 2.13 is not, there).
+    A `_StridedShard` on an outer mesh axis means that the inner axes were sharded first, as with `fully_shard` over
+    tensor parallelism. torch interprets it this way (`DTensorSpec.use_strided_shard_as_shard_order`), and it is the
+    only correct interpretation for uneven sizes, where `compute_local_shape_and_global_offset` of torch 2.13 is wrong.
     """
     explicit = getattr(getattr(tensor, "_spec", None), "shard_order", None)
     if explicit is not None:
         order = [mesh_dim for entry in explicit for mesh_dim in entry.mesh_dims]
-        return sorted(cuts, key=lambda cut: order.index(cut.mesh_dim))
+        return sorted(cuts, key=lambda split: order.index(split.mesh_dim))
     return _decoded(cuts) or cuts
 
 
 def _decoded(cuts: list[_Cut]) -> list[_Cut] | None:
-    """The order of plain cuts for which the `_StridedShard`s stand; None if they stand for none.
+    """Return the order of plain splits that the `_StridedShard`s encode, or None if they encode none.
 
-    Right to left, each cut comes behind those of its dimension that together have as many parts as its factor
-    (`DTensorSpec._maybe_convert_StridedShard_to_shard_order`).
+    From right to left, each split is placed after the splits of its dimension whose part counts multiply to its factor
+    (see `DTensorSpec._maybe_convert_StridedShard_to_shard_order`).
     """
     orders: dict[int, list[_Cut]] = {}
-    for cut in reversed(cuts):
-        done = orders.setdefault(cut.dim, [])
-        for place in range(len(done) + 1):
-            if prod(each.parts for each in done[:place]) == cut.factor:
-                done.insert(place, cut._replace(factor=1))
+    for split in reversed(cuts):
+        done = orders.setdefault(split.dim, [])
+        for position in range(len(done) + 1):
+            if prod(each.parts for each in done[:position]) == split.factor:
+                done.insert(position, split._replace(factor=1))
                 break
         else:
             return None
-    return [cut for each in orders.values() for cut in each]
+    return [split for each in orders.values() for split in each]
 
 
 def strided_runs(runs: Runs, factor: int, parts: int, mine: int) -> Runs:
-    """What part `mine` of `parts` holds of `runs`, which are cut into `factor` pieces first."""
+    """Return shard `index` of `parts`, after first splitting `runs` into `factor` pieces."""
     found: list[tuple[int, int]] = []
     for piece in (_chunk(runs, factor, i) for i in range(factor)):
         for start, stop in _chunk(piece, parts, mine):
@@ -165,19 +163,19 @@ def strided_runs(runs: Runs, factor: int, parts: int, mine: int) -> Runs:
 
 
 def _chunk(runs: Runs, parts: int, mine: int) -> Runs:
-    """Piece `mine` of torch.chunk(parts) of consecutive runs."""
+    """Return piece `index` of `torch.chunk(parts)` applied to the concatenated runs."""
     length = sum(stop - start for start, stop in runs)
     size = -(-length // parts)
     return _cut(runs, min(length, mine * size), min(length, (mine + 1) * size))
 
 
 def _cut(runs: Runs, begin: int, end: int) -> Runs:
-    """Elements `begin` to `end` of runs laid one behind the other."""
+    """Return elements `begin` to `end` of the concatenated runs."""
     found = []
-    at = 0
+    offset = 0
     for start, stop in runs:
-        low, high = max(begin, at), min(end, at + stop - start)
+        low, high = max(begin, offset), min(end, offset + stop - start)
         if low < high:
-            found.append((start + low - at, start + high - at))
-        at += stop - start
+            found.append((start + low - offset, start + high - offset))
+        offset += stop - start
     return tuple(found)

@@ -1,8 +1,8 @@
-"""Optimizers in another layout: state follows its parameter, whichever optimizer of whichever rank held it.
+"""Reshard optimizer state. State follows its parameter, regardless of which rank or optimizer saved it.
 
-A state tensor whose whole has the shape of the whole parameter is cut as the live parameter is, and is a DTensor where
-that is one. Any other (a step count, the factors of Adafactor) is taken whole, as all ranks that saved it agree.
-Options come from the groups that held the parameters, and must agree too.
+A state tensor with its parameter's global shape is sharded like the live parameter, and is a DTensor if the parameter
+is. Any other tensor (a step count, Adafactor's factors) is loaded in full and must be equal on all ranks that saved it.
+Group options come from the groups that held the parameters, and must also be equal.
 """
 
 from __future__ import annotations
@@ -33,25 +33,25 @@ __all__ = ["TreePlan", "plan_tree"]
 
 @dataclass
 class TreePlan:
-    """What one live optimizer is given."""
+    """Everything that one live optimizer loads."""
 
     tree: OptimizerTree
     tensors: dict[str, dict[Any, Target]] = field(default_factory=dict)
-    """By parameter and key."""
+    """State tensors by parameter name and key."""
     others: dict[str, dict[Any, Any]] = field(default_factory=dict)
-    """The same, as saved; references hold keys of `tensors`."""
+    """Non-tensor state by parameter name and key, as saved. References contain keys of `tensors`."""
     options: list[Mapping[str, Any]] = field(default_factory=list)
-    """Of each group, as saved."""
+    """The saved options of each group."""
     free: Mapping[Any, Any] = field(default_factory=dict)
     tied: set[str] = field(default_factory=set)
-    """Base names of saved tensors that are the same as others that are taken."""
+    """Base names of saved tensors that duplicate a loaded tensor."""
 
     def targets(self) -> Iterable[Target]:
-        """All of them."""
+        """Return all tensors to fill."""
         return (target for keys in self.tensors.values() for target in keys.values())
 
     def apply(self, reader: Reader) -> None:
-        """Read the state and give it to the optimizer."""
+        """Read the state and load it into the optimizer."""
         values: dict[str, dict[Any, Any]] = {}
         for name in {**self.tensors, **self.others}:
             tensors = {key: target.fill(reader) for key, target in self.tensors.get(name, {}).items()}
@@ -64,11 +64,11 @@ class TreePlan:
 
 
 def plan_tree(saved: SavedState, state: TrainingState, tree: OptimizerTree) -> tuple[TreePlan, list[str]]:
-    """What a live optimizer is given, and one sentence for each thing that keeps it from it."""
+    """Return the plan for a live optimizer, and a message for each mismatch that prevents loading it."""
     plan = TreePlan(tree)
     what = f"optimizer {tree.index}"
     if tree.whole:
-        return plan, [f"{what} ({type(tree.optimizer).__name__}) is saved as one piece, which cannot be cut"]
+        return plan, [f"{what} ({type(tree.optimizer).__name__}) has opaque state, which cannot be resharded"]
     problems: list[str] = []
     found: dict[str, list[SavedParam]] = {}
     stages = tuple(state.stages)
@@ -76,21 +76,21 @@ def plan_tree(saved: SavedState, state: TrainingState, tree: OptimizerTree) -> t
     for name, param in tree.params:
         base = param_base(name, tree.index, stages)
         item = names.get(f"model.{name}") or names.get(f"{tree.prefix}{name}")
-        names_of = () if item is None else (item.entry.name, *item.entry.aliases)
-        bases = [param_base(n.removeprefix("model."), tree.index, stages) for n in names_of]
+        all_names = () if item is None else (item.entry.name, *item.entry.aliases)
+        bases = [param_base(n.removeprefix("model."), tree.index, stages) for n in all_names]
         params = saved.params(name, base)
         for other in saved.tied(base, bases):
             if params:
                 problems += _plan_tied(plan, saved, params, saved.params(other, other))
             else:
                 params = saved.params(other, other)
-        places = [place for each in params for place in each.places]
-        if not places:
+        groups = [group for each in params for group in each.places]
+        if not groups:
             problems.append(f"{what} has the parameter {name}, which no saved optimizer had")
             continue
-        kinds = {place.kind for place in places} - {tree.kind, tree.attached_as}
+        kinds = {group.kind for group in groups} - {tree.kind, tree.attached_as}
         if kinds:
-            problems.append(f"{name} was held by {' and '.join(sorted(kinds))} and is held by {tree.kind}")
+            problems.append(f"{name} was saved with {' and '.join(sorted(kinds))} but is now optimized by {tree.kind}")
             continue
         found[name] = params
         if tree.owns(param):
@@ -111,19 +111,28 @@ def _plan_param(
     for key in dict.fromkeys(key for each in params for key in each.keys):
         first = next(each for each in params if key in each.keys)
         base = first.keys[key]
-        asked = first.exact[key] if saved.exact and first.name == name else base
-        there = saved.tensors.look_up(asked)
-        if isinstance(there, Problem):
-            problems.append(saved.kept_by(base) or str(there))
+        saved_name = first.exact[key] if saved.exact and first.name == name else base
+        saved_tensor = saved.tensors.look_up(saved_name)
+        if isinstance(saved_tensor, Problem):
+            problems.append(saved.kept_by(base) or str(saved_tensor))
             continue
         path = f"{tree.prefix}{name}.{key}"
-        odd = next((each.odd[key] for each in params if key in each.odd), {})
-        # A plain tensor of its sharded parameter's local shape is cut as that is; one element has no parts.
+        override = next((each.odd[key] for each in params if key in each.odd), {})
+        # A plain tensor with its parameter's local shape is sharded like the parameter. A single element is never
+        # sharded.
         local = all(each.local.get(key, True) for each in params)
-        if not local and prod(there.shape) != 1 and saved.kept_by(base):
+        if not local and prod(saved_tensor.shape) != 1 and saved.kept_by(base):
             problems.append(saved.kept_by(base))
             continue
-        target = _target(saved, state, path, asked, param, there, {**odd, "plain": local and bool(odd.get("plain"))})
+        target = _target(
+            saved,
+            state,
+            path,
+            saved_name,
+            param,
+            saved_tensor,
+            {**override, "plain": local and bool(override.get("plain"))},
+        )
         if isinstance(target, str):
             problems.append(target)
         else:
@@ -133,26 +142,28 @@ def _plan_param(
         for each in params:
             values.update(each.others.get(key, {}))
         if not agreed(values):
-            problems.append(f"{name} has another {key!r} on each of {by_ranks(values)}")
+            problems.append(f"state {key!r} of {name} differs between {by_ranks(values)}")
             continue
         plan.others.setdefault(name, {})[key] = value = next(iter(values.values()))
         known = {known for each in params for known in each.keys}
         problems += [
-            f"small state refers to {inner!r} of the state of {name}, a tensor that nobody saved"
+            f"the auxiliary state refers to tensor {inner!r} in the state of {name}, which no rank saved"
             for inner in sorted(_keys_in(value) - known)
         ]
     return problems
 
 
 def _plan_tied(plan: TreePlan, saved: SavedState, taken: list[SavedParam], other: list[SavedParam]) -> list[str]:
-    """A live parameter was saved as two: their state must be the same, since only one can be taken."""
+    """Check that two saved parameters that are now tied have equal state, since only one can be loaded."""
     problems = []
     keys = {key: base for each in taken for key, base in each.keys.items()}
     for each in other:
         for key, base in each.keys.items():
             plan.tied.add(base)
             if key not in keys or not saved.same(keys[key], base):
-                problems.append(f"{taken[0].base} and {each.base} are one parameter here, and their {key} differ")
+                problems.append(
+                    f"{taken[0].base} and {each.base} are tied in this model, but their saved {key} differs"
+                )
     return problems
 
 
@@ -165,10 +176,10 @@ def _target(
     there: WholeTensor,
     odd: Mapping[str, Any],
 ) -> Target | str:
-    """The tensor to be made for a state tensor, or why there can be none."""
+    """Return the target for a state tensor, or a message that explains why it cannot be loaded."""
     dtype = dtype_of(there.dtype)
     if dtype is None:
-        return f"{path} is of type {there.dtype}, which torch {torch.__version__} lacks"
+        return f"{path} has dtype {there.dtype}, which torch {torch.__version__} does not support"
     shape = there.shape
     device = torch.device("cpu") if odd.get("device") == "cpu" else plain(param, path).device
 
@@ -177,103 +188,105 @@ def _target(
             path, make, parts, asked=asked, dtype=there.dtype, shape=shape, itemsize=dtype.itemsize,
         )  # fmt: skip
 
-    held = state.held_of_state(param, shape)
-    if shape and not held.problem and shape == state.held_of(param).shape:
+    spec = state.held_of_state(param, shape)
+    if shape and not spec.problem and shape == state.held_of(param).shape:
         like = plain(param, path) if odd.get("plain") else param.detach()
         if is_dtensor(like) and like.device_mesh.device_type != device.type:
-            return f"{path} lay on the {device.type}, its parameter is a DTensor on {like.device_mesh.device_type}"
-        return target(lambda: torch.empty_like(like, dtype=dtype, device=device), held.parts)
+            return (
+                f"{path} was saved on {device.type}, but its parameter is a DTensor on {like.device_mesh.device_type}"
+            )
+        return target(lambda: torch.empty_like(like, dtype=dtype, device=device), spec.parts)
     if is_dtensor(param) and _is_distributed(saved, asked, param, shape, odd):
-        shell = _shell(param, shape, dtype, odd)
-        cut = state.models.layout.held_of_state(path, shell, state.held_of(param), tuple(param.shape))
-        return target(lambda: shell, cut.parts)
-    if held.problem and not is_dtensor(param) and prod(shape) != 1:
-        return f"tensor {path!r} cannot be taken over: {held.problem}"
+        dtensor = _shell(param, shape, dtype, odd)
+        state_spec = state.models.layout.held_of_state(path, dtensor, state.held_of(param), tuple(param.shape))
+        return target(lambda: dtensor, state_spec.parts)
+    if spec.problem and not is_dtensor(param) and prod(shape) != 1:
+        return f"tensor {path!r} cannot be resharded: {spec.problem}"
     return target(lambda: torch.empty(shape, dtype=dtype, device=device), whole(shape, declared=False).parts)
 
 
 def _is_distributed(
     saved: SavedState, asked: str, param: torch.Tensor, shape: tuple[int, ...], odd: Mapping[str, Any]
 ) -> bool:
-    """Whether state of another shape than its DTensor parameter must be a DTensor, too.
+    """Return True if a state tensor whose shape differs from its DTensor parameter's must also be a DTensor.
 
-    It must where it was one, and where its parameter was a plain tensor: an optimizer derives such state from the
-    gradient, and a DTensor and a plain tensor with more than one element do not mix. Where the parameter was a DTensor
-    and this was not, the optimizer wanted it so.
+    It must if it was saved as one. It also must if its parameter was saved as a plain tensor: optimizers derive such
+    state from the gradient, and DTensors cannot be mixed with plain tensors of more than one element. If the parameter
+    was a DTensor and the state was not, the optimizer chose a plain tensor.
     """
     return "placements" in odd or (prod(shape) > 1 and not saved.was_cut(asked))
 
 
 def _shell(param: Any, shape: tuple[int, ...], dtype: torch.dtype, odd: Mapping[str, Any]) -> torch.Tensor:
-    """An empty DTensor that is cut where the live parameter is cut and the saved state was, else replicated."""
+    """Return an empty DTensor, sharded where both the live parameter and the saved state are, else replicated."""
     from torch.distributed.tensor import Replicate, empty
 
-    spelled = [placement(each) for each in odd.get("placements", ())]
-    # `is_shard()` is false of the strided ones, which are replicated then: correct, and these tensors are small.
-    cut = {each.dim for each in spelled if each.is_shard()}
+    saved_placements = [placement(each) for each in odd.get("placements", ())]
+    # `is_shard()` is False for strided shards, so they become replicated. That is correct, and such state is small.
+    sharded_dims = {each.dim for each in saved_placements if each.is_shard()}
     sizes = tuple(param.shape)
     placements = [
-        each if each.is_shard() and each.dim in cut and shape[each.dim] == sizes[each.dim] else Replicate()
+        each if each.is_shard() and each.dim in sharded_dims and shape[each.dim] == sizes[each.dim] else Replicate()
         for each in param.placements
     ]
     return empty(*shape, dtype=dtype, device_mesh=param.device_mesh, placements=placements)
 
 
-# ---------------------------------------------------------------- options, and what hangs on no parameter
+# ---------------------------------------------------------------- group options and global state
 
 
 def _plan_options(plan: TreePlan, found: Mapping[str, list[SavedParam]], what: str) -> list[str]:
-    """Options of each live group: those of the saved groups that held its parameters."""
+    """Take each live group's options from the saved groups that held its parameters."""
     problems: list[str] = []
     named = iter(plan.tree.params)
     for g, group in enumerate(plan.tree.optimizer.param_groups):
         names = [next(named)[0] for _ in group["params"]]
-        places = [place for name in names for each in found.get(name, ()) for place in each.places]
-        if not places:
-            plan.options.append({})  # an empty group keeps its own
+        saved_groups = [saved_group for name in names for each in found.get(name, ()) for saved_group in each.places]
+        if not saved_groups:
+            plan.options.append({})  # an empty group keeps its current options
             continue
         own = {key: group[key] for key in _OF_LAYOUT if key in group}
-        plan.options.append({**from_tree(_told(places[0])), **own})
-        first = encode(_told(places[0]))
-        other = next((place for place in places if encode(_told(place)) != first), None)
+        plan.options.append({**from_tree(_told(saved_groups[0])), **own})
+        first = encode(_told(saved_groups[0]))
+        other = next((saved_group for saved_group in saved_groups if encode(_told(saved_group)) != first), None)
         if other is not None:
-            problems.append(f"{what}, group {g}: {_said_apart(places[0], other)}")
+            problems.append(f"{what}, group {g}: {_said_apart(saved_groups[0], other)}")
     return problems
 
 
 _OF_LAYOUT = ("param_names",)
-"""Options of a group that say which parameters it has: the live ones stay."""
+"""Group options that list the group's parameters. They keep their live values."""
 
 
 def _told(place: Place) -> dict[str, Any]:
-    """What a saved group's options say of any group."""
+    """Return the options of a saved group that do not depend on the layout."""
     return {key: value for key, value in place.options.items() if key not in _OF_LAYOUT}
 
 
 def _said_apart(a: Place, b: Place) -> str:
-    """Which options of two saved groups differ."""
+    """Describe the options in which two saved groups differ."""
     one, other = _told(a), _told(b)
     keys = [
         key for key in {**one, **other} if key not in one or key not in other or encode(one[key]) != encode(other[key])
     ]
-    said = ", ".join(f"{key} ({one.get(key)!r} and {other.get(key)!r})" for key in keys[:4])
-    return f"its parameters came from groups whose options differ: {said} ({a}; {b})"
+    details = ", ".join(f"{key} ({one.get(key)!r} and {other.get(key)!r})" for key in keys[:4])
+    return f"its parameters came from groups whose options differ: {details} ({a}; {b})"
 
 
 def _plan_free(plan: TreePlan, saved: SavedState, found: Mapping[str, list[SavedParam]], what: str) -> list[str]:
-    """State under keys that are no parameters: the same in all optimizers that held the parameters."""
+    """Plan the state that is not keyed by a parameter. It must be equal in all optimizers that held the parameters."""
     held = dict.fromkeys((p.rank, p.optimizer) for params in found.values() for each in params for p in each.places)
     values = {n: saved.smalls[rank]["optimizers"][i].get("free", {}) for n, (rank, i) in enumerate(held)}
     if not values:
         return []
     if not agreed(values):
-        return [f"{what}: state that belongs to no parameter differs among the optimizers that held its parameters"]
+        return [f"{what}: state that belongs to no parameter differs between the optimizers that saved its parameters"]
     plan.free = values[0]
     return []
 
 
 def _keys_in(value: object) -> set[str]:
-    """Keys of the tensors that a value of small state refers to."""
+    """Return the keys of the tensors that an auxiliary-state value refers to."""
     found: set[str] = set()
 
     def note(key: str) -> torch.Tensor:

@@ -1,8 +1,8 @@
-"""Loading a verified image into live models and optimizers, in place.
+"""Load a verified shard into live models and optimizers, in place.
 
-First everything saved is compared with everything alive, and all differences are named at once; only then is the first
-byte written. Optimizer state that does not exist yet is made by the optimizer's own `load_state_dict`, from fresh
-tensors that already hold the saved bytes: no dummy update, and nothing points into the image.
+The saved and live states are compared first, so all mismatches are reported together and before any tensor is modified.
+Missing optimizer state is created by the optimizer's own `load_state_dict`, from new tensors that already hold the
+saved bytes. This needs no dummy update and leaves no reference to the shard's memory.
 """
 
 from __future__ import annotations
@@ -34,51 +34,54 @@ __all__ = [
 
 
 class Image(Protocol):
-    """What is needed of `baft_client.restore.shard_reader.RestoredImage`."""
+    """The part of `baft_client.restore.shard_reader.RestoredImage` that this module uses."""
 
     @property
     def entries(self) -> Mapping[str, TensorEntry]:
-        """Saved tensors by name."""
+        """Return the saved tensor entries by name."""
 
     @property
     def small(self) -> Any:
-        """Decoded small state."""
+        """Return the decoded auxiliary state."""
 
     def copy_into(self, name: str, address: int, nbytes: int) -> None:
-        """Copy a tensor's bytes to `address`, verified while copying."""
+        """Copy a tensor's bytes to `address`, verifying them during the copy."""
 
     def array(self, name: str) -> npt.NDArray[np.uint8]:
-        """A fresh, verified copy of a tensor's bytes."""
+        """Return a new, verified copy of a tensor's bytes."""
 
 
 @dataclass(frozen=True)
 class _Rows:
-    """What was saved of one tensor: usually one entry, several where the rank held separate ranges of the whole. They
-    lie in the local tensor one behind the other along dimension 0."""
+    """The saved entries of one tensor.
+
+    There is usually one, and several if the rank held disjoint ranges of the global tensor. The local tensor
+    concatenates them along dimension 0.
+    """
 
     entries: tuple[tuple[str, TensorEntry], ...]
-    """With their stored names, by range."""
+    """(stored name, entry) pairs, sorted by range."""
 
     @property
     def first(self) -> TensorEntry:
-        """All have its dtype and its shape but for dimension 0."""
+        """Return the first entry. All entries have its dtype, and its shape except in dimension 0."""
         return self.entries[0][1]
 
     @property
     def shape(self) -> tuple[int, ...]:
-        """Of the local tensor."""
+        """Return the shape of the local tensor."""
         if len(self.entries) == 1:
             return self.first.shape
         return (sum(entry.shape[0] for _, entry in self.entries), *self.first.shape[1:])
 
     def of(self, row: Item) -> tuple[str, TensorEntry]:
-        """Stored name and entry of what belongs into a row of the live tensor, whose rows are the same."""
+        """Return the stored name and entry for one chunk of a live tensor that has the same chunks."""
         if len(self.entries) == 1:
             return self.entries[0]
         return next(each for each in self.entries if each[1].ranges == row.entry.ranges)
 
     def like(self, param: Item | None) -> _Rows:
-        """In the order in which a parameter's local tensor holds the same ranges, where there are several."""
+        """Return the entries in the order in which the parameter's local tensor stores the same ranges."""
         order = [] if param is None else [row.entry.ranges for row in param.rows]
         if len(self.entries) == 1 or {entry.ranges for _, entry in self.entries} != set(order):
             return self
@@ -87,7 +90,7 @@ class _Rows:
 
 @dataclass(frozen=True)
 class _Saved:
-    """Saved tensors by every name they have, those of optimizers among them."""
+    """The saved model and optimizer tensors, by name and by alias."""
 
     image: Image
     tensors: dict[str, _Rows]
@@ -102,18 +105,21 @@ class _Saved:
 
 
 def load(image: Image, state: TrainingState, small: Mapping[str, Any]) -> None:
-    """Put the image's tensors and the optimizers' small state into place.
+    """Load a shard's tensors, and the auxiliary state of the optimizers and modules.
 
-    Raises ModelMismatch naming every difference (nothing is changed then), VerificationFailed for bytes that are not
-    what their digest says, FormatError for small state that makes no sense.
+    Raises:
+        ModelMismatch: The shard does not match the live state. The message lists every mismatch, and no tensor has been
+            modified.
+        VerificationFailed: A digest does not match.
+        FormatError: The auxiliary state is malformed.
     """
     state.rebuild()
-    found = differences(image, state, small)
-    if found:
+    mismatches = differences(image, state, small)
+    if mismatches:
         raise ModelMismatch(
-            f"the checkpoint is not of this model and optimizer: {'; '.join(found)}.",
-            hint="Start with the model that was saved; if it is the same one laid out in another way, "
-            "resume(reshard=True) cuts it anew; to train from step 0, use another job name.",
+            f"the checkpoint does not match this model and optimizer: {'; '.join(mismatches)}.",
+            hint="Use the model that was saved. If only its layout has changed, call resume(reshard=True). To train "
+            "from step 0, use a different job name.",
         )
     saved = _Saved.of(image)
     trees = small.get("optimizers", [])
@@ -125,18 +131,20 @@ def load(image: Image, state: TrainingState, small: Mapping[str, Any]) -> None:
             for row in item.rows:
                 _write(saved, *saved.tensors[name].of(row), row.target(), name)
             _raise_versions(item.live, item.local)
-    for tree, described in zip(state.optimizers, trees, strict=False):
-        _load_optimizer(saved, tree, described, live)
+    for tree, saved_optimizer in zip(state.optimizers, trees, strict=False):
+        _load_optimizer(saved, tree, saved_optimizer, live)
     unknown = state.models.set_extra_states(from_tree(small.get("modules", {})))
     if unknown:
-        raise ModelMismatch(f"extra state was saved of modules that are not in this model: {', '.join(unknown)}.")
+        raise ModelMismatch(
+            f"the checkpoint has extra state for modules that are not in this model: {', '.join(unknown)}."
+        )
     for tree in state.optimizers:
         tree.walk()
     state.rebuild()
 
 
 def differences(image: Image, state: TrainingState, small: Mapping[str, Any]) -> list[str]:
-    """One sentence for each thing that keeps the image from being loaded as it is; call `state.rebuild()` before."""
+    """Return a message for each mismatch that prevents loading without resharding. Call `state.rebuild()` first."""
     saved = _Saved.of(image)
     live = model_items(state)
     return (
@@ -147,7 +155,7 @@ def differences(image: Image, state: TrainingState, small: Mapping[str, Any]) ->
 
 
 def model_items(state: TrainingState) -> dict[str, Item]:
-    """Every live tensor but those of optimizers' states, by its name and its aliases."""
+    """Return all live tensors except optimizer state, by name and by alias."""
     states = {each.name for tree in state.optimizers for each in tree.tensors}
     return {name: item for name, item in state.by_name().items() if name not in states}
 
@@ -157,7 +165,7 @@ def _model_differences(saved: _Saved, live: Mapping[str, Item], state: TrainingS
     prefixes = tuple(tree.prefix for tree in state.optimizers) or ("optim.",)
     for name in sorted(set(saved.tensors) - set(live)):
         if name.startswith("optim.") and not name.startswith(prefixes):
-            continue  # of an optimizer that is not attached: said once, by its number
+            continue  # belongs to an unattached optimizer, which is reported once by count
         if not name.startswith(prefixes):
             found.append(f"{name} was saved but is not in the model")
     for name in sorted(set(live) - set(saved.tensors)):
@@ -170,35 +178,43 @@ def _model_differences(saved: _Saved, live: Mapping[str, Item], state: TrainingS
 def _tensor_differences(name: str, rows: _Rows, item: Item) -> list[str]:
     saved, live = rows.first, item.entry
     if saved.dtype != live.dtype:
-        return [f"{name} was saved as {saved.dtype} and is {live.dtype}"]
-    whole, now = saved.global_shape, live.global_shape
-    if whole is not None and now is not None and whole != now:
-        return [f"{name} was saved with shape {list(whole)} and has {list(now)}"]
+        return [f"{name} was saved as {saved.dtype} but is now {live.dtype}"]
+    saved_shape, live_shape = saved.global_shape, live.global_shape
+    if saved_shape is not None and live_shape is not None and saved_shape != live_shape:
+        return [f"{name} was saved with shape {list(saved_shape)} but now has {list(live_shape)}"]
     if len(rows.entries) > 1 or len(item.rows) > 1:
-        was, now_held = ([each.ranges for each in some] for some in ([e for _, e in rows.entries], _entries(item)))
-        if was != now_held:
-            return [f"{name} was saved as the parts {was} of the whole and is {now_held}"]
+        saved_ranges, live_ranges = (
+            [each.ranges for each in some] for some in ([e for _, e in rows.entries], _entries(item))
+        )
+        if saved_ranges != live_ranges:
+            return [f"{name} was saved with ranges {saved_ranges} but now has {live_ranges}"]
         return []
     if saved.shape != live.shape:
-        part = " on this rank" if whole is not None else ""
-        return [f"{name} was saved with shape {list(saved.shape)}{part} and has {list(live.shape)}"]
+        scope = " on this rank" if saved_shape is not None else ""
+        return [f"{name} was saved with shape {list(saved.shape)}{scope} but now has {list(live.shape)}"]
     if saved.ranges is not None and live.ranges is not None and saved.ranges != live.ranges:
-        return [f"{name} was saved as the part {list(saved.ranges)} of the whole and is {list(live.ranges)}"]
+        return [f"{name} was saved with range {list(saved.ranges)} but now has {list(live.ranges)}"]
     return []
 
 
 def _moved_parts(saved: _Saved, live: Mapping[str, Item], parts: Mapping[str, Any]) -> list[str]:
-    """Parts of wholes that are not declared, then or now, say nothing by their entries: of another mesh of the same
-    size a rank may hold another part of the same shape."""
+    """Compare the ranges of shards that are rank-local in the checkpoint or in this run.
+
+    Their entries have no ranges, and on a different mesh of the same size a rank may hold a different shard of the same
+    shape.
+    """
     found: list[str] = []
     for name in sorted(set(live) & set(saved.tensors)):
-        rows, held = saved.tensors[name], live[name].held
-        was = parts.get(rows.first.name)
-        if was is None and not held.declared and held.cut and rows.first.global_shape is not None:
+        rows, spec = saved.tensors[name], live[name].held
+        previous = parts.get(rows.first.name)
+        if previous is None and not spec.declared and spec.cut and rows.first.global_shape is not None:
             boxes = [[list(span) for span in entry.ranges or ()] for _, entry in rows.entries]
-            was = [list(rows.first.global_shape), boxes]
-        if was is not None and not held.problem and held.flat is None and was != held.told:
-            found.append(f"{name} was saved as the part {was[1]} of {was[0]} and is {held.told[1]} of {held.told[0]}")
+            previous = [list(rows.first.global_shape), boxes]
+        if previous is not None and not spec.problem and spec.flat is None and previous != spec.told:
+            found.append(
+                f"{name} was saved with ranges {previous[1]} of {previous[0]} "
+                f"but now has {spec.told[1]} of {spec.told[0]}"
+            )
     return found
 
 
@@ -208,35 +224,37 @@ def _entries(item: Item) -> list[TensorEntry]:
 
 def _optimizer_differences(trees: Any, state: TrainingState) -> list[str]:
     if not isinstance(trees, list) or not all(isinstance(each, dict) for each in trees):
-        raise FormatError("small state holds no list of optimizers.")
+        raise FormatError("the auxiliary state has no valid list of optimizers.")
     # Older checkpoints have only the optimizers that were passed to attach(), not further ones inside them.
     given = [tree.attached_as for tree in state.optimizers if tree.attached_as]
     older = [each.get("class") for each in trees if "wrapper" not in each] == given and len(trees) == len(given)
     if len(trees) != len(state.optimizers) and not older:
-        return [f"{len(trees)} optimizers were saved and {len(state.optimizers)} are attached"]
+        return [f"{len(trees)} optimizers were saved but {len(state.optimizers)} are attached"]
     found: list[str] = []
-    for tree, described in zip(state.optimizers, trees, strict=False):
+    for tree, saved in zip(state.optimizers, trees, strict=False):
         what = f"optimizer {tree.index}"
         kind = type(tree.optimizer).__name__
-        if described["class"] not in (kind, tree.attached_as):
-            found.append(f"{what} was {described['class']} and is {kind}")
+        if saved["class"] not in (kind, tree.attached_as):
+            found.append(f"{what} was {saved['class']} but is now {kind}")
         groups = len(tree.optimizer.param_groups)
-        if len(described["groups"]) != groups:
-            found.append(f"{what} had {len(described['groups'])} parameter groups and has {groups}")
-        was = {name for group in described["params"] for name in group}
-        now = {name for name, _ in tree.params}
-        found += [f"{what} had the parameter {name}, which it has no more" for name in sorted(was - now)]
-        found += [f"{what} has the parameter {name}, which it had not" for name in sorted(now - was)]
-        if was == now and len(described["groups"]) == groups:
-            found += _moved_between_groups(what, tree.names_of_groups, described["params"])
+        if len(saved["groups"]) != groups:
+            found.append(f"{what} had {len(saved['groups'])} parameter groups but now has {groups}")
+        saved_names = {name for group in saved["params"] for name in group}
+        live_names = {name for name, _ in tree.params}
+        found += [f"{what} no longer has the saved parameter {name}" for name in sorted(saved_names - live_names)]
+        found += [
+            f"{what} has the parameter {name}, which was not saved with it" for name in sorted(live_names - saved_names)
+        ]
+        if saved_names == live_names and len(saved["groups"]) == groups:
+            found += _moved_between_groups(what, tree.names_of_groups, saved["params"])
     return found
 
 
 def _moved_between_groups(what: str, now: Sequence[Sequence[str]], was: Sequence[Sequence[str]]) -> list[str]:
-    """Parameters whose options would be another group's."""
+    """Report parameters that moved to another group, and would therefore load that group's options."""
     group_of = {name: g for g, names in enumerate(was) for name in names}
     return [
-        f"{what} has the parameter {name} in group {g}, and had it in group {group_of[name]}"
+        f"{what} has the parameter {name} in group {g}, but it was saved in group {group_of[name]}"
         for g, names in enumerate(now)
         for name in names
         if group_of[name] != g
@@ -247,7 +265,7 @@ def _moved_between_groups(what: str, now: Sequence[Sequence[str]], was: Sequence
 
 
 def _write(saved: _Saved, stored: str, entry: TensorEntry, target: torch.Tensor, name: str) -> None:
-    """Copy saved bytes into the memory of `target`, whatever its order and device."""
+    """Copy saved bytes into `target`, which may have any strides and be on any device."""
     target = reduced(target, name)
     if entry.nbytes == 0:
         return
@@ -260,8 +278,8 @@ def _write(saved: _Saved, stored: str, entry: TensorEntry, target: torch.Tensor,
 
 
 def _raise_versions(live: torch.Tensor, local: torch.Tensor) -> None:
-    """Memory was written past the framework: autograd and the witnesses of a snapshot shall see it."""
-    for tensor in (live, local):  # of a DTensor the local tensor counts for itself
+    """Increment the version counters after a raw memory write, so that autograd and the mutation check see it."""
+    for tensor in (live, local):  # a DTensor's local tensor has its own counter
         if not tensor.is_inference():
             increment_version(tensor)
 
@@ -271,28 +289,30 @@ def _strides(entry: TensorEntry) -> tuple[int, ...]:
 
 
 def _fresh(saved: _Saved, rows: _Rows, device: torch.device) -> torch.Tensor:
-    """A new tensor with the saved elements, in the saved order."""
+    """Return a new tensor with the saved elements and strides."""
     first = rows.first
     dtype = dtype_of(first.dtype)
     if dtype is None:
-        raise FormatError(f"tensor {first.name!r} is of type {first.dtype}, which torch {torch.__version__} lacks.")
+        raise FormatError(
+            f"tensor {first.name!r} has dtype {first.dtype}, which torch {torch.__version__} does not support."
+        )
     strides = _strides(first) if len(rows.entries) == 1 else row_major(rows.shape)
-    made = torch.empty_strided(rows.shape, strides, dtype=dtype)
-    address = made.data_ptr()
+    tensor = torch.empty_strided(rows.shape, strides, dtype=dtype)
+    address = tensor.data_ptr()
     for stored, entry in rows.entries:
         if entry.nbytes:
             saved.image.copy_into(stored, address, entry.nbytes)
             address += entry.nbytes
-    return made.to(device)
+    return tensor.to(device)
 
 
 # ---------------------------------------------------------------- optimizers
 
 
 def _load_optimizer(saved: _Saved, tree: OptimizerTree, described: Mapping[str, Any], live: Mapping[str, Item]) -> None:
-    """Give an optimizer its options and its state, made where it is missing, in place where it exists."""
+    """Load an optimizer's options and state. Existing state tensors are filled in place; missing ones are created."""
     state = tree.state
-    odd = described.get("odd", {})
+    overrides = described.get("odd", {})
     params = dict(tree.params)
     values: dict[str, dict[Any, Any]] = {}
     if "whole" in described:
@@ -307,11 +327,11 @@ def _load_optimizer(saved: _Saved, tree: OptimizerTree, described: Mapping[str, 
                 existing = state[params[owner]].get(key) if params[owner] in state else None
                 ordered = rows.like(live.get(f"model.{owner}"))
                 values.setdefault(owner, {})[key] = _tensor(
-                    saved, ordered, params[owner], odd.get(name), existing, name
+                    saved, ordered, params[owner], overrides.get(name), existing, name
                 )
         for owner, others in described.get("other", {}).items():
             for key, value in others.items():
-                values.setdefault(owner, {})[key] = _resolve(value, saved, params[owner], odd)
+                values.setdefault(owner, {})[key] = _resolve(value, saved, params[owner], overrides)
     install(tree, values, [from_tree(options) for options in described["groups"]], described.get("free", {}))
 
 
@@ -321,11 +341,19 @@ def install(
     options: Sequence[Mapping[str, Any]],
     free: Mapping[Any, Any],
 ) -> None:
-    """Give an optimizer its state (`values`: of each parameter by name), the options of each of its groups and what
-    hangs on no parameter (`free`, as saved), through its own `load_state_dict`."""
+    """Load state into an optimizer through its own `load_state_dict`.
+
+    Args:
+        tree: The optimizer.
+        values: The state of each parameter, by name.
+        options: The options of each group.
+        global_state: The state that is not keyed by a parameter, as saved.
+    """
     optimizer = tree.optimizer
     params = dict(tree.params)
-    lent = [{k: v for k, v in group.items() if isinstance(v, torch.Tensor)} for group in optimizer.param_groups]
+    tensor_options = [
+        {k: v for k, v in group.items() if isinstance(v, torch.Tensor)} for group in optimizer.param_groups
+    ]
     numbers = {name: number for number, (name, _) in enumerate(tree.params)}
     groups = _groups(optimizer, options)
     state: dict[Any, Any] = {numbers[owner]: dict(value) for owner, value in values.items() if owner in numbers}
@@ -340,7 +368,7 @@ def install(
         with preserve_containers(optimizer):
             optimizer.load_state_dict({"state": state, "param_groups": groups})
         keep_exact(tree.state, by_param)
-    _keep_lent(optimizer, lent)
+    _keep_lent(optimizer, tensor_options)
 
 
 @contextmanager
@@ -362,7 +390,7 @@ def preserve_containers(optimizer: Any) -> Iterator[None]:
 
 
 def owner_of(name: str, prefix: str, params: Container[str]) -> str | None:
-    """The parameter to whose state a saved tensor belongs: the longest name that fits."""
+    """Return the parameter that a saved state tensor belongs to: the longest name that is a prefix of its own."""
     if not name.startswith(prefix):
         return None
     rest = name[len(prefix) :]
@@ -375,7 +403,7 @@ def owner_of(name: str, prefix: str, params: Container[str]) -> str | None:
 
 
 def _referenced(value: object) -> set[str]:
-    """Names of tensors that lie inside containers: they are reached from there."""
+    """Return the names of tensors nested in containers. They are loaded through their references."""
     if isinstance(value, dict):
         if value.get(KIND) == "reference":
             return {value["value"]}
@@ -386,18 +414,18 @@ def _referenced(value: object) -> set[str]:
 
 
 def _resolve(value: object, saved: _Saved, param: torch.Tensor, odd: Mapping[str, Any]) -> object:
-    """A value of small state with references replaced by tensors."""
+    """Return an auxiliary-state value with its references replaced by the saved tensors."""
 
     def tensor(name: str) -> torch.Tensor:
         if name not in saved.tensors:
-            raise FormatError(f"small state refers to a tensor {name!r} that the image does not hold.")
+            raise FormatError(f"the auxiliary state refers to tensor {name!r}, which is not in the shard.")
         return _tensor(saved, saved.tensors[name], param, odd.get(name), None, name)
 
     return with_tensors(value, tensor)
 
 
 def with_tensors(value: object, tensor: Callable[[str], torch.Tensor]) -> object:
-    """A value of small state with each reference to a tensor replaced by what `tensor` gives for its name."""
+    """Return an auxiliary-state value with each tensor reference replaced by `tensor(name)`."""
     if isinstance(value, dict) and value.get(KIND) == "reference":
         return tensor(value["value"])
     if isinstance(value, dict) and KIND not in value:
@@ -412,7 +440,7 @@ def with_tensors(value: object, tensor: Callable[[str], torch.Tensor]) -> object
 def _tensor(
     saved: _Saved, rows: _Rows, param: torch.Tensor, odd: Mapping[str, Any] | None, existing: object, name: str
 ) -> torch.Tensor:
-    """A state tensor with the saved elements: the existing one where it fits, else a fresh one laid out as it was."""
+    """Load a state tensor into `existing` if it is compatible, or else into a new tensor with the saved placement."""
     odd = odd or {}
     if isinstance(existing, torch.Tensor) and is_dtensor(existing) == _was_dtensor(rows, param, odd):
         local = reduced(plain(existing, name), name)
@@ -434,14 +462,14 @@ def _tensor(
 
 
 def _was_dtensor(rows: _Rows, param: torch.Tensor, odd: Mapping[str, Any]) -> bool:
-    """Whether a state tensor was a DTensor when it was saved (see `_optimizers.placement_of`)."""
+    """Return True if a state tensor was saved from a DTensor (see `_optimizers.placement_of`)."""
     if not is_dtensor(param) or odd.get("plain"):
         return False
     return "placements" in odd or (len(rows.shape) > 0 and rows.shape == tuple(plain(param, "").shape))
 
 
 def placement(spelled: Any) -> Any:
-    """A DTensor placement from plain data (see `_optimizers.placement_of`)."""
+    """Decode a DTensor placement from plain data (see `_optimizers.placement_of`)."""
     from torch.distributed.tensor import Partial, Replicate, Shard
     from torch.distributed.tensor.placement_types import _StridedShard
 
@@ -454,7 +482,7 @@ def placement(spelled: Any) -> Any:
 
 
 def _groups(optimizer: Any, options: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
-    """Saved options of each group, with parameters numbered as the live optimizer numbers them."""
+    """Return the saved options of each group, with the live optimizer's parameter indices."""
     groups = []
     number = 0
     for live, saved in zip(optimizer.param_groups, options, strict=True):
@@ -465,8 +493,11 @@ def _groups(optimizer: Any, options: Sequence[Mapping[str, Any]]) -> list[dict[s
 
 
 def keep_exact(state: Mapping[Any, Any], values: Mapping[torch.Tensor, Mapping[Any, Any]]) -> None:
-    """Undo casts: `load_state_dict` turns floating state to its parameter's type, which loses bits of fp32 state of a
-    bf16 parameter, and text to the name of a generator."""
+    """Undo the conversions made by `load_state_dict`.
+
+    It casts floating-point state to the parameter's dtype, which truncates the fp32 state of a bf16 parameter. It also
+    turns strings into the repr of a generator.
+    """
     for param, given in values.items():
         loaded = state.get(param)
         if loaded is None:
@@ -493,7 +524,7 @@ def _inexact(given: object, now: object) -> bool:
 
 
 def _keep_lent(optimizer: Any, lent: list[dict[str, torch.Tensor]]) -> None:
-    """Options that are tensors (a learning rate under compile or capture) stay the objects they were."""
+    """Keep the identity of tensor-valued options, such as the learning rate of a compiled or captured step."""
     with torch.no_grad():
         for group, tensors in zip(optimizer.param_groups, lent, strict=True):
             for key, tensor in tensors.items():

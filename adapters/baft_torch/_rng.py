@@ -1,4 +1,4 @@
-"""The state of every random number generator that a training step may draw from, as plain data."""
+"""Capture and restore, as plain data, every RNG that a training step may use."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ __all__ = ["capture", "capture_cpu", "capture_generators", "preserved", "restore
 
 
 def capture(generators: dict[str, torch.Generator]) -> dict[str, Any]:
-    """State of python, numpy (the global one), torch and every CUDA device, and of `generators` by name.
+    """Return the state of the global Python, NumPy, torch and CUDA RNGs, and of `generators` by name.
 
-    Drawn from nothing: calling it changes no generator.
+    This does not advance any generator.
     """
     state = rng.capture()
     state["torch"] = capture_cpu()
@@ -40,25 +40,27 @@ def capture_generators(generators: dict[str, torch.Generator]) -> dict[str, byte
 
 
 def restore(state: dict[str, Any], generators: dict[str, torch.Generator]) -> list[str]:
-    """Set every generator to what `capture` saw. Returns one sentence for each that could not be set."""
+    """Restore the result of `capture`. Return a message for each generator that could not be restored."""
     missed: list[str] = []
     try:
         rng.restore(state)
         torch.set_rng_state(_tensor(state["torch"]))
-    except (KeyError, TypeError, ValueError, RuntimeError) as problem:
-        raise FormatError(f"the saved state of the random number generators cannot be used: {problem}.") from problem
+    except (KeyError, TypeError, ValueError, RuntimeError) as error:
+        raise FormatError(f"cannot restore the saved RNG state: {error}.") from error
     devices = state.get("cuda", [])
     present = torch.cuda.device_count() if devices and torch.cuda.is_available() else 0
     for index, saved in enumerate(devices):
         if index < present:
             torch.cuda.set_rng_state(_tensor(saved), index)
         else:
-            missed.append(f"the generator of CUDA device {index} was saved, but there is no such device here")
+            missed.append(f"the checkpoint has the RNG state of CUDA device {index}, but this run has no such device")
     for name, saved in state.get("generators", {}).items():
         if name in generators:
             generators[name].set_state(_tensor(saved))
         else:
-            missed.append(f"a generator {name!r} was saved, but this run has none of that name")
+            missed.append(
+                f"the checkpoint has the state of generator {name!r}, but this run has no generator of that name"
+            )
     return missed
 
 

@@ -1,4 +1,4 @@
-"""From a live tensor to what is saved of it: one entry, or one for each separate range of the whole that it holds."""
+"""Map a live tensor to its saved entries: one entry, or one per disjoint range of the global tensor."""
 
 from __future__ import annotations
 
@@ -18,74 +18,74 @@ __all__ = ["Item", "rows_of"]
 
 @dataclass(eq=False)
 class Item:
-    """One saved entry: where its bytes live now and how they are declared."""
+    """One saved entry and the live memory that backs it."""
 
     source: Source
     live: torch.Tensor
-    """What the framework holds: a Parameter, a state tensor, a buffer, a DTensor."""
+    """The framework's object: a Parameter, state tensor, buffer or DTensor."""
     local: torch.Tensor
     """The strided tensor whose pointer and version are read: `live` itself, or a DTensor's local tensor."""
     extent: Extent
-    """Of the whole local tensor."""
+    """Memory layout of the entire local tensor."""
     held: Held
-    """What this rank holds of the tensor; known for a tensor that is its own, too."""
+    """This rank's shard of the tensor. It is also set for rank-local tensors."""
     base: str
-    """Name without the pipeline stage that the adapter put before it."""
+    """The name without the adapter's pipeline stage prefix."""
     part: Part | None
-    """What the entry holds, where there are several of one tensor; None: all of the local tensor."""
+    """The entry's chunk if the tensor has several entries, or None if the entry covers the local tensor."""
     stored_name: str
-    """Of the entry in the image."""
+    """The entry's name in the serialized shard."""
     staging: torch.Tensor | None = None
     rows: tuple[Item, ...] = field(default=(), repr=False)
-    """All items of the tensor, this one among them."""
+    """All items of the same tensor, including this one."""
 
     @property
     def entry(self) -> TensorEntry:
-        """As declared."""
+        """Return the registered entry."""
         return self.source.entry
 
     @property
     def holder(self) -> torch.Tensor:
-        """The tensor that the bytes are read from."""
+        """Return the tensor that snapshots copy from."""
         return self.local if self.staging is None else self.staging
 
     def address(self) -> int:
-        """Of the first byte, where it is in the memory of the host."""
+        """Return the address of the first byte. It is valid only for host tensors."""
         start = 0 if self.part is None else self.part.local[0][0] * self.holder.stride(0)
         return self.holder.data_ptr() + start * self.holder.element_size()
 
     def target(self) -> torch.Tensor:
-        """The elements that the entry stands for: a view of the live tensor's memory."""
+        """Return a view of the live tensor's elements that this entry covers."""
         found = plain(self.live, self.entry.name)
         return found if self.part is None else found[self.part.where]
 
 
 def rows_of(name: str, base: str, live: torch.Tensor, held: Held, kind: str) -> Sequence[Item]:
-    """The items of a tensor, at least one; not located yet. Raises UnsupportedTensor for what cannot be saved."""
+    """Return at least one item for a tensor, without addresses. Raise UnsupportedTensor if it cannot be saved."""
     view = plain(live, name)
     local = live._local_tensor if is_dtensor(live) else live
     extent = Extent.of(view, name)
     if held.declared and extent.shape != tuple(view.shape):
-        held = held.own(remark="some of its dimensions are expanded: its elements are fewer than its shape says")
-    parts: Sequence[Part | None] = (None,)
+        held = held.own(remark="it has expanded dimensions, so it stores fewer elements than its shape implies")
+    chunks: Sequence[Part | None] = (None,)
     if held.declared and held.flat is None and len(held.parts) > 1:
-        parts = held.parts
-        if extent.strides is not None:  # its rows are not consecutive bytes: a row-major copy's are
+        chunks = held.parts
+        if extent.strides is not None:  # Chunks are contiguous only in a row-major copy.
             extent = replace(extent, strides=None, staged=True)
     staging = None
     if extent.staged:
         kind = "volatile"
         staging = torch.empty(extent.shape, dtype=view.dtype, device=view.device)
     items = []
-    for part in parts:
-        entry = _entry(name, extent, held, part, view.element_size(), kind)
+    for chunk in chunks:
+        entry = _entry(name, extent, held, chunk, view.element_size(), kind)
         source = Source(entry, 0, None, view.element_size())
-        items.append(Item(source, live, local, extent, held, base, part, name, staging))
-    rows = tuple(items)
-    names = check_entries([item.entry for item in rows]) if len(rows) > 1 else [name]
-    for item, stored_name in zip(rows, names, strict=True):
-        item.rows, item.stored_name = rows, stored_name
-    return rows
+        items.append(Item(source, live, local, extent, held, base, chunk, name, staging))
+    siblings = tuple(items)
+    names = check_entries([item.entry for item in siblings]) if len(siblings) > 1 else [name]
+    for item, stored_name in zip(siblings, names, strict=True):
+        item.rows, item.stored_name = siblings, stored_name
+    return siblings
 
 
 def _entry(name: str, extent: Extent, held: Held, part: Part | None, itemsize: int, kind: str) -> TensorEntry:

@@ -1,9 +1,8 @@
-"""Values of torch (and of the collections it uses) to and from the typed tree of small state.
+"""Convert torch values and collections to and from the state tree that stores auxiliary state.
 
-The tree holds plain data. What it has no type for is wrapped in a dict with one reserved key, "baft.kind": an element
-type, a device, a tensor that was not on the CPU, a Counter, an OrderedDict, a deque, the state of a Generator. A
-value that is none of these goes through unchanged, and `baftd.checkpoint.serialization.state_tree` refuses it with its path if it
-is not data.
+The tree holds only plain data. Other supported values are wrapped in a dict with the reserved key "baft.kind": dtypes,
+devices, non-CPU tensors, Counter, OrderedDict, deque and Generator state. Anything else passes through unchanged, and
+`baftd.checkpoint.serialization.state_tree` rejects it, with its path, if it is not data.
 """
 
 from __future__ import annotations
@@ -28,7 +27,10 @@ _ATOMS = frozenset({type(None), bool, int, float, str, bytes, complex})
 
 
 def to_tree(value: object, path: str = "") -> object:
-    """Plain data for `value`, sharing nothing with it. Raises StateTreeError or UnsupportedTensor naming `path`."""
+    """Convert `value` to plain data that shares no memory with it.
+
+    Raises StateTreeError or UnsupportedTensor, with `path` in the message, if it cannot be saved.
+    """
     kind = type(value)
     if kind in _ATOMS:
         return value
@@ -98,7 +100,7 @@ def _rare_to_tree(value: object, path: str) -> object:
     if type(value) is OrderedDict:
         return {KIND: "ordered", "value": [[k, to_tree(v, f"{path}.{k}")] for k, v in value.items()]}
     if type(value) is defaultdict:
-        # The factory is code and stays with the live object; load_state_dict of its owner brings its own.
+        # The factory is code, so it is not saved. The owner's load_state_dict() supplies it.
         return {key: to_tree(item, f"{path}.{key}") for key, item in value.items()}
     if type(value) is deque:
         items = [to_tree(item, f"{path}[{i}]") for i, item in enumerate(value)]
@@ -110,11 +112,11 @@ def _rare_to_tree(value: object, path: str) -> object:
             f"{path or 'the value'} is a {type(value).__name__}, not data.",
             hint="Pass the object itself as a top-level value: attach(extra={'name': the_object}).",
         )
-    return value  # enums, sets, numpy scalars: the tree knows them; all else it refuses by path
+    return value  # The tree supports enums, sets and NumPy scalars, and rejects everything else with its path.
 
 
 def from_tree(value: object) -> Any:
-    """The value that `to_tree` was given: same types, same elements, fresh memory."""
+    """Invert `to_tree`: return a value with the same types and elements in new memory."""
     kind = type(value)
     if kind in _ATOMS:
         return value
@@ -153,24 +155,29 @@ def _unwrap(value: dict[Any, Any]) -> object:
         return OrderedDict((k, from_tree(v)) for k, v in inner)
     if kind == "deque" and inner is not None:
         return deque((from_tree(v) for v in inner), maxlen=value["maxlen"])
-    raise FormatError(f"small state holds a value of kind {kind!r}, which this version of baft_torch does not know.")
+    raise FormatError(
+        f"the auxiliary state has a value of kind {kind!r}, which this version of baft_torch does not support."
+    )
 
 
 def tensor_to_tree(tensor: torch.Tensor, path: str) -> TreeTensor:
-    """Copy a tensor into a tree value, row-major. UnsupportedTensor names `path`."""
+    """Copy a tensor into a row-major tree value. `path` names it in an UnsupportedTensor error."""
     local = plain(tensor, path)
     tag = tag_of(local.dtype)
-    assert tag is not None, path  # plain() refused it
+    assert tag is not None, path  # an unsupported dtype was rejected above
     row_major = local.resolve_conj().resolve_neg().cpu().contiguous()
     data = row_major.reshape(-1).view(torch.uint8).numpy().tobytes() if row_major.numel() else b""
     return TreeTensor(tag, tuple(local.shape), data)
 
 
 def tensor_from_tree(value: TreeTensor) -> torch.Tensor:
-    """A fresh CPU tensor. FormatError for an element type that this torch does not know."""
+    """Return a new CPU tensor. Raise FormatError if this version of torch lacks the dtype."""
     dtype = dtype_of(value.dtype)
     if dtype is None:
-        raise FormatError(f"small state holds a tensor of type {value.dtype}, which torch {torch.__version__} lacks.")
+        raise FormatError(
+            f"the auxiliary state has a tensor of dtype {value.dtype}, which torch {torch.__version__} does not "
+            "support."
+        )
     tensor = torch.empty(value.shape, dtype=dtype)
     if tensor.numel():
         raw = np.frombuffer(value.data, dtype=np.uint8)

@@ -1,8 +1,9 @@
-"""The training state as a session wants it: sources of bytes, made once and refreshed at each boundary.
+"""Expose the training state to a session as byte sources, built once and refreshed at each step boundary.
 
-Stable tensors (parameters, optimizer state) are read by pointer until the fence; volatile ones (buffers, and what has
-to be brought into a row first) are copied at the boundary. At each boundary the walk is only checked, in tight loops
-over bound methods: a tree that changed is walked again, and what is the same in it keeps its entry and its source.
+Stable tensors (parameters and optimizer state) are read by pointer until the staging barrier. Volatile tensors
+(buffers, and tensors that must first be made contiguous) are copied at the step boundary. Each boundary only checks the
+cached structure, in tight loops over bound methods. A structure that has changed is scanned again, and its unchanged
+tensors keep their entries and sources.
 """
 
 from __future__ import annotations
@@ -28,20 +29,25 @@ from baftd.errors import UsageError
 __all__ = ["LARGE_BUFFER", "Item", "TrainingState"]
 
 MARKS = 32
-"""Tensors whose version counters are remembered at every boundary, with a snapshot or without: it must cost next to
-nothing."""
+"""Number of tensors whose version counters are sampled at every step boundary. It is small because this also runs on
+steps without a snapshot.
+"""
 LARGE_BUFFER = 16 << 20
-"""Bytes of a buffer above which the time that its copy holds the training thread is worth a word."""
+"""Buffer size in bytes above which the user is warned that copying it stalls training."""
 
 _UNCHANGING = torch.empty(0)
 
 
 class TrainingState:
-    """All tensors and small values of the attached models and optimizers."""
+    """All tensors and auxiliary values of the attached models and optimizers."""
 
     def __init__(self, models: ModelTree, optimizers: Sequence[Any], stable: Sequence[str] = ()) -> None:
-        """`stable`: patterns of buffer names (fnmatch) that are constant between updates. Raises UsageError for a
-        pattern that names no buffer, UnsupportedTensor for what cannot be saved."""
+        """Scan the models and optimizers. `stable` has `fnmatch` patterns for buffers that only updates modify.
+
+        Raises:
+            UsageError: A pattern matches no buffer.
+            UnsupportedTensor: A tensor cannot be saved.
+        """
         self.models = models
         self._patterns = tuple(stable)
         self._known: dict[str, Item] = {}
@@ -60,7 +66,7 @@ class TrainingState:
             if not any(fnmatchcase(name, pattern) for name in buffers):
                 raise UsageError(
                     f"stable={pattern!r} matches no buffer.",
-                    hint=f"The buffers are: {', '.join(buffers[:20]) or 'none'}. Parameters are stable anyway.",
+                    hint=f"The buffers are: {', '.join(buffers[:20]) or 'none'}. Parameters are always stable.",
                 )
 
     # ------------------------------------------------------------ names
@@ -72,13 +78,13 @@ class TrainingState:
 
     def _name_of(self, param: torch.Tensor, group: int, place: int) -> str:
         name = self._names.get(id(param))
-        # A parameter of no attached module: named by its place in the optimizer.
+        # A parameter that no attached module owns is named by its position in the optimizer.
         return f"group{group}.{place}" if name is None else name.removeprefix("model.")
 
-    # ------------------------------------------------------------ the walk
+    # ------------------------------------------------------------ registration
 
     def rebuild(self) -> None:
-        """Walk models and optimizers, and place every tensor."""
+        """Register every tensor of the models and optimizers."""
         self._items_by_place: dict[tuple[Any, ...], Item] = {}
         self._aliases = []
         self._held: dict[int, Held] = {}
@@ -92,42 +98,42 @@ class TrainingState:
 
         layout = self.models.layout
         for named in self.models.parameters():
-            held = layout.held(named.name, named.tensor, named.origin)
-            self._held.setdefault(id(named.tensor), held)
-            add(self._place(known, named.name, named.tensor, held, "stable"))
+            spec = layout.held(named.name, named.tensor, named.origin)
+            self._held.setdefault(id(named.tensor), spec)
+            add(self._place(known, named.name, named.tensor, spec, "stable"))
         for tree in self.optimizers:
             for name, param in tree.params:
                 if id(param) not in self._held:
-                    held = layout.held_of_stray(f"{tree.prefix}{name}", param)
-                    self._held[id(param)] = held
-                    add(self._place(known, f"{tree.prefix}{name}", param, held, "stable"))
+                    spec = layout.held_of_stray(f"{tree.prefix}{name}", param)
+                    self._held[id(param)] = spec
+                    add(self._place(known, f"{tree.prefix}{name}", param, spec, "stable"))
             for each in tree.tensors:
-                held = layout.held_of_state(each.name, each.tensor, self._held[id(each.param)], each.param.shape)
-                add(self._place(known, each.name, each.tensor, held, "stable"))
+                spec = layout.held_of_state(each.name, each.tensor, self._held[id(each.param)], each.param.shape)
+                add(self._place(known, each.name, each.tensor, spec, "stable"))
         for named in self.models.buffers():
             kind = "stable" if any(fnmatchcase(named.name, p) for p in self._patterns) else "volatile"
-            held = layout.held(named.name, named.tensor, named.origin)
-            add(self._place(known, named.name, named.tensor, held, kind))
+            spec = layout.held(named.name, named.tensor, named.origin)
+            add(self._place(known, named.name, named.tensor, spec, kind))
         if [item.entry for item in self.items] != [item.entry for item in stable + volatile]:
             self.registrations += 1
         self.items = stable + volatile
         self._index(len(stable))
 
     def _place(self, known: dict[str, Item], name: str, live: torch.Tensor, held: Held, kind: str) -> Sequence[Item]:
-        """The items of a tensor; none if its bytes are another item's (a tied tensor, recorded as an alias)."""
+        """Return a tensor's items, or none if it is tied to a registered tensor and is recorded as its alias."""
         base = base_name(name, self.models.prefixed)
         items = rows_of(name, base, live, held, kind)
         head = items[0]
         if head.extent.nbytes and len(items) == 1:
-            place = (head.local.data_ptr(), head.extent)
-            twin = self._items_by_place.get(place)
-            if twin is not None:
-                if name not in (twin.entry.name, *twin.entry.aliases):
-                    twin.source.entry = replace(twin.entry, aliases=(*twin.entry.aliases, name))
-                    twin.source.entry = self._same_entry(known, twin)
-                self._aliases.append((head.local, twin.local))
+            memory = (head.local.data_ptr(), head.extent)
+            tied = self._items_by_place.get(memory)
+            if tied is not None:
+                if name not in (tied.entry.name, *tied.entry.aliases):
+                    tied.source.entry = replace(tied.entry, aliases=(*tied.entry.aliases, name))
+                    tied.source.entry = self._same_entry(known, tied)
+                self._aliases.append((head.local, tied.local))
                 return ()
-            self._items_by_place[place] = head
+            self._items_by_place[memory] = head
         for item in items:
             self._known[item.stored_name] = item
             item.source.entry = self._same_entry(known, item)
@@ -136,7 +142,7 @@ class TrainingState:
 
     @staticmethod
     def _same_entry(known: dict[str, Item], item: Item) -> TensorEntry:
-        """The entry object of the last walk if it says the same: a session knows an unchanged tree by these objects."""
+        """Reuse the previous scan's entry if it is equal, since the session detects changes by entry identity."""
         old = known.get(item.stored_name)
         return old.entry if old is not None and old.entry == item.entry else item.entry
 
@@ -150,7 +156,7 @@ class TrainingState:
             freeze_storage(item.holder)
 
     def _index(self, stable: int) -> None:
-        """Bind what is read at every boundary: pointers, sizes and shapes of all, versions of the stable ones."""
+        """Cache the accessors used at every step boundary: pointers, sizes, shapes, and versions of stable tensors."""
         locals_ = [item.local for item in self.items]
         self._sources = [item.source for item in self.items]
         self._stable_count = stable
@@ -171,15 +177,18 @@ class TrainingState:
         self._staged = [item for item in self.items if item.staging is not None and item is item.rows[0]]
         self._alias_pointers = [(a.data_ptr, b.data_ptr) for a, b in self._aliases]
         self._buffers = list(self.models.buffers())
-        places = {id(item): i for i, item in enumerate(self.items)}
-        self._places = {item.entry.name: places[id(item)] for item in self.items}
+        indices = {id(item): i for i, item in enumerate(self.items)}
+        self._places = {item.entry.name: indices[id(item)] for item in self.items}
         self._facts = self._what_is_known()
 
-    # ------------------------------------------------------------ at every boundary
+    # ------------------------------------------------------------ at every step boundary
 
     def refresh(self) -> list[Source]:
-        """Sources as they are now, stable ones first; list and sources are reused at the next boundary. Volatile and
-        staged contents are only good until training goes on. Raises UnsupportedTensor for a new tensor of that kind."""
+        """Return the current sources, stable ones first.
+
+        The list and its sources are reused at the next step boundary. Volatile and staged contents are valid only until
+        training continues. Raises UnsupportedTensor if a new tensor cannot be saved.
+        """
         self.follow()
         pointers = [read() for read in self._pointer_of]
         if pointers != self._pointers:
@@ -195,14 +204,16 @@ class TrainingState:
         return self._sources
 
     def marks(self) -> tuple[tuple[int, int], ...]:
-        """Address and version counter of some tensors, and of buffers that count passes: they change where weights are
-        averaged, loaded or replaced, and with a pass in training mode. Not with an optimizer's update, of which hooks
-        tell, nor with writes through `.data`."""
+        """Return the address and version counter of a sample of tensors and of integer buffers, such as batch counters.
+
+        The result changes when weights are averaged, loaded or replaced, and after a forward pass in training mode. It
+        does not reflect writes through `.data`, or optimizer updates, which the hooks report.
+        """
         marked = [self._locals[i] for i in self._marked]
         return tuple([(t.data_ptr(), 0 if t.is_inference() else t._version) for t in marked])
 
     def identities(self, pointers: Iterable[int] | None = None) -> Iterator[tuple[int, ...]]:
-        """Witness (b) of every stable tensor, in order: pointer, elements, version counter."""
+        """Return (pointer, element count, version counter) of each stable tensor in order, for the mutation check."""
         if pointers is None:
             pointers = [read() for read in self._pointer_of[: self._stable_count]]
         numels = [read() for read in self._numel_of]
@@ -210,23 +221,25 @@ class TrainingState:
         return zip(pointers, numels, versions, strict=False)
 
     def follow(self) -> None:
-        """Walk again what has changed since the last boundary."""
-        moved = self._incomplete or self.models.changed()
+        """Rescan whatever has changed since the last step boundary."""
+        models_changed = self._incomplete or self.models.changed()
         # If anything below raises, the trees look current although the items are not: start over next time.
         self._incomplete = True
-        if moved:
+        if models_changed:
             self.models.walk()
             self._learn_names()
-        changed = [tree for tree in self.optimizers if moved or tree.changed()]
+        changed = [tree for tree in self.optimizers if models_changed or tree.changed()]
         for tree in changed:
             tree.walk()
-        if moved or changed or not self._same_tensors():
+        if models_changed or changed or not self._same_tensors():
             self.rebuild()
         self._incomplete = False
 
     def _same_tensors(self) -> bool:
-        """Whether every tensor is still the same object of the same shape, and tied ones are still tied. A buffer that
-        was replaced by one of its kind counts as the same, and is followed here."""
+        """Return True if every tensor is the same object with the same shape, and tied tensors are still tied.
+
+        A buffer that was replaced by one with the same metadata counts as unchanged, and its item is updated.
+        """
         return (
             self._follow_buffers()
             and all(live._local_tensor is local for live, local in self._dtensors)
@@ -236,29 +249,29 @@ class TrainingState:
         )
 
     def _follow_buffers(self) -> bool:
-        """Take the place of buffers that forward has replaced; False where the tree has to be walked again."""
+        """Update the items of buffers that the forward pass replaced. Return False if a full rescan is needed."""
         buffers = list(self.models.buffers())
         if len(buffers) != len(self._buffers):
             return False
         for i, (old, new) in enumerate(zip(self._buffers, buffers, strict=True)):
             if old.tensor is new.tensor:
                 continue
-            place = self._places.get(new.name, -1)
-            if old.name != new.name or place < self._stable_count or type(new.tensor) is not torch.Tensor:
+            index = self._places.get(new.name, -1)
+            if old.name != new.name or index < self._stable_count or type(new.tensor) is not torch.Tensor:
                 return False
-            item = self.items[place]
+            item = self.items[index]
             if item.entry.aliases or item.staging is not None or not _alike(item.local, new.tensor):
                 return False
-            item.live = item.local = self._locals[place] = new.tensor
-            self._pointer_of[place], self._stride_of[place] = new.tensor.data_ptr, new.tensor.stride
-            self._pointers[place] = -1  # located anew
+            item.live = item.local = self._locals[index] = new.tensor
+            self._pointer_of[index], self._stride_of[index] = new.tensor.data_ptr, new.tensor.stride
+            self._pointers[index] = -1  # makes refresh() read the new address
             self._buffers[i] = new
         return True
 
-    # ------------------------------------------------------------ small state, and what a user is told
+    # ------------------------------------------------------------ auxiliary state and warnings
 
     def small(self) -> dict[str, Any]:
-        """Options of the optimizers, their scalars, and extra states of modules, as plain data."""
+        """Return the optimizers' options and scalars and the modules' extra states as plain data."""
         found: dict[str, Any] = {"optimizers": [tree.small() for tree in self.optimizers]}
         extra = self.models.extra_states()
         if extra:
@@ -267,59 +280,60 @@ class TrainingState:
         return found
 
     def _what_is_known(self) -> dict[str, Any]:
-        """What a start from another layout has to know of these tensors, beside their entries."""
-        facts: dict[str, Any] = {}
+        """Return the metadata that resharding needs in addition to the tensor entries."""
+        metadata: dict[str, Any] = {}
         if self.models.prefixed:
-            facts["stages"] = list(self.models.prefixed)
+            metadata["stages"] = list(self.models.prefixed)
         if self.data_parallel is not None:
-            facts["data_parallel"] = self.data_parallel
+            metadata["data_parallel"] = self.data_parallel
         if self.models.broadcast_buffers:
-            facts["broadcast_buffers"] = list(self.models.broadcast_buffers)
-        bound = {item.entry.name: item.held.bound for item in self.items if item.held.bound}
-        if bound:
-            facts["not_transferable"] = bound
+            metadata["broadcast_buffers"] = list(self.models.broadcast_buffers)
+        blockers = {item.entry.name: item.held.bound for item in self.items if item.held.bound}
+        if blockers:
+            metadata["not_transferable"] = blockers
         parts = {item.entry.name: item.held.told for item in self.items if item.held.bound and not item.held.problem}
         if parts:
-            facts["parts"] = json.dumps(parts)  # one text: it is encoded at every boundary
-        return facts
+            metadata["parts"] = json.dumps(parts)  # one string is cheaper to encode at every step boundary
+        return metadata
 
     def remarks(self) -> list[tuple[str, str, int]]:
-        """Why tensors that look like parts of wholes are declared as this rank's own: name of the first, the reason
-        as the end of a sentence, and how many there are of it."""
+        """Return (first tensor name, reason, tensor count) for tensors that look sharded but are saved as
+        rank-local.
+        """
         found: dict[str, list[str]] = {}
         for item in self.items:
             if item.held.remark and item is item.rows[0]:
                 found.setdefault(item.held.remark, []).append(item.entry.name)
         return [(names[0], remark, len(names)) for remark, names in found.items()]
 
-    # ------------------------------------------------------------ the job's layout, for a start from another one
+    # ------------------------------------------------------------ layout information for resharding
 
     @property
     def stages(self) -> tuple[int, ...]:
-        """Pipeline stages of this rank that stand in its names as "stage<k>."."""
+        """Return this rank's pipeline stages that appear as "stage<k>." in its tensor names."""
         return self.models.prefixed
 
     @property
     def stage_count(self) -> int:
-        """Stages of the pipeline; 0: there is none, or it does not say."""
+        """Return the total number of stages, or 0 if there is no pipeline or the number is unknown."""
         return self.models.pipeline.count
 
     @property
     def data_parallel(self) -> int | None:
-        """Replicas of the job that see different data; None where nobody says."""
+        """Return the data-parallel degree, or None if it is unknown."""
         return self.models.data_parallel
 
     def held_of(self, param: torch.Tensor) -> Held:
-        """What this rank holds of a parameter of an attached model or optimizer."""
+        """Return this rank's shard of a parameter of an attached model or optimizer."""
         return self._held[id(param)]
 
     def held_of_state(self, param: torch.Tensor, shape: Sequence[int]) -> Held:
-        """What this rank would hold of a tensor of `param`'s optimizer state. `shape`: of the whole, as saved."""
-        held = self.held_of(param)
-        return held if len(shape) and tuple(shape) == held.shape else self.models.layout.derived(shape, held)
+        """Return the shard that this rank would hold of `param`'s state tensor with the saved global `shape`."""
+        spec = self.held_of(param)
+        return spec if len(shape) and tuple(shape) == spec.shape else self.models.layout.derived(shape, spec)
 
     def large_buffers(self) -> list[tuple[str, int]]:
-        """Name and bytes of volatile tensors above LARGE_BUFFER: each boundary waits for their copy."""
+        """Return the name and size in bytes of volatile tensors above LARGE_BUFFER, whose copies stall training."""
         return [
             (item.entry.name, item.entry.nbytes)
             for item in self.items
@@ -327,23 +341,23 @@ class TrainingState:
         ]
 
     def device_tensor(self, source: Source) -> torch.Tensor:
-        """The tensor on a device that a source stands for."""
+        """Return the device tensor behind a source."""
         item = self._by_source[id(source)]
         return item.holder if item.part is None else item.holder[item.part.where]
 
     @property
     def on_device(self) -> bool:
-        """Some tensor does not lie in the memory of the host."""
+        """Return True if any tensor is outside host memory."""
         return any(item.source.device for item in self.items)
 
     def by_name(self) -> dict[str, Item]:
-        """Every live tensor by its name and its aliases: the first of its items, which knows the others (`rows`)."""
+        """Return the first item of every live tensor, by name and by alias. `siblings` holds its other items."""
         heads = [item for item in self.items if item is item.rows[0]]
         return {name: item for item in heads for name in (item.entry.name, *item.entry.aliases)}
 
 
 def _alike(a: torch.Tensor, b: torch.Tensor) -> bool:
-    """Whether two plain tensors are declared in the same way."""
+    """Return True if two plain tensors would have the same entry."""
     return (
         type(a) is torch.Tensor
         and (a.dtype, a.shape, a.stride(), a.device, a.layout) == (b.dtype, b.shape, b.stride(), b.device, b.layout)

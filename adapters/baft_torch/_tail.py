@@ -1,12 +1,13 @@
-"""When a backward pass ends, and when a forward pass begins: told by torch's own hooks.
+"""Detect the end of a backward pass and the start of a forward pass with torch hooks.
 
-The end of a backward pass: a hook of the parameter whose gradient comes first asks the autograd engine to call back
-when the whole graph has run. DDP asks the same when its last bucket is ready, which is later, and waits for the
-reductions in that callback: so the moment told here is the end of computing, and DDP's wait comes after it. Which
-parameters come first is learned: in a step that learns, every parameter has the hook; afterwards only those do that
-came first in a pass of theirs. A step in which none of them fired is followed by one that learns.
+A hook on the parameter that receives the first gradient queues an autograd callback, which runs when the whole graph is
+done. DDP queues its own callback later, when its last bucket is ready, and waits for the reductions in it. Ours
+therefore marks the end of computation, before DDP's wait.
 
-Recomputation by a checkpoint with `use_reentrant=True` is a pass of its own within the pass: the end of each is told.
+Which parameters come first is learned. During a learning step every parameter has the hook; afterwards only those that
+came first in some pass keep it. A step in which no hook fires is followed by another learning step.
+
+Activation checkpointing with `use_reentrant=True` runs nested backward passes, and the end of each is reported.
 """
 
 from __future__ import annotations
@@ -20,14 +21,16 @@ from torch import nn
 __all__ = ["BackwardEnd", "ForwardBegin"]
 
 PATIENCE = 64
-"""Steps at most between two attempts to learn, where passes never end: parameters that get gradients by other means."""
+"""Maximum number of steps between learning steps if no hook ever fires, because gradients arrive by other means."""
 
 _Hook = Any
 
 
 class BackwardEnd:
-    """Calls `begins` at the first gradient of a backward pass and `ended` when the pass is over, in the thread that
-    runs it. Both must not raise."""
+    """Calls `on_begin` at the first gradient of a backward pass and `on_end` when the pass is done.
+
+    Both run in the thread that executes the pass, and must not raise.
+    """
 
     def __init__(self, params: Iterable[torch.Tensor], begins: Callable[[], None], ended: Callable[[], None]) -> None:
         self._params = [each for each in params if each.is_leaf]
@@ -42,11 +45,11 @@ class BackwardEnd:
             self._learn()
 
     def abandon(self) -> None:
-        """A forward pass begins: a pass that raised will not come to its end."""
+        """Reset at the start of a forward pass, since a backward pass that raised never reports its end."""
         self._running = False
 
     def step_ended(self) -> None:
-        """An update begins: what was learned is kept; without a pass since the last one, learn anew."""
+        """Handle the start of an update: keep the learned hooks, or learn again if no backward pass was seen."""
         passes, self._passes, self._running = self._passes, 0, False
         if not self._params:
             return
@@ -56,14 +59,14 @@ class BackwardEnd:
                 self._keep_first()
             return
         self._idle += 1
-        if self._learning:  # nothing fires at all: look again, less and less often
+        if self._learning:  # no hook fired at all: retry with exponential backoff
             self.remove()
             self._patience = min(PATIENCE, 2 * self._patience)
         elif self._idle >= self._patience:
             self._learn()
 
     def remove(self) -> None:
-        """Take every hook away."""
+        """Remove all hooks."""
         self._learning = False
         hooks, self._hooks = self._hooks, {}
         for hook in hooks.values():
@@ -100,21 +103,23 @@ class BackwardEnd:
 
 
 class ForwardBegin:
-    """Calls `begins` before the forward of each of these modules, where it is not compiled as a whole."""
+    """Calls `on_begin` before each module's forward pass, unless the module is compiled as a whole."""
 
     def __init__(self, modules: Iterable[nn.Module], begins: Callable[[], None]) -> None:
         self._handles = [each.register_forward_pre_hook(_ForwardHook(begins)) for each in modules]
 
     def remove(self) -> None:
-        """Take the hooks away."""
+        """Remove the hooks."""
         for handle in self._handles:
             handle.remove()
         self._handles.clear()
 
 
 class _ForwardHook:
-    """The hook itself. A module that is pickled or copied (an averaged copy of the weights) takes its hooks along: what
-    the copy has instead of this one is `{}.get`, which called as a hook returns the arguments as they are."""
+    """A forward pre-hook that becomes a no-op when its module is copied or pickled, for example for an EMA model.
+
+    The copy gets `{}.get` instead, which returns the arguments unchanged when it is called as a hook.
+    """
 
     def __init__(self, begins: Callable[[], None]) -> None:
         self._begins = begins

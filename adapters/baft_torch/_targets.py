@@ -1,4 +1,4 @@
-"""Tensors to be filled from saved ranges: live ones in place, fresh ones for optimizer state that is not there yet."""
+"""Destinations for resharded data: live tensors filled in place, and new tensors for missing optimizer state."""
 
 from __future__ import annotations
 
@@ -19,25 +19,25 @@ __all__ = ["Reader", "Target"]
 
 
 class Reader(Protocol):
-    """What is needed of `baft_client.restore.checkpoint_reader.SavedShards`."""
+    """The part of `baft_client.restore.checkpoint_reader.SavedShards` that reads tensor data."""
 
     def read(self, fill: Fill, address: int) -> None:
-        """Copy what `fill` names into the row-major buffer of its box at `address`."""
+        """Copy the regions in `fill` into the row-major buffer for its box at `address`."""
 
 
 @dataclass(eq=False)
 class Target:
-    """One tensor to fill. `make` gives it, live or fresh, when its time has come; `parts` lie in its local tensor."""
+    """One tensor to fill. `make` returns or allocates it at load time, and `chunks` are regions of its local tensor."""
 
     name: str
     asked: str
-    """Name under which the bytes were saved."""
+    """The name to look up in the checkpoint."""
     make: Callable[[], torch.Tensor]
     wanted: list[Wanted] = field(default_factory=list)
     parts: list[Part] = field(default_factory=list)
-    """One for each of `wanted`."""
+    """One chunk for each element of `wanted`."""
     fills: list[Fill] = field(default_factory=list)
-    """The same, once planned."""
+    """One read plan for each element of `wanted`, set during planning."""
 
     @classmethod
     def of(
@@ -52,23 +52,23 @@ class Target:
         itemsize: int,
         from_rank: int | None = None,
     ) -> Target:
-        """`shape`: of the whole. `from_rank`: see `Wanted`."""
+        """Create a target. `shape` is the global shape; see `Wanted` for `from_rank`."""
         target = cls(name, asked, make)
-        for part in parts:
-            if volume(part.box):
-                target.wanted.append(Wanted(asked, dtype, shape, part.box, itemsize, from_rank))
-                target.parts.append(part)
+        for chunk in parts:
+            if volume(chunk.box):
+                target.wanted.append(Wanted(asked, dtype, shape, chunk.box, itemsize, from_rank))
+                target.parts.append(chunk)
         return target
 
     def fill(self, reader: Reader) -> torch.Tensor:
-        """Copy the saved bytes; returns the tensor."""
+        """Copy the saved bytes into the tensor and return it."""
         tensor = self.make()
         local = reduced(plain(tensor, self.name), self.name)
         for fill, part in zip(self.fills, self.parts, strict=True):
             _fill(reader, fill, local[part.where] if part.where else local)
         if self.fills and not tensor.is_inference():
             increment_version(tensor)
-            increment_version(local)  # of a DTensor the local tensor counts for itself
+            increment_version(local)  # a DTensor's local tensor has its own counter
         return tensor
 
 

@@ -1,8 +1,8 @@
-"""From a tensor to the bytes it occupies: where they lie, how they are declared, and which tensors cannot be saved.
+"""Describe the memory that a tensor occupies, and reject tensors that cannot be saved.
 
-A tensor is copied by address, so it must occupy one dense range of memory: row-major, or dense in another order
-(transposed, channels_last), which is saved in memory order with its strides. What does not (a slice with gaps,
-lazy conjugation) is first brought into a staging tensor at the boundary, and is volatile for that reason.
+Tensors are copied by address, so each must occupy one dense memory range. A tensor that is dense but not row-major
+(transposed, channels_last) is saved in memory order with its strides. Any other tensor (a slice with gaps, a lazy
+conjugate) is first copied into a staging tensor at the step boundary, which makes it volatile.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ _SPARSE_LAYOUTS = frozenset({torch.sparse_coo, torch.sparse_csr, torch.sparse_cs
 
 
 def is_dtensor(value: object) -> TypeGuard[Any]:
-    """Whether `value` is a DTensor (never in a torch that was built without torch.distributed)."""
+    """Return True if `value` is a DTensor. Always False if torch was built without torch.distributed."""
     return _DTENSOR is not None and isinstance(value, _DTENSOR)
 
 
@@ -44,23 +44,26 @@ def is_sparse(tensor: torch.Tensor) -> bool:
 
 
 def plain(tensor: torch.Tensor, name: str) -> torch.Tensor:
-    """The strided tensor whose memory holds the elements of `tensor` on this rank (a DTensor's local shard), detached.
+    """Return the detached strided tensor that stores `tensor` on this rank: itself, or a DTensor's local shard.
 
-    Raises UnsupportedTensor, naming `name`, for what is not elements in memory.
+    Raises:
+        UnsupportedTensor: The tensor is not a plain array of elements in memory. The message includes `name`.
     """
     if is_lazy(tensor):
         raise _refused(name, "it has no shape yet (a lazy module)", "Run one forward pass before attach().")
     if is_dtensor(tensor):
         tensor = tensor._local_tensor
     if tensor.is_meta:
-        raise _refused(name, "it is on the meta device and has no elements", "Materialise the model (to_empty) first.")
+        raise _refused(
+            name, "it is on the meta device and has no elements", "Materialize the model with to_empty() first."
+        )
     if tensor.is_sparse or tensor.layout is not torch.strided:
         raise _refused(name, f"its layout is {str(tensor.layout).removeprefix('torch.')}, not strided")
     if tensor.is_nested:
         raise _refused(name, "it is a nested tensor")
     if tensor.is_quantized or tag_of(tensor.dtype) is None:
         kind = str(tensor.dtype).removeprefix("torch.")
-        raise _refused(name, f"its type {kind} is quantised: bytes alone do not hold it")
+        raise _refused(name, f"its dtype {kind} is quantized, so its bytes alone do not define its values")
     if is_traceable_wrapper_subclass(tensor):
         raise _refused(name, f"it is a {type(tensor).__name__}, which wraps other tensors")
     if tensor.device.type not in ("cpu", "cuda"):
@@ -68,7 +71,7 @@ def plain(tensor: torch.Tensor, name: str) -> torch.Tensor:
     if tensor.numel() and tensor.untyped_storage().nbytes() == 0:
         raise _refused(
             name,
-            "its storage was resized to nothing: somebody frees and refills it (FSDP1 does)",
+            "its storage has been resized to 0 bytes, as FSDP1 does between uses",
             "Use fully_shard (FSDP2).",
         )
     return tensor.detach()
@@ -76,13 +79,13 @@ def plain(tensor: torch.Tensor, name: str) -> torch.Tensor:
 
 def _refused(name: str, why: str, hint: str = "") -> UnsupportedTensor:
     return UnsupportedTensor(
-        f"tensor {name!r} cannot be saved byte by byte: {why}.",
-        hint=hint or "Keep its parts as plain tensors, or, if it is constant, make it a non-persistent buffer.",
+        f"tensor {name!r} cannot be saved as raw bytes: {why}.",
+        hint=hint or "Store its components as plain tensors or, if it is constant, make it a non-persistent buffer.",
     )
 
 
 def is_dense(tensor: torch.Tensor) -> bool:
-    """Whether the elements fill one range of memory without gaps or overlap, in whatever order."""
+    """Return True if the elements fill one memory range without gaps or overlap, in any order."""
     if tensor.numel() == 0:
         return True
     expected = 1
@@ -96,9 +99,9 @@ def is_dense(tensor: torch.Tensor) -> bool:
 
 
 def reduced(tensor: torch.Tensor, name: str) -> torch.Tensor:
-    """`tensor` with each expanded dimension (stride 0) cut to one element.
+    """Return `tensor` with each expanded dimension (stride 0) narrowed to one element.
 
-    Raises UnsupportedTensor if elements still overlap: writing them back would not be defined.
+    Raises UnsupportedTensor if elements still overlap, because writing them back would be undefined.
     """
     for dim, (stride, size) in enumerate(zip(tensor.stride(), tensor.shape, strict=True)):
         if stride == 0 and size > 1:
@@ -114,21 +117,21 @@ def reduced(tensor: torch.Tensor, name: str) -> torch.Tensor:
 
 @dataclass(frozen=True)
 class Extent:
-    """How a tensor's elements lie in memory."""
+    """The layout of a tensor's elements in memory."""
 
     dtype: str
     shape: tuple[int, ...]
     strides: tuple[int, ...] | None
-    """In elements; None where row-major."""
+    """Strides in elements, or None if the tensor is row-major."""
     nbytes: int
     staged: bool
-    """The elements have gaps or a lazy sign: they are copied from a row-major staging tensor."""
+    """True if the tensor has gaps or a lazy conjugate or negative bit, and is copied via a row-major staging tensor."""
 
     @classmethod
     def of(cls, tensor: torch.Tensor, name: str) -> Extent:
-        """Measure a plain tensor (see `plain`); UnsupportedTensor where its elements overlap."""
+        """Describe a result of `local_tensor`. Raise UnsupportedTensor if its elements overlap."""
         tag = tag_of(tensor.dtype)
-        assert tag is not None, name  # plain() refused it
+        assert tag is not None, name  # local_tensor() rejects unsupported dtypes
         view = reduced(tensor, name)
         shape = tuple(view.shape)
         nbytes = prod(shape) * view.element_size()
@@ -138,10 +141,10 @@ class Extent:
 
 
 def freeze_storage(tensor: torch.Tensor) -> None:
-    """Make the storage of a CPU tensor keep its memory: `resize_` on it raises RuntimeError from now on.
+    """Make a CPU tensor's storage non-resizable, so that `resize_` raises RuntimeError.
 
-    A storage that is resized while the copy engine reads it by pointer would be a crash of the training process.
-    torch marks a storage so when numpy shares its memory, and this is the only way to ask for it from Python.
+    Resizing a storage while the copy engine reads it by pointer would crash the trainer. torch sets this flag when
+    NumPy shares the memory, which is the only way to set it from Python.
     """
     if tensor.device.type == "cpu" and tensor.untyped_storage().resizable():
         torch.empty(0, dtype=torch.uint8).set_(tensor.untyped_storage()).numpy()

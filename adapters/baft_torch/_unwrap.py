@@ -36,7 +36,7 @@ def unwrap_optimizers(value: Any) -> OptimizerSet:
         value = list(value.values())
     found = OptimizerSet(given=list(value) if isinstance(value, Sequence) else [value])
     if len({id(each) for each in found.given}) != len(found.given):
-        raise UsageError("one optimizer was given to attach() twice.")
+        raise UsageError("the same optimizer was passed to attach() twice.")
     nested = []
     for given in found.given:
         owners = list(_visit(given, found.wrappers, set()))

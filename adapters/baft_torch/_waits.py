@@ -1,18 +1,16 @@
-"""Where a training thread waits, beside the receives of a pipeline: windows around collectives and around the end of
-a step.
+"""Open copy windows while the training thread waits for collectives, and between the backward pass and the update.
 
-Every blocking collective of torch.distributed ends in `Work.wait`, and so does every asynchronous one, every receive
-outside of torch's own pipelines, and FSDP2's gathering and scattering: that one method is wrapped while a training is
-attached. Functions that were imported by name before, `async_op=True`, and groups made later are seen all the same;
-compiled code, which knows the functions of torch.distributed by their identity, finds them as they were. Functional
-collectives (DTensor, and `clip_grad_norm_` on it) wait in `wait_tensor`, which is wrapped too; compiled code goes
-through to the original there.
+Blocking and asynchronous collectives, receives outside torch's pipeline schedules, and FSDP2's all-gathers and
+reduce-scatters all end in `Work.wait`, so that one method is wrapped while a job is attached. This also covers
+functions imported by name earlier, `async_op=True` and groups created later. The torch.distributed functions themselves
+stay unchanged, because compiled code recognizes them by identity. Functional collectives (DTensor, and
+`clip_grad_norm_` on it) wait in `wait_tensor`, which is also wrapped; compiled code calls the original.
 
-The *tail* is the window from the end of the last backward pass, or of `schedule.step()`, to the update: gradient norms,
-DDP's reductions and a search for infinities lie in it, whatever they wait with. `_tail.py` finds where it begins.
+The *tail* is the window from the end of the last backward pass, or of `schedule.step()`, to the update. It covers
+gradient norms, DDP's reductions and inf checks, however they wait. `_tail.py` detects its start.
 
-A window opens for every wait, also where the data is there already: the plan knows windows by their number in the step,
-and numbers must not depend on who came first.
+Every wait opens a window, even if the data has already arrived. The copy plan identifies windows by their index within
+the step, so the indices must not depend on timing.
 """
 
 from __future__ import annotations
@@ -38,15 +36,15 @@ __all__ = ["Waits"]
 
 _COLLECTIVE = EventKind.WAIT_COLLECTIVE
 _KINDS = {12: EventKind.WAIT_SEND, 13: EventKind.WAIT_RECV, 14: EventKind.WAIT_RECV}
-"""By OpType of c10d, which Python sees as a number: SEND; RECV and RECVANYSOURCE."""
+"""Event kinds by the integer value of c10d's OpType: SEND, RECV and RECVANYSOURCE."""
 
 _attached: tuple[Waits, ...] = ()
-"""Every attached training of this process."""
+"""The trackers of all jobs attached in this process."""
 _undo: list[Callable[[], None]] = []
 
 
 class Waits:
-    """Windows of one attached training. All of its methods are for the training thread, and none raises."""
+    """Opens the copy windows of one attached job. All methods run on the training thread and never raise."""
 
     def __init__(
         self,
@@ -58,23 +56,29 @@ class Waits:
         pipeline: bool = False,
         device: bool = False,
     ) -> None:
-        """Begin to watch the thread that calls this, and, from each boundary on, the one that passes it.
+        """Start tracking the calling thread. At each step boundary, tracking moves to the thread that reaches it.
 
-        modules: whose forward ends a tail. params: whose gradients tell of a backward pass. Neither is looked at where
-        `pipeline`: `schedule_returned` tells of the end there. device: the state lies on a device, whose backward pass
-        runs in threads of torch's own: they count as the training thread.
+        Args:
+            windows: Opens and closes the copy windows.
+            recorder: Records the waits that open no window.
+            modules: Modules whose forward pass ends the tail.
+            params: Parameters whose gradients signal a backward pass.
+            pipeline: If True, `modules` and `params` are ignored, and `on_schedule_end` starts the tail.
+            device: True if the state is on a device. The backward pass then runs in torch's own threads, which count as
+                the training thread.
         """
         self.covered = False
-        """Set while somebody else stands for what the thread waits for (the observer of a pipeline around its
-        receives): waits within open no window of their own and are not recorded."""
+        """True while a wait is already being handled, for example by the pipeline observer. Nested waits then open no
+        window and are not recorded.
+        """
         self.thread = get_ident()
-        """The training thread."""
+        """ID of the training thread."""
         self._windows = windows
         self._recorder = recorder
         self._device = device
         self._fenced = self._closed = False
         self._tail = 0
-        """When the tail that is open began, in ns; 0: none is."""
+        """Start time of the open tail in nanoseconds, or 0 if none is open."""
         self._forward = ForwardBegin(() if pipeline else modules, self._model_called)
         self._backward = BackwardEnd(() if pipeline else params, self.forward_begins, self._backward_ended)
         _attach(self)
@@ -82,19 +86,19 @@ class Waits:
     # ------------------------------------------------------------ waits
 
     def trains(self) -> bool:
-        """Whether the calling thread is the one that trains."""
+        """Return True if the calling thread is the training thread."""
         return get_ident() == self.thread or (self._device and from_outside())
 
     def begin(self, kind: EventKind) -> int:
-        """The thread is about to wait. Returns the time, for `end`."""
+        """Mark the start of a wait. Return the timestamp to pass to `end`."""
         return monotonic_ns() if self._fenced else self._windows.enter(kind)
 
     def begin_here(self, kind: EventKind) -> int:
-        """`begin` if this is the training thread of a training that is still attached, else 0: nothing to end."""
+        """Call `begin` on the training thread of an attached job. Otherwise return 0, and `end` must not be called."""
         return self.begin(kind) if self.trains() and not self._closed else 0
 
     def end(self, kind: EventKind, began: int) -> None:
-        """The wait is over."""
+        """Mark the end of a wait."""
         if self._fenced:
             self._recorder.add(kind, -1, -1, began, monotonic_ns())
         else:
@@ -103,15 +107,15 @@ class Waits:
     # ------------------------------------------------------------ the tail
 
     def schedule_entered(self) -> None:
-        """`schedule.step()` was called: the tail of a former call ends."""
+        """Close the previous call's tail when `schedule.step()` is called."""
         self.forward_begins()
 
     def schedule_returned(self) -> None:
-        """`schedule.step()` has returned, and gradients are there: the tail begins."""
+        """Open the tail when `schedule.step()` returns with gradients."""
         self._open_tail()
 
     def forward_begins(self) -> None:
-        """A forward pass begins: a tail that is open ends."""
+        """Close the tail, if it is open, when a forward pass begins."""
         if self._tail:
             self._close_tail()
 
@@ -135,7 +139,7 @@ class Waits:
     # ------------------------------------------------------------ steps
 
     def fence(self) -> None:
-        """An update is about to begin: the tail ends, and until the next boundary no window opens."""
+        """Close the tail before an update. No window opens until the next step boundary."""
         if self._tail:
             self._close_tail()
         if not self._fenced:
@@ -143,14 +147,14 @@ class Waits:
             self._backward.step_ended()
 
     def boundary(self) -> None:
-        """A step is complete: waits of the calling thread are windows of the next."""
+        """Handle a step boundary: the calling thread's waits now open windows for the next step."""
         if self._tail:
             self._close_tail()
         self._fenced = False
         self.thread = get_ident()
 
     def close(self) -> None:
-        """Undo every wrapping and take hooks away. Safe to call again."""
+        """Remove all wrappers and hooks. This is idempotent."""
         self._closed = True
         _detach(self)
         self._forward.remove()
@@ -159,7 +163,7 @@ class Waits:
             self._close_tail()
 
 
-# ------------------------------------------------------------ what is wrapped
+# ------------------------------------------------------------ wrappers
 
 
 def _attach(waits: Waits) -> None:
@@ -178,7 +182,7 @@ def _detach(waits: Waits) -> None:
 
 
 def _mine() -> tuple[Waits, ...]:
-    """Whose training thread this is, and who does not stand in a wait already."""
+    """Return the trackers whose training thread is the caller and that are not already inside a wait."""
     if len(_attached) == 1:
         only = _attached[0]
         return () if only.covered or not only.trains() else _attached
@@ -186,56 +190,62 @@ def _mine() -> tuple[Waits, ...]:
 
 
 def _wrap_work() -> Callable[[], None]:
-    """Wrap `Work.wait`; returns what undoes it."""
+    """Wrap `Work.wait`, and return a function that undoes this."""
     from torch._C import _distributed_c10d
 
     kind_of = getattr(_distributed_c10d.Work, "_get_op_type", None)
 
     def wait(work: Any, *args: Any, **kwargs: Any) -> Any:
-        mine = _mine()
-        if not mine:  # the usual case within a pipeline; a call with `**` takes longer, also with nothing in it
+        trackers = _mine()
+        if not trackers:  # The usual case in a pipeline. A call with `**` is slower, even with an empty dict.
             return original(work, *args, **kwargs) if args or kwargs else original(work)
         kind = _kind(work, kind_of)
-        began = _begin(mine, kind)
+        began = _begin(trackers, kind)
         try:
-            # Called here and not in a helper: a work written in Python without a wait() of its own comes through this
-            # function once more, and is told from an endless recursion by the name and first argument of the caller.
+            # Do not move this call into a helper. A Python subclass of Work without its own wait() re-enters this
+            # function, and the binding detects that recursion by the caller's name and first argument.
             return original(work, *args, **kwargs)
         finally:
-            _end(mine, kind, began)
+            _end(trackers, kind, began)
 
     original = _distributed_c10d.Work.wait
     return _replace(_distributed_c10d.Work, "wait", wait)
 
 
 def _wrap_functional() -> Callable[[], None]:
-    """Wrap `wait_tensor` of the functional collectives; returns what undoes it."""
+    """Wrap `wait_tensor` of the functional collectives, and return a function that undoes this."""
     from torch.distributed import _functional_collectives as functional
 
     original = getattr(functional, "wait_tensor", None)
     if original is None:
-        get_logger("torch").info("not_observed", what="wait_tensor", note="the tail covers functional collectives")
+        get_logger("torch").info(
+            "not_observed",
+            what="wait_tensor",
+            note="functional collectives are covered only by the copy window between the backward pass and the update",
+        )
         return lambda: None
 
     def wait_tensor(tensor: Any) -> Any:
         if torch.compiler.is_compiling():
             return original(tensor)
-        mine = _mine()
-        if not mine:
+        trackers = _mine()
+        if not trackers:
             return original(tensor)
-        began = _begin(mine, _COLLECTIVE)
+        began = _begin(trackers, _COLLECTIVE)
         try:
             return original(tensor)
         finally:
-            _end(mine, _COLLECTIVE, began)
+            _end(trackers, _COLLECTIVE, began)
 
     wait_tensor.__wrapped__ = original  # type: ignore[attr-defined]
     return _replace(functional, "wait_tensor", wait_tensor)
 
 
 def _replace(owner: Any, name: str, wrapped: Callable[..., Any]) -> Callable[[], None]:
-    """Put `wrapped` in the place of an attribute; returns what puts the original back. Where somebody has wrapped it
-    once more since, it stays, and passes through: no training is attached any more."""
+    """Replace an attribute with `wrapped`, and return a function that restores the original.
+
+    If other code has wrapped it again by then, the wrapper stays and passes calls through, since no job is attached.
+    """
     original = getattr(owner, name)
     setattr(owner, name, wrapped)
 
@@ -247,17 +257,17 @@ def _replace(owner: Any, name: str, wrapped: Callable[..., Any]) -> Callable[[],
 
 
 def _kind(work: Any, kind_of: Callable[[Any], int] | None) -> EventKind:
-    """What a work waits for. A work that was written in Python may not know."""
+    """Return the event kind of a `Work`. One implemented in Python may not report its type."""
     if kind_of is None:
         return _COLLECTIVE
     try:
         return _KINDS.get(kind_of(work), _COLLECTIVE)
-    except Exception:  # noqa: BLE001  a subclass whose base was never initialised; only the event's name depends on it
+    except Exception:  # noqa: BLE001  # the base class may be uninitialized; only the event name depends on this
         return _COLLECTIVE
 
 
 def _begin(mine: tuple[Waits, ...], kind: EventKind) -> int:
-    """The thread of these trainings is about to wait. A wait within (of a tensor that wraps another) is the same."""
+    """Begin a wait on these trackers. Nested waits, such as for a tensor that wraps another, are part of it."""
     began = 0
     for each in mine:
         each.covered = True
