@@ -1,4 +1,4 @@
-"""Jobs of the samples as the MindSpore adapter saves them: in each rank's image what MindSpore itself cut for it."""
+"""Save sample jobs as the MindSpore adapter would, giving each rank the shards that MindSpore computed for it."""
 
 from __future__ import annotations
 
@@ -23,14 +23,16 @@ Array = npt.NDArray[Any]
 
 
 def wholes(job: Sample) -> dict[str, Array]:
-    """A value for each parameter of the network, the same for all jobs that have it."""
+    """Return a value for each parameter that depends only on its name and shape."""
     names = sorted(name for name in job.shapes if not name.startswith("accu_grads."))
     return {name: np.random.default_rng([*name.encode()]).random(job.shapes[name], dtype=np.float32) for name in names}
 
 
 def boxes(job: Sample) -> Slices:
-    """The block of each rank by parameter, as MindSpore's own functions cut it. They cannot do that with an embedding
-    that is cut by hand: its rows stand in the README of the samples."""
+    """Return each rank's box by parameter, as computed by MindSpore's own functions.
+
+    They do not support a manually split embedding, whose rows are listed in the samples' README.
+    """
     found = {name: job.load[name] for name in wholes(job) if name in job.load}
     for name in wholes(job).keys() - found.keys():
         starts = (0, 4, 14, 26, 32)
@@ -39,7 +41,7 @@ def boxes(job: Sample) -> Slices:
 
 
 def held(job: Sample, values: Mapping[str, Array], rank: int) -> dict[str, Array]:
-    """What MindSpore's own functions cut for a rank."""
+    """Return a rank's shards of `values`."""
     return {
         name: values[name][tuple(slice(*side) for side in of_rank[rank])]
         for name, of_rank in boxes(job).items()
@@ -48,7 +50,7 @@ def held(job: Sample, values: Mapping[str, Array], rank: int) -> dict[str, Array
 
 
 def save_job(tier: DirectoryTier, shm: Path, job: Sample, *, strategy: bool = True, step: int = 7) -> DurableCheckpoint:
-    """Save it as job gpt, with a parameter beside those of the strategy that each rank has for itself."""
+    """Save the sample as job "gpt", with one rank-local parameter in addition to those in the strategy."""
     values, cut = wholes(job), boxes(job)
     cuts = cuts_from_strategy_files(job.files, job.world, job.stages, job.shapes, sources=job.sources)
     slots = []
@@ -78,7 +80,7 @@ def save_job(tier: DirectoryTier, shm: Path, job: Sample, *, strategy: bool = Tr
 
 
 def read_back(path: Path) -> dict[str, tuple[str, tuple[int, ...], bytes]]:
-    """(type, shape, bytes) of each parameter of a checkpoint file, by our own reader, its CRC checked."""
+    """Return (dtype, shape, bytes) of each parameter in a checkpoint file, using our reader and checking the CRC."""
     with opened_checkpoints([path]) as (file,):
         file.check()
         found = {}

@@ -1,12 +1,12 @@
-"""MindSpore's own functions on files, in one process for many calls, since importing it takes long.
+"""Run MindSpore's own file functions in one long-lived subprocess, since importing MindSpore is slow.
 
     ["load", FILE, ...]                     {file: {parameter: [type, shape, bytes in hexadecimal]}}, CRC checked
     ["merge", STRATEGY_DIR, FILE]           merge_pipeline_strategys
     ["transform", DIR, TO, FROM, ONTO]      transform_checkpoints
-    ["unify", DIR, STRATEGY, TO]            unified_safetensors, and what it wrote as by "load"
+    ["unify", DIR, STRATEGY, TO]            unified_safetensors, followed by "load" of its output
     ["save", FILE, {parameter: [type, nested list]}, {option: value}]
 
-Paths are absolute. A call is a line of JSON to the process, and its answer a line of JSON.
+Paths are absolute. Each request and each reply is one line of JSON.
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ from types import TracebackType
 from typing import Any
 
 _ANSWER = "answer: "
-"""Before each answer: MindSpore prints, too."""
+"""Prefix that distinguishes a reply from MindSpore's own output."""
 
 
 class MindSporeTools:
-    """The process. Use it in a with statement."""
+    """The subprocess. Use it as a context manager."""
 
     def __init__(self, directory: Path) -> None:
-        """`directory`: where MindSpore may leave files."""
+        """Start the subprocess in `directory`, where MindSpore may leave files."""
         self._log = directory / "mindspore.log"
         with self._log.open("wb") as log:
             self._process = subprocess.Popen(
@@ -50,7 +50,7 @@ class MindSporeTools:
         self._process.communicate(timeout=10)
 
     def __call__(self, *call: Any, timeout: float = 60.0) -> Any:
-        """The answer to a call; fails with what the process has logged."""
+        """Send a request and return the reply. On failure, the assertion shows the subprocess's log."""
         assert self._process.stdin is not None
         assert self._process.stdout is not None
         self._process.stdin.write(json.dumps(call).encode() + b"\n")
@@ -65,7 +65,7 @@ class MindSporeTools:
 
 
 def main() -> None:
-    """See the module's docstring."""
+    """Serve JSON requests from standard input."""
     import mindspore as ms
     import numpy as np
     from mindspore.train import serialization

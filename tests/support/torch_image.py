@@ -1,4 +1,4 @@
-"""An image in private memory, made from a training state as a session makes it, for tests that need no daemon."""
+"""An in-memory shard, captured from a training state as a session would, for tests without a daemon."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from baftd.errors import ModelMismatch
 
 
 class MemoryImage:
-    """What `baft_torch._restore.load` needs of an image."""
+    """The shard interface that `baft_torch._restore.load` uses."""
 
     def __init__(self, entries: Mapping[str, TensorEntry], data: Mapping[str, bytes], small: Any) -> None:
         self.entries = entries
@@ -30,12 +30,12 @@ class MemoryImage:
         ctypes.memmove(address, self.data[name], nbytes)
 
     def array(self, name: str) -> npt.NDArray[np.uint8]:
-        """A fresh copy."""
+        """Return a new copy of a tensor's bytes."""
         return np.frombuffer(self.data[name], dtype=np.uint8).copy()
 
 
 def snapshot(state: TrainingState, **small: Any) -> MemoryImage:
-    """Copy everything now, small state through the typed tree and back."""
+    """Copy all tensors now, and round-trip the auxiliary state through its encoding."""
     sources = state.refresh()
     stored = check_entries([source.entry for source in sources])
     data = {

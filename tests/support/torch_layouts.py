@@ -1,5 +1,4 @@
-"""Ranks of a layout, played one after the other in one process (torch's fake process group moves no bytes), and the
-images that they save, open together as a start in another layout has them."""
+"""Simulate the ranks of a layout one after another with torch's fake process group, and reshard what they saved."""
 
 from __future__ import annotations
 
@@ -20,9 +19,9 @@ from tests.support.torch_image import MemoryImage
 
 @contextmanager
 def as_rank(rank: int, world: int) -> Iterator[None]:
-    """Be one rank of a process group that is not there: collectives return at once, and change nothing."""
+    """Act as one rank of a fake process group, whose collectives return immediately and change nothing."""
     torch.distributed.init_process_group("fake", store=FakeStore(), rank=rank, world_size=world)
-    debug._clear_sharding_prop_cache()  # it holds meshes of the rank before, which are equal to this one's
+    debug._clear_sharding_prop_cache()  # it holds the previous rank's meshes, which compare equal
     try:
         yield
     finally:
@@ -30,7 +29,7 @@ def as_rank(rank: int, world: int) -> Iterator[None]:
 
 
 class MemoryShards:
-    """What `baft_torch._reshard` needs of `baft_client.restore.checkpoint_reader.SavedShards`, over images in private memory."""
+    """An in-memory implementation of the `Shards` protocol of `baft_torch._reshard`."""
 
     def __init__(self, images: Mapping[int, MemoryImage], step: int = 3) -> None:
         self.images = images
@@ -40,19 +39,19 @@ class MemoryShards:
 
     @property
     def smalls(self) -> dict[int, Any]:
-        """Small states of all ranks."""
+        """Return the auxiliary state of all ranks."""
         return {rank: image.small for rank, image in self.images.items()}
 
     def entries(self, rank: int) -> Mapping[str, TensorEntry]:
-        """Tensors of a rank's image by stored name."""
+        """Return a rank's tensor entries by stored name."""
         return self.images[rank].entries
 
     def small(self, rank: int) -> Any:
-        """Small state of a rank."""
+        """Return a rank's auxiliary state."""
         return self.images[rank].small
 
     def same_bytes(self, a: SavedTensor, b: SavedTensor, box: Box) -> bool:
-        """Whether two saved tensors hold the same bytes of a box."""
+        """Return True if two saved tensors have equal bytes in `box`."""
         return self._bytes(a, box) == self._bytes(b, box)
 
     def _bytes(self, tensor: SavedTensor, box: Box) -> bytes:

@@ -1,4 +1,4 @@
-"""A small training with a checkpointer, of which a test makes each step."""
+"""A small training loop whose steps a test drives one at a time."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import baft_torch
 
 
 class Loop:
-    """A small training whose losses depend on everything that is saved."""
+    """A small model and optimizer whose losses depend on all saved state."""
 
     def __init__(self, seed: int = 0) -> None:
         torch.manual_seed(seed)
@@ -19,32 +19,32 @@ class Loop:
         self.optimizer: Any = torch.optim.AdamW(self.model.parameters(), lr=1e-2)
 
     def gradients(self) -> torch.Tensor:
-        """One forward and backward on random data."""
+        """Run forward and backward on random data, and return the loss."""
         x = torch.randn(6, 8)
         loss = (self.model(x) - x.sum(1, keepdim=True)).pow(2).mean()
         loss.backward()
         return loss.detach()
 
     def update(self) -> float:
-        """One update; returns the loss."""
+        """Run one update and return the loss."""
         loss = self.gradients()
         self.optimizer.step()
         self.optimizer.zero_grad()
         return float(loss)
 
     def weights(self) -> list[torch.Tensor]:
-        """Copies."""
+        """Return copies of the parameters."""
         return [p.detach().clone() for p in self.model.parameters()]
 
 
 def settle(ckpt: baft_torch.Checkpointer) -> None:
-    """Until the newest snapshot is committed and a slot is granted: nothing depends on the daemon's speed then."""
+    """Wait until the newest snapshot is committed and a slot is granted, so that the daemon's speed is irrelevant."""
     ckpt._fence_quietly()
     assert ckpt._session.settle(10.0)
 
 
 def train(ckpt: baft_torch.Checkpointer, loop: Loop, steps: int) -> list[float]:
-    """Steps, each committed before the next; returns the losses."""
+    """Run steps, committing each before the next, and return the losses."""
     losses = []
     for _ in range(steps):
         losses.append(loop.update())

@@ -1,4 +1,4 @@
-"""One private slot without a daemon, a copy that can be stopped in the middle, and what the witnesses say about it."""
+"""Pause a snapshot in a private slot, mutate the state, and report whether the mutation checks notice."""
 
 from __future__ import annotations
 
@@ -22,23 +22,23 @@ from baftd.memory.slot_file import SlotFile
 from scripts.harness.daemon import wait_until
 
 RELEASED = 1 << 40
-"""`hold_at` that no copy reaches."""
+"""A `hold_at` value that no copy reaches."""
 
 
 @dataclass(frozen=True)
 class Verdict:
-    """What became of one snapshot."""
+    """The outcome of one snapshot."""
 
     wrong: bool
-    """The slot does not hold what the tensors held at the boundary."""
+    """True if the slot differs from the tensors' contents at the step boundary."""
     caught: str
-    """The witness that dropped it; empty if it was sealed."""
+    """The mutation check that dropped the snapshot, or "" if it was sealed."""
     name: str
-    """The tensor named, or the first one that is wrong."""
+    """The tensor that the check named, or else the first one that differs."""
 
 
 class Bench:
-    """A slot on tmpfs laid out for `state`, and a copy engine that stops before a chunk."""
+    """A tmpfs slot laid out for `state`, and a copy engine that can pause before a chunk."""
 
     def __init__(self, state: TrainingState) -> None:
         self.state = state
@@ -72,7 +72,7 @@ class Bench:
         updates: Callable[[], int],
         at: float,
     ) -> Verdict:
-        """Begin a snapshot, stop it when the share `at` of its chunks is copied, change the state, finish and seal."""
+        """Start a snapshot, pause it after the fraction `at` of its chunks, call `change`, and then try to seal it."""
         self._generation += 1
         sources = self.state.refresh()
         stable = [source for source in sources if source.entry.kind == "stable" and source.entry.nbytes]
@@ -115,7 +115,7 @@ class Bench:
         )
 
     def _wrong(self, expected: dict[str, bytes]) -> str:
-        """First tensor whose bytes in the slot are not those of the boundary; of a dropped snapshot too."""
+        """Return the first tensor whose slot bytes differ from `expected`, even if the snapshot was dropped."""
         for place in self.layout.placements:
             name = place.entry.name
             if name in expected and self._file.pread(place.offset, place.nbytes) != expected[name]:

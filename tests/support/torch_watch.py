@@ -1,4 +1,4 @@
-"""Watching a training's waits without a daemon: a gate that remembers its windows, and a net to train."""
+"""Trace a training loop's waits without a daemon, using a fake copy engine and a small model."""
 
 from __future__ import annotations
 
@@ -19,26 +19,26 @@ from baftd.pipeline.events import Event, EventKind, unpack_events
 
 
 class Gate:
-    """Where the engine would be: remembers the windows it was given."""
+    """A fake copy engine that records window events."""
 
     def __init__(self) -> None:
         self.open = False
         self.said: list[str] = []
 
     def open_window(self, budget: int = NO_LIMIT) -> None:
-        """A window opens."""
+        """Record that a window opens."""
         assert not self.open
         self.open = True
         self.said.append("open")
 
     def close_window(self, outside: int = 0) -> None:
-        """It closes."""
+        """Record that the window closes."""
         self.open = False
         self.said.append("close")
 
 
 class Watch:
-    """Waits with windows and a recorder of their own."""
+    """A wait tracker with its own window tracker and recorder."""
 
     def __init__(self, **options: Any) -> None:
         self.recorder, self.gate = Recorder(), Gate()
@@ -47,30 +47,30 @@ class Watch:
         self.step()
 
     def step(self) -> None:
-        """A boundary, after which there is something to copy."""
+        """Simulate a step boundary that starts a snapshot."""
         self.waits.boundary()
         self.windows.begin((), NO_LIMIT, 0)
         self.windows.arm(self.gate, None)
 
     def fence(self) -> None:
-        """As a session's."""
+        """Simulate the staging barrier."""
         self.waits.fence()
         self.windows.disarm()
 
     def events(self) -> list[Event]:
-        """Since the last call, in their order."""
+        """Return the events since the last call, in order."""
         data, lost = self.recorder.take()
         assert lost == 0
         return sorted(unpack_events(data), key=lambda event: event.begin)
 
     def windows_of(self) -> list[EventKind]:
-        """What windows were opened for since the last call."""
+        """Return the kinds of the waits that opened windows since the last call."""
         return [EventKind(event.stage) for event in self.events() if event.kind is EventKind.WINDOW]
 
 
 @contextmanager
 def watches() -> Iterator[Callable[..., Watch]]:
-    """Makes a Watch, which is closed at the end; torch is as it was then."""
+    """Yield a factory for `Watch` objects. On exit, close them and check that torch is unpatched."""
     before = Work.wait, functional.wait_tensor
     made: list[Watch] = []
 
@@ -88,7 +88,7 @@ def watches() -> Iterator[Callable[..., Watch]]:
 
 @contextmanager
 def group_of_one() -> Iterator[None]:
-    """A process group of one rank: its collectives are over at once, and go the way of all others."""
+    """Create a one-rank process group, whose collectives finish immediately but take the usual code path."""
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
     try:
         yield
@@ -97,23 +97,23 @@ def group_of_one() -> Iterator[None]:
 
 
 class Net(nn.Module):
-    """Something to train."""
+    """A small model."""
 
     def __init__(self) -> None:
         super().__init__()
         self.first, self.second = nn.Linear(4, 8), nn.Linear(8, 1)
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
-        """(batch, 4) to (batch, 1)."""
+        """Map (batch, 4) to (batch, 1)."""
         return self.second(self.first(x).relu())
 
 
 def net(watching: Callable[..., Watch]) -> tuple[Watch, Net]:
-    """A net whose passes are watched."""
+    """Return a model and a `Watch` that tracks its passes."""
     model = Net()
     return watching(modules=[model], params=list(model.parameters())), model
 
 
 def backward(model: nn.Module) -> None:
-    """Forward and backward."""
+    """Run forward and backward."""
     model(torch.ones(3, 4)).pow(2).sum().backward()

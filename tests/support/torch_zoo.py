@@ -42,7 +42,7 @@ _FOREACH = (
 
 
 def variants() -> list[Variant]:
-    """All of them. SparseAdam wants sparse gradients, LBFGS a closure, Muon matrices."""
+    """Return all variants. SparseAdam needs sparse gradients, LBFGS a closure, and Muon matrices."""
     found = []
     for name in _FOREACH:
         options: dict[str, Any] = {"momentum": 0.9} if name == "SGD" else {}
@@ -76,7 +76,7 @@ class Net(nn.Module):
             self.out.weight = self.emb.weight
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
-        """Logits (batch, 12) of token numbers (batch,)."""
+        """Map (batch,) token IDs to (batch, 12) logits."""
         h = self.emb(x)
         if self.sparse:
             return h
@@ -93,20 +93,20 @@ class Trainer:
 
     @classmethod
     def make(cls, variant: Variant, seed: int = 0) -> Trainer:
-        """From a seed."""
+        """Create a trainer from a seed."""
         torch.manual_seed(seed)
         model = Net(sparse=variant.sparse)
         params = [p for p in model.parameters() if p.ndim == 2 or not variant.matrices_only]
         return cls(variant, model, variant.make(params))
 
     def loss(self, number: int) -> torch.Tensor:
-        """Of batch `number`."""
+        """Return the loss of batch `number`."""
         x = (torch.arange(6) * 5 + number) % 12
         out = self.model(x)
         return out.pow(2).mean() if self.variant.sparse else nn.functional.cross_entropy(out, (x + 1) % 12)
 
     def step(self, number: int) -> float:
-        """One update; returns the loss before it."""
+        """Run one update and return the loss before it."""
         if self.variant.closure:
 
             def closure() -> torch.Tensor:

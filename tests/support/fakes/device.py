@@ -1,4 +1,4 @@
-"""A device of `tests/mindspore/fake_device.c`, with a small model on it, slots for it, and what copies it."""
+"""A small model, its slots and a copier on the fake device of `tests/mindspore/fake_device.c`."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ from baftd.checkpoint.serialization.shard import TensorEntry
 PROGRAM = Path(__file__).parents[2] / "mindspore" / "fake_device.c"
 PIECE = 4096
 SIZES = (4, 4096, 40_000, 4, 12_288)
-"""Bytes of the stable tensors: smaller and larger than a piece."""
+"""Sizes in bytes of the stable tensors, both smaller and larger than a piece."""
 TOTAL = sum(SIZES)
 FACES = ("ascend", "cuda")
 
 
 def built(folder: Path, *options: str) -> str:
-    """Path of the library. Skips where there is no compiler."""
+    """Compile the fake runtime library and return its path. Skip the test if there is no compiler."""
     if shutil.which("gcc") is None:
         pytest.skip("no gcc")
     path = folder / "libfake.so"
@@ -41,7 +41,7 @@ def built(folder: Path, *options: str) -> str:
 
 
 class FakeDevice:
-    """The device, as the tests see it."""
+    """The test's control interface to the fake device."""
 
     def __init__(self, library: str, seed: int) -> None:
         self.library = library
@@ -54,39 +54,39 @@ class FakeDevice:
         self._failing = 0
 
     def drain(self) -> None:
-        """Carry out everything."""
+        """Run all enqueued operations."""
         while (found := self.fake.fake_step()) > 0:
             pass
-        assert found == 0, "every stream waits for another"
+        assert found == 0, "the streams are deadlocked"
 
     def fail(self, call: int, *, lasting: bool = False, code: int = 700) -> None:
-        """Let the call of this number fail, counted from now; `lasting`: all that come after it, too."""
+        """Make the runtime call with this index, counted from now, fail. If `lasting`, all later calls fail too."""
         first = self._failing = self.fake.fake_calls() + call
         self.fake.fake_fail(first, 1 << 60 if lasting else first + 1, code)
 
     @property
     def failed(self) -> bool:
-        """Whether that call has come."""
+        """Return True if the call selected by `fail` has been made."""
         return bool(self.fake.fake_calls() > self._failing)
 
     def place(self) -> int:
-        """Context and device of the calling thread, as one number."""
+        """Return the calling thread's context and device as one number."""
         return int(self.fake.fake_place())
 
     def calls(self) -> list[str]:
-        """Names of all functions that were called."""
+        """Return the names of all runtime functions that were called."""
         return self.fake.fake_notes().decode().split()
 
 
 class Model:
-    """Tensors on the device that a loop computes with, and a copier of them. Also the copier's `Computing`."""
+    """Device tensors for a simulated training loop, and their copier. Also acts as the copier's `ComputeStream`."""
 
     def __init__(
         self, library: str, seed: int, face: str, *, handle: bool = True, kernel: str = "6.1.0", **options: object
     ) -> None:
-        """`handle`: the framework gives one of its stream; `options` are those of the copier."""
+        """Create the tensors. `handle` tells whether the framework exposes its stream; `options` go to the copier."""
         self.device = FakeDevice(library, seed)
-        chance = random.Random(seed)
+        rng = random.Random(seed)
         self.runtime = (
             AscendRuntime(0, library=library, kernel=kernel)
             if face == "ascend"
@@ -94,23 +94,23 @@ class Model:
         )
         self.computing = self.runtime.create_stream()
         self.handle = handle
-        self.tensors = [ctypes.create_string_buffer(chance.randbytes(size), size) for size in (*SIZES, 32)]
-        room = [-(-size // 4096) * 4096 for size in (*SIZES, 32)]
-        self.memory = mmap.mmap(-1, sum(room))
+        self.tensors = [ctypes.create_string_buffer(rng.randbytes(size), size) for size in (*SIZES, 32)]
+        sizes = [-(-size // 4096) * 4096 for size in (*SIZES, 32)]
+        self.memory = mmap.mmap(-1, sum(sizes))
         start = ctypes.addressof(ctypes.c_char.from_buffer(self.memory))
-        self.places = [start + sum(room[:i]) for i in range(len(room))]
-        self.slots = [(place, size) for place, size in zip(self.places, room, strict=True)]
-        self.jobs = [(source, place) for source, place in zip(self.sources(), self.places, strict=True)]
+        self.places = [start + sum(sizes[:i]) for i in range(len(sizes))]
+        self.slots = [(address, size) for address, size in zip(self.places, sizes, strict=True)]
+        self.jobs = [(source, address) for source, address in zip(self.sources(), self.places, strict=True)]
         self.copier = StreamCopier(self.runtime, self, piece=PIECE, pause=lambda seconds: None, **options)  # type: ignore[arg-type]
 
     def sources(self) -> Iterator[Source]:
-        """As an adapter describes them: all stable but the last."""
+        """Yield the sources as an adapter would. All but the last are stable."""
         for i, tensor in enumerate(self.tensors):
             size, kind = len(tensor), "stable" if i < len(SIZES) else "volatile"
             entry = TensorEntry(f"t{i}", "F32", (size // 4,), size, kind)  # type: ignore[arg-type]
             yield Source(entry, ctypes.addressof(tensor), tensor, 4, device=True)
 
-    # ------------------------------------------------------------ Computing
+    # ------------------------------------------------------------ ComputeStream
 
     def stream(self) -> int:
         """See `Computing`."""
@@ -120,48 +120,48 @@ class Model:
         """See `Computing`."""
         self.device.drain()
 
-    # ------------------------------------------------------------ a loop
+    # ------------------------------------------------------------ training loop
 
     def state(self) -> list[bytes]:
-        """What the tensors hold, once everything is computed."""
+        """Finish all computation and return the tensors' contents."""
         self.device.drain()
         return [tensor.raw for tensor in self.tensors]
 
     def launch(self, *places: int) -> None:
-        """Computing that changes these tensors."""
-        for place in places:
-            tensor = self.tensors[place]
+        """Launch kernels that modify the tensors with these indices."""
+        for index in places:
+            tensor = self.tensors[index]
             self.device.fake.fake_launch(self.computing, ctypes.addressof(tensor), len(tensor))
 
     def forward(self) -> None:
-        """Computing that changes what is volatile."""
+        """Launch a kernel that modifies the volatile tensor."""
         self.launch(len(SIZES))
 
     def update(self) -> None:
-        """Computing that changes everything else."""
+        """Launch kernels that modify the stable tensors."""
         self.launch(*range(len(SIZES)))
 
     def window(self, ordinal: int, budget: int) -> None:
-        """A gap after what was launched last."""
+        """Simulate a gap after the last launched kernel."""
         self.device.fake.fake_watch(1)
         self.copier.anchor(ordinal, budget)
         self.device.fake.fake_watch(0)
-        self.forward()  # what the other ranks were waited for with
+        self.forward()  # stands for the operation that waits for other ranks
         self.copier.passed(ordinal)
 
     def found(self) -> list[bytes]:
-        """What the slots hold."""
+        """Return the slots' contents."""
         return [ctypes.string_at(place, len(tensor)) for place, tensor in zip(self.places, self.tensors, strict=True)]
 
 
 @contextmanager
 def used_rightly(model: Model) -> Iterator[Model]:
-    """At the end all that was taken from the runtime is given back, and no call was one that a device refuses."""
+    """Check on exit that all runtime resources were released and that no call was invalid."""
     yield model
     model.device.fake.fake_stop(0)
     model.device.fake.fake_fail(-1, -1, 0)
     model.device.drain()
     model.copier.slots([])
-    assert model.device.fake.fake_held() == 1, "the framework's own stream"
+    assert model.device.fake.fake_held() == 1, "only the framework's own stream may remain"
     assert model.device.fake.fake_misused() == 0
-    assert model.device.fake.fake_last_error() == 0, "the framework would take it for its own"
+    assert model.device.fake.fake_last_error() == 0, "the framework would attribute a leftover error to its own kernels"

@@ -1,8 +1,8 @@
-"""A device that runs its streams in any order that their events allow, to try what code does with streams.
+"""A fake CUDA device that runs its streams in any order that their events allow. It needs no GPU.
 
-No GPU is needed: within `Device.installed` copies and clones of tensors are not carried out but put into the queue of
-the current stream, as on a device that lags behind its host. `step` carries out the next operation of one stream that
-is not held back, chosen at random; so a missing wait shows as bytes that are wrong for some seed.
+Inside `Device.installed`, tensor copies and clones are queued on the current stream instead of executed, as on a device
+that lags behind its host. `step` runs the next operation of a random unblocked stream, so a missing wait produces wrong
+bytes for some seed.
 """
 
 from __future__ import annotations
@@ -18,19 +18,19 @@ from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_mod
 
 
 class Token:
-    """A moment in a stream."""
+    """A position in a stream."""
 
     def __init__(self) -> None:
         self.passed_at = -1
 
 
 class Stream:
-    """Operations in their order."""
+    """An ordered queue of operations."""
 
     def __init__(self, world: Device) -> None:
         self.world = world
         self.queue: deque[Callable[[], bool]] = deque()
-        """Each says whether it could be carried out."""
+        """Each operation returns False if it is still blocked."""
         world.streams.append(self)
 
     def put(self, work: Callable[[], object]) -> None:
@@ -43,55 +43,55 @@ class Stream:
         self.queue.append(run)
 
     def mark(self) -> Token:
-        """Enqueue a moment."""
+        """Enqueue and return a marker."""
         token = Token()
         self.put(lambda: setattr(token, "passed_at", self.world.done))
         return token
 
     def hold(self, token: Token) -> None:
-        """Nothing enqueued from here on before that moment."""
+        """Block all later operations until the marker has been reached."""
         self.queue.append(lambda: token.passed_at >= 0)
 
     def wait_stream(self, other: Stream) -> None:
-        """As torch.cuda.Stream's."""
+        """Mimic `torch.cuda.Stream.wait_stream`."""
         self.hold(other.mark())
 
     def wait_event(self, event: Event) -> None:
-        """As torch.cuda.Stream's: does nothing where the event was never recorded."""
+        """Mimic `torch.cuda.Stream.wait_event`, which ignores an event that was never recorded."""
         if event.token is not None:
             self.hold(event.token)
 
 
 class Event:
-    """As torch.cuda.Event."""
+    """A fake `torch.cuda.Event`."""
 
     def __init__(self, world: Device) -> None:
         self.world = world
         self.token: Token | None = None
 
     def record(self, stream: Stream) -> None:
-        """The newest record is the one that counts."""
+        """Record the event, replacing any earlier record."""
         self.token = stream.mark()
 
     def query(self) -> bool:
-        """Whether it has passed. Looking gives the device the time for one operation."""
+        """Run one device operation, and return True if the event has completed."""
         self.world.step()
         return self.token is None or self.token.passed_at >= 0
 
     def synchronize(self) -> None:
-        """Wait."""
+        """Run the device until the event has completed."""
         while not self.query():
             pass
 
     def elapsed_time(self, other: Event) -> float:
-        """Milliseconds: one for each operation between the two."""
+        """Return the elapsed time, counting one millisecond per operation."""
         assert self.token is not None
         assert other.token is not None
         return float(other.token.passed_at - self.token.passed_at)
 
 
 class _Lagging(TorchDispatchMode):
-    """Puts copies and clones into the queue of the current stream."""
+    """Queues copies and clones on the current stream."""
 
     def __init__(self, world: Device) -> None:
         super().__init__()
@@ -111,7 +111,7 @@ class _Lagging(TorchDispatchMode):
 
 
 class Device:
-    """What `torch.cuda` is for one device, as far as it is used here."""
+    """The subset of `torch.cuda` that the copier uses, for one device."""
 
     def __init__(self, seed: int) -> None:
         self.random = random.Random(seed)
@@ -120,17 +120,17 @@ class Device:
         self.current = self.compute
         self.capturing = False
         self.done = 0
-        """Operations carried out."""
+        """Number of operations executed."""
         self.launched = 0
-        """Operations of the compute stream that were launched by `launch`, and"""
+        """Number of compute operations started with `launch`."""
         self.computed = 0
-        """those that are over."""
+        """Number of those operations that have finished."""
         self.early: list[str] = []
-        """Copies that ran before something was over that had been launched when they were enqueued."""
+        """Copies that ran before a compute operation that was launched earlier had finished."""
         self.watched = False
 
     def launch(self, work: Callable[[], object]) -> None:
-        """An operation of the user's on the compute stream."""
+        """Enqueue a user operation on the compute stream."""
         self.launched += 1
 
         def run() -> None:
@@ -141,7 +141,7 @@ class Device:
         self.compute.put(run)
 
     def enqueue(self, what: str, work: Callable[[], object]) -> None:
-        """An operation on the current stream."""
+        """Enqueue an operation on the current stream."""
         launched, watched = self.launched, self.watched
 
         def run() -> None:
@@ -153,7 +153,7 @@ class Device:
         self.current.put(run)
 
     def step(self) -> bool:
-        """Carry out one operation; False where there is none left."""
+        """Run one operation. Return False if none is left."""
         order = [stream for stream in self.streams if stream.queue]
         self.random.shuffle(order)
         for stream in order:
@@ -161,31 +161,31 @@ class Device:
                 stream.queue.popleft()
                 self.done += 1
                 return True
-        assert not order, "every stream waits for another"
+        assert not order, "the streams are deadlocked"
         return False
 
     def drain(self) -> None:
-        """Carry out everything."""
+        """Run all enqueued operations."""
         while self.step():
             pass
 
     # ------------------------------------------------------------ torch.cuda
 
     def current_stream(self, device: object = None) -> Stream:
-        """As torch.cuda's."""
+        """Mimic `torch.cuda.current_stream`."""
         return self.current
 
     def Stream(self, device: object = None) -> Stream:  # noqa: N802  torch's name
-        """As torch.cuda's."""
+        """Mimic `torch.cuda.Stream`."""
         return Stream(self)
 
     def Event(self, enable_timing: bool = False) -> Event:  # noqa: N802  torch's name
-        """As torch.cuda's."""
+        """Mimic `torch.cuda.Event`."""
         return Event(self)
 
     @contextmanager
     def stream(self, stream: Stream) -> Iterator[None]:
-        """As torch.cuda's."""
+        """Mimic `torch.cuda.stream`."""
         before, self.current = self.current, stream
         try:
             yield
@@ -194,27 +194,27 @@ class Device:
 
     @contextmanager
     def device(self, device: object) -> Iterator[None]:
-        """As torch.cuda's."""
+        """Mimic `torch.cuda.device`."""
         yield
 
     def is_current_stream_capturing(self) -> bool:
-        """As torch.cuda's."""
+        """Mimic `torch.cuda.is_current_stream_capturing`."""
         return self.capturing
 
     def cudart(self) -> Device:
-        """As torch.cuda's."""
+        """Mimic `torch.cuda.cudart`."""
         return self
 
     def cudaHostRegister(self, address: int, nbytes: int, flags: int) -> int:  # noqa: N802  torch's name
-        """As the runtime's."""
+        """Report success."""
         return 0
 
     def cudaHostUnregister(self, address: int) -> int:  # noqa: N802  torch's name
-        """As the runtime's."""
+        """Report success."""
         return 0
 
     @contextmanager
     def installed(self) -> Iterator[Device]:
-        """Copies and clones lag behind."""
+        """Defer copies and clones inside the block."""
         with _Lagging(self):
             yield self

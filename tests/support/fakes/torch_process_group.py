@@ -1,4 +1,4 @@
-"""One process that pretends to be every rank of a job in turn: process groups whose collectives do nothing."""
+"""Simulate each rank of a job in turn in one process, using process groups whose collectives do nothing."""
 
 from __future__ import annotations
 
@@ -22,21 +22,21 @@ from baftd.checkpoint.sharding.mesh import ParallelDescription
 
 
 def become(rank: int, world: int) -> None:
-    """Be that rank from now on. Make meshes anew: they remember their rank."""
+    """Switch to the given rank. Create new meshes afterwards, since a mesh caches its rank."""
     leave()
     torch.distributed.init_process_group("fake", rank=rank, world_size=world, store=FakeStore())
-    debug._clear_sharding_prop_cache()  # it holds meshes of the rank before, which are equal to this one's
+    debug._clear_sharding_prop_cache()  # it holds the previous rank's meshes, which compare equal
 
 
 def leave() -> None:
-    """Be no rank."""
+    """Destroy the process group, if there is one."""
     if torch.distributed.is_initialized():
         torch.distributed.destroy_process_group()
 
 
 @contextmanager
 def fake_ranks() -> Iterator[Callable[[int, int], None]]:
-    """`become`, undone at the end."""
+    """Yield `become`, and destroy the process group on exit."""
     try:
         yield become
     finally:
@@ -44,7 +44,7 @@ def fake_ranks() -> Iterator[Callable[[int, int], None]]:
 
 
 def holder(**tensors: torch.Tensor) -> nn.Module:
-    """A module with these tensors: parameters as they are, all others as buffers."""
+    """Return a module with these tensors: parameters as parameters, and all others as buffers."""
     module = nn.Module()
     for name, tensor in tensors.items():
         if isinstance(tensor, nn.Parameter):
@@ -65,20 +65,20 @@ def state_of(
     names: Callable[[str], str] | None = None,
     layout: Any = None,
 ) -> TrainingState:
-    """A training state as attach() makes it, all buffers stable."""
+    """Build a training state as attach() does, with all buffers stable."""
     degrees = ParallelDescription.parse(parallel, world) if parallel else None
-    told = JobLayout(rank, world, degrees, names, layout)
-    tree = ModelTree(models, schedule, world=world, layout=told)
+    job_layout = JobLayout(rank, world, degrees, names, layout)
+    tree = ModelTree(models, schedule, world=world, layout=job_layout)
     return TrainingState(tree, list(optimizers), ["*"] if list(tree.buffers()) else [])
 
 
 def entries_of(state: TrainingState) -> list[TensorEntry]:
-    """What is declared now."""
+    """Return the currently registered entries."""
     return [source.entry for source in state.refresh()]
 
 
 def saved_of(state: TrainingState) -> list[tuple[TensorEntry, bytes]]:
-    """What is declared now, and its bytes."""
+    """Return the currently registered entries with their bytes."""
     return [
         (each.entry, ctypes.string_at(each.address, each.entry.nbytes) if each.entry.nbytes else b"")
         for each in state.refresh()
@@ -86,7 +86,7 @@ def saved_of(state: TrainingState) -> list[tuple[TensorEntry, bytes]]:
 
 
 def fill(whole: np.ndarray[Any, Any], entry: TensorEntry, data: bytes) -> None:
-    """Put a saved range into the whole; where one is there already it must hold the same elements. NaN: nothing yet."""
+    """Write a saved range into the global tensor, and check that replicas are equal. NaN marks unfilled elements."""
     assert entry.ranges is not None
     part = np.frombuffer(data, whole.dtype)
     if entry.strides is not None:
@@ -101,5 +101,5 @@ def fill(whole: np.ndarray[Any, Any], entry: TensorEntry, data: bytes) -> None:
 
 
 def numbered(*shape: int) -> torch.Tensor:
-    """A tensor in which every element is another number."""
+    """Return a tensor whose elements are all different."""
     return torch.arange(float(prod(shape))).reshape(shape)

@@ -1,8 +1,8 @@
-"""Checks of the MindSpore adapter that need MindSpore and a daemon, each run in a process of its own.
+"""Checks of the MindSpore adapter that need MindSpore and a daemon. Each check runs in its own process.
 
     python -m tests.support.programs.mindspore_checks --kind NAME
 
-A check is a function of this module whose name begins with `check_`; it fails by an AssertionError.
+A check is a function of this module whose name starts with `check_`. It fails by raising AssertionError.
 """
 
 from __future__ import annotations
@@ -38,12 +38,12 @@ class Net(nn.Cell):  # type: ignore[misc]
         self.last = nn.Dense(WIDTH, 4)
 
     def construct(self, x: Any) -> Any:
-        """(rows, WIDTH) to (rows, 4)."""
+        """Map (rows, WIDTH) to (rows, 4)."""
         return self.last(ops.relu(self.first(x)))
 
 
 class Loop:
-    """A network, its optimizer, and a step."""
+    """A network and its optimizer, attached to a job."""
 
     def __init__(self, job: str, make: Any = nn.Adam, **more: Any) -> None:
         self.net = Net()
@@ -55,30 +55,30 @@ class Loop:
         return (self.net(x) ** 2).mean()
 
     def step(self, seed: int, *, overflow: bool = False) -> None:
-        """Forward, backward, update; `overflow`: no update."""
+        """Run forward, backward and, unless `overflow`, the update."""
         x = ms.Tensor(np.random.RandomState(seed).randn(8, WIDTH).astype(np.float32))
         _, gradients = self._gradients(x)
         if not overflow:
             self.optimizer(gradients)
 
     def boundary(self) -> None:
-        """With a slot for it, however busy the machine is."""
+        """Wait for a free slot, so that a busy machine causes no skip, and call `step()`."""
         self.ckpt._session.settle(20.0)
         self.ckpt.step()
 
     def state(self) -> dict[str, bytes]:
-        """Bytes of all parameters."""
+        """Return the bytes of all parameters."""
         return {one.name: one.parameter.get_bytes() for one in self.ckpt._parameters.named}
 
 
 def again(job: str, **more: Any) -> Loop:
-    """Another start of the job, in the same process."""
+    """Start a new attempt of the job in the same process."""
     os.environ["BAFTD_INCARNATION"] = os.urandom(16).hex()
     return Loop(job, **more)
 
 
 def check_a_restored_run_goes_on_as_it_would_have() -> None:
-    """In place, also after a step: other ways freeze the weights in PYNATIVE mode."""
+    """Restore in place, even after a step. Other ways of loading freeze the weights in PYNATIVE mode."""
     one = Loop("same")
     assert one.ckpt.resume() == 0
     for seed in range(4):
@@ -100,8 +100,10 @@ def check_a_restored_run_goes_on_as_it_would_have() -> None:
 
 
 def check_newer_optimizers_have_other_names_for_the_same() -> None:
-    """Those of `mindspore.experimental`, from which `mindspore.mint` has its own: learning rates in groups, other
-    counts of updates, or none."""
+    """Cover the `mindspore.experimental` optimizers, on which `mindspore.mint` builds.
+
+    They keep learning rates in groups, and have different update counters or none.
+    """
     for make in (optim.AdamW, optim.SGD, optim.Adagrad):
         name = make.__name__
         one = Loop(name, make)
@@ -111,7 +113,7 @@ def check_newer_optimizers_have_other_names_for_the_same() -> None:
             ops.assign(one.optimizer.param_groups[0]["lr"], ms.Tensor(1e-2 / (seed + 1)))
             one.boundary()
         beside = one.ckpt._session.clock_windows._beside
-        assert beside == (make is not optim.SGD), "copied beside the next step, where the optimizer counts"
+        assert beside == (make is not optim.SGD), "the copy is concurrent only if the optimizer counts its updates"
         one.ckpt.save(durable=False)
         saved = one.state()
         one.step(4)
@@ -127,7 +129,7 @@ def check_newer_optimizers_have_other_names_for_the_same() -> None:
 
 
 def check_weights_may_be_updated_without_an_optimizer() -> None:
-    """Then the loop says when."""
+    """Announce manual updates with `fence()`."""
     net = Net()
     ckpt = baft_mindspore.attach(net, [], job="none", audit=1)
     ckpt.resume()
@@ -142,7 +144,7 @@ def check_weights_may_be_updated_without_an_optimizer() -> None:
 
 
 def check_an_overflow_step_is_a_boundary_without_an_update() -> None:
-    """Its snapshot is sealed, and so is the one before: that no hook fired says nothing."""
+    """Seal the snapshots before and at an overflow step, in which no hook is expected to fire."""
     loop = Loop("overflow")
     loop.ckpt.resume()
     for seed in range(6):
@@ -156,13 +158,13 @@ def check_an_overflow_step_is_a_boundary_without_an_update() -> None:
 
 
 def check_a_parameter_that_is_changed_before_the_update_costs_its_snapshot() -> None:
-    """A write past all hooks is seen by the canary, and the parameter is named."""
+    """Detect a write that bypasses all hooks with the mutation check, and name the parameter."""
     loop = Loop("changed", audit=0)
     loop.ckpt.resume()
     for seed in range(3):
         loop.step(seed)
         loop.boundary()
-    assert loop.ckpt._session.clock_windows._beside, "copied beside the next step"
+    assert loop.ckpt._session.clock_windows._beside, "the copy is concurrent with the next step"
     loop.net.first.weight.asnumpy()[...] += 1.0
     with Logged() as said:
         loop.step(3)
@@ -172,7 +174,7 @@ def check_a_parameter_that_is_changed_before_the_update_costs_its_snapshot() -> 
 
 
 def check_a_parameter_that_was_given_other_memory_is_found_again() -> None:
-    """`set_data` makes the parameter another tensor's alias."""
+    """Follow a parameter that `set_data` has turned into an alias of another tensor."""
     loop = Loop("moved")
     loop.ckpt.resume()
     loop.step(0)
@@ -190,7 +192,7 @@ def check_a_parameter_that_was_given_other_memory_is_found_again() -> None:
 
 
 def check_a_loop_gets_the_batches_that_are_left() -> None:
-    """In the order of the first start, though the data had no seed; none where all epochs are done."""
+    """Keep the first run's order although the dataset had no seed, and yield nothing once all epochs are done."""
 
     def run(loop: Loop, stop: int) -> list[float]:
         seen = []
@@ -219,7 +221,7 @@ def check_a_loop_gets_the_batches_that_are_left() -> None:
 
 
 def check_every_type_comes_back_as_it_was() -> None:
-    """Bytes by pointer: numpy has no such types."""
+    """Restore dtypes that NumPy lacks, by copying raw bytes."""
 
     class Odd(Net):
         def __init__(self, fill: int) -> None:
@@ -254,7 +256,7 @@ def check_every_type_comes_back_as_it_was() -> None:
 
 
 def check_a_loss_scaler_and_data_of_the_user_are_kept() -> None:
-    """The scaler's parameters belong to no cell."""
+    """Restore a loss scaler, whose parameters belong to no cell, and plain data."""
 
     def extra(scale: float) -> dict[str, Any]:
         mine = {"tokens": int(scale), "at": ms.Tensor(scale)}
@@ -280,7 +282,7 @@ def check_a_loss_scaler_and_data_of_the_user_are_kept() -> None:
 
 
 def check_gradients_that_are_accumulated_over_steps_are_state() -> None:
-    """Those that a cell holds, by whatever name, and those that no cell holds: in place, for whoever holds them."""
+    """Restore accumulated gradients in place, whatever their names and whether or not a cell holds them."""
 
     class Accumulating(Net):
         def __init__(self) -> None:
@@ -311,7 +313,7 @@ def check_gradients_that_are_accumulated_over_steps_are_state() -> None:
 
 
 def check_another_network_is_refused_by_name() -> None:
-    """Every name that does not fit, and no byte is written."""
+    """List every mismatched name, and modify nothing."""
     loop = Loop("mismatch")
     loop.ckpt.resume()
     loop.step(0)
@@ -330,7 +332,7 @@ def check_another_network_is_refused_by_name() -> None:
 
 
 def check_an_imported_checkpoint_may_have_weights_alone_and_more_than_the_job() -> None:
-    """As MindSpore's scripts save it, with numbers beside the parameters. A weight that is missing is refused."""
+    """Import weights with extra scalars, as MindSpore scripts save them. Reject a missing weight."""
 
     def take_in(job: str, saved: Any, **more: Any) -> Loop:
         with tempfile.TemporaryDirectory() as folder:
@@ -355,12 +357,12 @@ def check_an_imported_checkpoint_may_have_weights_alone_and_more_than_the_job() 
 
 
 def check_wrong_arguments_get_one_sentence() -> None:
-    """What, and what to do."""
+    """Say what is wrong and how to fix it."""
     net = Net()
     optimizer = nn.Adam(net.trainable_params(), 1e-2)
     for arguments, said in (
-        ((net.trainable_params(), optimizer), "network is a list"),
-        ((net, "adam"), "not a mindspore.nn.Optimizer"),
+        ((net.trainable_params(), optimizer), "invalid network.*got list"),
+        ((net, "adam"), "expected a mindspore.nn.Optimizer, got str"),
     ):
         with pytest.raises(UsageError, match=said):
             baft_mindspore.attach(*arguments, job="wrong")
@@ -370,7 +372,7 @@ def check_wrong_arguments_get_one_sentence() -> None:
 
 
 def check_without_a_daemon_a_run_begins_only_if_it_is_told_to() -> None:
-    """And then it trains without snapshots."""
+    """Require `fresh=True` without a daemon, and then train without snapshots."""
     os.environ["BAFTD_RUN_DIR"] += "-nobody"
     os.environ["BAFTD_CONNECT_TIMEOUT"] = "0.2 s"
     loop = Loop("alone")
@@ -387,14 +389,14 @@ def check_without_a_daemon_a_run_begins_only_if_it_is_told_to() -> None:
 
 
 class Logged(logging.Handler):
-    """What baftd says meanwhile."""
+    """Captures baftd's log output inside a with block."""
 
     def __init__(self) -> None:
         super().__init__()
         self.text = ""
 
     def emit(self, record: logging.LogRecord) -> None:
-        """One line."""
+        """Append one line."""
         self.text += record.getMessage() + "\n"
 
     def __enter__(self) -> Logged:
@@ -406,7 +408,7 @@ class Logged(logging.Handler):
 
 
 def run(checks: Mapping[str, Any]) -> None:
-    """Run the one that the command line names. `checks`: names of a module."""
+    """Run the check named on the command line. `checks` is a module's namespace."""
     found = {name.removeprefix("check_"): check for name, check in checks.items() if name.startswith("check_")}
     parser = argparse.ArgumentParser()
     parser.add_argument("--kind", choices=sorted(found), required=True)
@@ -422,7 +424,7 @@ def run(checks: Mapping[str, Any]) -> None:
 
 
 def main() -> None:
-    """Run one."""
+    """Run the check named on the command line."""
     run(globals())
 
 

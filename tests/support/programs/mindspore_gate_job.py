@@ -1,10 +1,9 @@
-"""A step in one launch whose snapshots are copied more slowly than it runs, with a gate in front of the update or
-without one.
+"""A compiled step that runs faster than its snapshots are copied, with or without a gate before the update.
 
     python -m tests.support.programs.mindspore_gate_job --kind gate|none|late|twice --steps 12 --out DIR
 
-`none`: there is no gate, and the adapter is made to believe in one. `late`: the gate is put in after the network was
-compiled. `twice`: the optimizer is called twice in a step. Writes DIR/result.json.
+`none`: there is no gate, but the adapter is forced to trust one. `late`: the gate is inserted after the network was
+compiled. `twice`: the optimizer is called twice per step. The job writes DIR/result.json.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ from tests.support.fakes.throttled import throttle
 
 WIDTH = 512
 RATE = 64 << 20
-"""Bytes a second: a snapshot takes 0.1 s, a step a hundredth."""
+"""Copy rate in bytes per second: a snapshot takes 0.1 s and a step 0.01 s."""
 
 
 class Step(nn.Cell):  # type: ignore[misc]
@@ -39,7 +38,7 @@ class Step(nn.Cell):  # type: ignore[misc]
         self.twice = updates == 2
 
     def construct(self, x: Any) -> Any:
-        """The loss, after the update."""
+        """Run the update and return the loss."""
         loss = self.net(x)
         gradients = self.grad(self.net, self.weights)(x)
         loss = ops.depend(loss, self.optimizer(gradients))
@@ -57,12 +56,12 @@ class Net(nn.Cell):  # type: ignore[misc]
         self.last = nn.Dense(WIDTH, WIDTH)
 
     def construct(self, x: Any) -> Any:
-        """(rows, WIDTH) to a number."""
+        """Map (rows, WIDTH) to a scalar."""
         return self.last(ops.relu(self.first(x))).mean()
 
 
 def main() -> None:
-    """Run."""
+    """Run the job."""
     parser = argparse.ArgumentParser()
     parser.add_argument("--kind", choices=["gate", "none", "late", "twice"], required=True)
     parser.add_argument("--steps", type=int, required=True)
@@ -72,7 +71,7 @@ def main() -> None:
     ms.set_device("CPU")
     ms.set_context(mode=ms.GRAPH_MODE)
     ms.set_seed(3)
-    # Only the audit judges: it compares every byte with the state of the boundary.
+    # Disable the mutation checks, so that only the byte-by-byte audit can detect a torn snapshot.
     throttle(_attach, RATE, witnesses=frozenset())
     net = Net()
     optimizer = nn.Adam(net.trainable_params(), 1e-3)

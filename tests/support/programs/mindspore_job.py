@@ -1,8 +1,8 @@
-"""A small training job of MindSpore, for tests that run it in processes of their own: `Model.train` or a loop.
+"""A small MindSpore training job that tests run as a subprocess, using `Model.train` or a custom loop.
 
     python -m tests.support.programs.mindspore_job --kind graph --steps 20 --out DIR [--no-baft] [--kill STEP]
 
-Each rank appends "step loss" lines, the loss as a hexadecimal float, to DIR/losses-<start>-<rank>.
+Each rank appends "step loss" lines, with the loss as a hexadecimal float, to DIR/losses-<start>-<rank>.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ OPTIMIZERS = {
     "sgd": lambda params, rate: nn.SGD(params, rate, momentum=0.9),
 }
 KINDS = ("graph", "pynative", "loop", "compiled")
-"""`Model.train` in both modes; a loop of one's own, and one whose whole step is a compiled function."""
+"""`Model.train` in both modes, a custom loop, and a custom loop whose whole step is compiled."""
 
 
 class Net(nn.Cell):  # type: ignore[misc]
@@ -48,12 +48,12 @@ class Net(nn.Cell):  # type: ignore[misc]
         self.last = nn.Dense(HIDDEN, CLASSES)
 
     def construct(self, x: Any) -> Any:
-        """(batch, IN) to (batch, CLASSES)."""
+        """Map (batch, IN) to (batch, CLASSES)."""
         return self.last(ops.relu(self.norm(self.first(x))))
 
 
 class Losses(Callback):  # type: ignore[misc]
-    """Writes each step's loss, and kills the process before a step's boundary. It comes before baftd's callback."""
+    """Writes each step's loss, and kills the process before a chosen step boundary. It runs before `BaftCallback`."""
 
     def __init__(self, out: Path, kill: int) -> None:
         self.file = out.open("a", buffering=1)
@@ -63,7 +63,7 @@ class Losses(Callback):  # type: ignore[misc]
         self.baft: baft_mindspore.BaftCallback | None = None
 
     def on_train_step_end(self, run_context: Any) -> None:
-        """Before the boundary."""
+        """Record the step, before its boundary."""
         params = run_context.original_args()
         self.add(params.cur_step_num, params.net_outputs)
         self.put_down(int(params.cur_step_num), params.optimizer)
@@ -72,19 +72,19 @@ class Losses(Callback):  # type: ignore[misc]
             self.baft.ckpt._session.settle(SETTLE)
 
     def on_train_begin(self, run_context: Any) -> None:
-        """What was restored."""
+        """Record the restored state."""
         params = run_context.original_args()
         self.put_down(int(params.cur_step_num), params.optimizer)
 
     def put_down(self, step: int, optimizer: Any) -> None:
-        """A digest of all that the optimizer updates, after so many steps."""
+        """Write a digest of the optimizer's parameters after `step` steps."""
         found = hashlib.sha256()
         for parameter in optimizer.get_parameters():
             found.update(parameter.asnumpy().tobytes())
         self.weights.write(f"{step} {found.hexdigest()}\n")
 
     def add(self, step: int, loss: Any) -> None:
-        """Step counts from 1."""
+        """Write the loss of a step, counted from 1, or kill the process."""
         if self.first < 0:
             self.first = step - 1
         if step == self.kill:
@@ -93,7 +93,7 @@ class Losses(Callback):  # type: ignore[misc]
 
 
 def batches(rank: int, world: int) -> Any:
-    """A shuffled data set, the same in every start."""
+    """Return a shuffled dataset that is the same in every run."""
     rng = np.random.RandomState(5)
     x = rng.randn(ROWS * world, IN).astype(np.float32)
     y = x[:, :CLASSES].argmax(1).astype(np.int32)
@@ -102,7 +102,7 @@ def batches(rank: int, world: int) -> Any:
 
 
 def join(world: int, rank: int) -> None:
-    """A group without a scheduler process, which starts in 3 s and does not hang."""
+    """Join a group without a scheduler process. This starts in 3 s and does not hang."""
     from mindspore.communication.management import _init_with_store
     from mindspore.mint.distributed import TCPStore
 
@@ -152,7 +152,7 @@ def main() -> None:
 
 
 def loop(args: argparse.Namespace, net: Any, optimizer: Any, losses: Losses, data: Any) -> None:
-    """A loop of the user's own."""
+    """Train with a custom loop."""
     loss_of = nn.CrossEntropyLoss()
 
     def forward(x: Any, y: Any) -> Any:
@@ -181,14 +181,14 @@ def loop(args: argparse.Namespace, net: Any, optimizer: Any, losses: Losses, dat
 
 
 def all_batches(data: Any, epochs: int) -> Iterator[Any]:
-    """All batches of all epochs."""
+    """Yield all batches of all epochs."""
     batches = data.create_tuple_iterator(num_epochs=epochs)
     for _ in range(epochs):
         yield from batches
 
 
 def report(args: argparse.Namespace, first: int, counters: Counters) -> None:
-    """For the test."""
+    """Print the counters and the first step for the test."""
     rank = os.environ.get("RANK", "0")
     print(f"rank {rank} torn {counters.torn} sealed {counters.sealed} skipped {counters.skipped}", flush=True)
     print(f"rank {rank} begins at step {first}", flush=True)

@@ -1,6 +1,7 @@
-"""Checks of `BaftCallback` that need MindSpore and a daemon, each run in a process of its own.
+"""Checks of `BaftCallback` that need MindSpore and a daemon. Each check runs in its own process.
 
-python -m tests.support.programs.mindspore_train_checks --kind NAME
+Usage:
+    python -m tests.support.programs.mindspore_train_checks --kind NAME
 """
 
 from __future__ import annotations
@@ -25,21 +26,21 @@ EPOCH = 6
 
 
 class Data(Callback):  # type: ignore[misc]
-    """Remembers what each step was given, and stops before the boundary of one."""
+    """Records each step's batch, and interrupts training before a chosen step boundary."""
 
     def __init__(self, stop: int = -1) -> None:
         self.seen: list[float] = []
         self.stop = stop
 
     def on_train_step_end(self, run_context: Any) -> None:
-        """Sum of the batch."""
+        """Record the sum of the batch."""
         self.seen.append(float(run_context.original_args().train_dataset_element[0].asnumpy().sum()))
         if len(self.seen) == self.stop:
             raise KeyboardInterrupt
 
 
 def model_and_data(operations: list[Any] | None = None, sampler: Any = None) -> tuple[Any, Any]:
-    """As a script makes them at each start. `operations`: on each row of the data."""
+    """Create the model and dataset as a script does in each run. `operations` are applied to each row."""
     rng = np.random.RandomState(2)
     x, y = rng.randn(EPOCH * 4, WIDTH).astype(np.float32), rng.randint(0, 4, EPOCH * 4).astype(np.int32)
     data = dataset.NumpySlicesDataset((x, y), ["x", "y"], shuffle=None if sampler else True, sampler=sampler)
@@ -50,8 +51,7 @@ def model_and_data(operations: list[Any] | None = None, sampler: Any = None) -> 
 
 
 def check_train_may_be_called_several_times() -> None:
-    """A run that died in the second call passes over the first, and goes on in the second. The data has no seed of the
-    user's: it got one."""
+    """Skip the first train() call and resume in the second, using the dataset seed that the adapter set."""
 
     def start(stop: int) -> tuple[list[float], list[float]]:
         model, data = model_and_data()
@@ -73,11 +73,11 @@ def check_train_may_be_called_several_times() -> None:
     none, rest = start(-1)
     assert none == []
     assert len(rest) == 2 * EPOCH - 3
-    assert rest[0] == second[3], "the batch whose boundary never came"
+    assert rest[0] == second[3], "the batch of the interrupted step is trained again"
 
 
 class Meddling(Callback):  # type: ignore[misc]
-    """Changes the learning rate wherever a callback can, and counts epochs from the beginning of a run."""
+    """Changes the learning rate in every callback hook, and counts epochs from the start of a run."""
 
     def __init__(self) -> None:
         self.epochs = 0
@@ -87,36 +87,38 @@ class Meddling(Callback):  # type: ignore[misc]
         ops.assign(rate, ms.Tensor(float(rate.asnumpy()) * factor, ms.float32))
 
     def on_train_begin(self, run_context: Any) -> None:
-        """Once in a run."""
+        """Reset the epoch count and double the rate."""
         self.epochs = 0
         self._scale(run_context, 2.0)
 
     def on_train_epoch_begin(self, run_context: Any) -> None:
-        """Once in an epoch,"""
+        """Scale the rate once per epoch."""
         self._scale(run_context, 0.9)
 
     def on_train_epoch_end(self, run_context: Any) -> None:
-        """and once more, by the number of epochs."""
+        """Divide the rate by the number of epochs so far."""
         self.epochs += 1
         self._scale(run_context, 1.0 / self.epochs)
 
     def on_train_step_end(self, run_context: Any) -> None:
-        """At each step."""
+        """Scale the rate once per step."""
         self._scale(run_context, 0.99)
 
     def state_dict(self) -> dict[str, Any]:
-        """For `extra`."""
+        """Return the state to save with `extra`."""
         return {"epochs": self.epochs}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """The reverse."""
+        """Load the saved state."""
         self.epochs = state["epochs"]
 
 
 def check_what_other_callbacks_do_is_neither_lost_nor_done_twice() -> None:
-    """`Model.fit` with callbacks that change the learning rate at every event, and that count epochs: stopped in the
-    first step of an epoch, and in the middle of one, it goes on as the run that was not stopped. It does not matter
-    where baftd's callback stands among them."""
+    """Resume `Model.fit` exactly, with callbacks that change the learning rate and count epochs.
+
+    The run is interrupted in the first step of an epoch and in the middle of one. The position of `BaftCallback` in the
+    list does not matter.
+    """
 
     def start(job: str, stop: int = -1) -> dict[int, tuple[float, float]]:
         os.environ["BAFTD_INCARNATION"] = os.urandom(16).hex()
@@ -129,10 +131,10 @@ def check_what_other_callbacks_do_is_neither_lost_nor_done_twice() -> None:
         seen: dict[int, tuple[float, float]] = {}
 
         class Watch(Callback):  # type: ignore[misc]
-            """Loss and learning rate of each step."""
+            """Records the loss and learning rate of each step."""
 
             def on_train_step_end(self, run_context: Any) -> None:
-                """Stops before the boundary of one."""
+                """Record the step, or interrupt before its boundary."""
                 params = run_context.original_args()
                 if params.cur_step_num == stop:
                     raise KeyboardInterrupt
@@ -144,7 +146,7 @@ def check_what_other_callbacks_do_is_neither_lost_nor_done_twice() -> None:
         plateau = ReduceLROnPlateau("eval_loss", factor=0.5, patience=2, min_delta=10.0)
         with contextlib.suppress(KeyboardInterrupt):
             callbacks = [baft, Settled(baft), Watch(), meddling, plateau]
-            # The CPU sinks nothing, and MindSpore says epochs of five steps all the same.
+            # There is no data sinking on the CPU, but MindSpore still reports epochs of five steps.
             model.fit(4, data, data, callbacks=callbacks, dataset_sink_mode=True, sink_size=5)
         assert baft.counters.torn == 0
         return seen
@@ -152,7 +154,7 @@ def check_what_other_callbacks_do_is_neither_lost_nor_done_twice() -> None:
     def same(seen: dict[int, tuple[float, float]], first: int, last: int) -> None:
         assert sorted(seen) == list(range(first, last + 1))
         assert {step: seen[step][1] for step in seen} == {step: whole[step][1] for step in seen}
-        # Within one process tensors lie elsewhere in each run, and kernels round by that.
+        # Tensor addresses differ between runs in one process, which affects how kernels round.
         assert [seen[step][0] for step in seen] == pytest.approx([whole[step][0] for step in seen], rel=1e-4)
 
     whole = start("whole")
@@ -163,8 +165,10 @@ def check_what_other_callbacks_do_is_neither_lost_nor_done_twice() -> None:
 
 
 def check_random_operations_on_data_that_is_read_again_draw_the_same_numbers() -> None:
-    """Python's, in a thread of the pipeline, and MindSpore's own. Where MindSpore passes over what was read they do
-    not, and that is said."""
+    """Reproduce Python's and MindSpore's random draws in the data pipeline when the data is read again.
+
+    With fast recovery, MindSpore skips the data instead, the draws differ, and a warning says so.
+    """
 
     def noise(x: Any) -> Any:
         return (x + np.random.standard_normal(WIDTH)).astype(np.float32).reshape(8, 8, 1)
@@ -173,7 +177,7 @@ def check_random_operations_on_data_that_is_read_again_draw_the_same_numbers() -
         return x.reshape(WIDTH) * np.arange(WIDTH, dtype=np.float32)
 
     class Order(dataset.Sampler):  # type: ignore[misc]
-        """A sampler of the user's."""
+        """A user-defined sampler."""
 
         def __iter__(self) -> Iterator[int]:
             yield from np.random.permutation(EPOCH * 4).tolist()
@@ -209,18 +213,18 @@ def check_random_operations_on_data_that_is_read_again_draw_the_same_numbers() -
 
 
 class Settled(Callback):  # type: ignore[misc]
-    """Gives the daemon time for each snapshot: the check counts steps."""
+    """Waits for the daemon after each step, so that no snapshot is skipped."""
 
     def __init__(self, baft: Any) -> None:
         self.baft = baft
 
     def on_train_step_end(self, run_context: Any) -> None:
-        """Before the boundary."""
+        """Wait before the step boundary."""
         self.baft.ckpt._session.settle(20.0)
 
 
 def check_a_callback_alone_says_what_it_lacks() -> None:
-    """It snapshots a new run, and cannot bring Model.train to a later step."""
+    """Save a new run without `model=`, and explain why it cannot be resumed."""
     model, data = model_and_data()
     baft = baft_mindspore.BaftCallback("bare", audit=1)
     with pytest.raises(KeyboardInterrupt):
@@ -228,12 +232,12 @@ def check_a_callback_alone_says_what_it_lacks() -> None:
     assert baft.counters.sealed >= 3
     os.environ["BAFTD_INCARNATION"] = os.urandom(16).hex()
     model, data = model_and_data()
-    with pytest.raises(UsageError, match=r"goes on from step 4.*model=model"):
+    with pytest.raises(UsageError, match=r"has a checkpoint at step 4.*model=model"):
         model.train(2, data, callbacks=[baft_mindspore.BaftCallback("bare", takeover=True)])
 
 
 def check_a_compiled_cell_may_use_all_that_its_optimizers_have() -> None:
-    """Two optimizers in one launch, one of which the cell asks for its learning rate: each has a gate of its own."""
+    """Give each of two optimizers in one launch its own gate, and let the cell call `get_lr()` through it."""
 
     class Two(nn.Cell):  # type: ignore[misc]
         def __init__(self, nets: list[Any], optimizers: list[Any]) -> None:
@@ -262,7 +266,7 @@ def check_a_compiled_cell_may_use_all_that_its_optimizers_have() -> None:
 
 
 def main() -> None:
-    """Run one."""
+    """Run the check named on the command line."""
     run(globals())
 
 

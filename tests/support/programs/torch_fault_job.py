@@ -1,11 +1,17 @@
-"""Two ranks that wait for each other in turns, and whose windows go wrong for some steps.
+"""Two ranks that take turns waiting for each other, with faulty copy windows in the middle third of the steps.
 
     python -m tests.support.programs.torch_fault_job --kind vanish --steps 40 --out DIR
 
-In the middle third of the steps: vanish (nobody waits for anybody, both compute as long), shrink (the waits are short),
-overlap (windows within windows, left in another order, and across the fence), unclosed (windows that are never left),
-raise (what is waited for raises). Each rank writes DIR/steps-<rank>.json: what was told to the daemon of each period,
-counters, and whether a second start finds, bit for bit, what the first one had at that boundary.
+The kinds of fault are:
+
+- vanish: no rank waits, and both compute for the same total time.
+- shrink: the waits are very short.
+- overlap: windows are nested, closed out of order, and kept open across the staging barrier.
+- unclosed: windows are never closed.
+- raise: the awaited operation raises.
+
+Each rank writes DIR/steps-<rank>.json with the step timings that it sent to the daemon, its counters, and whether a
+second attempt restores the first attempt's state bit for bit.
 """
 
 from __future__ import annotations
@@ -30,13 +36,13 @@ from tests.support.fakes.throttled import throttle
 
 KINDS = ("vanish", "shrink", "overlap", "unclosed", "raise")
 ELEMENTS = 2 << 20
-"""Of the parameter; the optimizer has as many: 16 MiB in all."""
+"""Elements in the parameter. With the optimizer's state, that makes 16 MiB."""
 TURNS, OPERATION = 4, 0.008
-"""Turns of a step, and the seconds that each rank computes in one while the other waits."""
+"""Turns per step, and the seconds that a rank computes in each turn while the other waits."""
 
 
 class Model(nn.Module):
-    """One large parameter and one that learns."""
+    """A model with one large parameter."""
 
     def __init__(self, rank: int) -> None:
         super().__init__()
@@ -44,12 +50,12 @@ class Model(nn.Module):
         self.weight = nn.Parameter(torch.rand(ELEMENTS))
 
     def forward(self, factor: float) -> torch.Tensor:
-        """A number."""
+        """Return a scalar."""
         return (self.weight * factor).sum()
 
 
 class Rank:
-    """One rank, and what it does in a step."""
+    """The model, optimizer and training step of one rank."""
 
     def __init__(self, kind: str, rank: int) -> None:
         self.kind, self.rank = kind, rank
@@ -58,7 +64,7 @@ class Rank:
         self.token = torch.zeros(1)
 
     def turn(self, seconds: float) -> None:
-        """Each computes once while the other waits for it."""
+        """Let each rank compute once while the other waits."""
         for first in (0, 1):
             if first == self.rank:
                 time.sleep(seconds)
@@ -67,7 +73,7 @@ class Rank:
                 dist.irecv(self.token, 1 - self.rank).wait()
 
     def step(self, number: int, ckpt: baft_torch.Checkpointer, *, wrong: bool) -> None:
-        """Compute, in turns, and update."""
+        """Run all turns and the update. If `wrong`, inject the fault."""
         windows = ckpt._session.windows
         kind = self.kind if wrong else ""
         for _ in range(TURNS):
@@ -104,7 +110,7 @@ class Rank:
         self.optimizer.zero_grad()
 
     def digest(self) -> str:
-        """Of all that is saved of the model and its optimizer."""
+        """Return a digest of the saved model and optimizer state."""
         found = hashlib.sha256(self.model.weight.detach().numpy().tobytes())
         for state in self.optimizer.state.values():
             found.update(state["momentum_buffer"].numpy().tobytes())
@@ -112,7 +118,7 @@ class Rank:
 
 
 def watch(ckpt: baft_torch.Checkpointer) -> list[Timings]:
-    """Every batch that is told to the daemon from now on."""
+    """Return a list that collects all timings sent to the daemon from now on."""
     told: list[Timings] = []
     periods = ckpt._session._periods
     tell = periods._tell
@@ -127,7 +133,7 @@ def watch(ckpt: baft_torch.Checkpointer) -> list[Timings]:
 
 
 def events_of(message: Timings) -> list[tuple[str, int, int, int]]:
-    """(kind, begin, end, amount) of windows, fences, and what the engine did; times in ns since the period began."""
+    """Return (kind, begin, end, amount) of window, barrier and copy events, in ns since the step began."""
     kinds = (EventKind.WINDOW, EventKind.FENCE, EventKind.COPY_INSIDE, EventKind.COPY_OUTSIDE, EventKind.COPY_FENCE)
     found = [each for each in unpack_events(message.events) if each.kind in kinds]
     return [(e.kind.name, e.begin - message.begun, e.end - message.begun, e.amount) for e in found]
@@ -140,7 +146,7 @@ def main() -> None:
     parser.add_argument("--steps", type=int, required=True)
     parser.add_argument("--out", type=Path, required=True)
     parser.add_argument("--start", default="0")
-    parser.add_argument("--throttle", type=int, default=0, help="bytes a second that the engine copies at most")
+    parser.add_argument("--throttle", type=int, default=0, help="maximum copy rate in bytes per second")
     args = parser.parse_args()
     torch.set_num_threads(1)
     rank = int(os.environ["RANK"])
@@ -162,7 +168,7 @@ def main() -> None:
     assert ckpt._session.settle(20.0)
     counters = ckpt.counters
     ckpt.close()
-    dist.barrier()  # all have left
+    dist.barrier()  # wait until all ranks have detached
     again = Rank(args.kind, rank + 7)
     second = baft_torch.attach(again.model, again.optimizer, job="faulty")
     resumed = second.resume(takeover=True)

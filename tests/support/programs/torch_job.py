@@ -1,10 +1,10 @@
-"""A training job of one or more processes, plain, DDP, FSDP2 or a pipeline, that can kill itself at a named point.
+"""A plain, DDP, FSDP2 or pipeline training job that can kill itself at a named point.
 
     python -m tests.support.programs.torch_job --kind ddp --steps 12 --out DIR [--no-baft] [--kill STEP:POINT:RANK]
 
-Ranks come from the launcher's variables. Each rank appends "step loss" lines, the loss as a hexadecimal float, to
-DIR/losses-<start>-<rank>. Points are, in the order in which they come in a step: data, forward, backward, fence (the
-copy is over, the update has not begun), update (it has), boundary (ckpt.step() has returned).
+Ranks come from the launcher's environment variables. Each rank appends "step loss" lines, with the loss as a
+hexadecimal float, to DIR/losses-<start>-<rank>. The points in a step are, in order: data, forward, backward, fence
+(after the copy and before the update), update (after it), and boundary (after ckpt.step()).
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ KINDS = ("plain", "ddp", "fsdp2", "pipeline")
 
 
 class Lines(Dataset[torch.Tensor]):
-    """Short sequences; some words are drawn anew each time, from torch, numpy and random (`draws`)."""
+    """Short token sequences. If `draws`, some tokens come from the torch, NumPy and Python RNGs."""
 
     def __init__(self, *, draws: bool) -> None:
         self.draws = draws
@@ -63,42 +63,42 @@ class Block(nn.Module):
         self.bn = nn.BatchNorm1d(DIM)
 
     def forward(self, h: torch.Tensor) -> torch.Tensor:
-        """(batch, length, DIM) to the same."""
+        """Transform a (batch, length, DIM) tensor."""
         h = h + self.mlp(self.norm(h)) + h.roll(1, dims=1)
         return self.bn(h.transpose(1, 2)).transpose(1, 2).contiguous()
 
 
 class Embed(nn.Module):
-    """Words to vectors."""
+    """A token embedding."""
 
     def __init__(self) -> None:
         super().__init__()
         self.words = nn.Embedding(WORDS, DIM)
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
-        """(batch, length) to (batch, length, DIM)."""
+        """Map (batch, length) to (batch, length, DIM)."""
         return self.words(x)
 
 
 class _Sleep(torch.autograd.Function):
-    """Occupies a device and no CPU."""
+    """Simulates device work without using the CPU."""
 
     @staticmethod
     def forward(ctx: Any, h: torch.Tensor, seconds: float) -> torch.Tensor:
-        """The same tensor, later."""
+        """Sleep, and return the input."""
         ctx.seconds = seconds
         time.sleep(seconds)
         return h.view_as(h)
 
     @staticmethod
     def backward(ctx: Any, *grads: torch.Tensor) -> tuple[torch.Tensor, None]:
-        """Twice as long."""
+        """Sleep twice as long as the forward pass."""
         time.sleep(2 * ctx.seconds)
         return grads[0], None
 
 
 class Slow(nn.Module):
-    """Takes its time, and has some weight to copy: `nbytes` of it, and twice as much in the optimizer."""
+    """A slow layer with `nbytes` of weights, and twice as much optimizer state."""
 
     def __init__(self, seconds: float, nbytes: int) -> None:
         super().__init__()
@@ -106,18 +106,18 @@ class Slow(nn.Module):
         self.table = nn.Parameter(torch.linspace(-1.0, 1.0, nbytes // 4))
 
     def forward(self, h: torch.Tensor) -> torch.Tensor:
-        """Of any shape to the same."""
+        """Scale a tensor of any shape, and sleep."""
         slept: torch.Tensor = _Sleep.apply(h * (1 + self.table.mean()), self.seconds)  # type: ignore[no-untyped-call]
         return slept
 
 
 def layers(count: int) -> list[nn.Module]:
-    """The whole model, as layers."""
+    """Return the layers of the full model."""
     return [Embed(), *(Block() for _ in range(count)), nn.Linear(DIM, WORDS)]
 
 
 def loss_of(out: torch.Tensor, target: torch.Tensor) -> torch.Tensor:
-    """Cross entropy of (batch, length, WORDS) against (batch, length)."""
+    """Return the cross entropy of (batch, length, WORDS) logits and (batch, length) targets."""
     return nn.functional.cross_entropy(out.flatten(0, 1), target.flatten())
 
 
@@ -148,7 +148,7 @@ class Setup:
         self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=1e-2)
         self.scheduler = torch.optim.lr_scheduler.OneCycleLR(self.optimizer, 2e-2, total_steps=100)
         size = BATCH * (MICRO if kind == "pipeline" else 1)
-        # Numbers that worker processes draw begin anew with them, after a restart as in each epoch.
+        # Worker RNGs are reseeded with the workers, after a restart as in each epoch, so workers draw nothing.
         self.loader = StatefulDataLoader(
             Lines(draws=not workers),
             batch_size=size,
@@ -157,7 +157,7 @@ class Setup:
             num_workers=workers,
             multiprocessing_context="fork" if workers else None,
         )
-        # Replicas see other data and other dropout; stages of a pipeline see the same data.
+        # Replicas use different data and dropout; pipeline stages use the same data.
         torch.manual_seed(100 if kind == "pipeline" else 100 + rank)
         if kind == "pipeline":
             random.seed(0)
@@ -177,7 +177,7 @@ class Setup:
         return mine
 
     def batch(self) -> torch.Tensor:
-        """The next one, over epochs."""
+        """Return the next batch, starting a new epoch if needed."""
         while True:
             if self._batches is None:
                 self._batches = iter(self.loader)
@@ -187,7 +187,7 @@ class Setup:
                 self._batches = None
 
     def forward_backward(self, batch: torch.Tensor, at: Callable[[str], None]) -> float | None:
-        """Compute gradients; the loss, where this rank knows it."""
+        """Compute gradients. Return the loss, or a checksum of weights on stages that have no loss."""
         x, y = batch[:, :-1], batch[:, 1:].contiguous()
         if self.schedule is None:
             loss = loss_of(self.model(x), y)
@@ -216,8 +216,8 @@ def main() -> None:
     parser.add_argument("--no-baft", action="store_true")
     parser.add_argument("--kill", default="")
     parser.add_argument("--workers", type=int, default=0)
-    parser.add_argument("--slow", default="", help="SECONDS:BYTES of each stage's forward, and of its weight")
-    parser.add_argument("--pause", type=float, default=0.0, help="seconds that each step takes beside computing")
+    parser.add_argument("--slow", default="", help="SECONDS:BYTES: the forward time and weight size of each stage")
+    parser.add_argument("--pause", type=float, default=0.0, help="extra seconds per step")
     args = parser.parse_args()
     warnings.simplefilter("ignore")
     torch.set_num_threads(1)
@@ -248,7 +248,7 @@ def main() -> None:
                     audit=1,
                 )
             )
-        # Registered after attach, so they come after its fence.
+        # Registered after attach(), so this hook runs after the staging barrier.
         setup.optimizer.register_step_pre_hook(lambda *_: at("fence"))
         first = ckpt.resume() if ckpt else 0
         print(f"rank {rank} begins at step {first}", flush=True)
@@ -272,7 +272,7 @@ def main() -> None:
         if ckpt:
             print(f"rank {rank} torn {ckpt.counters.torn} sealed {ckpt.counters.sealed}", flush=True)
     if args.kind != "plain":
-        torch.distributed.barrier()  # the rank that holds the store must not be the first to go
+        torch.distributed.barrier()  # the rank that hosts the store must not exit first
         torch.distributed.destroy_process_group()
 
 

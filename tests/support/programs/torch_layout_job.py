@@ -1,11 +1,10 @@
-"""A job that is started in one layout after another, and compares what it restored with torch's own checkpoint.
+"""A job that resumes in changing layouts, and compares the restored state with torch.distributed.checkpoint (DCP).
 
-    python -m tests.support.programs.torch_layout_job --kind fsdp2 --steps 6 --out DIR [--loaded STEP] [--durable]
+    python -m tests.support.programs.torch_layout_job --kind fsdp2 --steps 6 --out DIR [--durable]
 
-The model is trained to `--steps`. Then the ranks write the same state by torch.distributed.checkpoint (DCP) into
-DIR/dcp-<steps>. A start that finds DIR/dcp-<first step> makes a twin of its model and optimizer, loads that into it by
-DCP, and compares every parameter and every tensor of the optimizer's state, bit for bit; then both train on, and their
-losses must be equal. What is found wrong ends the rank with a message.
+The job trains to `--steps` and then also saves its state with DCP in DIR/dcp-<steps>. A run that finds DIR/dcp-<first
+step> loads it into a twin of its model and optimizer, and compares all parameters and optimizer state bit for bit. Both
+then continue training, and their losses must be equal. A mismatch fails the rank.
 """
 
 from __future__ import annotations
@@ -39,19 +38,19 @@ OPTIONS = StateDictOptions(flatten_optimizer_state_dict=True)
 
 
 class Words(nn.Module):
-    """Words to vectors, or (given vectors) vectors to words."""
+    """An embedding for token inputs, or the output projection for floating-point inputs."""
 
     def __init__(self) -> None:
         super().__init__()
         self.weight = nn.Parameter(torch.randn(WORDS, DIM) * 0.3)
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
-        """(batch, length) to (batch, length, DIM), or that to (batch, length, WORDS)."""
+        """Map (batch, length) to (batch, length, DIM), or that to (batch, length, WORDS)."""
         return x @ self.weight.t() if x.is_floating_point() else nn.functional.embedding(x, self.weight)
 
 
 class Block(nn.Module):
-    """Mixes neighbours; odd sizes, so that shards are uneven."""
+    """Mixes neighboring positions. Its sizes are odd, so that shards are uneven."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -61,12 +60,12 @@ class Block(nn.Module):
         self.register_buffer("scale", torch.full((1,), 0.5))
 
     def forward(self, h: torch.Tensor) -> torch.Tensor:
-        """(batch, length, DIM) to the same."""
+        """Transform a (batch, length, DIM) tensor."""
         return h + self.scale * self.down(nn.functional.gelu(self.up(self.norm(h)))) + 0.1 * h.roll(1, dims=1)
 
 
 class Net(nn.Module):
-    """All layers, or those of a stage, under the numbers that they have in the whole."""
+    """All layers, or those of one stage, named by their global indices."""
 
     def __init__(self, layers: range | None = None, *, tied: bool = False) -> None:
         super().__init__()
@@ -79,14 +78,14 @@ class Net(nn.Module):
         self.layers = nn.ModuleDict({str(i): made[i] for i in which})
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
-        """Through all of them."""
+        """Apply the layers in order."""
         for layer in self.layers.values():
             x = layer(x)
         return x
 
 
 def loss_of(out: torch.Tensor, target: torch.Tensor) -> torch.Tensor:
-    """Cross entropy of (batch, length, WORDS) against (batch, length)."""
+    """Return the cross entropy of (batch, length, WORDS) logits and (batch, length) targets."""
     return nn.functional.cross_entropy(out.flatten(0, 1), target.flatten())
 
 
@@ -136,7 +135,7 @@ class Trained:
             self.schedule = ScheduleInterleaved1F1B(stages, n_microbatches=4, loss_fn=loss_of)  # type: ignore[arg-type]
 
     def update(self, step: int) -> str:
-        """One update on the data of `step`; the loss, where this rank knows it, as hexadecimal."""
+        """Run one update on the data of `step`. Return the loss in hexadecimal, or "none" if this rank lacks it."""
         generator = torch.Generator().manual_seed(step)
         batch = torch.randint(WORDS, (BATCH, LENGTH + 1), generator=generator)
         if self.kind in ("ddp", "fsdp2"):
@@ -160,7 +159,7 @@ class Trained:
         return float(torch.stack(losses).mean()).hex() if losses else "none"
 
     def state_dict(self) -> dict[str, Any]:
-        """Models and optimizers by names that hold in the whole job, as DCP wants them."""
+        """Return the model and optimizer state under global names, as DCP expects."""
         found: dict[str, Any] = {}
         for model, optimizer in zip(self.models, self.optimizers, strict=True):
             found.update({f"model.{k}": v for k, v in get_model_state_dict(model).items()})
@@ -169,7 +168,7 @@ class Trained:
         return found
 
     def load_dcp(self, path: Path) -> None:
-        """Take the state from a checkpoint that DCP wrote, in whatever layout."""
+        """Load a DCP checkpoint that was saved in any layout."""
         state = self.state_dict()
         dcp.load(state, checkpoint_id=path)
         for model, optimizer in zip(self.models, self.optimizers, strict=True):
@@ -179,7 +178,7 @@ class Trained:
             set_optimizer_state_dict(model, optimizer, {k: state[f"optim.{k}"] for k in names}, options=OPTIONS)
 
     def tensors(self) -> dict[str, torch.Tensor]:
-        """Parameters, buffers and the optimizers' state on this rank, by name."""
+        """Return this rank's parameters, buffers and optimizer state by name."""
         found: dict[str, torch.Tensor] = {}
         for i, (model, optimizer) in enumerate(zip(self.models, self.optimizers, strict=True)):
             found.update({f"{i}.{k}": v for k, v in model.state_dict().items()})
@@ -193,7 +192,7 @@ class Trained:
 
 
 def differences(mine: Trained, twin: Trained) -> list[str]:
-    """Names of tensors that are not of the same kind, or not equal in every bit."""
+    """Return the names of tensors that differ in type or in any bit."""
     found = []
     one, other = mine.tensors(), twin.tensors()
     for name in sorted({*one, *other}):
@@ -217,9 +216,9 @@ def main() -> None:
     parser.add_argument("--no-reshard", action="store_true")
     parser.add_argument("--tied", action="store_true")
     parser.add_argument("--extra-layer", action="store_true")
-    parser.add_argument("--vanish", type=int, default=-1, help="rank that dies when the others ask for its layout")
+    parser.add_argument("--vanish", type=int, default=-1, help="rank that exits during the cross-rank layout check")
     parser.add_argument("--loader", action="store_true")
-    parser.add_argument("--durable", action="store_true", help="finish the job: the next start has durable shards only")
+    parser.add_argument("--durable", action="store_true", help="finish the job, so that only durable shards remain")
     args = parser.parse_args()
     warnings.simplefilter("ignore")
     torch.set_num_threads(1)
@@ -233,7 +232,7 @@ def main() -> None:
 
 
 def run(args: argparse.Namespace, rank: int, world: int) -> None:
-    """One start of the job."""
+    """Run one attempt of the job."""
     job = Trained(args.kind, rank, world, tied=args.tied, extra_layer=args.extra_layer)
     schedule = torch.optim.lr_scheduler.ConstantLR(job.optimizers[0], factor=1.0)
     extra: dict[str, Any] = {"schedule": schedule, "rank": {"number": rank}}
@@ -276,7 +275,7 @@ def run(args: argparse.Namespace, rank: int, world: int) -> None:
             ckpt.finish()
     finally:
         ckpt.close()
-    torch.distributed.barrier()  # the rank that holds the store must not be the first to go
+    torch.distributed.barrier()  # the rank that hosts the store must not exit first
 
 
 if __name__ == "__main__":

@@ -1,9 +1,10 @@
-"""Ranks that spread tensors over meshes by every means torch has, and compare what baftd reads off them with torch's
-own collectives: `full_tensor` gathers a whole, `redistribute` cuts it anew.
+"""Shard tensors over meshes in every way that torch supports, and check the ranges that baftd derives.
+
+The references are torch's own collectives: `full_tensor` gathers a global tensor, and `redistribute` reshards it.
 
     python -m tests.support.programs.torch_mesh_job --kind all --out DIR
 
-Every comparison that fails ends the rank with an AssertionError. Rank 0 prints how many were made.
+A failed comparison ends the rank with an AssertionError. Each rank prints how many comparisons it made.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ from tests.support.fakes.torch_process_group import fill, holder, numbered, save
 
 
 class Net(nn.Module):
-    """Sizes that nothing divides."""
+    """A model whose sizes shard unevenly."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -46,7 +47,7 @@ class Net(nn.Module):
 
 
 def nets(world: int) -> Iterator[tuple[str, nn.Module]]:
-    """The model under every arrangement of fully_shard and tensor parallel."""
+    """Yield the model under every combination of fully_shard and tensor parallelism."""
     halves, quarters = world // 2, world // 4
 
     def tensor_parallel(mesh: DeviceMesh) -> Net:
@@ -64,7 +65,7 @@ def nets(world: int) -> Iterator[tuple[str, nn.Module]]:
 
 
 def check_nets(rank: int, world: int) -> int:
-    """Parameters and moments: what all ranks declare is the whole that `full_tensor` gathers."""
+    """Check that the registered shards of parameters and moments add up to the result of `full_tensor`."""
     done = 0
     for what, net in nets(world):
         optimizer = torch.optim.SGD(net.parameters(), lr=0.1, momentum=0.9)
@@ -90,7 +91,7 @@ def check_nets(rank: int, world: int) -> int:
 
 
 def check_redistribute(rank: int, world: int) -> int:
-    """From one spread to another: the ranges that are read are those that `redistribute` sends."""
+    """Check that resharding reads the same elements that `redistribute` delivers."""
     rng = random.Random(7)
     meshes = [init_device_mesh("cpu", sizes) for sizes in ((world,), (2, world // 2))]
     done = 0
@@ -125,14 +126,14 @@ def _placement(rng: random.Random, dims: int) -> Any:
 
 
 def gathered(mine: list[Any]) -> dict[int, list[Any]]:
-    """What every rank has."""
+    """Gather a list from every rank."""
     found: list[Any] = [None] * dist.get_world_size()
     dist.all_gather_object(found, mine)
     return dict(enumerate(found))
 
 
 def main() -> None:
-    """Compare."""
+    """Run the comparisons."""
     parser = argparse.ArgumentParser()
     parser.add_argument("--kind", required=True)
     parser.add_argument("--steps", default="0")

@@ -1,9 +1,11 @@
-"""Ranks that train stages under every schedule of torch.distributed.pipelining, observed, and compare what was seen
-with torch's own table of operations, with every `Work.wait` of the step, and gradients with the unpipelined model.
+"""Train under every torch.distributed.pipelining schedule with an observer, and check the trace.
+
+Operations are compared with torch's own table, waits with every `Work.wait` of the step, and gradients with those of
+the unpipelined model.
 
     python -m tests.support.programs.torch_observe_job --kind Schedule1F1B --out DIR
 
-Other kinds are the functions below named `check_...`. Every comparison that fails ends the rank with an AssertionError.
+The other kinds are the `check_...` functions below. A failed comparison ends the rank with an AssertionError.
 """
 
 from __future__ import annotations
@@ -43,7 +45,7 @@ CHUNKS = {
     "ScheduleZBVZeroBubble": 2,
     "ScheduleDualPipeV": 2,
 }
-"""The seven schedules, and the stages that each rank has in these tests."""
+"""The seven schedules, and the number of stages per rank in these tests."""
 V_SHAPED = ("ScheduleZBVZeroBubble", "ScheduleDualPipeV")
 WORDS = {"F": EventKind.FORWARD, "B": EventKind.BACKWARD, "I": EventKind.INPUT_GRAD, "W": EventKind.WEIGHT_GRAD,
          "REDUCE_GRAD": EventKind.REDUCE}  # fmt: skip
@@ -51,31 +53,31 @@ Works = list[tuple[int, int]]
 
 
 class Gate:
-    """In the place of the copy engine: remembers when windows were open."""
+    """A fake copy engine that records when windows were open."""
 
     def __init__(self) -> None:
         self.opened: list[tuple[int, int]] = []
         self._since = 0
 
     def open_window(self, budget: int = NO_LIMIT) -> None:
-        """A window opens."""
+        """Record that a window opens."""
         assert not self._since, "a window within a window"
         self._since = time.monotonic_ns()
 
     def close_window(self, outside: int = 0) -> None:
-        """It closes."""
+        """Record that the window closes."""
         assert self._since, "nothing to close"
         self.opened.append((self._since, time.monotonic_ns()))
         self._since = 0
 
     @property
     def closed(self) -> bool:
-        """No window is open."""
+        """Return True if no window is open."""
         return not self._since
 
 
 class Seen:
-    """What one observer says: real recorder, real windows, and the gate above."""
+    """The output of one observer, collected by a real recorder and window tracker with a fake copy engine."""
 
     def __init__(self) -> None:
         self.recorder = Recorder()
@@ -85,18 +87,18 @@ class Seen:
         self.begin()
 
     def begin(self) -> None:
-        """A period begins."""
+        """Start a new step."""
         self.recorder.take()
         self.gate = Gate()
         self.windows.begin((), NO_LIMIT, 0)
         self.windows.arm(self.gate, None)
 
     def observe(self, schedule: Any) -> PipelineObserver:
-        """An observer of it."""
+        """Attach an observer to the schedule."""
         return PipelineObserver(schedule, self.recorder, self.windows, say=self.said.append)
 
     def events(self) -> list[Event]:
-        """Those of the period so far; nothing was lost, and no window is open."""
+        """Return the step's events so far, checking that none was lost and that no window is open."""
         batch, lost = self.recorder.take()
         assert lost == 0
         assert self.gate.closed
@@ -104,13 +106,13 @@ class Seen:
 
 
 def layers(count: int) -> list[nn.Module]:
-    """The same on every rank."""
+    """Return layers that are identical on every rank."""
     torch.manual_seed(3)
     return [nn.Sequential(nn.Linear(DIM, DIM), nn.Tanh(), nn.Linear(DIM, DIM)) for _ in range(count)]
 
 
 def batch(step: int) -> tuple[torch.Tensor, torch.Tensor]:
-    """Input and target of a step, the same on every rank."""
+    """Return a step's input and target, which are identical on every rank."""
     generator = torch.Generator().manual_seed(step)
     return torch.randn(BATCH, DIM, generator=generator), torch.randn(BATCH, DIM, generator=generator)
 
@@ -119,7 +121,7 @@ loss_of = nn.functional.mse_loss
 
 
 class Job:
-    """The stages of this rank, and the whole model beside them."""
+    """This rank's stages, and the full model as a reference."""
 
     def __init__(
         self,
@@ -144,7 +146,7 @@ class Job:
         self.schedule = made(self.stages if chunks > 1 else self.stages[0], MICRO, loss_fn=loss_of)
 
     def step(self, number: int) -> list[torch.Tensor]:
-        """A training step; the losses, where this rank has them."""
+        """Run a training step. Return the losses if this rank has the last stage."""
         x, y = batch(number)
         for module in self.modules.values():
             module.zero_grad()
@@ -155,12 +157,12 @@ class Job:
         return losses
 
     def gradients(self) -> dict[str, torch.Tensor]:
-        """Of this rank's stages, copied."""
+        """Return copies of the gradients of this rank's stages."""
         return {f"{at}.{name}": p.grad.clone() for at, module in self.modules.items()
                 for name, p in module.named_parameters() if p.grad is not None}  # fmt: skip
 
     def check_gradients(self, number: int) -> None:
-        """Those of the unpipelined model."""
+        """Check that the gradients match those of the unpipelined model."""
         x, y = batch(number)
         whole = nn.Sequential(*self.whole)
         whole.zero_grad()
@@ -172,7 +174,7 @@ class Job:
             torch.testing.assert_close(found[name], gradient, rtol=1e-4, atol=1e-6, msg=name)
 
     def expected(self) -> list[tuple[EventKind, int, int]]:
-        """Torch's table of this rank, flattened."""
+        """Return this rank's row of torch's operation table, flattened."""
         table = getattr(self.schedule, "pipeline_order_with_comms", None) or self.schedule._get_pipeline_order()
         found = []
         for action in table[self.rank]:
@@ -181,14 +183,14 @@ class Job:
                 if kind is not None:
                     found.append((kind, each.stage_index, -1 if kind is EventKind.REDUCE else each.microbatch_index))
         if type(self.schedule).__name__ == "Schedule1F1B" and self.rank == self.world - 1:
-            # Torch's table counts the forwards of the last stage from 1; what it does, it counts from 0.
+            # Torch's table numbers the last stage's forwards from 1, but they run from 0.
             found = [(kind, at, micro - 1 if kind is EventKind.FORWARD else micro) for kind, at, micro in found]
         return found
 
 
 @contextmanager
 def waited() -> Iterator[Works]:
-    """Begin and end of every `Work.wait`, whoever calls it."""
+    """Record the start and end time of every `Work.wait` call."""
     spans: Works = []
     inner = dist.Work.wait
 
@@ -206,14 +208,14 @@ def waited() -> Iterator[Works]:
 
 
 def operations(events: list[Event]) -> list[tuple[EventKind, int, int]]:
-    """In the order in which they were carried out, one after the other."""
+    """Return the operations in execution order, checking that they do not overlap."""
     found = [event for event in events if event.kind in OPERATIONS]
     assert all(a.end <= b.begin for a, b in itertools.pairwise(found)), "operations overlap"
     return [(event.kind, event.stage, event.micro) for event in found]
 
 
 def untouched(job: Job, module: Any = schedules) -> bool:
-    """Nothing of an observer is left."""
+    """Return True if no observer patch remains."""
     names = {"step", "_maybe_compute_loss"} & vars(job.schedule).keys()
     for stage in job.stages:
         names |= {name for name in vars(stage) if name.endswith("_one_chunk") or name == "perform_reduce_grad"}
@@ -222,7 +224,7 @@ def untouched(job: Job, module: Any = schedules) -> bool:
 
 
 def check_schedule(name: str, rank: int, world: int) -> None:
-    """Operation for operation, wait for wait, gradient for gradient."""
+    """Check every operation, wait and gradient of one schedule."""
     job = Job(name, rank, world)
     bare = [(job.step(number), job.gradients()) for number in range(2)]
     seen = Seen()
@@ -261,7 +263,7 @@ def check_schedule(name: str, rank: int, world: int) -> None:
 
 
 def check_waits(events: list[Event], works: Works, gate: Gate) -> None:
-    """Every `Work.wait` lies in one wait and in one window; every wait is of something; nothing overlaps operations."""
+    """Check that each `Work.wait` is inside one wait and one window, and that no wait is spurious or overlaps work."""
     found = [event for event in events if event.kind in WAITS]
     computing = [event for event in events if event.kind in OPERATIONS]
     windows = [event for event in events if event.kind is EventKind.WINDOW]
@@ -283,16 +285,16 @@ def check_waits(events: list[Event], works: Works, gate: Gate) -> None:
 
 
 def compiled(stage: nn.Module) -> nn.Module:
-    """The same, compiled."""
+    """Return the compiled stage."""
     made = torch.compile(stage, backend="aot_eager")
     assert isinstance(made, nn.Module)
     return made
 
 
 def check_compiled(rank: int, world: int) -> None:
-    """Stages that torch.compile made."""
+    """Trace stages compiled with torch.compile."""
     job = Job("ScheduleInterleaved1F1B", rank, world, wrap=compiled)
-    job.step(0)  # makes connections, too
+    job.step(0)  # this also sets up the connections
     seen = Seen()
     observer = seen.observe(job.schedule)
     for number in range(2):
@@ -308,7 +310,7 @@ def check_compiled(rank: int, world: int) -> None:
 
 
 def check_hidden(rank: int, world: int) -> None:
-    """A torch whose private functions have other names: operations as ever, gaps between them are windows."""
+    """Fall back to gaps between operations if torch has renamed its private functions."""
     module = renamed()
     for name in CHUNKS:
         job = Job(name, rank, world, module=module)
@@ -322,7 +324,7 @@ def check_hidden(rank: int, world: int) -> None:
                 job.step(number)
             events = seen.events()
             assert operations(events) == job.expected()
-            if number:  # the first one also makes connections
+            if number:  # the first step also sets up the connections
                 for begin, end in works:
                     assert any(opened <= begin and end <= closed for opened, closed in seen.gate.opened)
             computing = [(event.begin, event.end) for event in events if event.kind in OPERATIONS]
@@ -335,7 +337,7 @@ def check_hidden(rank: int, world: int) -> None:
 
 
 def renamed() -> Any:
-    """torch.distributed.pipelining.schedules as another version might have it."""
+    """Return a copy of torch.distributed.pipelining.schedules with its private p2p functions renamed."""
     source = Path(str(schedules.__file__)).read_text()
     source = source.replace("_wait_batch_p2p", "_await_works").replace("_sorted_batch_p2p", "_sorted_works")
     source = source.replace("_batch_p2p", "_start_works")
@@ -350,7 +352,7 @@ def renamed() -> Any:
 
 
 class OwnWaits(ScheduleGPipe):
-    """A schedule that waits for its works itself."""
+    """A schedule that calls `Work.wait` itself."""
 
     def _step_microbatches(self, *args: Any, **kwargs: Any) -> None:
         kept = schedules._wait_batch_p2p
@@ -362,7 +364,7 @@ class OwnWaits(ScheduleGPipe):
 
 
 def check_own_waits(rank: int, world: int) -> None:
-    """A schedule that does not use the functions that are there: known after its first step."""
+    """Detect, after the first step, a schedule that bypasses the patched functions."""
     job = Job("ScheduleGPipe", rank, world, kind=OwnWaits)
     seen = Seen()
     observer = seen.observe(job.schedule)
@@ -380,13 +382,13 @@ def check_own_waits(rank: int, world: int) -> None:
         job.check_gradients(number)
     assert observer.plain
     assert len(seen.said) == 1
-    assert "does not wait by" in seen.said[0]
+    assert "does not call _wait_batch_p2p" in seen.said[0]
     observer.detach()
     assert untouched(job)
 
 
 def check_one_after_another(rank: int, world: int) -> None:
-    """Observers that come and go, in any order, several at once on one schedule."""
+    """Attach and detach several observers of one schedule in any order."""
     job = Job("Schedule1F1B", rank, world)
     job.step(0)
     first, second, third = Seen(), Seen(), Seen()
@@ -415,7 +417,7 @@ def check_one_after_another(rank: int, world: int) -> None:
 
 
 def check_two_schedules(rank: int, world: int) -> None:
-    """Two schedules in one process, in turn and in two threads at the same time: each sees its own."""
+    """Run two schedules in one process, in turn and then in two threads. Each observer sees only its own."""
     groups = [dist.new_group(list(range(world))) for _ in range(2)]
     names = ("Schedule1F1B", "ScheduleInterleavedZeroBubble")
     jobs = [Job(name, rank, world, group=group) for name, group in zip(names, groups, strict=True)]
@@ -435,7 +437,7 @@ def check_two_schedules(rank: int, world: int) -> None:
     def run(one: Seen, job: Job) -> None:
         try:
             for number in range(10):
-                one.begin()  # the thread that trains
+                one.begin()  # makes this the training thread
                 with torch.enable_grad():
                     job.step(number)
                 events = one.events()
@@ -461,7 +463,7 @@ def check_two_schedules(rank: int, world: int) -> None:
 
 
 def check_evaluation(rank: int, world: int) -> None:
-    """schedule.eval() between steps: marked, without backward passes; training afterwards as ever."""
+    """Mark schedule.eval() steps, which have no backward passes, and trace later training steps as usual."""
     for name in ("Schedule1F1B", "ScheduleInterleaved1F1B"):
         job = Job(name, rank, world)
         seen = Seen()
@@ -492,7 +494,7 @@ class Failure(Exception):
 
 
 def check_faults(rank: int, world: int) -> None:
-    """A stage raises on the first rank, so a receive fails on the second: no window is open, nothing stays patched."""
+    """Raise in a stage on rank 0, so that a receive fails on rank 1. No window or patch may remain."""
     job = Job("Schedule1F1B", rank, world)
     seen = Seen()
     observer = seen.observe(job.schedule)
@@ -520,13 +522,13 @@ def check_faults(rank: int, world: int) -> None:
     events = seen.events()
     assert events[-1].kind is EventKind.SCHEDULE
     forwards = [event for event in events if event.kind is EventKind.FORWARD]
-    assert len(forwards) <= 1, "the operation that failed is none"
+    assert len(forwards) <= 1, "the failed operation is not recorded"
     if rank == 1:
-        assert events[-2].kind in (EventKind.WAIT_RECV, EventKind.WAIT_MIXED), "the wait that failed was one"
+        assert events[-2].kind in (EventKind.WAIT_RECV, EventKind.WAIT_MIXED), "the failed wait is recorded"
     assert not observer.plain
     observer.detach()
     assert untouched(job)
-    os._exit(0)  # the connections are broken: nothing to say goodbye with
+    os._exit(0)  # the connections are broken, so skip the orderly shutdown
 
 
 CHECKS: dict[str, Callable[[int, int], None]] = {
@@ -541,7 +543,7 @@ CHECKS: dict[str, Callable[[int, int], None]] = {
 
 
 def main() -> None:
-    """Compare."""
+    """Run the check named on the command line."""
     parser = argparse.ArgumentParser()
     parser.add_argument("--kind", required=True)
     parser.add_argument("--steps", default="0")

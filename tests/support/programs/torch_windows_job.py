@@ -1,10 +1,10 @@
-"""Ranks whose waits are watched without a daemon: DDP, FSDP2, and receives outside of torch's pipelines.
+"""Trace the waits of DDP, FSDP2 and receives outside torch's pipeline schedules, without a daemon.
 
     python -m tests.support.programs.torch_windows_job --kind ddp --steps 3 --out DIR
 
-Rank 1 is late: it sleeps in every backward pass (DDP, FSDP2), or before it sends. Each rank writes to
-DIR/events-<rank>.json the losses, and for each step a list of [kind, for what (windows only), begin, end] in ms since
-the step began.
+Rank 1 lags: it sleeps in every backward pass (DDP, FSDP2), or before it sends. Each rank writes DIR/events-<rank>.json
+with the losses and, for each step, a list of [kind, wait kind (windows only), begin, end]. Times are in ms since the
+step began.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from baft_torch._waits import Waits
 from baftd.pipeline.events import EventKind, unpack_events
 
 LATE = 0.08
-"""Seconds that rank 1 is late."""
+"""Seconds by which rank 1 lags."""
 KINDS = ("ddp", "no_sync", "fsdp2", "receive")
 
 
@@ -36,13 +36,13 @@ class Late(torch.autograd.Function):
 
     @staticmethod
     def forward(ctx: Any, x: torch.Tensor, seconds: float) -> torch.Tensor:
-        """The same."""
+        """Return a copy of the input."""
         ctx.seconds = seconds
         return x.clone()
 
     @staticmethod
     def backward(ctx: Any, grad: torch.Tensor) -> tuple[torch.Tensor, None]:
-        """The same, later."""
+        """Sleep, and pass the gradient through."""
         time.sleep(ctx.seconds)
         return grad, None
 
@@ -56,7 +56,7 @@ class Net(nn.Module):
         self.seconds = seconds
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
-        """(batch, 64) to the same."""
+        """Transform a (batch, 64) tensor."""
         return self.second(Late.apply(self.first(x).relu(), self.seconds))
 
 
@@ -92,7 +92,7 @@ class Watch:
 
 
 def data_parallel(kind: str, rank: int, steps: int) -> tuple[Watch, list[str]]:
-    """Train, and clip gradients; the losses as hexadecimal floats."""
+    """Train with gradient clipping. Return the trace and the losses as hexadecimal floats."""
     torch.manual_seed(3)
     model: nn.Module = Net(LATE if rank == 1 else 0.0)
     if kind == "fsdp2":
@@ -125,7 +125,7 @@ def data_parallel(kind: str, rank: int, steps: int) -> tuple[Watch, list[str]]:
 
 
 def receives(rank: int, steps: int) -> tuple[Watch, list[str]]:
-    """Send and receive, as pipelines of other makers do."""
+    """Send and receive directly, as third-party pipeline implementations do."""
     watch, t = Watch([], []), torch.zeros(1024)
     for step in range(steps):
         if rank == 1:
