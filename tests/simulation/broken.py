@@ -309,10 +309,10 @@ class ManifestEarly(JobCoordinator):
 
     def report(self, report: Report, now: float) -> Any:
         done = super().report(report, now)
-        if self._pending is None or not self._pending.parts:
+        if self._durable.pending is None or not self._durable.pending.parts:
             return done
-        self._pending.complete = True
-        early = self.manifest_written(self._pending.checkpoint, now)
+        self._durable.pending.complete = True
+        early = self.manifest_written(self._durable.pending.checkpoint, now)
         return Ready((*done.records, *early.records), (*done.announce, *early.announce))
 
 

@@ -14,6 +14,7 @@ from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.ids import CheckpointId, Copied, Token
 from baftd.checkpoint.model.metadata import Inventory, JobView, Ready, Record, Report, Verdict
 from baftd.checkpoint.node.machine import NodeJob
+from baftd.checkpoint.node.replication import NodeReplication
 from baftd.checkpoint.node.slots import Line, Reason, Slot, SlotTable
 from baftd.checkpoint.redundancy.replica_buffers import PLACES
 
@@ -66,24 +67,28 @@ class KeepersUntold(NodeJob):
         return Ready()
 
 
+class _TrustsView(NodeReplication):
+    def merge_into(self, view: JobView) -> JobView:
+        return view
+
+
 class NobodyTeaches(NodeJob):
     """A coordinator that was wiped is not told which step has copies."""
 
+    replication_class = _TrustsView
+
     def inventory(self) -> Inventory:
         return replace(super().inventory(), copied=None)
-
-    def _with_copied(self, view: JobView) -> JobView:
-        return view
 
 
 class SomeCopies(JobCoordinator):
     """A step is safe when the copies of all ranks but one are."""
 
     def _take_copy(self, report: Report, records: list[Record], announce: list[Any], now: float) -> tuple[Verdict, str]:
-        if report.shard.checkpoint == self._copying and self._world > 1:
-            missing = set(range(self._world)) - set(self._copied) - {report.shard.rank}
+        if report.shard.checkpoint == self._peer.in_progress and self._world > 1:
+            missing = set(range(self._world)) - set(self._peer.reporters) - {report.shard.rank}
             if len(missing) == 1:
-                self._copied[missing.pop()] = (report.node, report.incarnation)
+                self._peer.reporters[missing.pop()] = (report.node, report.incarnation)
         return super()._take_copy(report, records, announce, now)
 
 
@@ -91,9 +96,9 @@ class CopiesOfTheGone(JobCoordinator):
     """The word of a node counts when its memory is gone."""
 
     def _withdraw(self, node: str, incarnation: str, reason: str) -> list[Any]:
-        copied = dict(self._copied)
+        copied = dict(self._peer.reporters)
         found = super()._withdraw(node, incarnation, reason)
-        self._copied = copied
+        self._peer.reporters = copied
         return found
 
 
@@ -101,8 +106,8 @@ class CopiesByStepNumber(JobCoordinator):
     """Copies of one step count for the one that is being copied."""
 
     def _take_copy(self, report: Report, records: list[Record], announce: list[Any], now: float) -> tuple[Verdict, str]:
-        if self._copying is not None:
-            report = replace(report, shard=replace(report.shard, step=self._copying.step))
+        if self._peer.in_progress is not None:
+            report = replace(report, shard=replace(report.shard, step=self._peer.in_progress.step))
         return super()._take_copy(report, records, announce, now)
 
 

@@ -119,7 +119,7 @@ class SimCoordinator:
             "job", self.journal, store=self.store, policy=cluster.policy, now=cluster.sched.now
         )
         if cluster.rules.history is not History:
-            self.core.history = cluster.rules.history.replay(self.journal)
+            self.core.history.__class__ = cluster.rules.history  # in place: the coordinator's components share it
         for name in cluster.nodes:
             cluster.sched.send(cluster.nodes[name].on_view, self.core.view)
 

@@ -1,205 +1,122 @@
-"""The upper half of a job's coordinator: what becomes durable, and how a job ends.
+"""The coordinator's durable tier: which committed step is persisted, and when its manifest is written.
 
-A durable write is decided on the newest step committed in memory, when every rank still holds it, and published in
-the same view that lets ranks free what is older: the step cannot slip away in between. One is under way at a time;
-it is never superseded, only given up where a part of it cannot be written.
+The coordinator selects the newest step committed in memory, while every rank still holds it. It publishes the choice in
+the same view that lets ranks free older steps, so the step cannot be freed in between. One write runs at a time. It is
+never superseded by a newer step, and is aborted only if one of its shards cannot be written.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Container, Iterator
+from dataclasses import dataclass, field
 
-from baftd.checkpoint.commit.events import (
-    Committed,
-    CoordinatorInstruction,
-    Finished,
-    GivenUp,
-    Part,
-    Publish,
-    Retain,
-    WriteManifest,
-    plan_digest,
-)
-from baftd.checkpoint.commit.memory import DurableWrite
-from baftd.checkpoint.commit.peer import CopyCommits
-from baftd.checkpoint.model.ids import CheckpointId, Token
-from baftd.checkpoint.model.metadata import (
-    Answer,
-    Ready,
-    Record,
-    Report,
-    RestoredRank,
-    Said,
-    Skipped,
-    Verdict,
-    checkpoint_record,
-)
-from baftd.errors import Fenced, UsageError
+from baftd.checkpoint.commit.events import Part, Policy, WriteManifest, plan_digest
+from baftd.checkpoint.model.history import History
+from baftd.checkpoint.model.ids import CheckpointId
+from baftd.checkpoint.model.metadata import Report
 
-__all__ = ["DurableCommits"]
+__all__ = ["DurableCommitTracker", "DurableWrite"]
 
 
-class DurableCommits(CopyCommits):
-    """Reports of all tiers, and decisions about the durable one."""
+@dataclass
+class DurableWrite:
+    """A checkpoint that is being persisted, with the shards reported so far by rank."""
 
-    def _begin(self, now: float) -> None:
-        super()._begin(now)
-        head = self.history.head
-        self._wanted: int | None = None
-        self._decided_step = head.parent.step if head and head.parent else 0
-        self._finishing: dict[int, int] = {}
-        self._gave_up = False
+    checkpoint: CheckpointId
+    parts: dict[int, Part] = field(default_factory=dict)
+    complete: bool = False
 
-    def hear(self, said: Said, now: float) -> Ready[CoordinatorInstruction]:
-        """A node says something of a rank. Answered with an `Answer`; whatever follows comes with it."""
-        if isinstance(said, Report):
-            return self.report(said, now)
-        return self.skip(said, now) if isinstance(said, Skipped) else self.restored(said, now)
 
-    def report(self, report: Report, now: float) -> Ready[CoordinatorInstruction]:
-        """A shard is verified at a tier. Answered with an `Answer`; whatever follows comes with it."""
-        shard = report.shard
-        refusal = self._admit(report, shard.token, shard.rank, shard.world)
-        if refusal is not None:
-            return self._answer(report, refusal[0], refusal[1])
-        records = list(self.history.see_step(shard.step))
-        announce: list[CoordinatorInstruction] = self._hear(shard.rank, report.passed, report.held, "it was not kept")
-        records += self._go_on(announce)
-        more = False
-        if report.tier == "memory":
-            verdict, detail = self._take_memory(report, records, announce)
-            more = self._choose_copy(now)
-            more = self._decide(now) or more
-        elif report.tier == "peer":
-            verdict, detail = self._take_copy(report, records, announce, now)
-        else:
-            verdict, detail = self._take_durable(report, announce)
-        settled = any(not isinstance(news, Publish) for news in announce)
-        end = self._conclude(now) if settled else Ready[CoordinatorInstruction]()
-        answer = self._answer(report, verdict, detail)
-        news = self._news(announce or more)
-        return Ready((*records, *end.records), (*announce, *answer.announce, *end.announce, *news))
+class DurableCommitTracker:
+    """Selects the step to persist and collects its reports. Owned by the coordinator, whose history it shares."""
 
-    def skip(self, skipped: Skipped, now: float) -> Ready[CoordinatorInstruction]:
-        """The rank has no snapshot of the step: it is dead for the whole job, at once."""
-        done = super().skip(skipped, now)
-        end = self._conclude(now)
-        return Ready((*done.records, *end.records), (*done.announce, *end.announce))
+    def __init__(self, history: History, policy: Policy, now: float) -> None:
+        self._history = history
+        self._policy = policy
+        self.latest: CheckpointId | None = None
+        """The newest durable checkpoint in the lineage."""
+        self.pending: DurableWrite | None = None
+        self.requested_step: int | None = None
+        """If set, persist the first committed step at or after this one, regardless of the schedule."""
+        self.selected_step = 0
+        """The step from which `Policy.durable_steps` is counted."""
+        self._selected_at = self._previously_selected_at = now
+        """When the last two writes were selected. The timer runs across attempts; otherwise a job that restarts more
+        often than the interval would never be persisted. The earlier time applies if a restart interrupts the write.
+        """
 
-    def restored(self, restored: RestoredRank, now: float) -> Ready[CoordinatorInstruction]:
-        """See `MemoryCommits.restored`. All ranks may have finished before what they began from was whole."""
-        done = super().restored(restored, now)
-        whole = any(isinstance(news, Committed) for news in done.announce)
-        end = self._conclude(now) if whole else Ready[CoordinatorInstruction]()
-        return Ready((*done.records, *end.records), (*done.announce, *end.announce))
+    def begin_epoch(self) -> None:
+        """Discard the write and the request of the previous epoch."""
+        head = self._history.head
+        if self.pending is not None:
+            self.pending, self._selected_at = None, self._previously_selected_at
+        self.requested_step = None
+        self.selected_step = head.parent.step if head and head.parent else 0
+        self.drop_abandoned()
 
-    def _answer(self, report: Report, verdict: Verdict, detail: str) -> Ready[CoordinatorInstruction]:
-        shard = report.shard
-        return Ready(
-            (),
-            (
-                Answer(
-                    report.node,
-                    report.incarnation,
-                    shard.rank,
-                    shard.token,
-                    shard.step,
-                    report.tier,
-                    verdict,
-                    self.view,
-                    detail,
-                ),
-            ),
-        )
+    def drop_abandoned(self) -> None:
+        """Forget `latest` if it is no longer in the lineage."""
+        if self.latest is not None and self._history.is_abandoned(self.latest):
+            self.latest = None
 
-    # ------------------------------------------------------------ durable tier
-
-    def _candidate(self) -> CheckpointId | None:
-        """The step that would be made durable now."""
-        committed = self._committed
-        if not self.policy.durable or self._pending is not None or committed is None or committed == self._durable:
+    def candidate(self, newest: CheckpointId | None, ranks_own_shards: Callable[[], bool]) -> CheckpointId | None:
+        """Return `newest` if it could be persisted now. The arguments are those of `PeerCommitTracker.due_in`."""
+        if not self._policy.durable or self.pending is not None or newest is None or newest == self.latest:
             return None
-        return committed if committed.epoch == self.history.epoch or self._answers_for_its_own() else None
+        return newest if newest.epoch == self._history.epoch or ranks_own_shards() else None
 
-    def _decide(self, now: float) -> bool:
-        """Whether the newest committed step is to become durable; if so it is published with the next view."""
-        committed = self._candidate()
-        if committed is None:
+    def request(self, step: int) -> None:
+        """Request a write of `step` or a later one, unless the pending write already satisfies that."""
+        if self.pending is None or self.pending.checkpoint.step < step:
+            self.requested_step = step if self.requested_step is None else max(step, self.requested_step)
+
+    def start_if_due(self, candidate: CheckpointId, now: float) -> bool:
+        """Start persisting `candidate` if it is requested or scheduled. Return True if a write was started."""
+        requested = self.requested_step is not None and candidate.step >= self.requested_step
+        if not (requested or self._is_scheduled(candidate.step, now)):
             return False
-        wanted = self._wanted is not None and committed.step >= self._wanted
-        if not (wanted or self._due(committed.step, now)):
-            return False
-        self._pending = DurableWrite(committed)
-        self._decided_step, self._decided_before, self._decided_at = committed.step, self._decided_at, now
-        if wanted:
-            self._wanted = None
-        self._changed()
+        self.pending = DurableWrite(candidate)
+        self.selected_step = candidate.step
+        self._previously_selected_at, self._selected_at = self._selected_at, now
+        if requested:
+            self.requested_step = None
         return True
 
-    def _due(self, step: int, now: float) -> bool:
-        steps, seconds = self.policy.durable_steps, self.policy.durable_seconds
-        if steps is not None and step // steps > self._decided_step // steps:
+    def _is_scheduled(self, step: int, now: float) -> bool:
+        steps, seconds = self._policy.durable_steps, self._policy.durable_seconds
+        if steps is not None and step // steps > self.selected_step // steps:
             return True
-        return seconds is not None and now - self._decided_at >= seconds
+        return seconds is not None and now - self._selected_at >= seconds
 
-    def tick(self, now: float) -> Ready[CoordinatorInstruction]:
-        """Decide what has become due by time; repeat what has not been answered."""
-        announce: list[CoordinatorInstruction] = []
-        decided, copied = self._decide(now), self._choose_copy(now)
-        if decided or copied:
-            announce.append(Publish(self.view))
-        if self._pending is not None and self._pending.complete:
-            announce += self._manifest(self._pending)
-        return Ready((), tuple(announce))
-
-    def next_tick(self, now: float) -> float | None:
-        """Seconds until `tick` may have something to do; None: not before the next report."""
-        waits = [wait for wait in (self._copy_due(now), self._next_durable(now)) if wait is not None]
-        return min(waits, default=None)
-
-    def _next_durable(self, now: float) -> float | None:
-        seconds = self.policy.durable_seconds
-        if not self.policy.durable or seconds is None or self._pending is not None:
+    def due_in(self, newest: CheckpointId | None, ranks_own_shards: Callable[[], bool], now: float) -> float | None:
+        """Return the seconds until a timed write may be due, or None if there is no timer to wait for."""
+        seconds = self._policy.durable_seconds
+        if not self._policy.durable or seconds is None or self.pending is not None:
             return None
-        left = self._decided_at + seconds - now
-        # Overdue, and nothing to write: a step that is committed meanwhile is seen soon enough.
-        return max(0.0, left) if left > 0 or self._candidate() is not None else seconds / 10
+        left = self._selected_at + seconds - now
+        # If a write is overdue but there is nothing to write, poll at a tenth of the interval.
+        return max(0.0, left) if left > 0 or self.candidate(newest, ranks_own_shards) is not None else seconds / 10
 
-    def want_durable(self, token: Token, step: int, now: float) -> Ready[CoordinatorInstruction]:
-        """Make the newest step committed in memory, at least `step`, durable as soon as possible.
-
-        Raises `Fenced` for an old token, `UsageError` when no durable tier is on.
-        """
-        if not self.policy.durable:
-            raise UsageError("no durable tier is on.", hint="Set durable_dir in baftd.toml.")
-        self._check(token)
-        head = self.history.head
-        if self._durable is not None and head is not None and self._durable >= head.at(step):
-            return Ready()
-        if self._pending is None or self._pending.checkpoint.step < step:
-            self._wanted = step if self._wanted is None else max(step, self._wanted)
-        return Ready((), (Publish(self.view),)) if self._decide(now) else Ready()
-
-    def _take_durable(self, report: Report, announce: list[CoordinatorInstruction]) -> tuple[Verdict, str]:
-        checkpoint = self._about(report)
-        if checkpoint == self._durable:
-            return Verdict.COMMITTED, ""
-        pending = self._pending
-        if pending is None or pending.checkpoint != checkpoint:
-            return Verdict.DEAD, "this step is not being made durable any more"
+    def add_report(self, report: Report, world: int) -> bool:
+        """Count a report for the pending write. Return True the first time that all `world` ranks have reported."""
+        pending = self.pending
+        assert pending is not None
         pending.parts[report.shard.rank] = Part(report.shard, report.node, report.incarnation, report.place)
-        if len(pending.parts) == self._world and not pending.complete:
-            pending.complete = True
-            announce += self._manifest(pending)
-        return Verdict.PENDING, ""
+        if len(pending.parts) != world or pending.complete:
+            return False
+        pending.complete = True
+        return True
 
-    def _manifest(self, pending: DurableWrite) -> Iterator[WriteManifest]:
-        """For the first node that has written a part and still takes part; none does: it waits for one."""
-        head, origin = self.history.head, self.history.find(pending.checkpoint.epoch)
+    def manifest_requests(self, live_nodes: Container[str]) -> Iterator[WriteManifest]:
+        """Yield a request for the first live node that wrote a shard, if all shards are written and there is one."""
+        pending = self.pending
+        if pending is None or not pending.complete:
+            return
+        head, origin = self._history.head, self._history.find(pending.checkpoint.epoch)
         assert head is not None
         assert origin is not None
         parts = tuple(pending.parts[rank] for rank in sorted(pending.parts))
-        node = next((part.node for part in parts if part.node in self._nodes), None)
+        node = next((part.node for part in parts if part.node in live_nodes), None)
         if node is not None:
             yield WriteManifest(
                 node=node,
@@ -209,78 +126,4 @@ class DurableCommits(CopyCommits):
                 updates=parts[0].shard.updates,
                 plan_digest=plan_digest([part.shard.tree_digest for part in parts]),
                 parts=parts,
-            )
-
-    def manifest_written(self, checkpoint: CheckpointId, now: float) -> Ready[CoordinatorInstruction]:
-        """The manifest is on disk: the checkpoint is durable. Saying it twice is harmless."""
-        pending = self._pending
-        if pending is None or pending.checkpoint != checkpoint or not pending.complete:
-            return Ready()
-        self._durable, self._pending = checkpoint, None
-        self._changed()
-        records: list[Record] = [{"k": "durable", "checkpoint": checkpoint_record(checkpoint)}]
-        announce: list[CoordinatorInstruction] = [Committed(checkpoint, "durable")]
-        self._decide(now)
-        more = self._conclude(now)
-        announce.append(Retain(self.durable_pins()))
-        return Ready((*records, *more.records), (*announce, *more.announce, Publish(self.view)))
-
-    def durable_failed(
-        self, token: Token, step: int, rank: int, reason: str, now: float
-    ) -> Ready[CoordinatorInstruction]:
-        """A part cannot be written: give the step up, everywhere. The next one that is due is taken."""
-        if token != self.history.token or self._pending is None or self._pending.checkpoint.step != step:
-            return Ready()
-        given_up = GivenUp(self._pending.checkpoint, rank, reason)
-        self._gave_up = bool(self._finishing) and self._pending.checkpoint == self._committed
-        self._pending = None
-        self._changed()
-        if not self._finishing:  # somebody may wait for a newer one, and commit nothing until it is durable
-            self._decide(now)
-        more = self._conclude(now)
-        return Ready(more.records, (given_up, *more.announce, Publish(self.view)))
-
-    def durable_pins(self) -> tuple[CheckpointId, ...]:
-        """Checkpoints that retention must not delete: the one the head began from, until it has its own."""
-        pins = {self.view.restored, self._durable, self._pending.checkpoint if self._pending else None}
-        return tuple(sorted(pin for pin in pins if pin is not None))
-
-    # ------------------------------------------------------------ the end of a job
-
-    def finish(self, token: Token, rank: int, step: int, now: float) -> Ready[CoordinatorInstruction]:
-        """The rank is done. When all are, the newest committed step becomes durable, then slots are free to go.
-
-        Steps that may still be committed are waited for. `Finished` follows, at once or later; saying it again is
-        answered again. Raises `Fenced` for an old token.
-        """
-        self._check(token)
-        self._finishing[rank] = step
-        return self._conclude(now)
-
-    def _conclude(self, now: float) -> Ready[CoordinatorInstruction]:
-        """End the job if all ranks have finished and nothing is under way any more."""
-        if not self._finishing or len(self._finishing) < self._world or self._pending is not None:
-            return Ready()
-        if any(state.dead is None for state in self._steps.values()):
-            return Ready()  # some rank holds a step that the others may yet complete
-        committed = self._committed
-        if committed is not None and committed == self._durable:
-            return self._finished()
-        if committed is None or committed.epoch != self.history.epoch or not self.policy.durable or self._gave_up:
-            return Ready((), (Finished(committed or self.view.restored, "memory"),))
-        self._wanted = committed.step
-        return Ready((), (Publish(self.view),)) if self._decide(now) else Ready()
-
-    def _finished(self) -> Ready[CoordinatorInstruction]:
-        if self._finished_epoch == self.history.epoch:
-            return Ready((), (Finished(self._durable, "durable"),))
-        self._finished_epoch = self.history.epoch
-        self._changed()
-        record: Record = {"k": "finished", "epoch": self._finished_epoch}
-        return Ready((record,), (Finished(self._durable, "durable"), Publish(self.view)))
-
-    def _check(self, token: Token) -> None:
-        if token != self.history.token:
-            raise Fenced(
-                f"epoch {token.epoch} of job {self.job} may write nothing: epoch {self.history.epoch} is open."
             )

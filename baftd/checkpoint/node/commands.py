@@ -5,11 +5,22 @@ The daemon persists the records of a `Ready` first, then carries these out in or
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TypeAlias
 
 from baftd.checkpoint.model.ids import CheckpointId, Copied, Token
-from baftd.checkpoint.model.metadata import Cadence, Inventory, Report, RestoredRank, ShardFacts, Skipped, Tier, Writer
+from baftd.checkpoint.model.metadata import (
+    Cadence,
+    Inventory,
+    Ready,
+    Record,
+    Report,
+    RestoredRank,
+    ShardFacts,
+    Skipped,
+    Tier,
+    Writer,
+)
 
 __all__ = [
     "CancelPersist",
@@ -19,6 +30,7 @@ __all__ = [
     "FreeSlot",
     "GrantSlot",
     "NodeInstruction",
+    "Out",
     "ReceiveSlot",
     "Refuse",
     "RefuseGrant",
@@ -288,3 +300,14 @@ NodeInstruction: TypeAlias = (
     | StartCopies
     | Superseded
 )
+
+
+@dataclass
+class Out:
+    """What an event leads to, in the making."""
+
+    records: list[Record] = field(default_factory=list)
+    announce: list[NodeInstruction] = field(default_factory=list)
+
+    def ready(self) -> Ready[NodeInstruction]:
+        return Ready(tuple(self.records), tuple(self.announce))
