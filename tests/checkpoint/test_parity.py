@@ -14,9 +14,8 @@ from baftd.checkpoint.model.ids import CheckpointId, Copied, Token
 from baftd.checkpoint.model.metadata import Held, Inventory, ShardFacts, Source, next_incarnation
 from baftd.checkpoint.recovery.parity_sources import Rebuilding, with_parity
 from baftd.checkpoint.recovery.planner import plan_restore, what_remains
-from baftd.checkpoint.redundancy.fault_tolerance import parity_groups
 from baftd.checkpoint.redundancy.parity import Chunked, Parity, Run, counting, cut
-from baftd.checkpoint.redundancy.placement import Seat, grouped
+from baftd.checkpoint.redundancy.placement import Seat, grouped, parity_groups
 from baftd.checkpoint.redundancy.replica_buffers import place_for
 from baftd.errors import FormatError, NothingRestorable, UsageError
 

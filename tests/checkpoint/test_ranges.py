@@ -5,26 +5,25 @@ from __future__ import annotations
 import itertools
 import math
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from baftd.checkpoint.sharding.overlap import Arrangement
+from baftd.checkpoint.sharding.overlap import Arrangement, tiling_problem
 from baftd.checkpoint.sharding.ranges import (
     Box,
+    Cell,
     contains,
     flat_boxes,
     intersection,
     outside,
-    refine,
     row_major_parts,
     said,
     said_all,
     subtract,
-    tiling_problem,
     volume,
     whole,
 )
@@ -55,6 +54,19 @@ def marked(shape: Sequence[int], box: Box) -> np.ndarray:
 
 def counted(shape: Sequence[int], boxes: Sequence[Box]) -> np.ndarray:
     return sum((marked(shape, box).astype(int) for box in boxes), np.zeros(shape, dtype=int))
+
+
+def refine(held: Mapping[int, Sequence[Box]]) -> tuple[Cell, ...]:
+    """Return the disjoint cells that cover the ranks' boxes, each with its holders, sorted by box."""
+    ranks_of: dict[Box, list[int]] = {}
+    for rank in sorted(held):
+        for box in held[rank]:
+            if volume(box):
+                ranks_of.setdefault(box, []).append(rank)
+    boxes = sorted(ranks_of)
+    if not boxes:
+        return ()
+    return Arrangement(boxes, len(boxes[0])).cells([tuple(ranks_of[box]) for box in boxes])
 
 
 @settings(max_examples=80, deadline=None)

@@ -9,7 +9,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from baftd.checkpoint.planning.assignment import everyone
-from baftd.checkpoint.redundancy.fault_tolerance import Survival, parity_groups, survivability
+from baftd.checkpoint.redundancy.fault_tolerance import Survival, survivability
+from baftd.checkpoint.redundancy.placement import parity_groups
 from baftd.checkpoint.redundancy.replica_plan import NodeRanges, Protection, Redundancy
 from baftd.checkpoint.sharding.layout import LayoutBuilder
 from baftd.errors import UsageError

@@ -12,33 +12,18 @@ So the smallest sets of lost nodes that break a step are known at once: nothing 
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass
-from itertools import combinations, pairwise
-from typing import TYPE_CHECKING, TypeAlias
+from itertools import combinations
+from typing import TypeAlias
 
 from baftd.checkpoint.model.metadata import Tier
+from baftd.checkpoint.redundancy.replica_plan import Protection
 from baftd.errors import UsageError
 
-if TYPE_CHECKING:
-    from baftd.checkpoint.redundancy.replica_plan import Protection
-
-__all__ = ["Nodes", "Survival", "parity_groups", "survivability"]
+__all__ = ["Nodes", "Survival", "survivability"]
 
 Nodes: TypeAlias = frozenset[str]
-
-
-def parity_groups(nodes: Sequence[str], group: int) -> tuple[tuple[str, ...], ...]:
-    """The nodes in groups of at most `group`, in order, whose sizes differ by at most one. A node alone would be
-    protected by nobody: three nodes in groups of two are one group.
-
-    Raises UsageError for groups of fewer than two nodes.
-    """
-    if group < 2:
-        raise UsageError(f"a parity group of {group} protects nothing; 2 nodes or more are needed.")
-    number = max(1, min(-(-len(nodes) // group), len(nodes) // 2))
-    cuts = [len(nodes) * at // number for at in range(number + 1)]
-    return tuple(tuple(nodes[start:stop]) for start, stop in pairwise(cuts))
 
 
 @dataclass(frozen=True)

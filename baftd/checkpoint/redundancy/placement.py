@@ -15,11 +15,11 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from itertools import zip_longest
+from itertools import pairwise, zip_longest
 
-from baftd.checkpoint.redundancy.fault_tolerance import parity_groups
+from baftd.errors import UsageError
 
-__all__ = ["Seat", "arrange", "grouped", "keepers", "placed"]
+__all__ = ["Seat", "arrange", "grouped", "keepers", "parity_groups", "placed"]
 
 
 @dataclass(frozen=True)
@@ -68,6 +68,19 @@ def keepers(own: Seat, others: Iterable[Seat], copies: int) -> tuple[str, ...]:
     ring.sort(key=lambda node: bool(own.domain) and seats[node].domain == own.domain)
     rest = sorted((seat for seat in seats.values() if seat.alike < most), key=lambda seat: (-seat.alike, seat.node))
     return (*ring, *(seat.node for seat in rest))
+
+
+def parity_groups(nodes: Sequence[str], group: int) -> tuple[tuple[str, ...], ...]:
+    """The nodes in groups of at most `group`, in order, whose sizes differ by at most one. A node alone would be
+    protected by nobody: three nodes in groups of two are one group.
+
+    Raises UsageError for groups of fewer than two nodes.
+    """
+    if group < 2:
+        raise UsageError(f"a parity group of {group} protects nothing; 2 nodes or more are needed.")
+    number = max(1, min(-(-len(nodes) // group), len(nodes) // 2))
+    cuts = [len(nodes) * at // number for at in range(number + 1)]
+    return tuple(tuple(nodes[start:stop]) for start, stop in pairwise(cuts))
 
 
 def grouped(seats: Iterable[Seat], size: int) -> tuple[tuple[str, ...], ...]:

@@ -5,18 +5,19 @@ Thousands of ranks make thousands of boxes, too many to look at pair by pair: th
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from functools import cached_property
+from itertools import pairwise
 from math import prod
 from typing import TypeAlias
 
 import numpy as np
 import numpy.typing as npt
 
-from baftd.checkpoint.sharding.ranges import Box, Cell, said_all, subtract, volume, whole
+from baftd.checkpoint.sharding.ranges import Box, Cell, outside, said, said_all, subtract, volume, whole
 from baftd.errors import LayoutError
 
-__all__ = ["MAX_OVERLAPS", "Arrangement"]
+__all__ = ["MAX_OVERLAPS", "Arrangement", "tiling_problem"]
 
 _Ints: TypeAlias = npt.NDArray[np.int64]
 
@@ -189,6 +190,27 @@ class Arrangement:
         for number in range(len(self.boxes)):
             grouped.setdefault(root(number), []).append(number)
         return list(grouped.values())
+
+
+def tiling_problem(boxes: Iterable[Box], shape: Sequence[int]) -> str:
+    """Why `boxes` do not cover a tensor of `shape` exactly once, in words; empty when they do.
+
+    Near-linear in the number of boxes for a grid, and for anything else that is a tiling or almost one.
+    """
+    listed = list(boxes)
+    for box in listed:
+        if outside(box, shape):
+            return f"the range {said(box)} is outside of shape {tuple(shape)}"
+    filled = sorted(box for box in listed if volume(box))
+    for left, right in pairwise(filled):
+        if left == right:
+            return f"the range {said(left)} is there twice"
+    arrangement = Arrangement(filled, len(shape))
+    pair = arrangement.overlap
+    if pair is not None:
+        return f"the ranges {said(filled[pair[0]])} and {said(filled[pair[1]])} overlap"
+    hole = arrangement.hole(shape)
+    return "" if hole is None else f"the range {said(hole)} is missing"
 
 
 def _cut(boxes: Sequence[Box], numbers: Sequence[int]) -> list[tuple[Box, tuple[int, ...]]]:

@@ -6,8 +6,8 @@ tensor. A box without elements is legal everywhere and counts as nothing.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from itertools import pairwise, product
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import product
 from math import prod
 from typing import NamedTuple, TypeAlias
 
@@ -18,13 +18,11 @@ __all__ = [
     "flat_boxes",
     "intersection",
     "outside",
-    "refine",
     "row_major",
     "row_major_parts",
     "said",
     "said_all",
     "subtract",
-    "tiling_problem",
     "volume",
     "whole",
 ]
@@ -157,42 +155,7 @@ def _flat(shape: tuple[int, ...], start: int, stop: int) -> Iterator[Box]:
 
 
 def tiling_problem(boxes: Iterable[Box], shape: Sequence[int]) -> str:
-    """Why `boxes` do not cover a tensor of `shape` exactly once, in words; empty when they do.
+    """Forward to `overlap.tiling_problem`, for callers that still import it from here."""
+    from baftd.checkpoint.sharding import overlap
 
-    Near-linear in the number of boxes for a grid, and for anything else that is a tiling or almost one.
-    """
-    listed = list(boxes)
-    for box in listed:
-        if outside(box, shape):
-            return f"the range {said(box)} is outside of shape {tuple(shape)}"
-    from baftd.checkpoint.sharding.overlap import Arrangement  # numpy: not for those who only have a few boxes
-
-    filled = sorted(box for box in listed if volume(box))
-    for left, right in pairwise(filled):
-        if left == right:
-            return f"the range {said(left)} is there twice"
-    arrangement = Arrangement(filled, len(shape))
-    pair = arrangement.overlap
-    if pair is not None:
-        return f"the ranges {said(filled[pair[0]])} and {said(filled[pair[1]])} overlap"
-    hole = arrangement.hole(shape)
-    return "" if hole is None else f"the range {said(hole)} is missing"
-
-
-def refine(held: Mapping[int, Sequence[Box]]) -> tuple[Cell, ...]:
-    """Disjoint cells that cover what the ranks hold, each with all ranks that hold it, sorted by box.
-
-    Each rank's own boxes must not overlap one another. Boxes that are equal, or meet no other, stay whole: only those
-    that overlap in part, or are nested, are cut. Raises LayoutError for more overlaps than any division has.
-    """
-    ranks_of: dict[Box, list[int]] = {}
-    for rank in sorted(held):
-        for box in held[rank]:
-            if volume(box):
-                ranks_of.setdefault(box, []).append(rank)
-    boxes = sorted(ranks_of)
-    if not boxes:
-        return ()
-    from baftd.checkpoint.sharding.overlap import Arrangement
-
-    return Arrangement(boxes, len(boxes[0])).cells([tuple(ranks_of[box]) for box in boxes])
+    return overlap.tiling_problem(boxes, shape)
