@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from baftd.checkpoint.planning.assignment import Assignment, Piece, Share, coverage_problem, divide, everyone, written
+from baftd.checkpoint.planning.assignment import Assignment, Piece, Share, divide, everyone, first_gap, written
 from baftd.checkpoint.sharding.layout import Holding, Layout, LayoutBuilder
 from baftd.checkpoint.sharding.ranges import Box, contains, tiling_problem, volume
 from baftd.errors import UsageError
@@ -147,6 +147,10 @@ def lowest_fill(layout: Layout, capacity: Mapping[int, int]) -> float:
 
 
 # ---------------------------------------------------------------- properties
+
+
+def coverage_problem(layout: Layout, assignment: Assignment) -> str:
+    return str(first_gap(layout, assignment) or "")
 
 
 @given(st.data())

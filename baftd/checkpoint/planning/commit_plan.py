@@ -14,19 +14,16 @@ generation. The old slots stay until the new generation has committed, so both m
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Collection, Mapping
+from collections.abc import Collection
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Literal
 
-from baftd.checkpoint.planning.assignment import Assignment, Mode, Share, divide, everyone, first_gap
+from baftd.checkpoint.planning.assignment import Assignment, Mode, Share, first_gap
 from baftd.checkpoint.sharding.layout import Layout
-from baftd.checkpoint.sharding.tensor_layout import TensorLayout
 from baftd.errors import LayoutError
 
 __all__ = ["CommitPlan", "PlanPart"]
-
-_SHOWN = 3
 
 
 @dataclass(frozen=True)
@@ -100,39 +97,3 @@ class CommitPlan:
         if part.kind == "small":
             return ()
         return self.assignment.of(part.shards[0]) if self.mode == "divided" else self.assignment.held_by(part.shards)
-
-    def next_generation(self, layout: Layout, capacity: Mapping[int, int] | None = None) -> CommitPlan:
-        """The plan for a changed tree or changed windows, under the next generation; this one where nothing changes.
-
-        Raises what `divide` raises, and LayoutError as `of` does.
-        """
-        made = divide(layout, capacity) if self.mode == "divided" else everyone(layout, capacity)
-        return self if made.digest == self.assignment.digest else CommitPlan.of(made, self.generation + 1)
-
-    def changes_from(self, older: CommitPlan) -> tuple[str, ...]:
-        """What is different from an older plan, a sentence for each kind of change; empty when nothing is."""
-        if older.digest == self.digest:
-            return ()
-        said = []
-        new, old = ({(one.name, one.owner): one for one in plan.layout.tensors} for plan in (self, older))
-        kept = sorted(new.keys() & old.keys(), key=str)
-        same_form = [key for key in kept if _form(new[key]) == _form(old[key])]
-        for what, keys in (
-            ("new", [key for key in new if key not in old]),
-            ("gone", [key for key in old if key not in new]),
-            ("of another type or shape", [key for key in kept if _form(new[key]) != _form(old[key])]),
-            ("held otherwise", [key for key in same_form if new[key].holding != old[key].holding]),
-        ):
-            if keys:
-                names = ", ".join(name for name, _ in keys[:_SHOWN])
-                more = f" and {len(keys) - _SHOWN} more" if len(keys) > _SHOWN else ""
-                said.append(f"{len(keys)} tensor{'s' * (len(keys) != 1)} {what}: {names}{more}.")
-        if self.layout.world != older.layout.world:
-            said.append(f"{older.layout.world} ranks became {self.layout.world}.")
-        if self.mode != older.mode:
-            said.append("Replicas are " + ("divided among" if self.mode == "divided" else "saved by all") + " holders.")
-        return tuple(said) or ("The same tensors are divided otherwise.",)
-
-
-def _form(tensor: TensorLayout) -> tuple[object, ...]:
-    return tensor.dtype, tensor.itemsize, tensor.shape, tensor.kind
