@@ -11,7 +11,6 @@ from baftd.checkpoint.redundancy.memory_estimate import (
     NodeMemory,
     memory_per_node,
     room_problem,
-    said_bytes,
     slot_bytes,
     slots_per_rank,
 )
@@ -22,6 +21,7 @@ from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.checkpoint.sharding.layout import Layout, LayoutBuilder
 from baftd.checkpoint.sharding.ranges import Box
 from baftd.daemon.runtime.context import Context
+from baftd.display import format_bytes
 from baftd.errors import UsageError
 from scripts.harness.daemon import RunDirs
 
@@ -166,28 +166,28 @@ def test_both_generations_must_fit_while_laid_out_anew() -> None:
 @pytest.mark.parametrize(
     ("nbytes", "needed", "there"),
     [
-        (0, "0 KiB", "0 KiB"),
-        (1, "1 KiB", "0 KiB"),
-        (1025, "2 KiB", "1 KiB"),
-        (MIB - 1, "1024 KiB", "1023 KiB"),
-        (MIB, "1.0 MiB", "1.0 MiB"),
-        (1 << 30, "1.0 GiB", "1.0 GiB"),
-        ((1 << 30) + 1, "1.1 GiB", "1.0 GiB"),
+        (0, "0 B", "0 B"),
+        (1, "1 B", "1 B"),
+        (1025, "1.01 KiB", "1.00 KiB"),
+        (MIB - 1, "1.00 MiB", "0.99 MiB"),
+        (MIB, "1.00 MiB", "1.00 MiB"),
+        (1 << 30, "1.00 GiB", "1.00 GiB"),
+        ((1 << 30) + 1, "1.01 GiB", "1.00 GiB"),
     ],
 )
 def test_sizes_are_rounded_to_the_safe_side(nbytes: int, needed: str, there: str) -> None:
-    assert (said_bytes(nbytes), said_bytes(nbytes, up=False)) == (needed, there)
+    assert (format_bytes(nbytes, rounding="up"), format_bytes(nbytes, rounding="down")) == (needed, there)
 
 
 def test_too_little_room_is_told_with_the_number() -> None:
     memory = {"a": NodeMemory(slots=3 * MIB, received=2 * MIB), "b": NodeMemory(slots=MIB)}
     assert room_problem(memory, 5 * MIB) == ""
     assert room_problem(memory, 5 * MIB - 1) == (
-        "node a needs own slots 3.0 MiB + copies of other nodes 2.0 MiB = 5.0 MiB of shared memory, and 4.9 MiB are "
+        "node a needs own slots 3.00 MiB + copies of other nodes 2.00 MiB = 5.00 MiB of shared memory, and 4.99 MiB are "
         "there"
     )
     assert room_problem(memory, 1000) == (
-        "node a needs own slots 3.0 MiB + copies of other nodes 2.0 MiB = 5.0 MiB of shared memory, and 0 KiB are "
+        "node a needs own slots 3.00 MiB + copies of other nodes 2.00 MiB = 5.00 MiB of shared memory, and 0.97 KiB are "
         "there (2 of 2 nodes do not have enough)"
     )
     assert room_problem({}, 0) == ""

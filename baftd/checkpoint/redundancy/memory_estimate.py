@@ -18,12 +18,12 @@ from baftd.checkpoint.planning.assignment import Assignment
 from baftd.checkpoint.redundancy.replica_buffers import PLACES
 from baftd.checkpoint.redundancy.replica_plan import Protection, Redundancy
 from baftd.checkpoint.serialization.shard import PAGE
+from baftd.display import format_bytes
 
 __all__ = [
     "NodeMemory",
     "memory_per_node",
     "room_problem",
-    "said_bytes",
     "slot_bytes",
     "slots_per_rank",
 ]
@@ -139,21 +139,12 @@ def room_problem(memory: Mapping[str, NodeMemory], limit: int) -> str:
     if need.total <= limit:
         return ""
     too_small = sum(one.total > limit for one in memory.values())
-    parts = " + ".join(f"{what} {said_bytes(nbytes)}" for what, nbytes in need.parts())
+    parts = " + ".join(f"{what} {format_bytes(nbytes, rounding='up')}" for what, nbytes in need.parts())
     others = f" ({too_small} of {len(memory)} nodes do not have enough)" if too_small > 1 else ""
-    total = f" = {said_bytes(need.total)}" if len(need.parts()) > 1 else ""
-    return f"node {node} needs {parts}{total} of shared memory, and {said_bytes(limit, up=False)} are there{others}"
+    total = f" = {format_bytes(need.total, rounding='up')}" if len(need.parts()) > 1 else ""
+    available = format_bytes(limit, rounding="down")
+    return f"node {node} needs {parts}{total} of shared memory, and {available} are there{others}"
 
 
 def _pages(nbytes: int) -> int:
     return -(-nbytes // PAGE) * PAGE
-
-
-def said_bytes(nbytes: int, *, up: bool = True) -> str:
-    """A size in words. What is needed is rounded up, what is there down (`up` False), so that nobody is told they are
-    equal when they are not."""
-    for unit, factor in (("GiB", 1 << 30), ("MiB", 1 << 20)):
-        if nbytes >= factor:
-            tenths = -(-nbytes * 10 // factor) if up else nbytes * 10 // factor
-            return f"{tenths / 10:.1f} {unit}"
-    return f"{-(-nbytes // 1024) if up else nbytes // 1024} KiB"
