@@ -302,10 +302,10 @@ def test_a_device_that_stands_still_is_given_up_in_time(
     assert not model.copier.flush(2.0)
     assert now[0] == pytest.approx(2.0, abs=0.01)
     model.copier.cancel()
-    assert "has not finished its copies" in model.copier.lost
+    assert "did not finish its copies" in model.copier.lost
     assert model.device.fake.fake_last_error() == 0
     held = model.device.fake.fake_held()
     model.copier.slots([])
     assert model.device.fake.fake_held() == held, "what the device may still write to stays locked"
-    with pytest.raises(Degraded, match="still writes to a slot"):
+    with pytest.raises(Degraded, match="may still be writing to a slot"):
         model.copier.start(model.jobs)

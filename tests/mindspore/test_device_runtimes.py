@@ -73,30 +73,31 @@ def test_saved_bytes_come_back_into_the_tensors(library: str, face: str) -> None
                 ctypes.memset(memory, 0, len(memory))
             assert model.state() == saved
             model.device.fail(4)
-            with pytest.raises(Degraded, match="refuses"):
+            with pytest.raises(Degraded, match="failed in"):
                 model.copier.load(ranges, 10.0)
 
 
 REFUSALS: dict[str, tuple[Callable[[str], object], str]] = {
     "no library": (
         lambda library: AscendRuntime(0, library="libnowhere.so"),
-        r"libnowhere\.so cannot be loaded, so nothing can be copied: .*No such file.*\. Run `source .*set_env\.sh`.*\.",
+        r"libnowhere\.so cannot be loaded, so device tensors cannot be copied: "
+        r".*No such file.*\. Run `source .*set_env\.sh`.*\.",
     ),
     "another library": (
         lambda library: CudaRuntime(0, libraries=["libnowhere.so", "libm.so.6"]),
-        r"libm\.so\.6 has no cudaGetDevice, .*, cudaGetErrorString, so nothing can be copied\. Put .*\.",
+        r"libm\.so\.6 has no cudaGetDevice, .*, cudaGetErrorString, so device tensors cannot be copied\. Add .*\.",
     ),
     "wrong handle on Ascend": (
         lambda library: AscendRuntime(0, library=library).destroy_event(0),
-        r"The Ascend device refuses aclrtDestroyEvent: code 107000: EE9999: inner error\. TraceBack \(most .*\)\.",
+        r"The Ascend device failed in aclrtDestroyEvent: code 107000: EE9999: inner error\. TraceBack \(most .*\)\.",
     ),
     "wrong handle on CUDA": (
         lambda library: CudaRuntime(0, libraries=[library]).destroy_event(0),
-        r"The GPU refuses cudaEventDestroy: code 1: something else\.",
+        r"The GPU failed in cudaEventDestroy: code 1: something else\.",
     ),
     "an old kernel": (
         lambda library: AscendRuntime(0, library=library, kernel="4.19.90").register_host(4096, 4096),
-        r"Linux 4\.19\.90 cannot lock the memory of a slot for an Ascend device\. A kernel newer than 5\.10 can\.",
+        r"Linux 4\.19\.90 cannot page-lock slot memory for an Ascend device\. Use a kernel newer than 5\.10\.",
     ),
 }
 

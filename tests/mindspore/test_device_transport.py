@@ -26,7 +26,7 @@ def test_on_cpu_the_session_copies_by_pointer() -> None:
 
 
 def test_an_unknown_target_is_named() -> None:
-    with pytest.raises(UsageError, match="'TPU' is none of CPU, GPU and Ascend"):
+    with pytest.raises(UsageError, match="expected CPU, GPU or Ascend, got 'TPU'"):
         transport_for("TPU", graph=True, environ={})
 
 
@@ -48,7 +48,7 @@ def test_on_a_device_a_graph_is_copied_at_the_end_of_the_step(
 def test_without_its_library_a_device_is_one_sentence(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Launched, "synchronise", lambda self: None)
     monkeypatch.setattr(_transport, "AscendRuntime", partial(AscendRuntime, library="libnowhere.so"))
-    with pytest.raises(Degraded, match=r"^libnowhere\.so cannot be loaded, so nothing can be copied: "):
+    with pytest.raises(Degraded, match=r"^libnowhere\.so cannot be loaded, so device tensors cannot be copied: "):
         transport_for("Ascend", graph=True, environ={})
 
 

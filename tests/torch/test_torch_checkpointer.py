@@ -186,7 +186,7 @@ def test_an_unfinished_accumulation_is_skipped_and_said_once(daemon: Daemon, cap
             loop.gradients()
             ckpt.step()
         assert ckpt.counters.sealed == 1
-        said = [r for r in caplog.records if "unfinished accumulation" in r.getMessage() and "torch" in r.name]
+        said = [r for r in caplog.records if "accumulation is in progress" in r.getMessage() and "torch" in r.name]
         assert len(said) == 1
         loop.optimizer.step()
         loop.optimizer.zero_grad()
@@ -483,7 +483,7 @@ def test_a_changed_model_is_refused_on_resume_with_all_names(daemon: Daemon) -> 
     other.optimizer = torch.optim.AdamW(other.model.parameters(), lr=1e-2)
     with attached(daemon, other) as ckpt, pytest.raises(ModelMismatch) as caught:
         ckpt.resume()
-    for name in ("model.3.weight was saved with shape [1, 16] and has [2, 16]", "model.3.bias"):
+    for name in ("model.3.weight was saved with shape [1, 16] but now has [2, 16]", "model.3.bias"):
         assert name in str(caught.value)
     assert resumed(daemon)[0] == 2  # nothing is lost
 

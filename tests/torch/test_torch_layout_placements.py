@@ -207,7 +207,7 @@ def test_partial_sums_and_unknown_placements_are_parts_of_nothing() -> None:
     assert "partial sum" in found
     assert "'tp'" in found
     assert not isinstance(said(Shard(0), Partial(), mesh=(2, 1)), str)  # a sum of one term is whole
-    assert "not known" in said(Shard(5), Replicate())
+    assert "not supported" in said(Shard(5), Replicate())
     outside = Sharded((4,), Mesh((2,), None), (Shard(0),))  # type: ignore[arg-type]
     assert runs_of(outside) == "this rank is not in its device mesh"
 

@@ -137,7 +137,7 @@ def test_state_of_another_shape_than_its_cut_parameter_cannot_be_taken_over() ->
     state = state_of(model, [optimizer], rank=1, world=2, parallel="tp=2")
     bound = state.small()["not_transferable"]
     assert set(bound) == {"optim.0.w.row_var", "optim.0.w.col_var"}
-    assert "how it is cut is not known" in bound["optim.0.w.row_var"]
+    assert "its sharding is unknown" in bound["optim.0.w.row_var"]
 
 
 def test_plain_parameters_without_attributes_are_no_replicas_under_tensor_parallel() -> None:
@@ -161,7 +161,7 @@ def test_model_chunks_of_a_rank_get_the_stages_of_the_interleaved_order() -> Non
     state = state_of(chunks, rank=1, world=2, parallel="pp=2,vpp=2")
     assert [entry.name for entry in entries_of(state)] == ["model.stage1.w", "model.stage3.w"]
     assert (state.stages, state.stage_count) == ((1, 3), 4)
-    with pytest.raises(UsageError, match=r"holds 2 stages.*1 modules were given"):
+    with pytest.raises(UsageError, match=r"assigns 2 pipeline stages.*got 1 modules"):
         state_of(chunks[0], rank=1, world=2, parallel="pp=2,vpp=2")
 
 
@@ -174,7 +174,7 @@ def test_degrees_that_disagree_with_ranks_or_schedule_are_refused() -> None:
         submod, stage_index, group_rank, group_size, num_stages = model, 1, 1, 2, 2
 
     schedule = type("Schedule", (), {"_stage": Stage()})()
-    with pytest.raises(UsageError, match=r"number 1 of them.*says pp 2 and number 0"):
+    with pytest.raises(UsageError, match=r"rank 1 of \d+ in the schedule's group.*implies rank 0 of pp 2"):
         state_of(model, rank=0, world=2, schedule=schedule, parallel="pp=2")
     assert state_of(model, rank=1, world=2, schedule=schedule, parallel="pp=2").stages == (1,)
 
@@ -270,12 +270,12 @@ def test_names_give_layers_of_stages_one_number_each() -> None:
 
 @pytest.mark.parametrize("bad", [lambda name: "layers.0", lambda name: 3, lambda name: "model."])
 def test_names_that_are_none_are_refused(bad: Any) -> None:
-    with pytest.raises(UsageError, match=r"names=\) made .* of 'model\.w'"):
+    with pytest.raises(UsageError, match=r"names=\) returned the invalid name .* for 'model\.w'"):
         state_of(holder(w=numbered(2)), names=bad)
 
 
 def test_names_that_two_tensors_share_are_refused() -> None:
-    with pytest.raises(UsageError, match=r"'model\.b'.*'model\.a'.*one name"):
+    with pytest.raises(UsageError, match=r"'model\.b'.*'model\.a' on this rank to the name"):
         state_of(holder(a=numbered(2), b=numbered(2)), names=lambda name: "model.x")
 
 
@@ -324,14 +324,14 @@ def test_a_declaration_by_hand_goes_before_all_others() -> None:
 @pytest.mark.parametrize(
     ("said", "why"),
     [
-        (((8, 3), [(7, 9), (0, 3)]), "outside of the shape"),
-        (((8, 3), [(0, 3), (0, 3)]), r"not what a tensor of shape \[2, 3\] holds"),
-        (((8, 3), [[(0, 1), (0, 3)], [(1, 2), (0, 2)]]), "not what a tensor"),
-        (((2, 12), [[(0, 2), (0, 1)], [(0, 2), (2, 4)]]), "not what a tensor"),
+        (((8, 3), [(7, 9), (0, 3)]), "outside the global shape"),
+        (((8, 3), [(0, 3), (0, 3)]), r"do not match the local shape \[2, 3\]"),
+        (((8, 3), [[(0, 1), (0, 3)], [(1, 2), (0, 2)]]), "do not match the local shape"),
+        (((2, 12), [[(0, 2), (0, 1)], [(0, 2), (2, 4)]]), "do not match the local shape"),
         (((8, 3), [(0, 7)]), "flattened"),
-        ("everywhere", "not understood"),
-        ((8, 3), "not understood"),
-        (((8, 3), [(0, 1, 2)]), "not understood"),
+        ("everywhere", r"invalid attach\(layout=\) value"),
+        ((8, 3), r"invalid attach\(layout=\) value"),
+        (((8, 3), [(0, 1, 2)]), r"invalid attach\(layout=\) value"),
     ],
 )
 def test_a_declaration_that_does_not_fit_names_tensor_rank_and_range(said: Any, why: str) -> None:
@@ -344,9 +344,9 @@ def test_patterns_that_match_nothing_and_sources_that_are_none_are_refused() -> 
     model = holder(w=numbered(2))
     with pytest.raises(UsageError, match=r"'model\.v'.*matches no tensor"):
         state_of(model, layout={"model.v": "own"})
-    with pytest.raises(UsageError, match="neither a dict nor a function"):
+    with pytest.raises(UsageError, match="expected a dict or a function"):
         state_of(model, layout=["model.w"])
-    with pytest.raises(UsageError, match="not a function"):
+    with pytest.raises(UsageError, match="expected a function from name to name"):
         state_of(model, names={"a": "b"})  # type: ignore[arg-type]
 
 

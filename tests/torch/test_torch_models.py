@@ -54,7 +54,7 @@ def test_several_models_and_optimizers_have_names_of_their_own() -> None:
 
 def test_what_is_no_model_or_given_twice_is_refused() -> None:
     linear = nn.Linear(2, 2)
-    with pytest.raises(UsageError, match="given to attach\\(\\) twice"):
+    with pytest.raises(UsageError, match="passed to attach\\(\\) twice"):
         ModelTree([linear, linear])
     with pytest.raises(UsageError, match="Tensor"):
         ModelTree([torch.ones(2)])  # type: ignore[list-item]

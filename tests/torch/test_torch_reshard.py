@@ -263,7 +263,7 @@ def test_another_optimizer_other_options_and_other_shapes_are_all_named_at_once(
         job.state = TrainingState(ModelTree(job.model), [job.optimizer])
         text = refused(shards, job)
     assert re.search(r"'model\.one\.weight'.* saved as F32 \[7, 5\] and is wanted as F32 \[9, 5\]", text)
-    assert "two.weight was held by AdamW and is held by SGD" in text
+    assert "two.weight was saved with AdamW but is now optimized by SGD" in text
 
 
 def test_a_rank_without_a_step_count_of_its_own_takes_the_one_that_all_agree_on() -> None:
@@ -283,4 +283,4 @@ def test_an_optimizer_that_is_saved_as_one_piece_cannot_be_cut() -> None:
         shards = MemoryShards({0: snapshot(TrainingState(ModelTree(model), [optimizer]), extra={}, rng={})})
     with as_rank(1, 2):
         text = refused(shards, Job("fsdp2", 7, moments=False), 1)
-    assert "optimizer 0 of rank 0 (LBFGS) was saved as one piece, which cannot be cut" in text
+    assert "optimizer 0 of rank 0 (LBFGS) was saved as opaque state, which cannot be resharded" in text

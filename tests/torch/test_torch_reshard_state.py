@@ -197,7 +197,7 @@ def test_layers_counted_anew_in_each_stage_are_told_apart_by_the_stage_or_by_nam
     text = refused(images(), state_of(whole, trained([whole], steps=0)))
     assert "'model.0.weight'" in text
     assert "ranks 0, 1 could all be meant, and they differ" in text
-    assert "'model.1.running_mean', a buffer, differs among ranks 0, 1" in text
+    assert "buffer 'model.1.running_mean' differs between ranks 0, 1" in text
     assert "attach(names=...)" in text
 
     def names(name: str) -> str:
@@ -238,8 +238,8 @@ def test_tied_tensors_of_two_stages_become_one_if_they_are_equal_and_come_apart_
     assert torch.equal(tied.head.weight, expected.emb.weight)  # type: ignore[union-attr]
     assert tied.head.weight is tied.emb.weight
     text = refused(stages(second=2), state_of(tied, trained([tied], steps=0)))
-    assert "model.emb.weight and model.head.weight are one tensor here, and differ where they were saved" in text
-    assert "emb.weight and head.weight are one parameter here, and their exp_avg differ" in text
+    assert "model.emb.weight and model.head.weight are tied in this model, but differ in the checkpoint" in text
+    assert "emb.weight and head.weight are tied in this model, but their saved exp_avg differs" in text
     # The other way round: the second stage finds it under the name that it has there.
     images = [take(state_of(tied, optimizers))]
     for rank, which in enumerate(["emb", "head"]):
@@ -262,7 +262,7 @@ def test_what_no_rank_of_the_new_layout_takes_is_named() -> None:
     images = pipeline([[[0]], [[1]]])
     live = [stage(1, salt=2)]
     text = refused(images, state_of(live, trained(live, steps=0)), agreement=Agreement())
-    assert "model.0.weight was saved by rank 0 and no rank of this layout has it" in text
+    assert "model.0.weight was saved by rank 0 but no rank of this layout has it" in text
     assert "optim.0.bias.exp_avg was saved by rank 0" in text
     assert "model.1" not in text
     with as_rank(0, 2):  # the other rank is asked, and (being nobody) has nothing either
@@ -400,7 +400,7 @@ def test_state_of_every_kind_is_cut_with_its_parameter() -> None:
     with as_rank(0, 3):
         live, other = job(3, 2)
         text = refused(images, state_of(live, [other], world=3))
-    assert "weight has another 'calls' on each of ranks 0, 1, 2, 3" in text
+    assert "state 'calls' of weight differs between ranks 0, 1, 2, 3" in text
 
 
 def test_a_dtensor_of_another_shape_than_its_parameter_is_cut_where_the_parameter_is() -> None:
@@ -504,7 +504,10 @@ def test_buffers_that_differ_come_from_the_first_replica_where_ddp_would_take_th
     assert live.bn.running_mean.tolist() == [0.5, 0.5]  # type: ignore[union-attr]
     assert live.count == 4
     assert len(plan.said) == 1
-    assert "buffers differ between replicas (model.bn.running_mean): those of the first one (rank 0)" in plan.said[0]
+    assert (
+        "buffers differ between replicas (model.bn.running_mean): using the values of the first replica (rank 0)"
+        in plan.said[0]
+    )
     assert plan.common.not_carried == ()
     assert plan.common.rng == {"torch": b"same"}
 
@@ -517,7 +520,7 @@ def test_buffers_of_equal_bytes_carry_over_and_others_that_nobody_speaks_for_are
     assert plan.common.not_carried == ("modules.model",)
     assert live.count == 0
     text = refused(replicas([0.5, 0.75], [4, 4], ddp=False), state_of(live, []))
-    assert "'model.bn.running_mean', a buffer, differs among ranks 0, 1" in text
+    assert "buffer 'model.bn.running_mean' differs between ranks 0, 1" in text
 
 
 def test_a_partial_sum_is_part_of_nothing_though_all_ranks_have_the_same_bytes() -> None:
@@ -534,16 +537,16 @@ def test_a_partial_sum_is_part_of_nothing_though_all_ranks_have_the_same_bytes()
     live = nn.Module()
     live.register_buffer("total", torch.zeros(3))
     text = refused(images, state_of(live, []))
-    assert "tensor 'model.total' of rank 0 cannot be taken over: it is a partial sum" in text
+    assert "tensor 'model.total' of rank 0 cannot be resharded: it is a partial sum" in text
 
 
 def test_extra_and_loader_must_be_attached_as_they_were() -> None:
     live = Seen()
     images = [take(state_of(Seen(), []), extra={"a": {"n": 1}}, loader={"position": None}) for _ in range(2)]
     text = refused(images, state_of(live, []), extra={"b"})
-    assert "extra a was saved and is not attached" in text
-    assert "extra b is attached and was not saved" in text
-    assert "it was saved with a data loader attached" in text
+    assert "extra a was saved but is not attached" in text
+    assert "extra b is attached but was not saved" in text
+    assert "the checkpoint was saved with a data loader attached" in text
     plan = load(images, state_of(live, []), extra={"a"}, loader=True)
     assert plan.common.not_carried == ()  # both images say that one rank sees the data, and so does this start
     assert plan.common.loader == {"position": None}

@@ -95,7 +95,7 @@ def test_parts_that_differ_on_a_part_of_the_ranks_are_refused(name: str) -> None
         live = nn.Module()
         live.weight = nn.Parameter(torch.zeros(5, 3))
         optimizer = torch.optim.SGD(live.parameters(), lr=0.1, momentum=0.9)
-        with pytest.raises(ModelMismatch, match=rf"tensor '{name}' of rank 0 cannot be taken over: its device mesh"):
+        with pytest.raises(ModelMismatch, match=rf"tensor '{name}' of rank 0 cannot be resharded: its device mesh"):
             load(images, state_of(live, [optimizer], rank=0, world=1))
         assert not live.weight.any()
 
@@ -113,7 +113,9 @@ def test_another_order_of_the_axes_is_not_the_same_layout(then: dict[str, Any], 
             expected = dict(take(on_one_axis(rank, (2, 2), axis=1, whole=even)[2]).data)
             live, _, state = on_one_axis(rank, (2, 2), axis=1, whole=even * 0, **now)
             if not fits:
-                with pytest.raises(ModelMismatch, match=r"model\.weight was saved as the part .* of \[4, 3\] and is"):
+                with pytest.raises(
+                    ModelMismatch, match=r"model\.weight was saved with ranges .* of \[4, 3\] but now has"
+                ):
                     load_as_it_is(images[rank], state, images[rank].small)
                 assert not live.weight.to_local().any()
             load(images, state, rank=rank)
@@ -132,15 +134,15 @@ def with_statistics(rank: int, world: int, value: float, **told: Any) -> tuple[n
 def test_buffers_of_each_rank_are_refused_until_it_is_said_that_one_is_meant() -> None:
     images = {rank: take(with_statistics(rank, 2, 1.0 + rank)[1]) for rank in range(2)}
     live, state = with_statistics(0, 1, 9.0)
-    with pytest.raises(ModelMismatch, match=r"'model\.running_mean', a buffer, differs among ranks 0, 1") as caught:
+    with pytest.raises(ModelMismatch, match=r"buffer 'model\.running_mean' differs between ranks 0, 1") as caught:
         load(images, state)
-    assert "attach(layout={'model.running_mean': 'replicated'}) takes those of rank 0" in caught.value.hint
+    assert "attach(layout={'model.running_mean': 'replicated'}) loads the values of rank 0" in caught.value.hint
     assert live.running_mean.tolist() == [9.0] * 3
     live, state = with_statistics(0, 1, 9.0, layout={"model.running_*": "replicated"})
     plan = load(images, state)
     assert live.running_mean.tolist() == [1.0] * 3
     assert plan.said == [
-        "buffers differ between replicas (model.running_mean): those of the first one (rank 0) are taken, since "
+        "buffers differ between replicas (model.running_mean): using the values of the first replica (rank 0), because "
         "attach(layout=) calls them replicated"
     ]
 
@@ -156,7 +158,7 @@ def test_buffers_of_two_groups_of_replicas_are_not_one() -> None:
             norm.running_mean.fill_(1.0 + rank // 2)  # type: ignore[union-attr]
             images[rank] = take(state_of(wrapped, rank=rank, world=4))
     live, state = with_statistics(0, 1, 9.0)
-    with pytest.raises(ModelMismatch, match=r"'model\.running_mean', a buffer, differs among ranks 0, 1, 2, 3"):
+    with pytest.raises(ModelMismatch, match=r"buffer 'model\.running_mean' differs between ranks 0, 1, 2, 3"):
         load(images, state)
     assert live.running_mean.tolist() == [9.0] * 3
 
@@ -177,6 +179,6 @@ class AnotherFails(Agreement):
 def test_a_rank_loads_nothing_when_another_one_cannot_be_given_what_it_needs() -> None:
     images = {rank: take(with_statistics(rank, 2, 1.0)[1]) for rank in range(2)}
     live, state = with_statistics(0, 1, 9.0)
-    with pytest.raises(ModelMismatch, match="another rank of this start cannot be given what it needs"):
+    with pytest.raises(ModelMismatch, match="resharding failed on another rank"):
         load(images, state, agreement=AnotherFails())
     assert live.running_mean.tolist() == [9.0] * 3

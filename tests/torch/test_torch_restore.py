@@ -202,10 +202,10 @@ def test_every_difference_of_a_changed_model_is_named() -> None:
     for sentence in (
         "model.a.bias was saved but is not in the model",
         "model.added.weight is in the model but was not saved",
-        "model.bn.weight was saved with shape [16] and has [17]",
-        "model.emb.weight was saved as F32 and is F64",
-        "optimizer 0 had the parameter a.bias, which it has no more",
-        "optimizer 0 has the parameter added.weight, which it had not",
+        "model.bn.weight was saved with shape [16] but now has [17]",
+        "model.emb.weight was saved as F32 but is now F64",
+        "optimizer 0 no longer has the saved parameter a.bias",
+        "optimizer 0 has the parameter added.weight, which was not saved with it",
     ):
         assert sentence in str(caught.value)
     assert all(torch.equal(p, q) for p, q in zip(before, model.parameters(), strict=True))
@@ -216,10 +216,10 @@ def test_another_optimizer_or_number_of_optimizers_is_named() -> None:
     trainer.step(0)
     image = take(trainer)
     again = Trainer.make(variants()[0])
-    with pytest.raises(ModelMismatch, match="optimizer 0 was Adadelta and is SGD"):
+    with pytest.raises(ModelMismatch, match="optimizer 0 was Adadelta but is now SGD"):
         load(image, state_of(again.model, torch.optim.SGD(again.model.parameters(), lr=1.0)), image.small)
     two = state_of(again.model, [again.optimizer, torch.optim.SGD([nn.Parameter(torch.ones(1))])])
-    with pytest.raises(ModelMismatch, match="1 optimizers were saved and 2 are attached"):
+    with pytest.raises(ModelMismatch, match="1 optimizers were saved but 2 are attached"):
         load(image, two, image.small)
 
 
@@ -233,7 +233,9 @@ def test_a_parameter_that_is_in_another_group_is_named() -> None:
     model = nn.Linear(3, 3)
     image = snapshot(state_of(model, groups(model, "weight", "bias")))
     other = groups(model, "bias", "weight")
-    with pytest.raises(ModelMismatch, match="optimizer 0 has the parameter bias in group 0, and had it in group 1; "):
+    with pytest.raises(
+        ModelMismatch, match="optimizer 0 has the parameter bias in group 0, but it was saved in group 1; "
+    ):
         load(image, state_of(model, other), image.small)
     assert [group["weight_decay"] for group in other.param_groups] == [0.0, 0.5]
 

@@ -226,9 +226,11 @@ def test_taking_the_state_draws_nothing() -> None:
 
 def test_a_generator_that_is_missing_is_named_and_bad_state_is_an_error() -> None:
     saved = _rng.capture({"loader": torch.Generator()})
-    assert _rng.restore(saved, {}) == ["a generator 'loader' was saved, but this run has none of that name"]
+    assert _rng.restore(saved, {}) == [
+        "the checkpoint has the state of generator 'loader', but this run has no generator of that name"
+    ]
     saved["cuda"] = [b"\0" * 16]
     if not torch.cuda.is_available():
         assert any("CUDA device 0" in line for line in _rng.restore(saved, {}))
-    with pytest.raises(FormatError, match="random number"):
+    with pytest.raises(FormatError, match="saved RNG state"):
         _rng.restore({**saved, "torch": b"short"}, {})

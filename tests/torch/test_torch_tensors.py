@@ -128,7 +128,7 @@ def test_elements_come_back_into_another_order(pair: tuple[str, str]) -> None:
 REFUSED: dict[str, tuple[Callable[[], torch.Tensor], str]] = {
     "sparse": (lambda: torch.eye(3).to_sparse(), "sparse_coo"),
     "csr": (lambda: torch.eye(3).to_sparse_csr(), "sparse_csr"),
-    "quantised": (lambda: torch.quantize_per_tensor(torch.randn(8), 0.1, 3, torch.qint8), "quantised"),
+    "quantized": (lambda: torch.quantize_per_tensor(torch.randn(8), 0.1, 3, torch.qint8), "quantized"),
     "meta": (lambda: torch.empty(3, device="meta"), "meta"),
     "nested": (lambda: torch.nested.nested_tensor([torch.randn(2), torch.randn(3)], layout=torch.jagged), "jagged"),
     "overlapping": (lambda: torch.randn(8).as_strided((3, 4), (1, 1)), "overlap"),
