@@ -122,7 +122,7 @@ class AscendRuntime(Library):
         """See `DeviceRuntime`."""
         self.call("aclrtDestroyStream", stream)
 
-    def synchronise(self, stream: int, seconds: float) -> bool:
+    def synchronize(self, stream: int, seconds: float) -> bool:
         """See `DeviceRuntime`."""
         milliseconds = max(1, min(int(seconds * 1e3), 0x7FFFFFFF))
         code = self.code("aclrtSynchronizeStreamWithTimeout", stream, milliseconds)

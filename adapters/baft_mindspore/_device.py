@@ -181,7 +181,7 @@ class StreamCopier:
             self._read_gaps()
             compute_stream = self._computing.stream()
             if not compute_stream:
-                self._computing.synchronise()
+                self._computing.synchronize()
             if not self._stream:
                 self._stream = self._runtime.create_stream()
             stable = [job for job in jobs if job[0].entry.kind == "stable"]
@@ -323,7 +323,7 @@ class StreamCopier:
                 return self._await([event], self._clock() + PATIENCE)
             except Degraded as error:
                 self._say("event_failed", error, "synchronizing the whole stream instead")
-        return self._runtime.synchronise(stream, PATIENCE)
+        return self._runtime.synchronize(stream, PATIENCE)
 
     # ------------------------------------------------------------ restore
 
@@ -337,14 +337,14 @@ class StreamCopier:
         Raises:
             Degraded: A device call failed or timed out. The tensors may then be partly loaded.
         """
-        self._computing.synchronise()  # no kernel may use the tensors during the load
+        self._computing.synchronize()  # no kernel may use the tensors during the load
         with self._runtime.current():
             stream = self._runtime.create_stream()
             try:
                 for device, host, nbytes in ranges:
                     self._runtime.copy_to_device(device, host, nbytes, stream)
             finally:  # the caller may reuse the host memory once this returns
-                if finished := self._runtime.synchronise(stream, deadline):
+                if finished := self._runtime.synchronize(stream, deadline):
                     self._runtime.destroy_stream(stream)
             if not finished:
                 raise Degraded(f"Copying the saved tensors to the device did not finish within {deadline:.3g} s.")

@@ -94,7 +94,7 @@ class CudaRuntime(Library):
         """See `DeviceRuntime`."""
         self.call("cudaStreamDestroy", stream)
 
-    def synchronise(self, stream: int, seconds: float) -> bool:
+    def synchronize(self, stream: int, seconds: float) -> bool:
         """See `DeviceRuntime`."""
         until = time.monotonic() + seconds
         while not self._ready("cudaStreamQuery", stream):

@@ -27,7 +27,7 @@ class DeviceRuntime(Protocol):
     def destroy_stream(self, stream: int) -> None:
         """Destroy a stream. It must have no pending work."""
 
-    def synchronise(self, stream: int, seconds: float) -> bool:
+    def synchronize(self, stream: int, seconds: float) -> bool:
         """Wait until all work on the stream is done. Return False if that takes more than `seconds`."""
 
     def create_event(self) -> int:
@@ -85,5 +85,5 @@ class Computing(Protocol):
         Return 0 if the framework exposes no handle, in which case only `synchronize` is available.
         """
 
-    def synchronise(self) -> None:
+    def synchronize(self) -> None:
         """Wait until the device has finished all operations issued so far. Raises Degraded."""

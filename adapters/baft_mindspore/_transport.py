@@ -74,7 +74,7 @@ class Launched:
         except RuntimeError as error:
             raise _refusal(error) from error
 
-    def synchronise(self) -> None:
+    def synchronize(self) -> None:
         """See `Computing`."""
         from mindspore import runtime
 
@@ -110,7 +110,7 @@ def transport_for(
     if device_target not in ("GPU", "Ascend"):
         raise UsageError(f"unsupported device_target: expected CPU, GPU or Ascend, got {device_target!r}.")
     computing = Launched(graph=graph)
-    computing.synchronise()  # this sets MindSpore's context on the calling thread
+    computing.synchronize()  # this sets MindSpore's context on the calling thread
     runtime = AscendRuntime(device) if device_target == "Ascend" else CudaRuntime(device)
     return Transport(
         StreamCopier(runtime, computing),

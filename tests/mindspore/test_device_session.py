@@ -23,7 +23,7 @@ class Idle:
         """See `Computing`."""
         return 0
 
-    def synchronise(self) -> None:
+    def synchronize(self) -> None:
         """See `Computing`."""
 
 

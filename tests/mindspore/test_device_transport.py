@@ -35,7 +35,7 @@ def test_on_a_device_a_graph_is_copied_at_the_end_of_the_step(
     target: str, library: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     Model(library, 0, "cuda")  # a device without a history
-    monkeypatch.setattr(Launched, "synchronise", lambda self: None)
+    monkeypatch.setattr(Launched, "synchronize", lambda self: None)
     monkeypatch.setattr(_transport, "AscendRuntime", partial(AscendRuntime, library=library))
     monkeypatch.setattr(_transport, "CudaRuntime", partial(CudaRuntime, libraries=[library]))
     for graph, span in ((True, Span.STEP_END), (False, Span.UNTIL_UPDATE)):
@@ -46,7 +46,7 @@ def test_on_a_device_a_graph_is_copied_at_the_end_of_the_step(
 
 
 def test_without_its_library_a_device_is_one_sentence(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Launched, "synchronise", lambda self: None)
+    monkeypatch.setattr(Launched, "synchronize", lambda self: None)
     monkeypatch.setattr(_transport, "AscendRuntime", partial(AscendRuntime, library="libnowhere.so"))
     with pytest.raises(Degraded, match=r"^libnowhere\.so cannot be loaded, so device tensors cannot be copied: "):
         transport_for("Ascend", graph=True, environ={})
@@ -65,7 +65,7 @@ on = {"MS_ENABLE_CKPT_D2H_ASYNC": "1"}
 print(*(has_snapshot_operation(*asked) for asked in ((plain, on), (wrapped, {}), (wrapped, on))))
 computing = Launched(graph=False)
 for _ in range(2):
-    computing.synchronise()
+    computing.synchronize()
 print(computing.stream())
 """
 

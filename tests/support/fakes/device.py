@@ -116,7 +116,7 @@ class Model:
         """See `Computing`."""
         return self.computing if self.handle else 0
 
-    def synchronise(self) -> None:
+    def synchronize(self) -> None:
         """See `Computing`."""
         self.device.drain()
 
