@@ -1,4 +1,4 @@
-"""MindSpore is installed for these tests, or they are skipped and say so. Those of devices do without it."""
+"""Fixtures for the MindSpore tests. Tests that need MindSpore are skipped without it; device tests do not need it."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.support.rank_launch import Launcher
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Those that ask for `launcher` start processes that import MindSpore."""
+    """Skip the tests that use `launcher` if MindSpore is missing, since their processes import it."""
     if importlib.util.find_spec("mindspore") is None:
         missing = pytest.mark.skip(reason="MindSpore is not installed")
         for item in items:
@@ -22,12 +22,12 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 @pytest.fixture(scope="package")
 def launcher() -> Iterator[Launcher]:
-    """MindSpore, imported once for all starts."""
+    """Yield a launcher that imports MindSpore once for all jobs."""
     with Launcher("mindspore") as made:
         yield made
 
 
 @pytest.fixture(scope="session")
 def library(tmp_path_factory: pytest.TempPathFactory) -> str:
-    """The runtime library of a device that `fake_device.c` stands for."""
+    """Build the fake runtime library from `fake_device.c`."""
     return built(tmp_path_factory.mktemp("device"))

@@ -1,9 +1,9 @@
-/* A device without hardware, behind the functions of libascendcl and of libcudart.
+/* A fake device that implements the used functions of libascendcl and libcudart.
  *
- * Copies are real, but late: a stream is a queue, and the device carries out one operation of a random stream whenever
- * somebody looks at an event or a stream, in any order that events allow. So a missing wait shows as wrong bytes for
- * some seed. Device memory is memory of the process. Every call of a runtime function is counted and noted, and may be
- * told to fail. Contexts and devices belong to threads, as they do in the real libraries. */
+ * Copies are real but deferred. A stream is a queue, and each query of an event or stream runs one operation of a
+ * random unblocked stream, so a missing wait produces wrong bytes for some seed. Device memory is ordinary process
+ * memory. Every runtime call is counted and logged, and can be made to fail. Contexts and current devices are per
+ * thread, as in the real libraries. */
 #include <stdint.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -32,7 +32,7 @@ struct range { char *address; size_t bytes; int allocated; };
 static struct stream streams[STREAMS];
 static struct event events[EVENTS];
 static struct range locked[RANGES];
-static long *passed_at; /* by token: operations done when it passed; 0: not yet */
+static long *passed_at; /* by token: the operation count when it completed, or 0 */
 static long tokens, room, done, launched, computed, calls, fail_from, fail_to, misused;
 static int fail_code, stopped, watched, early;
 static uint64_t chance;
@@ -68,7 +68,7 @@ static void carry_out(const struct op *op) {
     }
 }
 
-/* Carry out one operation: 1; there is none: 0; every stream waits: -1. */
+/* Run one operation. Return 1 on success, 0 if none is queued, or -1 on deadlock. */
 EXPORT int fake_step(void) {
     int waiting = 0;
     if (stopped) return 0;
@@ -125,13 +125,13 @@ EXPORT long fake_misused(void) { return misused; }
 EXPORT long fake_done(void) { return done; }
 EXPORT const char *fake_notes(void) { return notes; }
 
-/* An operation of the framework's own: every byte grows by one. */
+/* Simulate a framework kernel that increments every byte. */
 EXPORT void fake_launch(char *stream, char *address, size_t bytes) {
     put((struct stream *)stream, (struct op){.kind = BUMP, .to = address, .width = bytes});
     launched++;
 }
 
-/* Streams, events and locked ranges that were not given back. */
+/* Return the number of streams, events and locked ranges that were not released. */
 EXPORT int fake_held(void) {
     int held = 0;
     for (int i = 0; i < STREAMS; i++) held += streams[i].live;
@@ -140,9 +140,9 @@ EXPORT int fake_held(void) {
     return held;
 }
 
-/* ------------------------------------------------------------ what both libraries share */
+/* ------------------------------------------------------------ shared by both libraries */
 
-/* Note a call; its code where it is to fail. */
+/* Log a call, and return its error code if it should fail. */
 static int enter(const char *name) {
     if (noted + strlen(name) + 2 < sizeof notes) noted += (size_t)sprintf(notes + noted, "%s\n", name);
     calls++;

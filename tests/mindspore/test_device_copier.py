@@ -1,6 +1,6 @@
-"""Copies of tensors on a device beside computing, on streams that run in any order that events allow.
+"""Test `StreamCopier` on streams that run in any order that their events allow.
 
-No MindSpore is needed, and no device: see `fake_device.c`.
+This needs neither MindSpore nor a device; see `fake_device.c`.
 """
 
 from __future__ import annotations

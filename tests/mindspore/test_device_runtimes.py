@@ -1,4 +1,4 @@
-"""What is asked of libascendcl and libcudart, in which order, and what their refusals become."""
+"""Test the calls made to libascendcl and libcudart, their order, and the handling of their errors."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A session whose tensors lie on a device: what the device refuses is a skip, and never reaches the training loop."""
+"""In a session with device tensors, a device error skips a snapshot and never reaches the training loop."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which transport a target gets, and what may be promised for it. The last test asks MindSpore itself."""
+"""Test the transport chosen for each device target. The last test uses MindSpore itself."""
 
 from __future__ import annotations
 

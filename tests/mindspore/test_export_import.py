@@ -1,4 +1,4 @@
-"""A job that MindSpore trained leaves as MindSpore's files, comes in under another name, and trains on."""
+"""Export a MindSpore job to MindSpore's files, import it under another name, and continue training."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A step in one launch, copied more slowly than it runs: nothing torn behind a gate, nearly everything without one."""
+"""With a copy slower than the compiled step, no snapshot is torn with a gate, and nearly all are without one."""
 
 from __future__ import annotations
 

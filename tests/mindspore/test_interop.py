@@ -1,4 +1,4 @@
-"""Files that baftd writes, opened by MindSpore; files that MindSpore writes, taken in; and tensors cut anew by both."""
+"""Exchange checkpoint files between baftd and MindSpore in both directions, and compare their resharding."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a rank declares of its parameters, and of its pipeline. Plain values: MindSpore cannot run such jobs on CPU."""
+"""Test a rank's shard layout and pipeline schedule with plain values, since MindSpore cannot run such jobs on CPU."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What MindSpore says of how a job is parallel, asked of MindSpore itself."""
+"""Read a job's parallel configuration from a real MindSpore."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Killed and started again, a run has the losses of the run that was not: Model.train in both modes, loops, two ranks.
+"""A killed and restarted run has the same losses as an uninterrupted one: Model.train, custom loops and two ranks.
 
-Real processes, a real daemon, SIGKILL in the middle of a shuffled epoch. Losses are compared as hexadecimal floats.
-Dropout is left out: no random operation of MindSpore's CPU kernels obeys a seed.
+The tests use real processes, a real daemon, and SIGKILL in the middle of a shuffled epoch. Losses are compared as
+hexadecimal floats. There is no dropout, because MindSpore's CPU random operations ignore seeds.
 """
 
 from __future__ import annotations

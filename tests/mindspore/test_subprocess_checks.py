@@ -1,4 +1,4 @@
-"""Runs every check of the MindSpore modules of `tests.support` in a process of its own, with a daemon."""
+"""Run each check of the MindSpore programs in `tests.support` in its own process, with a daemon."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the adapter learns of updates, told by optimizers that only count and call their hooks. Needs no MindSpore."""
+"""Test update tracking with fake optimizers that only count and call their hooks. This does not need MindSpore."""
 
 from __future__ import annotations
 

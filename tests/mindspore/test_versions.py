@@ -1,4 +1,4 @@
-"""Packages that cannot work together are named in one sentence, with the command that mends it."""
+"""Incompatible package versions are reported with the command that fixes them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Small state: values of torch through the typed tree and back, schedulers and scalers, random numbers."""
+"""Round-trip auxiliary state through the state tree: torch values, schedulers, scalers and RNGs."""
 
 from __future__ import annotations
 

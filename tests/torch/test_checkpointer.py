@@ -1,4 +1,4 @@
-"""The object that a loop holds, with a real daemon: what is saved when, what is skipped and said, what is raised."""
+"""Test `Checkpointer` with a real daemon: when it saves, what it skips and logs, and what it raises."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Training on a GPU: device tensors are copied beside the next step, and come back bit for bit."""
+"""On a GPU, device tensors are copied concurrently with the next step and restored bit for bit."""
 
 from __future__ import annotations
 

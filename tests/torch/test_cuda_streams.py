@@ -1,4 +1,4 @@
-"""Copies of device tensors beside computing, on a device that runs its streams in any order that their events allow."""
+"""Test `CudaCopier` on a fake device that runs its streams in any order that their events allow."""
 
 from __future__ import annotations
 

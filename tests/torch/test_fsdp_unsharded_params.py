@@ -1,4 +1,4 @@
-"""A forward pass before attach(), or before resume(): FSDP2 leaves whole parameters of its root in the module then."""
+"""A forward pass before attach() or resume() leaves FSDP2's unsharded root parameters in the module."""
 
 from __future__ import annotations
 

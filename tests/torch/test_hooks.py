@@ -1,4 +1,4 @@
-"""The fence: it comes before the first changed byte, once an update, for attached optimizers only."""
+"""The staging barrier runs once per update, before any byte changes, and only for attached optimizers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a boundary and its fence cost the training thread in Python: well below a millisecond for 300 tensors."""
+"""The Python overhead of a step boundary and its staging barrier is well below 1 ms for 300 tensors."""
 
 from __future__ import annotations
 

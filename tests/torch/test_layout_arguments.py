@@ -1,4 +1,4 @@
-"""What a job says of its own layout: degrees with Megatron's attributes, names, a declaration by hand; DDP and ZeRO."""
+"""Test `attach(parallel=, names=, layout=)` with Megatron's attributes, and the layouts of DDP and ZeRO."""
 
 from __future__ import annotations
 

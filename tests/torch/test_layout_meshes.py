@@ -1,4 +1,4 @@
-"""What is declared of DTensors on every kind of mesh: ranges, replicas, several entries, what stays a rank's own."""
+"""Test the entries registered for DTensors on every kind of mesh: ranges, replicas and rank-local fallbacks."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which elements the placements of a DTensor leave on each rank, against torch's own cutting of real tensors."""
+"""Compare the ranges computed from DTensor placements with torch's own sharding of real tensors."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What is read off real ranks against torch's own collectives; tensors of several ranges through a real daemon."""
+"""Check shard ranges on real ranks against torch's collectives, and save multi-range tensors via a real daemon."""
 
 from __future__ import annotations
 

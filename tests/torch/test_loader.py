@@ -1,4 +1,4 @@
-"""Data order: after a restore the loader hands out the next batch, and random numbers are those of the first run."""
+"""After a resume, the loader yields the next batch and the RNGs match those of an uninterrupted run."""
 
 from __future__ import annotations
 

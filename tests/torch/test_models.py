@@ -1,4 +1,4 @@
-"""Names: what is saved under which name, whatever the model is wrapped in; extra states; optimizers that move."""
+"""Test saved tensor names under model wrappers, extra states, and optimizers whose state changes structure."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""What happens when the state changes while it is being copied, the fence taken away.
+"""Mutate the state during a snapshot, with the staging barrier disabled, and see which checks notice.
 
-Each case begins a snapshot, stops the copy in the middle, changes the state, and lets the copy finish; once for each
-witness alone, once for all together, once for the audit alone. The truth is taken from the slot: its bytes are, or are
-not, those that the tensors held at the boundary. Run with -s to see the table.
+Each case starts a snapshot, pauses the copy, mutates the state and lets the copy finish. It runs with each check alone,
+with all checks, and with only the audit. The ground truth is whether the slot holds the tensors' bytes from the step
+boundary. Run with -s to see the table.
 """
 
 from __future__ import annotations

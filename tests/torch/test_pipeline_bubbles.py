@@ -1,5 +1,7 @@
-"""From torch's schedule to the daemon: bytes are copied while stages wait for each other, and a run that was killed has
-the losses of the run that was not. Real processes, a real daemon, stages that sleep."""
+"""Snapshots are copied in pipeline bubbles, and a killed pipeline resumes with identical losses.
+
+The tests use real processes, a real daemon, and stages that sleep.
+"""
 
 from __future__ import annotations
 

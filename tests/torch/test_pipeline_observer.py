@@ -1,4 +1,4 @@
-"""All schedules of torch.distributed.pipelining, observed on real ranks: operation for operation, wait for wait."""
+"""Trace every torch.distributed.pipelining schedule on real ranks, and check each operation and wait."""
 
 from __future__ import annotations
 

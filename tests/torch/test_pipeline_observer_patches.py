@@ -1,4 +1,4 @@
-"""How an observer puts its wrappers in place and takes them away, on objects of the shape of torch's; no ranks."""
+"""Test how the pipeline observer installs and removes its patches, using fake schedules and no ranks."""
 
 from __future__ import annotations
 

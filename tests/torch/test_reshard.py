@@ -1,7 +1,7 @@
-"""Restoring into another layout, without processes: every rank of both layouts is played in turn (fake process group).
+"""Reshard in one process, simulating each rank of both layouts with a fake process group.
 
-What each rank must hold is made by torch itself: models with known whole weights, and with known whole moments as
-weights, are sharded by torch in both layouts; what was restored is compared with that, bit for bit.
+torch provides the expected values: it shards models whose weights are known global weights or moments in both layouts,
+and the restored state is compared with those bit for bit.
 """
 
 from __future__ import annotations

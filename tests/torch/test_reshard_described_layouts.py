@@ -1,5 +1,4 @@
-"""What was told of a layout is enough to go on in another one: degrees with Megatron's attributes, flat shards by hand,
-several ranges of one tensor, experts with job-wide names."""
+"""Reshard user-described layouts: Megatron's attributes, flat shards, multi-range tensors and named experts."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""Jobs that go on in another layout, as real processes with a real daemon.
+"""Resume jobs in a different layout, with real processes and a real daemon.
 
-At the end of each start the same state is also written by torch.distributed.checkpoint. The next start, in another
-layout, loads that into a twin: every parameter and moment must equal what baftd restored, bit for bit, and the losses
-of the next steps must be those of the twin (`tests.support.programs.torch_layout_job` compares, each rank for itself).
+Each run also saves its final state with torch.distributed.checkpoint, and the next run loads that into a twin. Every
+parameter and moment must equal what baftd restored, bit for bit, and the following losses must match. Each rank of
+`tests.support.programs.torch_layout_job` does this comparison.
 """
 
 from __future__ import annotations

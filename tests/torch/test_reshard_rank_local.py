@@ -1,6 +1,6 @@
-"""Where nobody has said who else holds the same: parts on meshes that span a part of the ranks, buffers of each rank.
+"""Reshard tensors that were saved as rank-local: shards on partial meshes, and per-rank buffers.
 
-What is equal in every byte wherever ranks meet is taken for one; what differs is refused, or chosen by who says so now.
+Shards whose overlaps are byte-identical are merged. Others are rejected, unless the new run's layout chooses one.
 """
 
 from __future__ import annotations

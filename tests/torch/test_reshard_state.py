@@ -1,4 +1,4 @@
-"""What goes into another layout along with parameters, and what is refused: buffers, tied tensors, stages, state."""
+"""Test resharding of buffers, tied tensors, stages and optimizer state, including the cases that are rejected."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Restore in place: every optimizer goes on exactly where it was, and a changed model is refused by name."""
+"""Restore in place: every optimizer resumes exactly, and a changed model is rejected with the tensor names."""
 
 from __future__ import annotations
 

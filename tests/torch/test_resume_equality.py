@@ -1,7 +1,7 @@
-"""Killed and started again, a run has the losses of the run that was not: plain, DDP, FSDP2 and pipelines.
+"""A killed and restarted run has the same losses as an uninterrupted one: plain, DDP, FSDP2 and pipelines.
 
-Real processes, a real daemon, SIGKILL. Data order, dropout, batch norm, augmentation drawn from three generators and
-the learning rate schedule are part of it. Losses are compared as hexadecimal floats.
+The tests use real processes, a real daemon and SIGKILL. They cover data order, dropout, batch norm, augmentation from
+three RNGs, and the LR schedule. Losses are compared as hexadecimal floats.
 """
 
 from __future__ import annotations

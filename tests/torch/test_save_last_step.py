@@ -1,4 +1,4 @@
-"""`finish` and `save` keep the step that the loop is at, for whatever reason its boundary took no snapshot."""
+"""`finish` and `save` save the current step, whatever the reason that its boundary took no snapshot."""
 
 from __future__ import annotations
 

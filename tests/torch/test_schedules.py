@@ -1,4 +1,4 @@
-"""The orders of `baftd.pipeline` against those that torch itself makes, operation for operation."""
+"""Compare the operation orders of `baftd.pipeline` with those that torch generates."""
 
 from __future__ import annotations
 

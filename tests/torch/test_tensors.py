@@ -1,4 +1,4 @@
-"""From tensors to bytes: types, memory orders, what is refused, and the place of a shard in its whole."""
+"""Test how tensors map to bytes: dtypes, memory formats, unsupported tensors and shard ranges."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Windows that go wrong, with a real daemon and real ranks: they vanish, shrink, overlap, are never left, raise.
+"""Inject copy windows that vanish, shrink, overlap, never close or raise, with a real daemon and real ranks.
 
-No snapshot is torn, every one that is not taken is counted, what is restored is bit for bit what a rank had, and where
-the daemon chooses how often to take one, no fence waits for longer than the budget allows.
+No snapshot may be torn, every skip is counted, and the restored state is bit-identical. When the daemon chooses the
+snapshot interval, no staging barrier may wait longer than the budget allows.
 """
 
 from __future__ import annotations

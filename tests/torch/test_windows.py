@@ -1,4 +1,4 @@
-"""Windows of plain training: around collectives, in the tail of a step, around the wait for data."""
+"""Test copy windows without a pipeline: around collectives, after the backward pass, and while waiting for data."""
 
 from __future__ import annotations
 

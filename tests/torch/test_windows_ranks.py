@@ -1,4 +1,4 @@
-"""Windows of two ranks of which one is late: the other's wait is a window, wherever the framework waits."""
+"""When one of two ranks lags, the other's wait opens a copy window, wherever the framework waits."""
 
 from __future__ import annotations
 

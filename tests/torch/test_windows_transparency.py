@@ -1,4 +1,4 @@
-"""What stays as it was while waits are watched: compiled code, copies of a model, functions of torch."""
+"""Tracking waits does not affect compiled code, copies of a model, or torch's functions."""
 
 from __future__ import annotations
 
