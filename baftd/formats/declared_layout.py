@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from itertools import product
 from math import prod
 from typing import Literal, TypeAlias
@@ -34,13 +35,17 @@ def layout_from_declaration(text: str, source: str, form: Literal["toml", "json"
 
 def declared_layout(declaration: Declaration) -> Layout:
     """The layout. Raises LayoutError (of the tensor and rank) and UsageError, both with the file's name."""
+    return _Maker(declaration).layout()
+
+
+@contextmanager
+def _prefix_errors(source: str) -> Iterator[None]:
+    """Add the file name to a LayoutError from `baftd.checkpoint`, which does not know the file."""
     try:
-        return _Maker(declaration).layout()
+        yield
     except LayoutError as error:
-        if error.message.startswith(declaration.source):
-            raise
         raise LayoutError(
-            f"{declaration.source}: {error.message}",
+            f"{source}: {error.message}",
             hint=error.hint,
             tensor=error.tensor,
             rank=error.rank,
@@ -55,21 +60,24 @@ class _Maker:
         self._declaration = declaration
         self._world = declaration.world
         self._axes = dict(declaration.axes)
-        mesh = Mesh(declaration.axes)
-        self._coordinates: list[dict[str, int]] = [
-            mesh.coordinates(rank) if declaration.axes else {} for rank in range(self._world)
-        ]
-        self._builder = LayoutBuilder(self._world)
+        with _prefix_errors(declaration.source):
+            mesh = Mesh(declaration.axes)
+            self._coordinates: list[dict[str, int]] = [
+                mesh.coordinates(rank) if declaration.axes else {} for rank in range(self._world)
+            ]
+            self._builder = LayoutBuilder(self._world)
 
     def layout(self) -> Layout:
-        for rank in range(self._world):
-            self._builder.place(self._place(rank))
+        with _prefix_errors(self._declaration.source):
+            for rank in range(self._world):
+                self._builder.place(self._place(rank))
         count = sum(prod(rule.each.values()) for rule in self._declaration.tensors)
         if count > _MOST_TENSORS:
             raise UsageError(f"{self._declaration.source}: {count} tensors are more than {_MOST_TENSORS}.")
         for rule in self._declaration.tensors:
             self._add(rule)
-        return self._builder.build()
+        with _prefix_errors(self._declaration.source):
+            return self._builder.build()
 
     def _place(self, rank: int) -> RankPlace:
         stages, at = self._declaration.stages, self._coordinates[rank]
@@ -91,13 +99,18 @@ class _Maker:
             key = tuple(sorted(at.items()))
             if key not in known:
                 groups = self._groups(rule, at)
-                held = Holding.of_groups(rule.shape, groups)
+                held = self._holding(rule, groups)
                 divided = groups if rule.private else self._divide(rule, groups, optimizer)
-                known[key] = groups, held, held if divided is groups else Holding.of_groups(rule.shape, divided)
+                known[key] = groups, held, held if divided is groups else self._holding(rule, divided)
             groups, held, shared = known[key]
-            self._put(rule, name, rule.dtype, groups, held)
-            for state, dtype in optimizer.states:
-                self._put(rule, f"{name}.{state}", dtype, groups, shared)
+            with _prefix_errors(self._declaration.source):
+                self._put(rule, name, rule.dtype, groups, held)
+                for state, dtype in optimizer.states:
+                    self._put(rule, f"{name}.{state}", dtype, groups, shared)
+
+    def _holding(self, rule: TensorRule, groups: _Groups) -> Holding:
+        with _prefix_errors(self._declaration.source):
+            return Holding.of_groups(rule.shape, groups)
 
     def _put(self, rule: TensorRule, name: str, dtype: str, groups: _Groups, held: Holding) -> None:
         if not rule.private:
