@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from math import floor, log10
 
+from baftd.display import format_bytes
 from baftd.pipeline.interval import LONGEST, Interval
 from baftd.pipeline.ladder import HEADROOM, Budget, Choice, Option
 from baftd.pipeline.overhead import Estimate
@@ -16,25 +17,25 @@ __all__ = ["job_reason", "rank_reason"]
 
 def rank_reason(option: Option, facts: RankFacts) -> str:
     """Why a rank is on its rung."""
-    size = _bytes(facts.bytes)
+    size = format_bytes(facts.bytes)
     windows = low(facts.usable)
     have = (
-        f"windows of {_seconds(windows)} of a step of {_seconds(facts.step)} hold {_bytes(windows * facts.inside)}"
+        f"windows of {_seconds(windows)} of a step of {_seconds(facts.step)} hold {format_bytes(windows * facts.inside)}"
         if windows > 0
         else f"a step of {_seconds(facts.step)} has no windows"
     )
-    rate = f"{_bytes(facts.inside)}/s" + ("" if facts.rate or facts.rate_outside else ", assumed")
+    rate = f"{format_bytes(facts.inside)}/s" + ("" if facts.rate or facts.rate_outside else ", assumed")
     text = f"{size} a snapshot; {have} ({rate})"
     if option.rung == "windows":
         return f"{text}."
     if option.rung == "divided":
-        return f"{text}; undivided it would be {_bytes(facts.held_bytes)}."
+        return f"{text}; undivided it would be {format_bytes(facts.held_bytes)}."
     if option.rung == "overlap":
-        late = f", {_bytes(option.plan.left)} at the fence" if option.plan.left > facts.bytes // 100 else ""
-        outside = _bytes(option.outside * facts.beside)
-        return f"{text}, {outside} are copied beside computation at {_bytes(option.plan.outside)}/s{late}."
+        late = f", {format_bytes(option.plan.left)} at the fence" if option.plan.left > facts.bytes // 100 else ""
+        outside = format_bytes(option.outside * facts.beside)
+        return f"{text}, {outside} are copied beside computation at {format_bytes(option.plan.outside)}/s{late}."
     where = "into device memory at the fence" if option.rung == "device" else "at the fence"
-    return f"{text}, {_bytes(option.plan.left)} are copied {where} in {_seconds(option.planned)}."
+    return f"{text}, {format_bytes(option.plan.left)} are copied {where} in {_seconds(option.planned)}."
 
 
 def job_reason(
@@ -71,15 +72,6 @@ def job_reason(
         planned = f"{HEADROOM:g} of it is planned with, and a shorter interval is tried with patience"
         return f"{text}, within the budget of {_part(budget.part)} ({planned})."
     return f"{text}, within the budget of {_part(budget.part)}."
-
-
-def _bytes(count: float) -> str:
-    """In the units of all other output, so that numbers of one look can be compared."""
-    for unit, size in (("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)):
-        if count >= size:
-            value = count / size
-            return f"{value:.0f} {unit}" if value >= 999.5 else f"{value:.3g} {unit}"
-    return f"{int(count)} B"
 
 
 def _seconds(seconds: float) -> str:
