@@ -6,8 +6,7 @@ from itertools import islice
 from math import isfinite
 
 from baftd.errors import UsageError
-from baftd.pipeline.links import KINDS, Links
-from baftd.pipeline.operations import Schedule, Timed, Timeline, Times
+from baftd.pipeline.operations import KINDS, Links, Schedule, Timed, Timeline, Times
 
 __all__ = ["simulate"]
 
