@@ -1,18 +1,19 @@
-"""What a second of copying costs the step: first a guess, then what is measured, each weighed by its error. Pure.
+"""Estimate how much one second of copying slows down a training step.
 
-Three sources, for a second inside windows and one outside of them:
+The cost is estimated separately for copying inside and outside copy windows, from three sources:
 
-    a guess           before anything was measured
-    operations        what operations lose beside a copy (`interference.py`): known after some steps
-    pairs of steps    what steps lose in all (`overhead.py`), less what the training thread was seen to be held
+    prior             used before anything is measured
+    operations        slowdown of operations that overlap a copy (`interference.py`); available after a few steps
+    paired steps      total step slowdown (`overhead.py`), minus the measured stall of the training thread
 
-Beside it a snapshot costs something however little is copied: the daemon verifies and commits it, threads are woken.
-Only pairs see that.
+A snapshot also has a fixed cost, regardless of its size: the daemon verifies and commits it, and threads wake up.
+Only paired steps measure that cost.
 
-Each is a normal value with its error. Guess and operations give their mean, weighed by 1 / error^2, so that a handful
-of steps overrules any guess; the result is held for uncertain by what operations cannot see. Pairs come last and see
-everything, but only the sum of all; what they say is shared out by how uncertain each part is (the gain of a Kalman
-filter with one observation). When another rung is taken pairs begin anew; what was known then is the guess.
+Each source is a normal distribution. The prior and the operation measurements are averaged with weights 1 / error^2,
+so a few steps override any prior, and the error is then widened for effects that operations do not show. Paired steps
+are applied last. They capture every effect but only as a sum, so their correction is split among the components by
+uncertainty (a Kalman update with one observation). When the copy strategy changes, pairing restarts and the current
+estimate becomes the prior.
 """
 
 from __future__ import annotations
@@ -26,64 +27,74 @@ from baftd.pipeline.ladder import SecondCosts
 __all__ = ["Belief", "Paired", "believe"]
 
 MODEL_ERROR = 0.3
-"""Part by which the cost at operations may be wrong: it knows no messages, and takes ranks that are slowed together for
-slowed alike."""
+"""Relative error of the operation-based cost. It ignores communication and assumes that ranks that are slowed at the
+same time are slowed equally.
+"""
 FADES = 256
-"""Steps."""
+"""Half-life of a carried-over estimate, in steps."""
 LEAST_ERROR = 0.01
-"""Seconds per second."""
+"""Minimum error of the operation-based cost, in seconds per second of copying."""
 PAIRED_ERROR = 5e-4
-"""Part of a step: the least error of what pairs say."""
+"""Minimum error of a paired-step measurement, as a fraction of the step time."""
 
 
 @dataclass(frozen=True)
 class Belief:
-    """Seconds that a step loses by a second of copying inside and outside of windows, and how uncertain they are.
+    """Step time lost per second of copying inside and outside copy windows, with standard errors.
 
-    The guess: a gated copy of 1 GB a rank on two busy cores cost 0.13, an ungated one 0.4; where the device computes
-    elsewhere, nothing."""
+    The defaults are the prior. On two busy cores, copying 1 GB per rank cost 0.13 when gated by windows and 0.4 when
+    not. It costs nothing when the computation runs on an accelerator.
+    """
 
     inside: float = 0.05
     inside_error: float = 0.1
     outside: float = 0.15
     outside_error: float = 0.25
     fixed: float = 0.0
-    """Seconds that a snapshot costs besides."""
+    """Fixed cost of a snapshot, in seconds."""
     fixed_error: float = 2e-3
 
     @property
     def costs(self) -> SecondCosts:
-        """To plan with: copying speeds nothing up, whatever noise says."""
+        """Return the costs for planning, clamped at zero because a negative cost can only be noise."""
         return SecondCosts(max(0.0, self.inside), max(0.0, self.outside), max(0.0, self.fixed))
 
     def carried(self) -> Belief:
-        """As a guess for another rung: no surer than the first one was, since another rung copies otherwise."""
-        guess = Belief()
+        """Return this estimate as a prior for another copy strategy, with errors at least as large as the defaults."""
+        prior = Belief()
         return Belief(
             self.inside,
-            max(guess.inside_error, self.inside_error),
+            max(prior.inside_error, self.inside_error),
             self.outside,
-            max(guess.outside_error, self.outside_error),
+            max(prior.outside_error, self.outside_error),
             self.fixed,
-            max(guess.fixed_error, self.fixed_error),
+            max(prior.fixed_error, self.fixed_error),
         )
 
     def faded(self, steps: int) -> Belief:
-        """The same so many steps later: by half every `FADES` steps it is the first guess again, or what was dear once
-        would never be tried again."""
-        guess, worth = Belief(), 0.5 ** (max(0, steps) / FADES)
+        """Return this estimate decayed toward the default prior, with a half-life of `HALF_LIFE_STEPS`.
+
+        Without decay, a strategy that was expensive once would never be tried again.
+        """
+        prior, weight = Belief(), 0.5 ** (max(0, steps) / FADES)
         return replace(
             self,
-            inside=guess.inside + worth * (self.inside - guess.inside),
-            outside=guess.outside + worth * (self.outside - guess.outside),
-            fixed=guess.fixed + worth * (self.fixed - guess.fixed),
+            inside=prior.inside + weight * (self.inside - prior.inside),
+            outside=prior.outside + weight * (self.outside - prior.outside),
+            fixed=prior.fixed + weight * (self.fixed - prior.fixed),
         )
 
 
 @dataclass(frozen=True)
 class Paired:
-    """What pairs of steps say: seconds a snapshot costs beyond what is known of it, the error, and the seconds of
-    copying inside and outside of windows behind it."""
+    """A paired-step measurement.
+
+    Attributes:
+        seconds: Cost of a snapshot beyond the directly measured stall.
+        error: Standard error of `seconds`.
+        inside: Seconds of copying inside windows per snapshot.
+        outside: Seconds of copying outside windows per snapshot.
+    """
 
     seconds: float
     error: float
@@ -94,19 +105,21 @@ class Paired:
 def believe(
     guess: Belief, inside: SecondCost | None, outside: SecondCost | None, paired: Paired | None, step: float
 ) -> Belief:
-    """The guess, the operations and the pairs, put together."""
+    """Combine the prior `guess` with the operation and paired-step measurements. `step` is the step time in seconds."""
     inner, inner_error = _with(guess.inside, guess.inside_error, inside)
     outer, outer_error = _with(guess.outside, guess.outside_error, outside)
     fixed, fixed_error = guess.fixed, guess.fixed_error
     if paired is not None:
         noise = max(paired.error, PAIRED_ERROR * step) ** 2
-        through_inner, through_outer = inner_error**2 * paired.inside, outer_error**2 * paired.outside
-        all_of_it = through_inner * paired.inside + through_outer * paired.outside + fixed_error**2 + noise
-        surprise = paired.seconds - inner * paired.inside - outer * paired.outside - fixed
-        gain_inner, gain_outer, gain_fixed = (one / all_of_it for one in (through_inner, through_outer, fixed_error**2))
-        inner += gain_inner * surprise
-        outer += gain_outer * surprise
-        fixed += gain_fixed * surprise
+        covariance_inner, covariance_outer = inner_error**2 * paired.inside, outer_error**2 * paired.outside
+        variance = covariance_inner * paired.inside + covariance_outer * paired.outside + fixed_error**2 + noise
+        residual = paired.seconds - inner * paired.inside - outer * paired.outside - fixed
+        gain_inner, gain_outer, gain_fixed = (
+            covariance / variance for covariance in (covariance_inner, covariance_outer, fixed_error**2)
+        )
+        inner += gain_inner * residual
+        outer += gain_outer * residual
+        fixed += gain_fixed * residual
         inner_error *= sqrt(max(0.0, 1 - gain_inner * paired.inside))
         outer_error *= sqrt(max(0.0, 1 - gain_outer * paired.outside))
         fixed_error *= sqrt(max(0.0, 1 - gain_fixed))
@@ -114,10 +127,10 @@ def believe(
 
 
 def _with(value: float, error: float, seen: SecondCost | None) -> tuple[float, float]:
-    """A value, and what was seen of it at operations."""
+    """Update a prior value and its error with an operation-based measurement."""
     if seen is None:
         return value, error
-    other = seen.error**2 + LEAST_ERROR**2
-    weight = error**2 / (error**2 + other)
+    variance = seen.error**2 + LEAST_ERROR**2
+    weight = error**2 / (error**2 + variance)
     value += weight * (seen.value - value)
     return value, hypot(error * sqrt(1 - weight), MODEL_ERROR * value)

@@ -1,11 +1,11 @@
-"""What a rank does in a step, as fixed-width records: made by the training thread, read by daemon and command line.
+"""Fixed-width step events, recorded by the training thread and read by the daemon and the CLI.
 
 An event is 32 bytes, little-endian:
 
     kind u8 | 0 u8 | stage i16 | micro-batch i32 | begin u64 | end u64 | amount u64
 
-`begin` and `end` are nanoseconds of CLOCK_MONOTONIC. `stage` and `micro` are -1 where they mean nothing; what else they
-hold, and `amount`, is said beside each kind.
+`begin` and `end` are CLOCK_MONOTONIC nanoseconds. `stage` and `micro` are -1 where they do not apply. `EventKind`
+documents their other uses, and the meaning of `amount`, for each kind.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ __all__ = ["EVENT_BYTES", "OPERATIONS", "WAITS", "Event", "EventKind", "pack_eve
 
 
 class EventKind(enum.IntEnum):
-    """What an event was. Numbers are part of the wire format."""
+    """The type of an event. The values are part of the wire format."""
 
     FORWARD = 1
     BACKWARD = 2
-    """Gradients of input and weights together."""
+    """Full backward pass: input and weight gradients."""
     INPUT_GRAD = 3
     WEIGHT_GRAD = 4
     REDUCE = 5
@@ -35,30 +35,33 @@ class EventKind(enum.IntEnum):
     WAIT_RECV = 16
     WAIT_SEND = 17
     WAIT_MIXED = 18
-    """Sends and receives waited for together."""
+    """Wait for a batch of both sends and receives."""
     WAIT_COLLECTIVE = 19
-    """all-reduce, all-gather, reduce-scatter, barrier ...; amount: bytes, where known."""
+    """Wait for a collective such as all-reduce, all-gather, reduce-scatter or barrier. `amount` is the bytes, if
+    known.
+    """
     WAIT_DATA = 20
-    """For the next batch."""
+    """Wait for the next data batch."""
     TAIL = 21
-    """From the end of the schedule (or of the backward pass) to the fence."""
+    """From the end of the schedule (or of the backward pass) to the staging barrier."""
 
     SCHEDULE = 32
-    """A call of schedule.step()."""
+    """A call to `schedule.step()`."""
     BOUNDARY = 33
-    """ckpt.step(): the training thread was held."""
+    """The training thread's stall in `ckpt.step()`."""
     FENCE = 34
-    """The fence. amount: bytes that were not copied yet when it began."""
+    """The staging barrier. `amount` is the number of bytes not yet copied when it began."""
 
     WINDOW = 48
-    """A window was granted. stage: the EventKind of what was waited for; micro: its number in the step; amount: its
-    budget in bytes (2**64 - 1: no limit)."""
+    """A copy window was opened. `stage` is the EventKind of the wait, `micro` is the window's index in the step, and
+    `amount` is its budget in bytes (2**64 - 1 for no limit).
+    """
     COPY_INSIDE = 49
-    """The copy engine was at work in a window. amount: bytes."""
+    """The copy engine ran inside a window. `amount` is the bytes copied."""
     COPY_OUTSIDE = 50
-    """The same while no window was open."""
+    """The copy engine ran while no window was open. `amount` is the bytes copied."""
     COPY_FENCE = 51
-    """The same at the fence."""
+    """The copy engine ran at the staging barrier. `amount` is the bytes copied."""
 
 
 OPERATIONS = frozenset(
@@ -68,20 +71,24 @@ OPERATIONS = frozenset(
 WAITS = frozenset(
     {EventKind.WAIT_RECV, EventKind.WAIT_SEND, EventKind.WAIT_MIXED, EventKind.WAIT_COLLECTIVE, EventKind.WAIT_DATA}
 )
-"""Kinds in which the training thread waits for others."""
+"""Kinds in which the training thread is blocked on communication or data."""
 
 _EVENT = struct.Struct("<BxhiQQQ")
 EVENT_BYTES = _EVENT.size
 pack_event_into = _EVENT.pack_into
 """`pack_event_into(buffer, offset, *event)` writes a record in place."""
 raw_events = _EVENT.iter_unpack
-"""`raw_events(batch)` iterates over bare tuples (kind, stage, micro, begin, end, amount), at a fifth of the cost."""
+"""`raw_events(batch)` yields plain tuples (kind, stage, micro, begin, end, amount), five times faster than
+`unpack_events`.
+"""
 _ORDER = struct.Struct("<Bxhi")
 _KINDS = {int(kind): kind for kind in EventKind}
 
 
 class Event(NamedTuple):
-    """One event; see the module's docstring."""
+    """One event. `micro` is the micro-batch, `begin` and `end` are CLOCK_MONOTONIC ns, and `amount` depends on
+    `kind`.
+    """
 
     kind: EventKind
     stage: int
@@ -92,14 +99,14 @@ class Event(NamedTuple):
 
 
 def pack_event(event: Event) -> bytes:
-    """The record of an event."""
+    """Serialize an event to its 32-byte record."""
     return _EVENT.pack(*event)
 
 
 def unpack_events(data: bytes) -> Iterator[Event]:
-    """Events of a batch. Kinds that this version does not know are left out. Raises FormatError for a torn batch."""
+    """Yield the events of a batch, skipping unknown kinds. Raise FormatError if the batch is truncated."""
     if len(data) % EVENT_BYTES:
-        raise FormatError(f"a batch of events has {len(data)} bytes, which is no multiple of {EVENT_BYTES}.")
+        raise FormatError(f"invalid event batch: expected a multiple of {EVENT_BYTES} bytes, got {len(data)}.")
     for kind, stage, micro, begin, end, amount in _EVENT.iter_unpack(data):
         known = _KINDS.get(kind)
         if known is not None:
@@ -107,18 +114,18 @@ def unpack_events(data: bytes) -> Iterator[Event]:
 
 
 def pack_order(operations: Iterable[tuple[int, int, int]]) -> bytes:
-    """(kind, stage, micro-batch) of a rank's operations, in their order: 8 bytes each."""
+    """Serialize a rank's (kind, stage, micro-batch) operations in order, 8 bytes each."""
     return b"".join(_ORDER.pack(*operation) for operation in operations)
 
 
 def unpack_order(data: bytes) -> tuple[tuple[EventKind, int, int], ...]:
-    """The reverse of `pack_order`. Raises FormatError for torn data and for kinds that are no operations."""
+    """Parse the output of `pack_order`. Raise FormatError if it is truncated or contains a non-operation kind."""
     if len(data) % _ORDER.size:
-        raise FormatError(f"an order of operations has {len(data)} bytes, which is no multiple of {_ORDER.size}.")
-    found = []
+        raise FormatError(f"invalid operation order: expected a multiple of {_ORDER.size} bytes, got {len(data)}.")
+    operations = []
     for kind, stage, micro in _ORDER.iter_unpack(data):
         known = _KINDS.get(kind)
         if known not in OPERATIONS:
-            raise FormatError(f"an order of operations names kind {kind}, which is none.")
-        found.append((EventKind(kind), stage, micro))
-    return tuple(found)
+            raise FormatError(f"invalid operation order: event kind {kind} is not an operation.")
+        operations.append((EventKind(kind), stage, micro))
+    return tuple(operations)

@@ -1,8 +1,8 @@
-"""What the model of a schedule says of a rank's windows, before enough steps have been measured. Pure.
+"""Predict a rank's copy windows from the schedule model, until enough steps have been measured.
 
-The first step is often much slower than those that follow, but not in all its operations: of each stage and kind the
-median over the micro-batches is taken, and the schedule is simulated with them. A window that lasted longer than the
-gap that the model gives it is taken for as long as the gap.
+The first step is often much slower than later ones, but only in some of its operations. The schedule is therefore
+simulated with the median time over micro-batches for each stage and operation kind. A measured window that is longer
+than its simulated gap is shortened to that gap.
 """
 
 from __future__ import annotations
@@ -17,18 +17,18 @@ from baftd.pipeline.timeline import Step
 __all__ = ["capped", "clock_gaps", "foretold", "times_of"]
 
 MOST = 20_000
-"""Operations of a schedule: more are not simulated while others wait."""
+"""Largest schedule, in operations, that is simulated. Larger ones would block the caller for too long."""
 
 
 def times_of(schedule: Schedule, stages: Mapping[int, StageTimes]) -> tuple[StageTimes, ...] | None:
-    """Times of all stages of a schedule, in their order; None where one is not known."""
+    """Return the times of all stages in stage order, or None if any is missing."""
     if any(stage not in stages for stage in range(schedule.stages)):
         return None
     return tuple(stages[stage] for stage in range(schedule.stages))
 
 
 def foretold(schedule: Schedule, stages: Mapping[int, StageTimes], barrier: bool) -> Timeline | None:
-    """The timeline; None where a stage's times are not known, or the schedule is too long or makes none."""
+    """Simulate one step. Return None if a stage's times are missing, or the schedule is too large or invalid."""
     if sum(len(order) for order in schedule.order) > MOST:
         return None
     times = times_of(schedule, stages)
@@ -37,11 +37,11 @@ def foretold(schedule: Schedule, stages: Mapping[int, StageTimes], barrier: bool
     try:
         return simulate(schedule, Times(times, barrier=barrier))
     except UsageError:
-        return None  # what the adapter says of its schedule is not what it does: what is measured counts
+        return None  # The adapter reported a schedule that cannot run, so rely on measurements.
 
 
 def capped(step: Step, line: Timeline, place: int) -> tuple[float, ...]:
-    """Seconds of each window of a step, none longer than the gap of the model in which it lies."""
+    """Return the seconds of each window of `step`, capped at its gap in timeline `line` for pipeline rank `place`."""
     gaps: dict[Operation | None, float] = {}
     for gap in line.gaps(place):
         gaps[gap.before] = gaps.get(gap.before, 0.0) + gap.seconds
@@ -59,26 +59,34 @@ def capped(step: Step, line: Timeline, place: int) -> tuple[float, ...]:
 def clock_gaps(
     schedule: Schedule, place: int, step_seconds: float, idle: float = 0.0
 ) -> tuple[tuple[float, float], ...]:
-    """Begin and end of a rank's gaps, seconds after the boundary, where nothing but the length of the step is known:
-    of a schedule in which a backward takes twice a forward, stretched to that length.
+    """Predict a rank's gaps when only the step time is known.
 
-    idle: part of the step for which the rank waits for other stages, where a profile has measured it. The waits of the
-    model are then as long as that, all together, and the rest of the step fills what is left. What is no part of a step
-    (0, 1, no number) counts as not known."""
+    Simulates the schedule with a backward that takes twice as long as a forward, and scales it to the step time.
+
+    Args:
+        schedule: The pipeline schedule.
+        place: The pipeline rank.
+        step_seconds: The measured step time.
+        idle: Fraction of the step that the rank waits for other stages, from a profile. The simulated waits are scaled
+            to this total and the rest of the step fills the remainder. A value outside (0, 1), or NaN, means unknown.
+
+    Returns:
+        The (begin, end) of each gap, in seconds after the step boundary.
+    """
     unit = StageTimes(forward=1.0, backward=2.0, input_grad=1.0, weight_grad=1.0)
-    line = foretold(schedule, dict.fromkeys(range(schedule.stages), unit), barrier=True)
-    if line is None or line.period <= 0:
+    timeline = foretold(schedule, dict.fromkeys(range(schedule.stages), unit), barrier=True)
+    if timeline is None or timeline.period <= 0:
         return ()
-    gaps = line.gaps(place)
-    # A profile counts what stages send one another; the wait for all at the end of the step is a collective.
-    waits = sum(gap.seconds for gap in gaps if gap.before is not None) / line.period
-    wait = rest = step_seconds / line.period
+    gaps = timeline.gaps(place)
+    # A profile counts only point-to-point waits. The wait at the end of the step is a collective.
+    waits = sum(gap.seconds for gap in gaps if gap.before is not None) / timeline.period
+    wait_scale = rest_scale = step_seconds / timeline.period
     if 0 < idle < 1 and 0 < waits < 1:
-        wait, rest = wait * idle / waits, rest * (1 - idle) / (1 - waits)
-    found = []
-    end, told = line.begins[place], 0.0
+        wait_scale, rest_scale = wait_scale * idle / waits, rest_scale * (1 - idle) / (1 - waits)
+    spans = []
+    end, scaled_end = timeline.begins[place], 0.0
     for gap in gaps:
-        begin = told + (gap.begin - end) * rest
-        end, told = gap.end, begin + gap.seconds * (rest if gap.before is None else wait)
-        found.append((begin, told))
-    return tuple(found)
+        begin = scaled_end + (gap.begin - end) * rest_scale
+        end, scaled_end = gap.end, begin + gap.seconds * (rest_scale if gap.before is None else wait_scale)
+        spans.append((begin, scaled_end))
+    return tuple(spans)

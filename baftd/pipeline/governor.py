@@ -1,13 +1,13 @@
-"""The controller of a job's snapshots on one node: measured steps in, decisions out. Pure: no clock, no chance.
+"""Plan a job's snapshots on one node from measured steps. Deterministic, with no clock and no I/O.
 
     governor = Governor(fixed, budget, probe)
-    governor.declare(setup)         a rank has declared what a snapshot of it takes (again: replaced)
-    governor.cadence(every, ...)    what is in force job-wide
-    governor.add(record)            what a rank did in a step
-    governor.decide()               a Decision where something changed, else None: send plans, propose the interval
+    governor.declare(setup)         register a rank and its snapshot size, or update it
+    governor.cadence(every, ...)    set the job-wide snapshot schedule
+    governor.add(record)            record one step of one rank
+    governor.decide()               return a Decision (plans and a proposed interval), or None if nothing changed
 
-What becomes worse is answered at once, what becomes better with patience (`steady.py`): decisions settle, and a noisy
-measurement cannot make them swing for ever.
+The governor backs off immediately when costs rise, and recovers only after a delay when they fall (`steady.py`).
+This hysteresis keeps noisy measurements from making decisions oscillate.
 """
 
 from __future__ import annotations
@@ -36,41 +36,48 @@ from baftd.pipeline.timeline import Step
 __all__ = ["Decision", "Governor", "RankSetup", "RankSummary", "StepRecord"]
 
 FIRST_SPEND, MOST_SPEND, LEAST_SPEND = 0.4, 0.95, 0.1
-"""Part of the windows that is planned with: at first, at most, at least."""
+"""Initial, maximum and minimum fraction of the window time that a plan may use."""
 MORE_SPEND, LESS_SPEND = 0.05, 0.85
-"""It rises by so much with every step whose windows were as long as usual, and falls to so much of itself where a
-snapshot that the windows should have held was not over at the fence."""
+"""The usable fraction grows by the first value after each step with normal windows. It is multiplied by the second when
+a snapshot that should have fit in the windows is unfinished at the staging barrier.
+"""
 MORE, LESS, KEEP = 0.1, 0.2, 128
-"""By which the part of the windows that is granted rises, or falls, before the plan does, and steps for which a plan is
-kept though it might grant less: what scatters must not make a plan at every other step."""
+"""A plan is replaced when the fraction it needs rises by the first value or falls by the second. After a fall it is
+still kept for the given number of steps, so that noise does not cause constant replanning.
+"""
 MISPLACED = 0.05
-"""Part of a snapshot that the plan in force grants to other windows than those that have the time."""
+"""Replan when more than this fraction of a snapshot is assigned to windows that no longer have time for it."""
 SAME = 0.25
-"""Part of a snapshot that may be copied elsewhere than before while pairs of steps still measure the same."""
+"""Fraction of a snapshot that can move to another copy phase before paired-step measurements are discarded."""
 LEAST_HURRY, MOST_HURRY = 1.25, 8.0
 SETTLING_PROBE, SETTLING_STEPS = 8, 2048
-"""One step in so many is a probe at first, for so many steps at most: while the budget is not two standard errors from
-what a snapshot costs."""
+"""Probe one step in the first value, for at most the second value of steps, while the snapshot cost is within two
+standard errors of the budget.
+"""
 UNTOUCHED = 2
-"""Interval up to which every step has a snapshot or comes after one."""
+"""Largest interval at which every step takes a snapshot or directly follows one, so that probes are needed."""
 OPEN_STEPS = 8
-"""Steps that wait for their last rank."""
+"""Maximum number of steps that wait for records from their remaining ranks."""
 REMEMBERED = 128
-"""Steps for which what a rung did not hold is remembered."""
+"""Number of steps for which a strategy's unplanned barrier wait is remembered."""
 TOLERATED = 0.95
-"""Part of the budget up to which an interval is kept."""
+"""An interval is kept while the overhead is at most this fraction of the budget."""
 MARGIN = 1.15
-"""By which a shorter interval must fit."""
+"""Safety factor on the cost that a shorter interval must accommodate."""
 LONGER, SHOWN = 4, 4
-"""Times by which the interval becomes longer at once at most, and snapshots that have to show that it is not enough:
-few disturbed ones must not make it so long that it takes hours to learn that they were disturbed."""
+"""Maximum factor by which the interval grows at once, and the snapshots required before it grows again. Otherwise a few
+slow snapshots could make the interval so long that it takes hours to recover.
+"""
 MISSES, GOOD = 2, 64
-"""Snapshots that were not over at the fence until what is copied beside computation is hurried, and those in a row that
-were until it is hurried less."""
+"""Late snapshots (unfinished at the staging barrier) after which overlapped copying speeds up, and consecutive on-time
+snapshots after which it slows down.
+"""
 
 
 @dataclass
 class _Rank:
+    """The governor's state for one rank."""
+
     setup: RankSetup
     profile: Profile
     newest: int = -1
@@ -79,29 +86,31 @@ class _Rank:
     hurry: float = LEAST_HURRY
     missed: int = 0
     good: int = 0
-    """Snapshots under a pace that were not, and in a row were, over at the fence."""
+    """Overlapped snapshots that were late, and consecutive snapshots that were done, at the staging barrier."""
     option: Option | None = None
     plan: RankPlan | None = None
-    """The last one that was decided, and what it stood on."""
+    """The latest plan. `basis` holds the measurements it was made from."""
     basis: Basis | None = None
     planned_for: tuple[object, ...] = ()
-    """Whatever else makes a new plan when it changes."""
+    """Other inputs of the plan. A change in any of them triggers replanning."""
     planned_at: int = 0
     before: int = 0
-    """Generation that was in force when it was decided: another one is the new one."""
+    """Plan generation that the rank reported when the plan was made. Any other generation means the new plan is
+    active.
+    """
     seen: int = 0
     in_force: bool = False
     fences: deque[float] = field(default_factory=lambda: deque(maxlen=9))
-    """Seconds that the fence waited under the plan."""
+    """Barrier waits under the current plan, in seconds."""
     short: dict[str, tuple[float, int]] = field(default_factory=dict)
-    """By rung: seconds beyond what was planned, and when that was seen."""
+    """For each copy strategy, the unplanned barrier wait in seconds and the step at which it was measured."""
     rung: Steady = field(default_factory=lambda: Steady(0))
     last: Step | None = None
 
 
 @dataclass
 class _Open:
-    """A step of which not all ranks have told."""
+    """A step that not all ranks have reported yet."""
 
     ranks: set[int] = field(default_factory=set)
     seconds: float = 0.0
@@ -110,10 +119,19 @@ class _Open:
 
 
 class Governor:
-    """See the module. Not thread-safe; every method returns in time proportional to its argument."""
+    """Chooses each rank's copy plan and the job's snapshot interval.
+
+    Not thread-safe. Each method runs in time proportional to its argument.
+    """
 
     def __init__(self, fixed: Interval, budget: float, probe: int) -> None:
-        """fixed: the user's interval. budget: part of the step time. probe: one step in this many, 0: never."""
+        """Create a governor with no ranks.
+
+        Args:
+            fixed: The interval configured by the user, which may be automatic.
+            budget: Allowed overhead, as a fraction of the step time.
+            probe: Skip one snapshot in this many to measure the overhead. 0 disables probes.
+        """
         self._fixed = fixed
         self._budget = Budget(budget)
         self._probe = probe
@@ -123,60 +141,60 @@ class Governor:
         self._interference = Interference()
         self._guess = Belief()
         self._guessed = 0
-        """Step from which the guess is."""
+        """Step at which the prior was set."""
         self._shown = 0
-        """Snapshots at the interval in force."""
+        """Snapshots taken at the current interval."""
         self._paired_for: dict[int, tuple[int, Option]] = {}
-        """By rank: its bytes and what was done with them when pairs began."""
+        """Each rank's snapshot size and copy option when pairing started."""
         self._interval = Steady(fixed.steps or 1)
         self._first = self._newest = -1
         self._every = 1
         self._decision: Decision | None = None
         self._uncertain = 1.0
-        """Standard error of what a snapshot costs, as part of a step."""
+        """Standard error of the snapshot cost, as a fraction of the step time."""
         self.refused = 0
-        """Numbers that could not be, and were clipped."""
+        """Number of out-of-range values that were clipped."""
 
-    # ------------------------------------------------------------ what it knows
+    # ------------------------------------------------------------ queries
 
     @property
     def decision(self) -> Decision | None:
-        """The last one, with figures as they are now."""
+        """Return the latest decision, with up-to-date figures."""
         return self._decision
 
     @property
     def estimate(self) -> Estimate | None:
-        """What snapshots have been measured to cost, as part of the time of a step without one; None: too few pairs."""
+        """Return the measured cost of one snapshot as a fraction of a step without one, or None with too few pairs."""
         return self._pairs.estimate()
 
     @property
     def overhead(self) -> Estimate | None:
-        """The same spread over the interval in force: part of the running time."""
-        found = self.estimate
-        if found is None:
+        """Return `estimate` amortized over the current interval, as a fraction of the run time."""
+        estimate = self.estimate
+        if estimate is None:
             return None
-        return replace(found, value=found.value / self._every, error=found.error / self._every)
+        return replace(estimate, value=estimate.value / self._every, error=estimate.error / self._every)
 
     def profile(self, rank: int) -> Profile:
-        """What is known of a rank. KeyError: not declared."""
+        """Return a rank's profile. Raise KeyError if the rank is not registered."""
         return self._ranks[rank].profile
 
     def capacity(self, rank: int) -> int | None:
-        """Bytes that a rank can copy in the windows of a step; 0: it has none; None: nothing measured yet."""
-        known = self._ranks.get(rank)
-        if known is None or not known.profile.looked_at:
+        """Return the bytes that a rank can copy in one step's windows (0 without windows), or None if not measured."""
+        state = self._ranks.get(rank)
+        if state is None or not state.profile.looked_at:
             return None
-        return sure_bytes(self._facts(known), known.spend)
+        return sure_bytes(self._facts(state), state.spend)
 
     def summary(self, rank: int) -> RankSummary:
-        """For status. KeyError: not declared."""
-        known = self._ranks[rank]
-        profile = known.profile
+        """Return a rank's figures for status output. Raise KeyError if the rank is not registered."""
+        state = self._ranks[rank]
+        profile = state.profile
         inside, outside, at_fence = profile.bytes()
         return RankSummary(
             rank=rank,
-            rung=known.plan.rung if known.plan is not None else "",
-            bytes=known.setup.nbytes,
+            rung=state.plan.rung if state.plan is not None else "",
+            bytes=state.setup.nbytes,
             window_seconds=profile.window_seconds,
             in_windows=inside,
             outside=outside,
@@ -187,55 +205,60 @@ class Governor:
             copy_rate=profile.rate(EventKind.COPY_INSIDE),
         )
 
-    # ------------------------------------------------------------ what happens
+    # ------------------------------------------------------------ inputs
 
     def declare(self, setup: RankSetup) -> None:
-        """A rank is there. Its profile is kept if only bytes have changed."""
-        known = self._ranks.get(setup.rank)
-        if known is not None and known.setup.schedule == setup.schedule and known.setup.place == setup.place:
-            known.setup = setup
-            known.short.clear()
+        """Register a rank. An existing profile is kept if the schedule and pipeline rank are unchanged."""
+        state = self._ranks.get(setup.rank)
+        if state is not None and state.setup.schedule == setup.schedule and state.setup.place == setup.place:
+            state.setup = setup
+            state.short.clear()
             return
         self._interference.forget(setup.rank)
         self._ranks[setup.rank] = _Rank(setup, Profile(setup.rank))
         self._open.clear()
 
     def forget(self, rank: int) -> None:
-        """A rank has left."""
+        """Unregister a rank."""
         self._ranks.pop(rank, None)
         self._interference.forget(rank)
         self._open.clear()
 
     def cadence(self, every: int, probe: int, from_step: int) -> None:
-        """What the coordinator has published: this governor's own interval, or a longer one of another node.
+        """Set the interval published by the coordinator: this governor's own, or a longer one from another node.
 
-        Where nothing is measured yet it is what an earlier governor has learnt: this one begins with it."""
+        If nothing has been measured yet, the interval came from an earlier governor and becomes the starting point.
+        """
         self._every = max(1, every)
-        if self._fixed.auto and not any(known.profile.taken for known in self._ranks.values()):
+        if self._fixed.auto and not any(state.profile.taken for state in self._ranks.values()):
             self._interval = Steady(self._every)
 
     def add(self, record: StepRecord) -> None:
-        """Take in one period. Raises FormatError for a period or events that cannot be, before anything is changed.
+        """Record one step of one rank.
 
-        A period of an unknown rank, of a step that is not newer, or apart from training is ignored; other numbers that
-        cannot be are clipped and counted (`refused`)."""
-        known = self._ranks.get(record.rank)
-        if known is None or record.step <= known.newest:
+        Ignores unknown ranks, steps that are not newer than the last one, and periods spent outside training. Other
+        out-of-range values are clipped and counted in `refused`.
+
+        Raises:
+            FormatError: The period or its events are invalid. No state has changed.
+        """
+        state = self._ranks.get(record.rank)
+        if state is None or record.step <= state.newest:
             return
-        looked_at = None
+        trace = None
         if record.events or not 0 < record.period <= _LONGEST:
-            looked_at = Step.of(record.rank, record.step, record.begun, record.period, unpack_events(record.events))
-        known.newest = record.step
+            trace = Step.of(record.rank, record.step, record.begun, record.period, unpack_events(record.events))
+        state.newest = record.step
         if record.apart:
             return
         period = record.period
         fence = self._clip(record.fence_ns, period)
         held = self._clip(record.held_ns, period)
         inside, outside, at_fence = (
-            self._clip(one, NO_LIMIT) for one in (record.in_windows, record.outside, record.at_fence)
+            self._clip(count, NO_LIMIT) for count in (record.in_windows, record.outside, record.at_fence)
         )
         seconds = period * 1e-9
-        known.profile.add(
+        state.profile.add(
             seconds,
             copied=record.copied,
             in_windows=inside,
@@ -245,16 +268,16 @@ class Governor:
             held=max(0, held - fence) * 1e-9,
             overruns=self._clip(record.overruns, NO_LIMIT),
         )
-        if looked_at is not None:
-            known.profile.look(looked_at, record.copied)
-            known.last = looked_at if known.profile.looked_at <= _MODELLED else None
-            self._learn_windows(known, looked_at)
-        known.seen = record.plan
-        if record.plan != known.before:
-            known.in_force = True
-        if record.copied and known.in_force and known.plan is not None:
-            self._learn_plan(known, known.plan, at_fence, fence * 1e-9)
-        self._gather(record, seconds, looked_at)
+        if trace is not None:
+            state.profile.look(trace, record.copied)
+            state.last = trace if state.profile.looked_at <= _MODELLED else None
+            self._learn_windows(state, trace)
+        state.seen = record.plan
+        if record.plan != state.before:
+            state.in_force = True
+        if record.copied and state.in_force and state.plan is not None:
+            self._learn_plan(state, state.plan, at_fence, fence * 1e-9)
+        self._gather(record, seconds, trace)
 
     def _clip(self, value: int, most: int) -> int:
         if 0 <= value <= most:
@@ -263,14 +286,14 @@ class Governor:
         return min(max(0, value), most)
 
     def _learn_windows(self, known: _Rank, step: Step) -> None:
-        """Windows as long as usual may be planned with a little further."""
+        """Increase the usable window fraction slightly if this step's windows had their normal length."""
         usable = known.profile.usable()
         if step.windows and usable and usable[-1] >= 0.9 * median(usable):
             known.spend = min(known.ceiling, known.spend + MORE_SPEND)
             known.ceiling = min(MOST_SPEND, known.ceiling + MORE_SPEND / 16)
 
     def _learn_plan(self, known: _Rank, plan: RankPlan, at_fence: int, fence: float) -> None:
-        """A snapshot under the plan is over: did it hold what was planned?"""
+        """Adapt the window fraction or the overlap speedup to whether a snapshot finished as planned."""
         known.fences.append(fence)
         if at_fence <= plan.left + max(BLOCK, known.setup.nbytes // 100):
             known.good += 1
@@ -287,16 +310,16 @@ class Governor:
             known.spend = min(known.spend, known.ceiling)
 
     def _gather(self, record: StepRecord, seconds: float, looked_at: Step | None) -> None:
-        """Put the ranks of a step together; what all have told goes to the estimators."""
+        """Collect a step's records, and pass the step to the estimators once all ranks have reported it."""
         if record.step <= self._newest:
             return
-        one = self._open.setdefault(record.step, _Open())
-        one.ranks.add(record.rank)
-        one.seconds += seconds
-        one.copied += record.copied
+        pending = self._open.setdefault(record.step, _Open())
+        pending.ranks.add(record.rank)
+        pending.seconds += seconds
+        pending.copied += record.copied
         if looked_at is not None:
-            one.looked_at.append(looked_at)
-        if len(one.ranks) < len(self._ranks):
+            pending.looked_at.append(looked_at)
+        if len(pending.ranks) < len(self._ranks):
             if len(self._open) > OPEN_STEPS:
                 del self._open[min(self._open)]
             return
@@ -305,52 +328,54 @@ class Governor:
             self._first = record.step
         for older in [step for step in self._open if step <= record.step]:
             del self._open[older]
-        count = len(one.ranks)
-        self._shown += one.copied > 0
-        if one.copied in (0, count):
-            self._pairs.add(record.step, one.seconds / count, one.copied > 0)
-        if len(one.looked_at) == count:
-            self._interference.add(one.looked_at)
+        count = len(pending.ranks)
+        self._shown += pending.copied > 0
+        if pending.copied in (0, count):
+            self._pairs.add(record.step, pending.seconds / count, pending.copied > 0)
+        if len(pending.looked_at) == count:
+            self._interference.add(pending.looked_at)
 
-    # ------------------------------------------------------------ deciding
+    # ------------------------------------------------------------ decisions
 
     def decide(self) -> Decision | None:
-        """A decision, if it differs from the last one; None: unchanged."""
-        measured = [known for known in self._ranks.values() if known.profile.looked_at or known.profile.taken >= _BLIND]
-        changed = [known.setup.rank for known in self._ranks.values() if known not in measured and self._begin(known)]
+        """Return a new decision, or None if it is the same as the previous one."""
+        measured = [state for state in self._ranks.values() if state.profile.looked_at or state.profile.taken >= _BLIND]
+        changed = [state.setup.rank for state in self._ranks.values() if state not in measured and self._begin(state)]
         if not measured:
             return self._say(Choice(self._interval.level), {}, changed) if changed else None
-        step = max(known.newest for known in measured)
-        for known in measured:
-            self._note_short(known)
-        facts = {known.setup.rank: self._facts(known) for known in measured}
-        every = list(facts.values())
-        belief = self._believe(measured)
-        choice = choose(every, self._budget, belief.costs, self._fixed, self._interval.level)
+        step = max(state.newest for state in measured)
+        for state in measured:
+            self._note_short(state)
+        stats = {state.setup.rank: self._facts(state) for state in measured}
+        all_stats = list(stats.values())
+        estimate = self._believe(measured)
+        choice = choose(all_stats, self._budget, estimate.costs, self._fixed, self._interval.level)
         if self._fixed.auto:
             self._settle(choice, step)
         else:
             self._interval.to(choice.interval, step)
         keep = {
-            known.setup.rank: known.plan.rung for known in measured if known.plan is not None and known.rung.wait(step)
+            state.setup.rank: state.plan.rung for state in measured if state.plan is not None and state.rung.wait(step)
         }
-        choice = choose(every, self._budget, belief.costs, Interval(steps=self._interval.level), keep=keep)
-        for known in measured:
-            rank = known.setup.rank
-            if self._take(known, choice.ranks[rank], facts[rank], step):
+        choice = choose(all_stats, self._budget, estimate.costs, Interval(steps=self._interval.level), keep=keep)
+        for state in measured:
+            rank = state.setup.rank
+            if self._take(state, choice.ranks[rank], stats[rank], step):
                 changed.append(rank)
         self._uncertain = max(
-            hypot(belief.inside_error * one.inside, belief.outside_error * one.outside, belief.fixed_error)
-            for one in choice.ranks.values()
+            hypot(estimate.inside_error * option.inside, estimate.outside_error * option.outside, estimate.fixed_error)
+            for option in choice.ranks.values()
         ) / max(choice.step, 1e-9)
         self._pair_anew(
-            {known.setup.rank: (known.setup.nbytes, known.option) for known in measured if known.option}, belief
+            {state.setup.rank: (state.setup.nbytes, state.option) for state in measured if state.option}, estimate
         )
-        return self._say(choice, facts, changed)
+        return self._say(choice, stats, changed)
 
     def _pair_anew(self, copying: dict[int, tuple[int, Option]], belief: Belief) -> None:
-        """Pairs begin anew where other bytes are copied, or a part of them that counts elsewhere: a rung that comes and
-        goes for little says nothing else than before."""
+        """Restart pairing if a snapshot's size changed or a significant part of it moved to another copy phase.
+
+        A strategy change that moves little data does not invalidate the measurements.
+        """
         before = self._paired_for
         if copying.keys() == before.keys() and not any(
             nbytes != before[rank][0] or option.elsewhere(before[rank][1]) > SAME
@@ -364,14 +389,14 @@ class Governor:
         self._pairs.forget()
 
     def _begin(self, known: _Rank) -> bool:
-        """Before anything is measured: where a schedule says that windows will come, they may take what they can."""
+        """Give an unmeasured rank with a schedule a plan that uses all windows. Return True if a plan was set."""
         if known.plan is not None or known.setup.schedule is None:
             return False
-        known.plan = RankPlan(why="Nothing is measured yet: windows take what they can.")
+        known.plan = RankPlan(why="No measurements yet: copying in all available windows.")
         return True
 
     def _note_short(self, known: _Rank) -> None:
-        """Remember what the fence waited for without a plan, under the rung that was tried."""
+        """Record the unplanned barrier wait under the current strategy, and expire old entries."""
         step = known.newest
         for rung in [rung for rung, (_, seen) in known.short.items() if step - seen > REMEMBERED]:
             del known.short[rung]
@@ -382,10 +407,10 @@ class Governor:
         profile, setup = known.profile, known.setup
         windows, usable = profile.windows(), profile.usable()
         if known.last is not None and setup.schedule is not None:
-            modelled = self._modelled(known, setup.schedule, known.last)
-            if modelled is not None:
-                windows = modelled
-                usable = (sum(one - WAKE for one in modelled if one > WAKE),)
+            modeled = self._modelled(known, setup.schedule, known.last)
+            if modeled is not None:
+                windows = modeled
+                usable = (sum(one - WAKE for one in modeled if one > WAKE),)
         return RankFacts(
             rank=setup.rank,
             bytes=setup.nbytes,
@@ -406,46 +431,46 @@ class Governor:
         )
 
     def _modelled(self, known: _Rank, schedule: Schedule, last: Step) -> tuple[float, ...] | None:
-        """Windows of the first steps, no longer than the model of the schedule has them."""
+        """Return the windows of an early step, capped at the gaps that the schedule model predicts."""
         stages: dict[int, StageTimes] = {}
         for other in self._ranks.values():
             if other.setup.schedule == schedule:
                 stages.update(other.profile.stage_times())
         barrier = any(window.gap == GapKind.COLLECTIVE for window in last.windows)
-        line = foretold(schedule, stages, barrier)
-        return capped(last, line, known.setup.place) if line is not None else None
+        timeline = foretold(schedule, stages, barrier)
+        return capped(last, timeline, known.setup.place) if timeline is not None else None
 
     def _believe(self, measured: Sequence[_Rank]) -> Belief:
-        """What a second of copying costs, by all that is known."""
-        profiles = [known.profile for known in measured]
+        """Estimate the cost of one second of copying from all measurements."""
+        profiles = [state.profile for state in measured]
         step = job_step([profile.step_seconds for profile in profiles])
         inside, outside = (
             sum(profile.copying(kind) for profile in profiles) / len(profiles)
             for kind in (EventKind.COPY_INSIDE, EventKind.COPY_OUTSIDE)
         )
-        found = self._pairs.estimate()
+        estimate = self._pairs.estimate()
         paired = None
-        if found is not None and inside + outside > 0:
-            held = max(profile.held + profile.fence_seconds for profile in profiles)
-            paired = Paired(found.value * step - held, found.error * step, inside, outside)
+        if estimate is not None and inside + outside > 0:
+            stall = max(profile.held + profile.fence_seconds for profile in profiles)
+            paired = Paired(estimate.value * step - stall, estimate.error * step, inside, outside)
         costs = self._interference
-        guess = self._guess.faded(self._newest - self._guessed)
-        return believe(guess, costs.cost(EventKind.COPY_INSIDE), costs.cost(EventKind.COPY_OUTSIDE), paired, step)
+        prior = self._guess.faded(self._newest - self._guessed)
+        return believe(prior, costs.cost(EventKind.COPY_INSIDE), costs.cost(EventKind.COPY_OUTSIDE), paired, step)
 
     def _settle(self, choice: Choice, step: int) -> None:
-        """Another interval: a longer one where the budget is broken, a shorter one with patience.
+        """Lengthen the interval if the budget is exceeded, or shorten it after the hysteresis delay.
 
-        A rung that promises to be cheaper than the present one is tried first, and makes the interval shorter when it
-        was."""
-        now = self._interval
-        spent = choice.least / (now.level * choice.step) if choice.step > 0 else 0.0
-        if choice.interval > now.level:
-            if spent > TOLERATED * self._budget.part and (now.level == 1 or self._shown >= SHOWN):
-                self._to_interval(min(choice.interval, LONGER * now.level), step)
-        elif not now.wait(step):
-            least = max(choice.least, choice.present)
-            shorter = max(choice.interval, steps_for(least * MARGIN, self._budget.planned, choice.step))
-            if shorter < now.level:
+        A strategy that is predicted to be cheaper is tried first. The interval shrinks only once it has proved cheaper.
+        """
+        current = self._interval
+        overhead = choice.least / (current.level * choice.step) if choice.step > 0 else 0.0
+        if choice.interval > current.level:
+            if overhead > TOLERATED * self._budget.part and (current.level == 1 or self._shown >= SHOWN):
+                self._to_interval(min(choice.interval, LONGER * current.level), step)
+        elif not current.wait(step):
+            cost = max(choice.least, choice.present)
+            shorter = max(choice.interval, steps_for(cost * MARGIN, self._budget.planned, choice.step))
+            if shorter < current.level:
                 self._to_interval(shorter, step)
 
     def _to_interval(self, interval: int, step: int) -> None:
@@ -453,7 +478,7 @@ class Governor:
         self._shown = 0
 
     def _take(self, known: _Rank, option: Option, facts: RankFacts, step: int) -> bool:
-        """Make the option the rank's plan, unless the one it has will do. Returns whether it is new."""
+        """Make `option` the rank's plan unless the current plan is close enough. Return True if the plan changed."""
         plan, basis = option.plan, known.profile.basis()
         setup = known.setup
         if setup.schedule is not None and not known.profile.has_operations:
@@ -461,13 +486,13 @@ class Governor:
             plan = replace(plan, timed=timed_plan(gaps, setup.nbytes, facts.inside, FIRST_SPEND))
         drifted = known.basis is not None and (known.basis.drifted(basis) or self._misplaced(known, facts))
         planned_for = (plan.rung, facts.hurry, setup.nbytes, bool(plan.timed), setup.idle, known.last is None)
-        alike = not drifted and planned_for == known.planned_for
-        if alike and known.option is not None:
-            more = option.spend - known.option.spend
-            if -LESS <= more <= MORE or (more < 0 and step - known.planned_at < KEEP):
+        unchanged = not drifted and planned_for == known.planned_for
+        if unchanged and known.option is not None:
+            increase = option.spend - known.option.spend
+            if -LESS <= increase <= MORE or (increase < 0 and step - known.planned_at < KEEP):
                 return False
         if drifted:
-            known.ceiling = MOST_SPEND  # what was learnt was of other windows
+            known.ceiling = MOST_SPEND  # The ceiling was learned for different windows.
             known.short = {option.rung: known.short[option.rung]} if option.rung in known.short else {}
         known.rung.to(RUNGS.index(plan.rung), step)
         known.plan = replace(plan, why=rank_reason(option, facts))
@@ -478,33 +503,34 @@ class Governor:
 
     @staticmethod
     def _misplaced(known: _Rank, facts: RankFacts) -> bool:
-        """The windows are as long as ever, all together, but not the same ones: the plan in force has them carry less
-        than one of now would that spends as much of them."""
+        """Return True if time has moved between windows, so that a new plan with the same fraction would copy more."""
         if known.plan is None or known.option is None:
             return False
-        anew = copy_plan(facts, known.option.spend)
-        return held_by(anew, facts) - held_by(known.plan, facts) > MISPLACED * facts.bytes
+        new_plan = copy_plan(facts, known.option.spend)
+        return held_by(new_plan, facts) - held_by(known.plan, facts) > MISPLACED * facts.bytes
 
     def _probing(self, expected: float) -> int:
-        """How often a snapshot is left out to measure what snapshots cost: where no step is otherwise free of both a
-        snapshot and of what the daemon does with one afterwards."""
+        """Return N such that one snapshot in N is skipped to measure the overhead, or 0 for no probes.
+
+        Probes are needed only if every step takes a snapshot or overlaps the daemon's processing of one.
+        """
         interval = max(self._interval.level, self._every)
         if not self._fixed.auto or not self._probe or interval > UNTOUCHED:
             return 0
         if interval > 1:
             return self._probe
-        clear = max(self._budget.part / 20, abs(self._budget.part - expected) / 2)
-        settling = self._newest - self._first < SETTLING_STEPS and self._uncertain > clear
+        max_error = max(self._budget.part / 20, abs(self._budget.part - expected) / 2)
+        settling = self._newest - self._first < SETTLING_STEPS and self._uncertain > max_error
         return min(self._probe, SETTLING_PROBE) if settling else self._probe
 
     def _say(self, choice: Choice, facts: Mapping[int, RankFacts], changed: Sequence[int]) -> Decision | None:
-        """The decision; None: the last one, whose figures are brought up to date."""
+        """Store the decision with current figures. Return it, or None if only the figures changed."""
         last = self._decision
         interval = max(self._interval.level, self._every)
         slowest = choice.slowest
         if last is not None and last.slowest in choice.ranks and choice.ranks[last.slowest].cost >= 0.9 * choice.cost:
-            slowest = last.slowest  # two ranks that cost alike do not take turns
-        plans = {rank: known.plan for rank, known in self._ranks.items() if known.plan is not None}
+            slowest = last.slowest  # Avoid alternating between ranks of similar cost.
+        plans = {rank: state.plan for rank, state in self._ranks.items() if state.plan is not None}
         decision = Decision(
             rung=choice.rung,
             interval=self._interval.level,
@@ -526,8 +552,8 @@ class Governor:
 
 
 _LONGEST = 7 * 86400 * 10**9
-"""ns of a period that needs no second look."""
+"""Longest period, in ns, that is accepted without further validation."""
 _MODELLED = 2
-"""Steps that the model of the schedule bounds."""
+"""Number of initial steps whose windows are capped by the schedule model."""
 _BLIND = 16
-"""Steps without any events after which a rank has no windows."""
+"""A rank that reports no events for this many steps is planned as having no windows."""

@@ -1,13 +1,13 @@
-"""What copying costs those who compute meanwhile, seen at their operations. Pure.
+"""Measure how much copying slows down concurrent pipeline operations.
 
-Whole steps scatter by some percent, single operations of the same kind less, and in one step some run beside a copy and
-some do not: so the slow-down of operations shows within a few steps what pairs of steps (`overhead.py`) show in
-hundreds. It sees nothing but operations: what copying does to messages or to Python between them only the pairs see.
+Step times vary by several percent, but operations of one kind vary less, and within a step only some of them overlap
+a copy. Operation slowdown therefore shows in a few steps what paired steps (`overhead.py`) need hundreds to show. It
+misses the effect on communication and on Python code between operations, which only paired steps capture.
 
-An operation's usual length is the median of those of the same rank, stage, kind and micro-batch with no copying on the
-node meanwhile. Beside a copy it loses time; the loss per second of copying it met, averaged over the operations, times
-the seconds in which somebody computed beside a copy, is what the step lost: ranks that are slowed at the same time
-delay it once. Divided by the seconds that a rank copied, it is the cost of a second of copying.
+An operation's baseline is its median duration, for the same rank, stage, kind and micro-batch, while nothing on the
+node is copying. The step's loss is the mean slowdown per second of overlap, times the seconds in which any rank
+computed during a copy; ranks that are slowed at the same time delay the step only once. Dividing by the copy time
+per rank gives the cost of one second of copying.
 """
 
 from __future__ import annotations
@@ -29,18 +29,18 @@ from baftd.pipeline.timeline import Span, Step, merged
 __all__ = ["Interference", "SecondCost"]
 
 _KEPT = 65
-"""Steps, and lengths of each operation."""
+"""History length, both for step samples and for the durations of each operation."""
 _LEAST_KNOWN = 3
-"""Undisturbed runs of an operation from which its usual length is known."""
+"""Undisturbed runs needed to establish an operation's baseline."""
 _FEWEST = 4
-"""Steps from which there is an answer."""
+"""Steps needed for an estimate."""
 _TOUCHED = 0.01
-"""Part of an operation's length for which copying may go on without counting."""
+"""An operation counts as undisturbed if copying overlaps at most this fraction of it."""
 _MOST_OPERATIONS = 1 << 17
 
 
 class SecondCost(NamedTuple):
-    """Seconds that a step loses by a second of copying on each rank, its standard error, and the steps behind it."""
+    """Step time lost per second of copying on each rank, its standard error, and the number of steps measured."""
 
     value: float
     error: float
@@ -48,7 +48,7 @@ class SecondCost(NamedTuple):
 
 
 class Interference:
-    """Takes whole steps: all ranks of the node."""
+    """Estimates the cost of copying from the operations of all ranks on a node."""
 
     def __init__(self) -> None:
         self._usual: dict[tuple[int, Operation], deque[float]] = {}
@@ -59,51 +59,51 @@ class Interference:
         self._seen = dict.fromkeys(self._samples, 0)
         """Step of the newest sample."""
         self._known = dict.fromkeys(self._samples, 0)
-        """Undisturbed runs behind the usual length of the operation that has fewest, of those beside the last copy."""
+        """Smallest number of baseline runs among the operations that overlapped the last copy."""
 
     def add(self, steps: Sequence[Step]) -> None:
-        """One step as all ranks of the node saw it."""
+        """Record one training step, given as one `Step` for each rank on the node."""
         if not steps:
             return
-        base = min(one.begun for one in steps)
+        base = min(step.begun for step in steps)
         number = steps[0].step
         for kind, samples in self._samples.items():
             if number - self._seen[kind] > FORGOTTEN:
                 samples.clear()
-        shifts = [(one.begun - base) * 1e-9 for one in steps]
+        shifts = [(step.begun - base) * 1e-9 for step in steps]
         copies = {
             kind: _Cover(
                 (shift + span.begin, shift + span.end)
-                for one, shift in zip(steps, shifts, strict=True)
-                for span in one.copying
+                for step, shift in zip(steps, shifts, strict=True)
+                for span in step.copying
                 if span.kind is kind
             )
             for kind in self._samples
         }
         runs: dict[EventKind, int] = {}
         lost = dict.fromkeys(copies, 0.0)
-        known = dict.fromkeys(copies, 0.0)
-        met = dict.fromkeys(copies, 0.0)
+        measured = dict.fromkeys(copies, 0.0)
+        overlapped = dict.fromkeys(copies, 0.0)
         computing: list[Span] = []
-        for one, shift in zip(steps, shifts, strict=True):
-            for operation, begin, end in one.operations:
+        for step, shift in zip(steps, shifts, strict=True):
+            for operation, begin, end in step.operations:
                 begin, end = begin + shift, end + shift
                 computing.append((begin, end))
-                beside = {kind: cover.of(begin, end) for kind, cover in copies.items()}
-                self._operation((one.rank, operation), end - begin, beside, lost, known, met, runs)
+                overlap = {kind: cover.of(begin, end) for kind, cover in copies.items()}
+                self._operation((step.rank, operation), end - begin, overlap, lost, measured, overlapped, runs)
         busy = merged(computing)
         for kind, samples in self._samples.items():
-            copied = sum(one.copied_seconds(kind) for one in steps) / len(steps)
+            copied = sum(step.copied_seconds(kind) for step in steps) / len(steps)
             if copied <= 0 or not busy:
                 continue
-            if met[kind] < _TOUCHED * copied:
+            if overlapped[kind] < _TOUCHED * copied:
                 self._seen[kind] = number
-                samples.append(0.0)  # nobody computed beside it
+                samples.append(0.0)  # No computation overlapped the copy.
                 self._known[kind] = _KEPT
-            elif known[kind] >= met[kind] / 2:
-                together = sum(copies[kind].of(begin, end) for begin, end in busy)
+            elif measured[kind] >= overlapped[kind] / 2:
+                concurrent = sum(copies[kind].of(begin, end) for begin, end in busy)
                 self._seen[kind] = number
-                samples.append(lost[kind] / known[kind] * together / copied)
+                samples.append(lost[kind] / measured[kind] * concurrent / copied)
                 self._known[kind] = runs.get(kind, 0)
 
     def _operation(
@@ -116,44 +116,44 @@ class Interference:
         met: dict[EventKind, float],
         runs: dict[EventKind, int],
     ) -> None:
-        """One operation: undisturbed it shows its usual length, beside a copy what it lost."""
-        usual = self._usual.get(which)
-        touched = sum(beside.values())
-        if touched <= _TOUCHED * seconds:
-            if usual is None:
+        """Add an undisturbed operation to its baseline, or accumulate the slowdown of one that overlapped a copy."""
+        baseline = self._usual.get(which)
+        total_overlap = sum(beside.values())
+        if total_overlap <= _TOUCHED * seconds:
+            if baseline is None:
                 if len(self._usual) >= _MOST_OPERATIONS:
                     return
-                usual = self._usual[which] = deque(maxlen=_KEPT)
-            usual.append(seconds)
+                baseline = self._usual[which] = deque(maxlen=_KEPT)
+            baseline.append(seconds)
             return
         for kind, share in beside.items():
             met[kind] += share
-        if usual is None or len(usual) < _LEAST_KNOWN:
+        if baseline is None or len(baseline) < _LEAST_KNOWN:
             return
-        loss = seconds - median(usual)
+        loss = seconds - median(baseline)
         for kind, share in beside.items():
             if share > 0:
-                runs[kind] = min(runs.get(kind, _KEPT), len(usual))
+                runs[kind] = min(runs.get(kind, _KEPT), len(baseline))
             known[kind] += share
-            lost[kind] += loss * share / touched
+            lost[kind] += loss * share / total_overlap
 
     def cost(self, kind: EventKind) -> SecondCost | None:
-        """Of COPY_INSIDE or COPY_OUTSIDE; None: too few steps with and without copying, or no operations."""
+        """Return the cost of COPY_INSIDE or COPY_OUTSIDE, or None if there are too few samples or no operations."""
         samples = self._samples[kind]
         if len(samples) < _FEWEST:
             return None
         value, error = median_and_error(samples)
-        # Usual lengths scatter like what is compared with them, and there are `known` of each.
+        # The baselines are as noisy as the samples, so widen the error according to the number of baseline runs.
         return SecondCost(value, error * sqrt(1 + len(samples) / max(1, self._known[kind])), len(samples))
 
     def forget(self, rank: int) -> None:
-        """A rank has left, or is another one now."""
-        for which in [one for one in self._usual if one[0] == rank]:
-            del self._usual[which]
+        """Discard the baselines of a rank that left or was reconfigured."""
+        for key in [candidate for candidate in self._usual if candidate[0] == rank]:
+            del self._usual[key]
 
 
 class _Cover:
-    """How much of any span is covered by others; each question costs the logarithm of their number."""
+    """A set of time spans that answers overlap queries in O(log n)."""
 
     def __init__(self, spans: Iterable[Span]) -> None:
         self.spans = merged(spans)
@@ -168,5 +168,5 @@ class _Cover:
         return self._before[at - 1] + min(moment, end) - begin
 
     def of(self, begin: float, end: float) -> float:
-        """Seconds of begin..end that are covered."""
+        """Return the seconds of [begin, end] that the spans cover."""
         return self._until(end) - self._until(begin)

@@ -1,22 +1,25 @@
-"""What to do when windows are too small: the rungs, what each costs, and which one it is. Pure.
+"""Choose a copy strategy for each rank and a snapshot interval for the job.
 
-    windows    the windows of a step hold the snapshot
-    divided    they do because each rank saves only its part of what replicas hold in common
-    overlap    what is left over is copied beside the computation, no faster than needed
-    fence      what is left over is copied at the fence, and the training thread waits
-    device     what is left over is copied at the fence into device memory that is free
-    interval   not every step is snapshot: as few steps apart as the budget allows
+The API calls a strategy a "rung". In order of preference:
 
-A snapshot costs each rank, in seconds that its step takes longer:
+    windows    the snapshot fits in one step's copy windows
+    divided    it fits because replicated state is deduplicated across ranks
+    overlap    the remainder is copied concurrently with computation, no faster than necessary
+    fence      the remainder is copied at the staging barrier while the training thread waits
+    device     the remainder is copied to free device memory at the staging barrier
+    interval   snapshots skip steps, as few as the budget allows
+
+A snapshot lengthens a rank's step by this many seconds:
 
     held + fixed + inside * t_inside + outside * t_outside + t_fence
 
-`t_inside` and `t_outside` are the seconds for which it copies inside windows and beside its own computation; `inside`
-and `outside` what a second of that costs the step, `fixed` what a snapshot costs besides (`costs.py`: learnt).
-`t_fence` is what the fence waits: what is planned for it, and what it was seen to wait without a plan. The job waits
-for its slowest rank, and spends that once an interval: overhead = cost / (interval * step). The interval is the fewest
-steps that keep it within the budget for the cheapest rung of each rank; then each rank takes the first rung that the
-interval can afford.
+`held` is the training thread's stall. `t_inside` and `t_outside` are the seconds of copying inside windows and during
+computation. `inside` and `outside` are their costs per second, and `fixed` is the cost per snapshot (all estimated in
+`costs.py`). `t_fence` is the wait at the staging barrier, planned plus measured unplanned.
+
+The job waits for its slowest rank once per interval, so overhead = cost / (interval * step). The interval is the
+smallest that meets the budget with each rank's cheapest strategy. Each rank then takes the first strategy that is
+affordable at that interval.
 """
 
 from __future__ import annotations
@@ -33,40 +36,44 @@ __all__ = ["HEADROOM", "RUNGS", "Budget", "Choice", "Option", "SecondCosts", "ch
 
 RUNGS = ("windows", "divided", "overlap", "fence", "device", "interval")
 HEADROOM = 0.8
-"""Part of the budget that is planned with: the rest is for what no model knows."""
+"""Fraction of the budget that plans target. The rest covers effects that are not modeled."""
 NEGLIGIBLE = 0.01
-"""Part of a snapshot that may be left over without being called so."""
+"""A remainder of at most this fraction of a snapshot still counts as fitting in the windows."""
 TOLERANT = 4
-"""Times that for a rank that is on its windows already."""
+"""Multiplier on `NEGLIGIBLE` for a rank that already uses the windows strategy."""
 DEVICE_LATENCY = 50e-6
-"""Seconds of a stage in device memory, beside its bytes: launch and event."""
+"""Fixed cost of staging in device memory (kernel launch and event), in seconds."""
 
 
 @dataclass(frozen=True)
 class SecondCosts:
-    """Seconds that a step loses by a second of copying inside windows, and outside of them."""
+    """Step time lost per second of copying inside and outside copy windows."""
 
     inside: float
     outside: float
     fixed: float = 0.0
-    """Seconds that it loses by a snapshot, however little is copied."""
+    """Seconds lost per snapshot, regardless of its size."""
 
 
 @dataclass(frozen=True)
 class Budget:
-    """Part of the step time that snapshots may cost."""
+    """The allowed snapshot overhead. `part` is a fraction of the step time."""
 
     part: float
 
     @property
     def planned(self) -> float:
-        """What is planned with."""
+        """Return the fraction that plans target."""
         return self.part * HEADROOM
 
 
 @dataclass(frozen=True)
 class Option:
-    """One rung for one rank. Seconds of one snapshot."""
+    """One copy strategy (`rung`) for one rank, with its plan and its times in seconds per snapshot.
+
+    `cost` is the total step slowdown. `inside` and `outside` are the copy times inside and outside windows, and `fence`
+    is the wait at the staging barrier.
+    """
 
     rung: str
     plan: RankPlan
@@ -75,85 +82,91 @@ class Option:
     outside: float
     fence: float
     planned: float
-    """Of `fence`: for bytes that the plan leaves over."""
+    """The part of `fence` spent on bytes that the plan leaves for the barrier."""
     spend: float
-    """Part of each window that is granted."""
+    """Fraction of each window that the plan uses."""
 
     def elsewhere(self, other: Option) -> float:
-        """The part of a snapshot that one of the two copies beside computation or at the fence, and the other not."""
-        seconds = max(one.inside + one.outside + one.planned for one in (self, other))
+        """Return the fraction of a snapshot that only one of the two options copies outside windows or at the
+        barrier.
+        """
+        seconds = max(option.inside + option.outside + option.planned for option in (self, other))
         moved = max(abs(self.outside - other.outside), abs(self.planned - other.planned))
         return moved / seconds if seconds > 0 else 0.0
 
 
 @dataclass(frozen=True)
 class Choice:
-    """The interval that is needed, and an option for each rank."""
+    """The required interval and the option chosen for each rank. `step` is the step time in seconds."""
 
     interval: int
     ranks: dict[int, Option] = field(default_factory=dict)
     slowest: int = -1
-    """The rank whose snapshot costs most; -1: no rank."""
+    """The rank with the most expensive snapshot, or -1 if there are no ranks."""
     cost: float = 0.0
-    """Of a snapshot of it, seconds."""
+    """Snapshot cost of the slowest rank, in seconds."""
     least: float = 0.0
-    """What the slowest rank's would cost with the cheapest rung."""
+    """Highest cost among the ranks if each used its cheapest strategy."""
     present: float = 0.0
-    """What the slowest rank's costs with the rungs that ranks are on, where these are offered."""
+    """Highest cost among the ranks under their current strategies, where those are still available."""
     step: float = 0.0
 
     @property
     def rung(self) -> str:
-        """The last rung that a rank is on; interval, if not every step is snapshot."""
+        """Return "interval" if snapshots skip steps, otherwise the least preferred strategy that any rank uses."""
         if self.interval > 1:
             return "interval"
-        return max((one.rung for one in self.ranks.values()), key=RUNGS.index, default="windows")
+        return max((option.rung for option in self.ranks.values()), key=RUNGS.index, default="windows")
 
     def overhead(self, interval: int) -> float:
-        """Part of the running time, with a snapshot every so many steps."""
+        """Return the overhead, as a fraction of the run time, with a snapshot every `interval` steps."""
         return self.cost / (interval * self.step) if self.step > 0 else 0.0
 
 
 def job_step(steps: Sequence[float]) -> float:
-    """Seconds of the job's step, of those of its ranks: they step together, so that one which says otherwise, by
-    mistake or on purpose, must neither hide what snapshots cost the others nor make them dear. 0: nothing measured."""
-    return median_low([one for one in steps if one > 0] or [0.0])
+    """Return the job's step time as the median of its ranks' step times, or 0 if none is measured.
+
+    Ranks step together, so one rank that reports a wrong time must not deflate or inflate the overhead of the others.
+    """
+    return median_low([seconds for seconds in steps if seconds > 0] or [0.0])
 
 
 def options(facts: RankFacts, costs: SecondCosts) -> tuple[Option, ...]:
-    """What a rank may do, in the order of the rungs. The rung it is on is offered somewhat longer than it would be
-    taken, so that a rank need not move for little."""
+    """Return the strategies available to a rank, in order of preference.
+
+    The current strategy has a looser threshold, so that small changes do not cause a switch.
+    """
     spend = spend_needed(facts)
-    sure = min(facts.bytes, sure_bytes(facts, spend))
-    short = dict(facts.short)
-    found = []
+    reliable = min(facts.bytes, sure_bytes(facts, spend))
+    shortfall = dict(facts.short)
+    available = []
 
     def offer(rung: str, plan: RankPlan, inside_bytes: float, outside_bytes: float, fence: float) -> None:
         inside, outside = inside_bytes / facts.inside, outside_bytes / facts.beside
-        waited = fence + short.get(rung, 0.0)
+        waited = fence + shortfall.get(rung, 0.0)
         cost = facts.held + costs.fixed + costs.inside * inside + costs.outside * outside + waited
-        found.append(Option(rung, plan, cost, inside, outside, waited, fence, spend))
+        available.append(Option(rung, plan, cost, inside, outside, waited, fence, spend))
 
     left = expected_left(facts, spend)
     if left <= NEGLIGIBLE * facts.bytes * (TOLERANT if facts.rung in ("windows", "divided") else 1):
         rung = "divided" if facts.held_bytes > max(facts.bytes, sure_bytes(facts, facts.spend)) else "windows"
         offer(rung, copy_plan(facts, spend, rung), facts.bytes - left, 0.0, left / facts.alone)
-    beyond = max(facts.bytes - sure, int(NEGLIGIBLE * facts.bytes) if facts.rung == "overlap" else 0)
-    if beyond > 0:
-        pace = pace_for(beyond, facts)
+    excess = max(facts.bytes - reliable, int(NEGLIGIBLE * facts.bytes) if facts.rung == "overlap" else 0)
+    if excess > 0:
+        pace = pace_for(excess, facts)
         computing = max(0.0, facts.step - low(facts.usable))
-        # Until the snapshot is over it is carried by both: what is copied beside computation spares the windows.
-        carried = min(float(beyond), pace * computing)
+        # Both paths copy until the snapshot is done, so overlapped bytes reduce what the windows must copy.
+        carried = min(float(excess), pace * computing)
         late = expected_left(facts, spend, carried)
         plan = copy_plan(facts, spend, "overlap", outside=pace, left=int(late))
         offer("overlap", plan, facts.bytes - carried - late, carried, late / facts.alone)
     if left > (NEGLIGIBLE * facts.bytes if facts.rung not in ("fence", "device") else 0):
         plan = copy_plan(facts, spend, "fence", left=int(left))
         offer("fence", plan, facts.bytes - left, 0.0, left / facts.alone)
-        if facts.device_rate > 0 and facts.device_free >= beyond:
+        if facts.device_rate > 0 and facts.device_free >= excess:
             plan = copy_plan(facts, spend, "device", left=int(left))
             offer("device", plan, facts.bytes - left, 0.0, DEVICE_LATENCY + left / facts.device_rate)
-    return tuple(found)
+    return tuple(available)
 
 
 def choose(
@@ -164,31 +177,35 @@ def choose(
     now: int = 1,
     keep: Mapping[int, str] | None = None,
 ) -> Choice:
-    """The fewest steps, and the first rung for each rank that they can afford.
+    """Choose the smallest affordable interval and, for each rank, the first strategy that is affordable at it.
 
     Args:
-        now: the interval in force: a fixed time keeps it where it is a tenth off at most.
-        keep: a rung that a rank stays on where it is offered and within the budget, though an earlier one is too.
+        ranks: Measurements of each rank.
+        budget: The allowed overhead.
+        costs: The estimated cost of copying.
+        fixed: The interval configured by the user.
+        now: The current interval. It is kept if it is within 10% of an interval configured in seconds.
+        keep: For each rank, a strategy to keep while it is available and affordable, even if a preferred one is too.
     """
-    step = job_step([one.step for one in ranks])
-    offered = {one.rank: options(one, costs) for one in ranks}
-    least = max((min(one.cost for one in found) for found in offered.values()), default=0.0)
-    present = max((one.cost for rank in ranks for one in offered[rank.rank] if one.rung == rank.rung), default=0.0)
+    step = job_step([item.step for item in ranks])
+    offered = {item.rank: options(item, costs) for item in ranks}
+    cheapest = max((min(item.cost for item in rank_options) for rank_options in offered.values()), default=0.0)
+    present = max((item.cost for rank in ranks for item in offered[rank.rank] if item.rung == rank.rung), default=0.0)
     if fixed.auto:
-        interval = steps_for(least, budget.planned, step)
+        interval = steps_for(cheapest, budget.planned, step)
     elif fixed.seconds and abs(now * step - fixed.seconds) <= 0.1 * fixed.seconds:
         interval = now
     else:
         interval = fixed.fixed_steps(step)
     affordable = budget.planned * step * interval * (1 + 1e-9)
     chosen = {}
-    for rank, found in offered.items():
-        within = [one for one in found if one.cost <= affordable]
-        kept = [one for one in within if keep is not None and one.rung == keep.get(rank)]
-        chosen[rank] = kept[0] if kept else within[0] if within else min(found, key=_cost)
+    for rank, rank_options in offered.items():
+        within = [item for item in rank_options if item.cost <= affordable]
+        kept = [item for item in within if keep is not None and item.rung == keep.get(rank)]
+        chosen[rank] = kept[0] if kept else within[0] if within else min(rank_options, key=_cost)
     slowest = max(chosen, key=lambda rank: (chosen[rank].cost, -rank), default=-1)
     cost = chosen[slowest].cost if chosen else 0.0
-    return Choice(interval, chosen, slowest, cost, least, present, step)
+    return Choice(interval, chosen, slowest, cost, cheapest, present, step)
 
 
 def _cost(option: Option) -> float:

@@ -1,8 +1,8 @@
-"""Orders of operations of MindSpore's schedulers where no other model has them.
+"""Operation orders of the MindSpore schedulers that no other model covers.
 
-All of them are 1F1B in *rounds*: some micro-batches pass all stages of a rank before the next ones do. SeqPipe cuts the
-sequence of each micro-batch into pieces besides, which go forward one by one, and backward from the last to the first;
-here each piece is a micro-batch, numbered in the order of the forwards.
+All are 1F1B in rounds: a group of micro-batches passes through all stages of a rank before the next group starts.
+SeqPipe also splits each micro-batch's sequence into pieces, which run forward in order and backward in reverse. Here
+each piece is modeled as a micro-batch, numbered in forward order.
 
 Source: `InterleavedScheduler`, `SeqpipeScheduler`, `SeqvppScheduler` and `SeqsmartvppScheduler` of MindSpore 2.10.
 """
@@ -20,44 +20,44 @@ __all__ = ["seq_pipe", "seq_smart_vpp", "seq_vpp", "uneven_interleaved"]
 
 
 def uneven_interleaved(rank: int, ranks: int, micro: int, chunks: int) -> Iterator[Operation]:
-    """Interleaved 1F1B whose first round takes in what p does not divide. Without a rest it is Megatron's."""
+    """Yield interleaved 1F1B with the remainder `micro % ranks` in the first round. With none, this is Megatron's."""
     first = min(micro, ranks + micro % ranks)
     rounds = [first] + [ranks] * ((micro - first) // ranks)
     return _in_rounds(rank, ranks, rounds, chunks, 1, 2)
 
 
 def seq_pipe(rank: int, ranks: int, micro: int, chunks: int, pieces: int) -> Iterator[Operation]:
-    """MindSpore's "seqpipe"."""
+    """Yield a rank's operations for MindSpore's "seqpipe"."""
     return _in_rounds(rank, ranks, _rounds(micro, ranks), chunks, pieces, 1 if chunks == 1 else 2)
 
 
 def seq_vpp(rank: int, ranks: int, micro: int, chunks: int, pieces: int) -> Iterator[Operation]:
-    """MindSpore's "seqvpp": rounds of p pieces rather than p micro-batches, so that fewer activations are kept."""
+    """Yield MindSpore's "seqvpp" order. A round has `ranks` pieces, not micro-batches, to keep fewer activations."""
     return _in_rounds(rank, ranks, _rounds(micro, _each(ranks, pieces)), chunks, pieces, 2)
 
 
 def seq_smart_vpp(rank: int, ranks: int, micro: int, chunks: int, pieces: int) -> Iterator[Operation]:
-    """MindSpore's "seqsmartvpp": the same with half the lead of one rank over the next."""
+    """Yield MindSpore's "seqsmartvpp" order: "seqvpp" with half the warm-up lead between adjacent ranks."""
     return _in_rounds(rank, ranks, _rounds(micro, _each(ranks, pieces)), chunks, pieces, 1)
 
 
 def _each(ranks: int, pieces: int) -> int:
-    """Micro-batches of a round of p pieces."""
+    """Return the number of micro-batches in a round of `ranks` pieces."""
     if pieces > ranks:
-        raise UsageError(f"a sequence in {pieces} pieces needs as many ranks for this schedule, but there are {ranks}.")
+        raise UsageError(f"this schedule needs at least {pieces} ranks for a sequence in {pieces} pieces, got {ranks}.")
     return ranks // pieces
 
 
 def _rounds(micro: int, each: int) -> list[int]:
-    """As many rounds of so many micro-batches as there are, what is left shared out among them from the first on."""
-    size, rest = divmod(micro, max(1, micro // each))
-    return [size + (place < rest) for place in range(max(1, micro // each))]
+    """Return the round sizes for rounds of about `size` micro-batches. Earlier rounds take the remainder."""
+    base, rest = divmod(micro, max(1, micro // each))
+    return [base + (index < rest) for index in range(max(1, micro // each))]
 
 
 def _in_rounds(
     rank: int, ranks: int, rounds: Sequence[int], chunks: int, pieces: int, lead: int
 ) -> Iterator[Operation]:
-    """lead: forwards by which each rank is ahead of the next one before its first backward."""
+    """Yield 1F1B in rounds. Before its first backward, each rank runs `lead` more forwards than the next rank."""
     forwards, backwards = [], []
     begin = 0
     for size in rounds:
@@ -67,9 +67,9 @@ def _in_rounds(
             stage, back = chunk * ranks + rank, (chunks - 1 - chunk) * ranks + rank
             forwards += [Operation(EventKind.FORWARD, stage, piece) for micro in order for piece in micro]
             backwards += [Operation(EventKind.BACKWARD, back, piece) for micro in order for piece in reversed(micro)]
-    ahead = min(len(forwards), (chunks - 1) * rounds[0] * pieces + pieces - 1 + lead * (ranks - 1 - rank))
-    yield from forwards[:ahead]
-    for forward, backward in zip_longest(forwards[ahead:], backwards):
+    warmup = min(len(forwards), (chunks - 1) * rounds[0] * pieces + pieces - 1 + lead * (ranks - 1 - rank))
+    yield from forwards[:warmup]
+    for forward, backward in zip_longest(forwards[warmup:], backwards):
         if forward is not None:
             yield forward
         yield backward

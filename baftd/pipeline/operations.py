@@ -1,8 +1,8 @@
-"""What a pipeline does in a step, as values: operations, schedules, their durations, and the timeline they make.
+"""Pipeline operations, schedules, durations, timelines and the schedule's dependency graph.
 
-A *schedule* is the order in which each rank carries out its operations. With the *times* of the operations it makes a
-*timeline* (`simulate.py`): begin and end of every operation, hence every gap between them. All times are seconds; any
-number type that adds and compares will do, and integers give exact results.
+A schedule is the order in which each rank runs its operations. Simulating it with the operations' durations
+(`simulate.py`) gives a timeline: the begin and end of every operation, and so every gap between them. Times are in
+seconds. Any numeric type works, and integers give exact results.
 """
 
 from __future__ import annotations
@@ -36,67 +36,73 @@ __all__ = [
 
 
 class GapKind(str, enum.Enum):
-    """Where in a step a rank is idle."""
+    """The phase of a step in which a rank is idle."""
 
     FILL = "fill"
-    """Before its first operation."""
+    """Before the rank's first operation."""
     STEADY = "steady"
-    """Between its first operation and its last forward, and whatever lies before its first backward."""
+    """After the first operation, up to the later of the last forward and the first backward."""
     COOLDOWN = "cooldown"
-    """After its last forward and its first backward, before its last operation."""
+    """After the last forward and the first backward, before the last operation."""
     DRAIN = "drain"
-    """After its last operation, but not in a collective: its last sends are not over."""
+    """After the last operation, waiting for the last sends and not for a collective."""
     COLLECTIVE = "collective"
-    """After its last operation, waiting for the others in the collective that ends the step."""
+    """After the last operation, waiting in the collective that ends the step."""
     DATA = "data"
-    """Waiting for the next batch. Only measured: no model knows of it."""
+    """Waiting for the next data batch. Measured only, never simulated."""
 
     def __str__(self) -> str:
         return self.value
 
 
 class Operation(NamedTuple):
-    """One operation: forward, backward ... of one micro-batch on one stage. `micro` is -1 for REDUCE."""
+    """A forward, backward or other operation of one micro-batch (`micro`, -1 for REDUCE) on one stage."""
 
     kind: EventKind
     stage: int
     micro: int
 
     def __str__(self) -> str:
-        what = self.kind.name.lower().replace("_", " ")
-        return f"{what} of stage {self.stage}" + (f", micro-batch {self.micro}" if self.micro >= 0 else "")
+        name = self.kind.name.lower().replace("_", " ")
+        return f"{name} of stage {self.stage}" + (f", micro-batch {self.micro}" if self.micro >= 0 else "")
 
 
 class Sends(str, enum.Enum):
-    """When a rank waits for what it has sent. A send is over when its receiver has asked for it (gloo buffers nothing,
-    NCCL little), so a rank that waits for a send waits for the receiver."""
+    """When a rank blocks on its sends.
+
+    A send completes only after the receiver posts its receive (gloo buffers nothing and NCCL little), so waiting for a
+    send means waiting for the receiver.
+    """
 
     FREE = "free"
-    """Never: models, and torch's schedules with several stages a rank, which post receives early and wait for sends
-    when all operations are done."""
+    """Never. Used by the idealized models and by torch's multi-stage schedules, which post receives early and wait for
+    sends after all operations.
+    """
     PHASES = "phases"
-    """All forward sends before the first backward, all backward sends at the end: torch's GPipe."""
+    """On all forward sends before the first backward, and on all backward sends at the end, as in torch's GPipe."""
     PAIRED = "paired"
-    """Each with the next receive, in warm-up and cool-down after the next operation: torch's 1F1B."""
+    """Together with the next receive, or after the next operation in warm-up and cool-down, as in torch's 1F1B."""
 
 
 @dataclass(frozen=True)
 class Schedule:
-    """Who does what in which order."""
+    """The order of operations on each pipeline rank."""
 
     name: str
     ranks: int
-    """p"""
+    """Number of pipeline ranks (p)."""
     micro: int
-    """m, micro-batches of a step."""
+    """Micro-batches per step (m)."""
     stages: int
     stage_rank: tuple[int, ...]
-    """Rank of each stage; a stage that lives on several ranks (Chimera) is numbered once for each."""
+    """The rank of each stage. A stage that is replicated on several ranks (Chimera) has one number per rank."""
     order: tuple[tuple[Operation, ...], ...]
     """Operations of each rank."""
     sends: Sends = Sends.FREE
     routes: tuple[tuple[int, ...], ...] = ()
-    """Chains of stages, first to last, each stage in one of them; empty: one chain 0, 1, 2 ... (Chimera has two)."""
+    """Stage chains, each from first to last stage. Every stage is in exactly one. Empty means the single chain 0, 1, 2,
+    ...; Chimera has two.
+    """
 
     @staticmethod
     def of_orders(
@@ -105,47 +111,52 @@ class Schedule:
         stage_rank: Sequence[int],
         sends: Sends = Sends.FREE,
     ) -> Schedule:
-        """A schedule from (kind, stage, micro-batch) of every rank, as `events.unpack_order` gives them.
+        """Build a schedule from each rank's (kind, stage, micro-batch) tuples, as returned by `events.unpack_order`.
 
-        Raises UsageError for a stage that is unknown or another rank's, and for kinds that are no operations."""
-        found = []
+        Raises:
+            UsageError: A stage is unknown or belongs to another rank, or a kind is not an operation.
+        """
+        rank_orders = []
         for rank, operations in enumerate(orders):
             order = []
             for kind, stage, micro in operations:
                 operation = Operation(EventKind(kind), stage, micro)
                 if operation.kind not in OPERATIONS:
-                    raise UsageError(f"rank {rank} of schedule {name} has a {operation.kind.name}: no operation.")
+                    raise UsageError(
+                        f"schedule {name}: rank {rank} lists {operation.kind.name}, which is not an operation."
+                    )
                 if not 0 <= stage < len(stage_rank) or stage_rank[stage] != rank:
-                    raise UsageError(f"rank {rank} of schedule {name} does not hold the stage of its {operation}.")
+                    raise UsageError(
+                        f"schedule {name}: rank {rank} lists the {operation} but does not hold that stage."
+                    )
                 order.append(operation)
-            found.append(tuple(order))
-        micro = 1 + max((operation.micro for order in found for operation in order), default=-1)
-        return Schedule(name, len(found), micro, len(stage_rank), tuple(stage_rank), tuple(found), sends)
+            rank_orders.append(tuple(order))
+        micro = 1 + max((operation.micro for order in rank_orders for operation in order), default=-1)
+        return Schedule(name, len(rank_orders), micro, len(stage_rank), tuple(stage_rank), tuple(rank_orders), sends)
 
     def own(self, rank: int) -> tuple[int, ...]:
-        """Stages of a rank."""
+        """Return the stages that a rank holds."""
         return tuple(stage for stage, holder in enumerate(self.stage_rank) if holder == rank)
 
     @cached_property
     def links(self) -> Links:
-        """What each operation waits for, worked out once. Raises UsageError, naming rank and operation, for an order in
-        which ranks would wait for each other for ever."""
+        """Return the cached dependency graph. Raise UsageError, with the rank and operation, on a deadlock."""
         return link(self)
 
 
 @dataclass(frozen=True)
 class StageTimes:
-    """Seconds of one operation of a stage, by kind."""
+    """The duration of each kind of operation on one stage, in seconds."""
 
     forward: float = 0
     backward: float = 0
-    """Gradients of input and weights together."""
+    """Full backward pass: input and weight gradients."""
     input_grad: float = 0
     weight_grad: float = 0
     reduce: float = 0
 
     def of(self, kind: EventKind) -> float:
-        """Seconds of one operation of that kind. Raises KeyError for what is no operation."""
+        """Return the duration of one operation of `kind`. Raise KeyError if `kind` is not an operation."""
         return {
             EventKind.FORWARD: self.forward,
             EventKind.BACKWARD: self.backward,
@@ -157,26 +168,26 @@ class StageTimes:
 
 @dataclass(frozen=True)
 class Times:
-    """What a simulation needs to know beside the schedule. Seconds."""
+    """The durations that a simulation needs, in seconds."""
 
     stages: tuple[StageTimes, ...]
     send: float = 0
-    """From the moment at which sender and receiver are both there to the arrival."""
+    """Transfer time, counted from when both sender and receiver are ready."""
     receive: float = 0
-    """From the arrival until the receiver's operation can begin."""
+    """Delay from a message's arrival to the start of the receiver's operation."""
     tail: float = 0
-    """From the end of the step's last operation (with a barrier: from the barrier) to the next step: the update."""
+    """The optimizer update: time from the last operation (or from the barrier, if any) to the next step."""
     barrier: bool = True
-    """All ranks wait for each other at the end of a step (a gradient-norm or data-parallel reduction)."""
+    """Whether all ranks synchronize at the end of a step, as in a gradient-norm or data-parallel reduction."""
 
     @staticmethod
     def uniform(stages: int, times: StageTimes, *, send: float = 0, tail: float = 0, barrier: bool = True) -> Times:
-        """The same times for each of so many stages."""
+        """Return times in which all stages have the same durations."""
         return Times((times,) * stages, send=send, tail=tail, barrier=barrier)
 
 
 class Timed(NamedTuple):
-    """An operation and when it ran, seconds after the step's begin."""
+    """An operation with its begin and end, in seconds from the start of the step."""
 
     operation: Operation
     begin: float
@@ -184,99 +195,99 @@ class Timed(NamedTuple):
 
 
 class Gap(NamedTuple):
-    """A span in which a rank is idle, seconds after the step's begin."""
+    """A span in which a rank is idle, in seconds from the start of the step."""
 
     kind: GapKind
     begin: float
     end: float
     before: Operation | None
-    """The operation that ends it; None: the end of the step."""
+    """The operation that follows the gap, or None at the end of the step."""
 
     @property
     def seconds(self) -> float:
-        """Its length."""
+        """Return the duration."""
         return self.end - self.begin
 
 
 @dataclass(frozen=True)
 class Timeline:
-    """One step of a schedule. On each rank the spans of operations, gaps and tail add up to `periods[rank]`."""
+    """One simulated step. On each rank, operations, gaps and the tail add up to `ends[rank] - begins[rank]`."""
 
     schedule: Schedule
     times: Times
     operations: tuple[tuple[Timed, ...], ...]
-    """Of each rank, in order."""
+    """Each rank's operations, in order."""
     begins: tuple[float, ...]
-    """Where the step begins on each rank: behind its last operation (or the barrier) and the tail of the step before.
-    The earliest is 0."""
+    """Start of the step on each rank, which is the end of the previous step's tail. The earliest is 0."""
     ends: tuple[float, ...]
-    """Where it ends there: behind its tail."""
+    """End of the step on each rank, including the tail."""
 
     @property
     def period(self) -> float:
-        """Seconds from one step to the next, of the slowest rank; in a steady state all have the same."""
+        """Return the step time of the slowest rank. In steady state it is the same on all ranks."""
         return max((end - begin for begin, end in zip(self.begins, self.ends, strict=True)), default=0)
 
     def gaps(self, rank: int) -> tuple[Gap, ...]:
-        """Every gap of a rank that is longer than rounding may make it, in order."""
-        found = []
-        at = self.begins[rank]
-        least = _ROUNDING * self.ends[rank]
+        """Return a rank's gaps in order, ignoring those within rounding error."""
+        gaps = []
+        cursor = self.begins[rank]
+        epsilon = _ROUNDING * self.ends[rank]
         timed = self.operations[rank]
-        for kind, (operation, begin, end) in zip(gap_kinds([one.operation for one in timed]), timed, strict=True):
-            if begin - at > least:
-                found.append(Gap(kind, at, begin, operation))
-            at = end
-        over = self.ends[rank] - self.times.tail
-        if over - at > least:
-            found.append(Gap(GapKind.COLLECTIVE if self.times.barrier else GapKind.DRAIN, at, over, None))
-        return tuple(found)
+        for kind, (operation, begin, end) in zip(gap_kinds([item.operation for item in timed]), timed, strict=True):
+            if begin - cursor > epsilon:
+                gaps.append(Gap(kind, cursor, begin, operation))
+            cursor = end
+        finish = self.ends[rank] - self.times.tail
+        if finish - cursor > epsilon:
+            gaps.append(Gap(GapKind.COLLECTIVE if self.times.barrier else GapKind.DRAIN, cursor, finish, None))
+        return tuple(gaps)
 
     def idle(self, rank: int) -> float:
-        """Seconds of a step in which a rank is idle."""
+        """Return a rank's idle seconds per step."""
         return sum(gap.seconds for gap in self.gaps(rank))
 
     def idle_by_kind(self, rank: int) -> dict[GapKind, float]:
-        """The same by kind of gap, in the order of a step; kinds without a gap are left out."""
-        found: dict[GapKind, float] = {}
+        """Return a rank's idle seconds by gap kind, in step order. Kinds without a gap are omitted."""
+        totals: dict[GapKind, float] = {}
         for gap in self.gaps(rank):
-            found[gap.kind] = found.get(gap.kind, 0.0) + gap.seconds
-        return found
+            totals[gap.kind] = totals.get(gap.kind, 0.0) + gap.seconds
+        return totals
 
     def busy(self, rank: int) -> float:
-        """Seconds of a step in which a rank computes."""
+        """Return a rank's compute seconds per step."""
         return sum(end - begin for _, begin, end in self.operations[rank])
 
 
 def gap_kinds(order: Sequence[Operation]) -> tuple[GapKind, ...]:
-    """The kind of a gap before each operation of a rank; the same rule for what is predicted and what is measured."""
-    last_forward = max((at for at, one in enumerate(order) if one.kind is EventKind.FORWARD), default=-1)
-    first_backward = next((at for at, one in enumerate(order) if one.kind in _BACKWARDS), len(order))
+    """Classify the gap before each operation of a rank. Used for both simulated and measured steps."""
+    last_forward = max(
+        (index for index, operation in enumerate(order) if operation.kind is EventKind.FORWARD), default=-1
+    )
+    first_backward = next((index for index, operation in enumerate(order) if operation.kind in _BACKWARDS), len(order))
     steady = max(last_forward, first_backward)
     return tuple(
-        GapKind.FILL if at == 0 else GapKind.STEADY if at <= steady else GapKind.COOLDOWN for at in range(len(order))
+        GapKind.FILL if index == 0 else GapKind.STEADY if index <= steady else GapKind.COOLDOWN
+        for index in range(len(order))
     )
 
 
 _ROUNDING = 1e-12
-"""Part of a step: additions in another order differ by less."""
+"""Upper bound on floating-point error, as a fraction of the step time."""
 _BACKWARDS = frozenset({EventKind.BACKWARD, EventKind.INPUT_GRAD})
 
 
-# What each operation of a schedule waits for: the schedule as a graph, in an order in which it can be walked once.
+# The dependency graph of a schedule, topologically sorted so that one pass simulates a step.
 #
-# A node is an operation, or a wait for a send that was fired earlier. It begins when the node before it on its rank has
-# ended and its message, if it waits for one, has arrived. A message is on its way once it was sent and, where senders are
-# held (`Sends`), its receiver has asked for it.
+# A node is an operation or a wait for an earlier send. It starts when the previous node on its rank has ended and its
+# message, if any, has arrived. A message is in transit once it has been sent and, if sends block (`Sends`), the
+# receiver has posted its receive.
 #
-# How torch 2.13 waits, of which `Sends` speaks (torch/distributed/pipelining/schedules.py):
+# `Sends` models how torch 2.13 waits (torch/distributed/pipelining/schedules.py):
 #
-# - GPipe asks for an input when it needs it; sends are kept, and waited for behind the last forward and behind the last
-#   backward.
-# - 1F1B fires a send together with the next receive and waits for both. Warm-up and cool-down fire it at once and wait
-#   for it behind the next operation; the last forward of the warm-up is sent with the first backward's receive.
-# - Schedules of several stages a rank post receives long before they are needed, and wait for sends when everything else
-#   is done.
+# - GPipe posts a receive when it needs the input. It waits for sends after the last forward and the last backward.
+# - 1F1B issues a send together with the next receive and waits for both. In warm-up and cool-down it sends immediately
+#   and waits after the next operation. The last warm-up forward is sent with the first backward's receive.
+# - Multi-stage schedules post receives long before they are needed, and wait for sends after everything else.
 
 KINDS = (
     EventKind.FORWARD,
@@ -285,32 +296,32 @@ KINDS = (
     EventKind.WEIGHT_GRAD,
     EventKind.REDUCE,
 )
-"""A node's `cost` is its stage times their number plus the place of its kind here."""
-_PLACE = {kind: place for place, kind in enumerate(KINDS)}
+"""Operation kinds in cost-table order. A node's `cost` is `stage * len(KINDS) + KINDS.index(kind)`."""
+_PLACE = {kind: index for index, kind in enumerate(KINDS)}
 _HANDS_ON = {EventKind.FORWARD: False, EventKind.BACKWARD: True, EventKind.INPUT_GRAD: True}
 _NONE = -1
 
 
 @dataclass(frozen=True)
 class Links:
-    """The graph. Nodes 0 to ranks - 1 are the step's begin on each rank; every node comes after those it needs."""
+    """The topologically sorted dependency graph. Nodes 0 to ranks - 1 are the start of the step on each rank."""
 
     before: array[int]
-    """The node before it on its rank; -1 for a begin."""
+    """The previous node on the same rank, or -1 for a start node."""
     sender: array[int]
-    """The node after which its message was sent; -1: it waits for none."""
+    """The node after which the awaited message is sent, or -1 if there is no message."""
     asker: array[int]
-    """The node after which the receiver asked for the message; -1: it comes without being asked for."""
+    """The node after which the receive is posted, or -1 if the transfer does not wait for it."""
     cost: array[int]
-    """See KINDS; -1: no operation, a wait for a send."""
+    """Index into the cost table (see `KINDS`), or -1 for a wait for a send."""
     operations: tuple[array[int], ...]
-    """Nodes of each rank's operations, in their order."""
+    """The nodes of each rank's operations, in order."""
     last: tuple[int, ...]
     """The last node of each rank."""
 
 
 class _Message(NamedTuple):
-    """What a stage hands on: to the next one (forward) or to the one before (backward)."""
+    """A stage's output, sent to the next stage (forward) or the previous one (backward)."""
 
     backward: bool
     stage: int
@@ -318,7 +329,7 @@ class _Message(NamedTuple):
 
 
 class _Run(NamedTuple):
-    """Carry out an operation once its message, if it needs one, has arrived."""
+    """Run an operation once its input message, if any, has arrived."""
 
     operation: Operation
     needs: _Message | None
@@ -335,7 +346,7 @@ class _Ask(NamedTuple):
 
 
 class _Over(NamedTuple):
-    """Wait until a message that was sent has arrived."""
+    """Wait until a sent message has arrived."""
 
     message: _Message
 
@@ -345,25 +356,25 @@ _Action = _Run | _Send | _Ask | _Over
 
 @dataclass
 class _Rank:
-    """A rank on its walk through its actions."""
+    """A rank's position in its sequence of actions."""
 
     number: int
     actions: Iterator[_Action]
     at: int
-    """Its newest node."""
+    """The rank's latest node."""
     nodes: array[int] = field(default_factory=lambda: array("i"))
     done: set[Operation] = field(default_factory=set)
     held: _Run | _Over | None = None
-    """What it cannot do yet."""
+    """The action that the rank is blocked on."""
 
 
 def link(schedule: Schedule) -> Links:
-    """See `Schedule.links`."""
+    """Build a schedule's dependency graph. Raise UsageError if the schedule is invalid or deadlocks."""
     return _Linker(schedule).link()
 
 
 class _Linker:
-    """Walks all ranks, each as far as it can go, until all are through."""
+    """Builds the graph by advancing each rank until it blocks, and repeating until all have finished."""
 
     def __init__(self, schedule: Schedule) -> None:
         self._schedule = schedule
@@ -398,27 +409,27 @@ class _Linker:
         )
 
     def _walk(self, rank: _Rank) -> list[_Message]:
-        """Go on until the rank must wait. Returns messages that others may wait for."""
-        news: list[_Message] = []
+        """Advance a rank until it blocks or finishes. Return the messages that may unblock other ranks."""
+        messages: list[_Message] = []
         free = self._schedule.sends is Sends.FREE
         while True:
             action = rank.held or next(rank.actions, None)
             rank.held = None
             if action is None:
-                return news
+                return messages
             if isinstance(action, _Send):
                 self._sent[action.message] = rank.at
-                news.append(action.message)
+                messages.append(action.message)
                 continue
             if isinstance(action, _Ask):
                 self._asked[action.message] = rank.at
-                news.append(action.message)
+                messages.append(action.message)
                 continue
-            needs, there = (action.needs, self._sent) if isinstance(action, _Run) else (action.message, self._asked)
-            if needs is not None and needs not in there:
+            needs, ready = (action.needs, self._sent) if isinstance(action, _Run) else (action.message, self._asked)
+            if needs is not None and needs not in ready:
                 rank.held = action
                 self._waiting[needs] = rank.number
-                return news
+                return messages
             self._before.append(rank.at)
             self._sender.append(_NONE if needs is None else self._sent[needs])
             self._asker.append(_NONE if needs is None or free else self._asked[needs])
@@ -431,7 +442,7 @@ class _Linker:
             else:
                 self._cost.append(_NONE)
 
-    # ------------------------------------------------------------ what a rank does
+    # ------------------------------------------------------------ actions of one rank
 
     def _actions(self, rank: int) -> Iterator[_Action]:
         order = self._schedule.order[rank]
@@ -444,37 +455,37 @@ class _Linker:
     def _free(self, order: tuple[Operation, ...]) -> Iterator[_Action]:
         for operation in order:
             yield _Run(operation, self._needs(operation))
-            made = self._makes(operation)
-            if made is not None:
-                yield _Send(made)
+            output = self._makes(operation)
+            if output is not None:
+                yield _Send(output)
 
     def _phases(self, order: tuple[Operation, ...]) -> Iterator[_Action]:
-        kept: list[_Message] = []
+        pending: list[_Message] = []
         kind = None
         for operation in order:
             if operation.kind is not kind:
-                for message in kept:
+                for message in pending:
                     yield _Over(message)
-                kept = []
+                pending = []
                 kind = operation.kind
-            needs, made = self._needs(operation), self._makes(operation)
+            needs, output = self._needs(operation), self._makes(operation)
             if needs is not None:
                 yield _Ask(needs)
             yield _Run(operation, needs)
-            if made is not None:
-                yield _Send(made)
-                kept.append(made)
-        for message in kept:
+            if output is not None:
+                yield _Send(output)
+                pending.append(output)
+        for message in pending:
             yield _Over(message)
 
     def _paired(self, order: tuple[Operation, ...]) -> Iterator[_Action]:
         kinds = [operation.kind for operation in order]
         first_backward = kinds.index(EventKind.BACKWARD) if EventKind.BACKWARD in kinds else len(kinds)
         last_forward = len(kinds) - 1 - kinds[::-1].index(EventKind.FORWARD) if EventKind.FORWARD in kinds else -1
-        fired: _Message | None = None  # sent, and not waited for yet
-        unsent: _Message | None = None  # to be sent with the next receive
-        for place, operation in enumerate(order):
-            needs, made = self._needs(operation), self._makes(operation)
+        in_flight: _Message | None = None  # Sent but not yet waited for.
+        unsent: _Message | None = None  # To be sent with the next receive.
+        for index, operation in enumerate(order):
+            needs, output = self._needs(operation), self._makes(operation)
             if unsent is not None:
                 yield _Send(unsent)
             if needs is not None:
@@ -482,28 +493,28 @@ class _Linker:
             if unsent is not None:
                 yield _Over(unsent)
                 unsent = None
-            if operation.kind is EventKind.REDUCE and fired is not None:
-                yield _Over(fired)
-                fired = None
+            if operation.kind is EventKind.REDUCE and in_flight is not None:
+                yield _Over(in_flight)
+                in_flight = None
             yield _Run(operation, needs)
-            if fired is not None:
-                yield _Over(fired)
-                fired = None
-            if made is None:
+            if in_flight is not None:
+                yield _Over(in_flight)
+                in_flight = None
+            if output is None:
                 continue
-            if first_backward - 1 <= place <= last_forward:
-                unsent = made
+            if first_backward - 1 <= index <= last_forward:
+                unsent = output
             else:
-                yield _Send(made)
-                fired = made
-        if unsent is not None:  # no operation follows
+                yield _Send(output)
+                in_flight = output
+        if unsent is not None:  # No operation follows.
             yield _Send(unsent)
-            fired = unsent
-        if fired is not None:
-            yield _Over(fired)
+            in_flight = unsent
+        if in_flight is not None:
+            yield _Over(in_flight)
 
     def _needs(self, operation: Operation) -> _Message | None:
-        """The message that an operation waits for; None: it needs nothing of another rank."""
+        """Return the message that an operation waits for, or None if it needs no input from another rank."""
         kind, stage, micro = operation
         backward = _HANDS_ON.get(kind)
         if backward is None:
@@ -512,7 +523,7 @@ class _Linker:
         return None if source < 0 or self._same(source, stage) else _Message(backward, source, micro)
 
     def _makes(self, operation: Operation) -> _Message | None:
-        """The message that leaves the rank when an operation has ended."""
+        """Return the message that an operation sends to another rank, if any."""
         kind, stage, micro = operation
         backward = _HANDS_ON.get(kind)
         if backward is None:
@@ -523,10 +534,10 @@ class _Linker:
     def _same(self, one: int, other: int) -> bool:
         return self._schedule.stage_rank[one] == self._schedule.stage_rank[other]
 
-    # ------------------------------------------------------------ what cannot be
+    # ------------------------------------------------------------ validation
 
     def _finish(self, rank: _Rank, operation: Operation) -> None:
-        """Note that an operation was carried out. Raises UsageError if what it needs of its own rank was not."""
+        """Mark an operation as done. Raise UsageError if it is a duplicate or a same-rank dependency has not run."""
         kind, stage, micro = operation
         done = rank.done
         missing: Operation | None = None
@@ -541,50 +552,51 @@ class _Linker:
             after = self._next[stage]
             if missing in done and after >= 0 and self._same(after, stage):
                 missing = Operation(kind, after, micro)
-                if missing not in done:  # one of them may be split into input and weight gradients
+                if missing not in done:  # Either backward may be split into input and weight gradients.
                     other = EventKind.INPUT_GRAD if kind is EventKind.BACKWARD else EventKind.BACKWARD
                     missing = Operation(other, after, micro)
         if missing is not None and missing not in done:
             raise UsageError(
-                f"schedule {self._schedule.name}: rank {rank.number} carries out its {operation} before its {missing}."
+                f"schedule {self._schedule.name}: rank {rank.number} runs its {operation} before its {missing}."
             )
         if operation in done:
-            raise UsageError(f"schedule {self._schedule.name}: rank {rank.number} carries out its {operation} twice.")
+            raise UsageError(f"schedule {self._schedule.name}: rank {rank.number} runs its {operation} twice.")
         done.add(operation)
 
     def _stuck(self, ranks: list[_Rank]) -> UsageError:
-        """Which rank waits for what for ever: the first one that waits for what nobody does, else the first one."""
-        said = []
+        """Build the deadlock error. Prefer a rank that waits for a message that is never sent, then the lowest rank."""
+        problems = []
         for message, number in sorted(self._waiting.items(), key=lambda item: item[1]):
             rank = ranks[number]
             source = self._schedule.stage_rank[message.stage]
-            word = "backward" if message.backward else "forward"
-            what = f"{word} of stage {message.stage}, micro-batch {message.micro}"
+            direction = "backward" if message.backward else "forward"
+            producer = f"{direction} of stage {message.stage}, micro-batch {message.micro}"
             if isinstance(rank.held, _Run):
                 never = message not in map(self._makes, self._schedule.order[source])
-                why = "does not have it" if never else f"waits itself before its {_held(ranks[source])}"
-                said.append(
-                    (not never, f"rank {number} waits for ever before its {rank.held.operation}: it needs the {what} "
-                     f"of rank {source}, which {why}.")
-                )  # fmt: skip
+                cause = "never runs it" if never else f"is itself blocked before its {_held(ranks[source])}"
+                text = f"rank {number} deadlocks before its {rank.held.operation}: it needs the {producer}"
+                problems.append((not never, f"{text} from rank {source}, which {cause}."))
             else:
-                said.append((True, f"rank {number} waits for ever until its {what} is received."))
-        return UsageError(f"schedule {self._schedule.name}: {min(said, key=lambda one: one[0])[1]}")
+                problems.append((True, f"rank {number} deadlocks waiting until its {producer} is received."))
+        return UsageError(f"schedule {self._schedule.name}: {min(problems, key=lambda item: item[0])[1]}")
 
 
 def _held(rank: _Rank) -> str:
-    """What a rank waits for, in words."""
+    """Describe the action that a rank is blocked on."""
     if isinstance(rank.held, _Run):
         return str(rank.held.operation)
     return "sends are received"
 
 
 def _neighbours(schedule: Schedule) -> tuple[list[int], list[int]]:
-    """The stages before and after each, -1 at the ends. Raises UsageError unless the chains hold each stage once."""
+    """Return each stage's predecessor and successor (-1 at the ends). Raise UsageError for invalid chains."""
     chains = schedule.routes or (tuple(range(schedule.stages)),)
     previous, following = [_NONE] * schedule.stages, [_NONE] * schedule.stages
     if sorted(stage for chain in chains for stage in chain) != list(range(schedule.stages)):
-        raise UsageError(f"schedule {schedule.name}: its chains do not hold each of {schedule.stages} stages once.")
+        raise UsageError(
+            f"schedule {schedule.name}: its stage chains must contain each of the {schedule.stages} stages exactly "
+            "once."
+        )
     for chain in chains:
         for before, after in pairwise(chain):
             following[before], previous[after] = after, before

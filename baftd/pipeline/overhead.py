@@ -1,17 +1,17 @@
-"""What snapshots cost, measured by pairing steps with and without copying. Pure.
+"""Measure snapshot overhead by pairing steps with and without copying.
 
-Of four steps in a row, where only the second is the other way (with copying among steps without, or without among steps
-with), a pair is the logarithm of the seconds of the inner two over those of the outer two: the second step shows what
-copying costs, the third what the daemon does with a snapshot afterwards, and a drift of the step time that is even over
-the four cancels. Where snapshots lie closer, three steps make a pair, the outer two by their geometric mean; what comes
-afterwards is then on both sides and does not show. Pairs come from probes (a snapshot left out at random) where every
-step is snapshot, and from every snapshot where the interval is longer. No step is part of two pairs, so that they are
-independent and the error is not taken for too small.
+A pair is formed from four consecutive steps in which only the second differs (it copies and the others do not, or the
+reverse). Its value is the log ratio of the inner two step times to the outer two. The second step shows the cost of
+copying, the third shows the daemon's processing of the snapshot, and linear drift in step time cancels out. When
+snapshots are closer together, a pair uses three steps and the geometric mean of the outer two; the daemon's
+processing then affects both sides and is not measured.
 
-The estimate is the median of the pairs, its standard error 1.2533 * s / sqrt(n) (the median of normal samples), with s
-from the median absolute deviation. Dropped is a pair whose outer steps differ from one another by more than five times
-what outer steps usually do (and by more than 5 %): something else happened there. The rule does not look at the inner
-steps, so it favours neither answer.
+Pairs come from probes (randomly skipped snapshots) at an interval of 1, and from every snapshot at longer intervals.
+No step belongs to two pairs, so pairs are independent and the error is not underestimated.
+
+The estimate is the median of the pairs. Its standard error is 1.2533 * s / sqrt(n), as for normal samples, with s from
+the median absolute deviation. A pair is dropped as disturbed if its outer steps differ by more than 5% and by more
+than five times their typical difference. The rule ignores the inner steps, so it does not bias the estimate.
 """
 
 from __future__ import annotations
@@ -25,18 +25,18 @@ from statistics import median
 __all__ = ["FEWEST", "Estimate", "OverheadEstimator", "median_and_error"]
 
 FEWEST = 5
-"""Pairs from which there is an estimate."""
+"""Minimum number of pairs for an estimate."""
 _USUAL = 5.0
-"""Times the usual difference of outer steps from which a pair is dropped."""
+"""Drop a pair if its outer steps differ by more than this multiple of the typical difference."""
 _NEWEST, _ANOTHER = 9, 3.5
-"""Newest pairs that overrule older ones, and by how many standard errors of the difference."""
+"""Change detection: the number of recent pairs, and the standard errors by which they must differ from older ones."""
 _ALWAYS_USUAL = 0.05
-"""A relative difference that never drops a pair."""
+"""A pair whose outer steps differ by at most this fraction is never dropped."""
 
 
 @dataclass(frozen=True)
 class Estimate:
-    """Slow-down by a snapshot: seconds with / seconds without - 1, and its standard error."""
+    """The slowdown caused by a snapshot (time with / time without - 1), its standard error, and pair counts."""
 
     value: float
     error: float
@@ -45,19 +45,23 @@ class Estimate:
 
 
 def median_and_error(samples: Sequence[float]) -> tuple[float, float]:
-    """The median, and its standard error: 1.2533 * s / sqrt(n), s = 1.4826 * n / (n - 0.8) * median |x - median|.
+    """Return the median and its standard error, 1.2533 * s / sqrt(n).
 
-    The factor for few samples is that of Croux and Rousseeuw (1992). ValueError for less than two samples."""
+    s = 1.4826 * n / (n - 0.8) * median(|x - median|), with the small-sample factor of Croux and Rousseeuw (1992).
+
+    Raises:
+        ValueError: There are fewer than two samples.
+    """
     count = len(samples)
     if count < 2:
-        raise ValueError(f"{count} samples have no standard error")
+        raise ValueError(f"a standard error needs at least 2 samples, got {count}")
     middle = median(samples)
-    spread = 1.4826 * count / (count - 0.8) * median(abs(one - middle) for one in samples)
+    spread = 1.4826 * count / (count - 0.8) * median(abs(sample - middle) for sample in samples)
     return middle, 1.2533 * spread / sqrt(count)
 
 
 class OverheadEstimator:
-    """Takes steps in their order; remembers the newest `pairs` pairs."""
+    """Estimates snapshot overhead from consecutive steps, keeping the latest `pairs` pairs."""
 
     def __init__(self, pairs: int = 512) -> None:
         self._pairs: deque[float] = deque(maxlen=pairs)
@@ -67,7 +71,9 @@ class OverheadEstimator:
         self._estimate: Estimate | None = None
 
     def add(self, step: int, seconds: float, copied: bool) -> None:
-        """One step of the job. A step that does not follow the last one begins anew; seconds <= 0 are no step."""
+        """Record one step. A gap in step numbers, or a time that is not positive and finite, restarts the current
+        pair.
+        """
         recent = self._recent
         if recent and step != recent[-1][0] + 1:
             recent.clear()
@@ -87,9 +93,9 @@ class OverheadEstimator:
         else:
             del recent[:3]
             difference, excess = abs(first - third), second - (first + third) / 2
-        usual = max(_ALWAYS_USUAL, _USUAL * median(self._differences)) if self._differences else _ALWAYS_USUAL * 4
+        threshold = max(_ALWAYS_USUAL, _USUAL * median(self._differences)) if self._differences else _ALWAYS_USUAL * 4
         self._differences.append(difference)
-        if difference > usual:
+        if difference > threshold:
             self._dropped += 1
             return
         self._pairs.append(excess if inner else -excess)
@@ -97,8 +103,10 @@ class OverheadEstimator:
         self._drop_what_was()
 
     def _drop_what_was(self) -> None:
-        """Where the newest pairs clearly say something else than those before, what was before counts no more: at an
-        interval of many steps it would take hours to be outnumbered."""
+        """Discard older pairs if the latest ones differ significantly from them.
+
+        At a long interval, new pairs would otherwise take hours to outnumber the old ones.
+        """
         if len(self._pairs) < 3 * _NEWEST:
             return
         pairs = list(self._pairs)
@@ -109,7 +117,7 @@ class OverheadEstimator:
             self._pairs.extend(newest)
 
     def estimate(self) -> Estimate | None:
-        """None with fewer than `FEWEST` pairs."""
+        """Return the estimate, or None with fewer than `FEWEST` pairs."""
         count = len(self._pairs)
         if count < FEWEST:
             return None
@@ -120,11 +128,11 @@ class OverheadEstimator:
 
     @property
     def pairs(self) -> int:
-        """Pairs that the estimate stands on."""
+        """Return the number of pairs in the estimate."""
         return len(self._pairs)
 
     def forget(self) -> None:
-        """Begin anew: what is copied, and when, has changed."""
+        """Discard all pairs, after a change in what is copied or when."""
         self._pairs.clear()
         self._recent.clear()
         self._estimate = None

@@ -1,9 +1,9 @@
-"""Which window copies how many bytes: the copy plan of one rank. Pure.
+"""Build a rank's copy plan: the bytes to copy in each window.
 
-A plan gives each window, in the order in which a step opens them, the *most* that may be copied in it: what it holds at
-the rate measured, times the part of it that may be spent. The engine copies in every window until nothing is left, so
-early windows do the work and late ones stand in reserve for those that turn out shorter. What all windows together do
-not surely hold is `left`: to be copied outside of them at a pace (overlap), or at the fence.
+A plan gives each window of a step, in order, a byte limit: its capacity at the measured rate, times the fraction of it
+that may be used (`spend`). The engine copies in every window until the snapshot is done, so early windows do the work
+and later ones are a reserve in case some are short. Bytes that do not reliably fit (`left`) are copied at a limited
+rate during computation (overlap), or at the staging barrier.
 """
 
 from __future__ import annotations
@@ -21,93 +21,100 @@ __all__ = [
 ]  # fmt: skip
 
 NO_LIMIT = LARGEST
-"""The budget of a window that has none; the largest number that a message takes. No number of a plan is above it,
-whatever was measured: a plan that cannot be sent would leave a rank without any."""
+"""The budget of an unlimited window, and the largest integer that a message can carry. All plan values are clamped to
+it, because a plan that cannot be sent would leave the rank without one.
+"""
 _MIB = 1 << 20
 RESERVE = 1.25
-"""Part of the windows that is granted, over the part that would just do."""
+"""Safety factor on the window fraction that would be just enough."""
 
 
 @dataclass(frozen=True)
 class RankFacts:
-    """What is known of a rank when its plan is made. Sizes are bytes of one snapshot, times seconds of one step."""
+    """The measurements from which a rank's plan is made. Sizes are bytes per snapshot, and times are seconds per
+    step.
+    """
 
     rank: int
     bytes: int
     step: float = 0.0
-    """0: nothing measured yet."""
+    """Step time, or 0 if not measured."""
     windows: tuple[float, ...] = ()
-    """Seconds of each window of a step, in their order (medians)."""
+    """Median duration of each window of a step, in order."""
     usable: tuple[float, ...] = ()
-    """Seconds of all windows together in which the engine is awake, in each of the newest steps."""
+    """Total window time in which the engine can copy, for each recent step."""
     spend: float = LEAST_PART
-    """Part of the windows that may be planned with."""
+    """Maximum fraction of the window time that a plan may use."""
     hurry: float = 1.25
-    """By how much copying outside of windows is faster than would just do."""
+    """Factor by which copying outside windows exceeds the minimum rate needed."""
     rate: float = 0.0
-    """Bytes a second inside windows; 0: not measured."""
+    """Copy rate inside windows in bytes per second, or 0 if not measured."""
     rate_outside: float = 0.0
-    """The same while the rank computes."""
+    """Copy rate while the rank computes."""
     rate_fence: float = 0.0
-    """The same at the fence."""
+    """Copy rate at the staging barrier."""
     held: float = 0.0
-    """Seconds for which a snapshot holds the training thread, without waiting for bytes at the fence."""
+    """Stall of the training thread per snapshot, excluding the wait for copies at the staging barrier."""
     short: tuple[tuple[str, float], ...] = ()
-    """Seconds that the fence waited for bytes, beyond what was planned, under the rungs tried so far."""
+    """Unplanned barrier wait for each strategy tried so far."""
     held_bytes: int = 0
-    """What the rank would save if nothing were divided among replicas; 0: nothing is."""
+    """Snapshot size without deduplication, or 0 if nothing is deduplicated."""
     rung: str = ""
-    """That it is on; empty: none yet."""
+    """The current copy strategy, or empty if there is none yet."""
     device_free: int = 0
-    """Bytes of device memory that a stage at the fence may take; 0: no device."""
+    """Device memory available for staging at the barrier, or 0 without a device."""
     device_rate: float = 0.0
-    """Bytes a second within the device."""
+    """Device-to-device copy rate in bytes per second."""
 
     @property
     def inside(self) -> float:
-        """Bytes a second to plan with inside windows."""
+        """Return the copy rate to assume inside windows, in bytes per second."""
         return self.rate or self.rate_outside or ASSUMED_RATE
 
     @property
     def beside(self) -> float:
-        """The same outside of windows."""
+        """Return the copy rate to assume during computation, in bytes per second."""
         return self.rate_outside or self.rate or ASSUMED_RATE
 
     @property
     def alone(self) -> float:
-        """The same at the fence."""
+        """Return the copy rate to assume at the staging barrier, in bytes per second."""
         return self.rate_fence or max(self.rate, self.rate_outside) or ASSUMED_RATE
 
 
 @dataclass(frozen=True)
 class RankPlan:
-    """See `wire.messages.CopyPlan`: bytes for each window, for further ones, bytes a second outside of them."""
+    """A rank's copy plan, sent as `wire.messages.CopyPlan`.
+
+    `windows` is the byte limit of each window, and `further` the limit of any additional one. `outside` is the copy
+    rate
+    outside windows in bytes per second. `rung` is the copy strategy and `why` explains it.
+    """
 
     windows: tuple[int, ...] = ()
     further: int = NO_LIMIT
     outside: int = 0
     left: int = 0
-    """Bytes that windows and overlap are not expected to hold: the fence copies them, or the device takes them."""
+    """Bytes expected to remain at the staging barrier, where they are copied to host or device memory."""
     rung: str = "windows"
     timed: tuple[tuple[int, int, int], ...] = ()
-    """Clock-anchored windows: begin and end in ns after the boundary, and bytes."""
+    """Timer-based windows as (begin, end, bytes), with times in ns after the step boundary."""
     why: str = ""
 
 
 def _whole(value: float) -> int:
-    """As a message takes it: at most NO_LIMIT; 0 for what is below 0 or no number."""
+    """Convert to an integer in [0, NO_LIMIT]. NaN becomes 0."""
     return int(min(value, NO_LIMIT)) if value > 0 else 0
 
 
 def window_bytes(seconds: float, rate: float, spend: float) -> int:
-    """Bytes that a window of so many seconds holds: whole blocks, the nearest number of them; none where it is over
-    before the engine is awake."""
+    """Return a window's capacity in bytes, rounded to whole blocks. It is 0 if the engine cannot wake up in time."""
     blocks = _whole(max(0.0, seconds - WAKE) * rate * spend / BLOCK + 0.5)
     return BLOCK * min(blocks, NO_LIMIT // BLOCK)
 
 
 def sure_bytes(facts: RankFacts, spend: float) -> int:
-    """Bytes that the windows of a step hold nine times in ten."""
+    """Return the bytes that fit in the windows in 90% of steps."""
     return _whole(low(facts.usable) * facts.inside * spend)
 
 
@@ -116,34 +123,39 @@ def expected_left(facts: RankFacts, spend: float, carried: float = 0.0) -> float
     if not facts.usable:
         return max(0.0, facts.bytes - carried)
     rate = facts.inside * spend
-    return sum(max(0.0, facts.bytes - carried - one * rate) for one in facts.usable) / len(facts.usable)
+    return sum(max(0.0, facts.bytes - carried - seconds * rate) for seconds in facts.usable) / len(facts.usable)
 
 
 def spend_needed(facts: RankFacts) -> float:
-    """The part of the windows to be granted, at most `facts.spend`: a quarter more than would surely do, in twentieths,
-    so that small changes change no plan."""
-    sure = sure_bytes(facts, 1.0)
-    needed = RESERVE * facts.bytes / sure if sure else 1.0
+    """Return the window fraction to use: 25% more than is reliably enough, and at most `facts.spend`.
+
+    The result is rounded up to a multiple of 0.05, so that small changes do not alter the plan.
+    """
+    capacity = sure_bytes(facts, 1.0)
+    needed = RESERVE * facts.bytes / capacity if capacity else 1.0
     return min(facts.spend, max(LEAST_PART, ceil(needed * 20 - 1e-9) / 20))
 
 
 def copy_plan(facts: RankFacts, spend: float, rung: str = "windows", outside: int = 0, left: int = 0) -> RankPlan:
-    """The plan that grants `spend` (0 to 1) of each window, and of every further one as much as of the usual."""
+    """Build a plan that uses the fraction `spend` of each window. Additional windows get the median limit."""
     granted = tuple(window_bytes(seconds, facts.inside, spend) for seconds in facts.windows)
-    usual = sorted(granted)[len(granted) // 2] if granted else facts.bytes
-    return RankPlan(granted, _whole(max(BLOCK, usual)), _whole(outside), _whole(left), rung)
+    typical = sorted(granted)[len(granted) // 2] if granted else facts.bytes
+    return RankPlan(granted, _whole(max(BLOCK, typical)), _whole(outside), _whole(left), rung)
 
 
 def held_by(plan: RankPlan, facts: RankFacts) -> int:
-    """Bytes of a snapshot that a plan has windows carry which are as long as they are now."""
+    """Return the snapshot bytes that `plan` copies in windows of the currently measured lengths."""
     further = [plan.further] * max(0, len(facts.windows) - len(plan.windows))
     granted = zip((*plan.windows, *further), facts.windows, strict=False)
-    return min(facts.bytes, sum(min(most, window_bytes(seconds, facts.inside, 1.0)) for most, seconds in granted))
+    return min(facts.bytes, sum(min(limit, window_bytes(seconds, facts.inside, 1.0)) for limit, seconds in granted))
 
 
 def pace_for(left: float, facts: RankFacts) -> int:
-    """Bytes a second at which `left` bytes are over, outside of windows, before the step is: slower hurts less, faster
-    leaves nothing for the fence. At most what was measured; whole MiB, so that small changes change no plan."""
+    """Return the rate, in bytes per second, that copies `left` bytes outside windows before the step ends.
+
+    A lower rate interferes less, and a higher one leaves less for the staging barrier. The result is capped at the
+    measured rate and rounded up to whole MiB, so that small changes do not alter the plan.
+    """
     computing = max(facts.step - low(facts.usable), facts.step / 10)
     if computing <= 0:
         return _whole(facts.beside)
@@ -154,15 +166,17 @@ def pace_for(left: float, facts: RankFacts) -> int:
 def timed_plan(
     gaps: Sequence[tuple[float, float]], nbytes: int, rate: float, spend: float
 ) -> tuple[tuple[int, int, int], ...]:
-    """Clock-anchored windows from gaps (begin and end, seconds after the boundary): the middle of each, since a clock
-    does not know when a gap really begins; as many bytes as it holds, none beyond `nbytes` in all."""
-    found = []
+    """Build timer-based windows, for at most `nbytes` in total, from (begin, end) gaps in seconds after the boundary.
+
+    Each window uses the middle of its gap, because a timer cannot know exactly when the gap begins.
+    """
+    windows = []
     for begin, end in gaps:
         if nbytes <= 0:
             break
         margin = (end - begin) * (1 - spend) / 2
         granted = min(nbytes, window_bytes(end - begin, rate, spend))
         if granted:
-            found.append((_whole((begin + margin) * 1e9), _whole((end - margin) * 1e9), granted))
+            windows.append((_whole((begin + margin) * 1e9), _whole((end - margin) * 1e9), granted))
             nbytes -= granted
-    return tuple(found)
+    return tuple(windows)

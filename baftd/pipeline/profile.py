@@ -1,7 +1,7 @@
-"""What is known of a rank's steps: medians of the newest ones. Pure.
+"""Summarize a rank's recent steps as medians.
 
-The first step of a rank counts only until three more are known: compilers, caches and allocators begin there, and it is
-often slower than all that follow.
+The first step is dropped once three more are known. It includes compiler, cache and allocator warm-up, and is often
+much slower than the rest.
 """
 
 from __future__ import annotations
@@ -22,26 +22,27 @@ from baftd.pipeline.timeline import Step, covered
 __all__ = ["KEPT", "WAKE", "Basis", "GapSum", "Known", "Profile", "low"]
 
 KEPT = 17
-"""Steps that medians stand on: a lasting change shows after nine."""
+"""Number of steps in each median. A lasting change shows after nine."""
 WAKE = 100e-6
-"""Seconds of a window that are lost until the copying thread is awake (measured: 50 to 90 us)."""
+"""Seconds at the start of a window that the copy thread needs to wake up (measured: 50 to 90 us)."""
 BLOCK = 256 * 1024
-"""Bytes: the engine stops at whole blocks only."""
+"""Copy granularity in bytes. The engine stops only between blocks."""
 LEAST_PART, ASSUMED_RATE = 0.4, 4e9
-"""Part of a window that is granted at least; bytes a second until a copy has been measured: a third of what one core
-copies where nothing else runs."""
+"""Minimum fraction of a window that a plan uses, and the copy rate in bytes per second that is assumed until one is
+measured (a third of the rate of one idle core).
+"""
 MOST_WINDOWS = 4096
-"""That are told apart; what a step has beyond them counts together."""
+"""Windows per step that are tracked individually. Any others are summed."""
 MOST_BYTES = 1 << 44
-"""Of a span of copying: 16 TiB, more than a node has memory."""
+"""Largest plausible copy span: 16 TiB, more than a node's memory."""
 _MOST_KINDS = 4096
-"""Pairs of stage and kind of operation."""
+"""Maximum number of (stage, operation kind) pairs that are tracked."""
 _SETTLED = 3
 
 
 @dataclass(frozen=True)
 class GapSum:
-    """Gaps of one kind, per step: how many, their seconds, and the bytes copied in them per snapshot."""
+    """The gaps of one kind: count and seconds per step, and bytes copied in them per snapshot."""
 
     count: float
     seconds: float
@@ -57,17 +58,18 @@ class Known(NamedTuple):
 
 @dataclass(frozen=True)
 class Basis:
-    """What a plan was made from."""
+    """The measurements from which a plan was made."""
 
     step: Known
     windows: Known
     rate: Known
     count: int
-    """Windows of a step."""
+    """Windows per step."""
 
     def drifted(self, now: Basis, by: float = 0.1) -> bool:
-        """Whether steps, windows or rate have changed by more than that part, and by more than chance would have it
-        (three standard errors)."""
+        """Return True if step time, windows or rate changed by more than the fraction `by` and three standard
+        errors.
+        """
         return abs(now.count - self.count) > by * max(now.count, self.count) or any(
             abs(new.value - old.value) > max(by * old.value, 3 * hypot(old.error, new.error), 1e-12)
             for old, new in ((self.step, now.step), (self.windows, now.windows), (self.rate, now.rate))
@@ -75,14 +77,14 @@ class Basis:
 
 
 class Profile:
-    """Medians over the newest steps of a rank. Times are seconds, rates bytes a second; 0: nothing known."""
+    """Medians over a rank's recent steps. Times are in seconds and rates in bytes per second; 0 means unknown."""
 
     def __init__(self, rank: int) -> None:
         self.rank = rank
         self.taken = 0
-        """Steps taken in so far."""
+        """Number of steps recorded."""
         self.bad = 0
-        """Events that could not be."""
+        """Number of invalid events."""
         self.overruns = 0
         self._seconds: deque[float] = deque(maxlen=KEPT)
         self._windows: deque[tuple[float, ...]] = deque(maxlen=KEPT)
@@ -98,7 +100,7 @@ class Profile:
         self._detailed = 0
         self._cache: dict[str, object] = {}
 
-    # ------------------------------------------------------------ taking in
+    # ------------------------------------------------------------ recording
 
     def add(
         self,
@@ -112,7 +114,7 @@ class Profile:
         held: float = 0.0,
         overruns: int = 0,
     ) -> None:
-        """A period's sums. `held` is without the wait for bytes at the fence."""
+        """Record a step's totals. `held` is the stall time, excluding the barrier wait `fence`."""
         self._cache.clear()
         self.taken += 1
         if self.taken == _SETTLED + 1 and len(self._seconds) > _SETTLED - 1:
@@ -125,7 +127,7 @@ class Profile:
             self._bytes.add(self.taken, (in_windows, outside, at_fence))
 
     def look(self, step: Step, copied: bool) -> None:
-        """A period's events."""
+        """Record a step's events."""
         self._cache.clear()
         self.bad += step.bad
         self._detailed += 1
@@ -134,20 +136,22 @@ class Profile:
                 self._windows.popleft()
                 self._beyond.popleft()
             self._gaps.popleft()
-            for known in self._times.values():
-                if len(known) == _SETTLED:
-                    known.popleft()
+            for history in self._times.values():
+                if len(history) == _SETTLED:
+                    history.popleft()
         if step.windows or copied:
-            most = 1 + max((window.ordinal for window in step.windows if window.ordinal < MOST_WINDOWS), default=-1)
-            lengths = [0.0] * most
-            beyond = 0.0
+            num_windows = 1 + max(
+                (window.ordinal for window in step.windows if window.ordinal < MOST_WINDOWS), default=-1
+            )
+            lengths = [0.0] * num_windows
+            overflow = 0.0
             for window in step.windows:
                 if window.ordinal < MOST_WINDOWS:
                     lengths[window.ordinal] += window.seconds
                 else:
-                    beyond += window.seconds
+                    overflow += window.seconds
             self._windows.append(tuple(lengths))
-            self._beyond.append(beyond)
+            self._beyond.append(overflow)
         self._operations(step)
         sums: dict[str, tuple[int, float]] = {}
         for gap in step.gaps:
@@ -161,97 +165,100 @@ class Profile:
         lengths: dict[tuple[int, EventKind], list[float]] = {}
         for operation, begin, end in step.operations:
             lengths.setdefault((operation.stage, operation.kind), []).append(end - begin)
-        for which, found in lengths.items():
-            if which not in self._times and len(self._times) >= _MOST_KINDS:
+        for key, durations in lengths.items():
+            if key not in self._times and len(self._times) >= _MOST_KINDS:
                 continue
-            self._times.setdefault(which, deque(maxlen=KEPT)).append(median(found))
+            self._times.setdefault(key, deque(maxlen=KEPT)).append(median(durations))
 
     def _copies(self, step: Step) -> None:
         gap_of = {window.ordinal: window.gap for window in step.windows}
         copied_in: dict[str, int] = {}
         for kind in _COPYING:
-            # A span of more than a snapshot can have is no measurement.
-            spans = [one for one in step.copying if one.kind is kind and 0 <= one.bytes <= MOST_BYTES]
-            nbytes = sum(one.bytes for one in spans)
-            seconds = covered((one.begin, one.end) for one in spans)
+            # Ignore spans that are larger than any snapshot can be.
+            spans = [span for span in step.copying if span.kind is kind and 0 <= span.bytes <= MOST_BYTES]
+            nbytes = sum(span.bytes for span in spans)
+            seconds = covered((span.begin, span.end) for span in spans)
             self._copying[kind].add(self.taken, seconds)
             if seconds > WAKE / 2 and nbytes > 0:
                 self._rates[kind].add(self.taken, nbytes / seconds)
             if kind is EventKind.COPY_INSIDE:
-                for one in spans:
-                    gap = gap_of.get(one.ordinal if one.ordinal >= 0 else -2 - one.ordinal, "tail")
-                    copied_in[gap] = copied_in.get(gap, 0) + one.bytes
+                for span in spans:
+                    gap = gap_of.get(span.ordinal if span.ordinal >= 0 else -2 - span.ordinal, "tail")
+                    copied_in[gap] = copied_in.get(gap, 0) + span.bytes
         self._copied_in.append(copied_in)
 
-    # ------------------------------------------------------------ asking
+    # ------------------------------------------------------------ queries
 
     @property
     def steps(self) -> int:
-        """Steps that the medians stand on."""
+        """Return the number of steps in the medians."""
         return len(self._seconds)
 
     @property
     def looked_at(self) -> int:
-        """Steps whose events have been taken in."""
+        """Return the number of steps whose events were recorded."""
         return self._detailed
 
     @property
     def has_operations(self) -> bool:
-        """Whether operations of a pipeline were seen."""
+        """Return True if pipeline operations were recorded."""
         return bool(self._times)
 
     @property
     def snapshots(self) -> int:
-        """Steps with a snapshot among the newest."""
+        """Return the number of recent steps that took a snapshot."""
         return len(self._bytes)
 
     @property
     def step_seconds(self) -> float:
-        """Of a step."""
+        """Return the median step time."""
         return _median(self._seconds)
 
     def windows(self) -> tuple[float, ...]:
-        """Seconds of each window of a step, in their order. Windows are told apart up to the number that most steps
-        have."""
-        known = self._cache.get("windows")
-        if not isinstance(known, tuple):
+        """Return the median duration of each window in order, up to the median number of windows per step."""
+        cached = self._cache.get("windows")
+        if not isinstance(cached, tuple):
             rows = self._windows
             count = int(_median([len(row) for row in rows]))
-            known = tuple(median([row[at] if at < len(row) else 0.0 for row in rows]) for at in range(count))
-            self._cache["windows"] = known
-        return known
+            cached = tuple(median([row[index] if index < len(row) else 0.0 for row in rows]) for index in range(count))
+            self._cache["windows"] = cached
+        return cached
 
     def usable(self) -> tuple[float, ...]:
-        """Seconds of all windows of a step in which the engine copies, for each of the newest steps: without those that
-        are over before half a block is copied, to which a plan grants nothing, however many they are."""
-        known = self._cache.get("usable")
-        if not isinstance(known, tuple):
-            least = WAKE + BLOCK / 2 / (LEAST_PART * (self.rate(EventKind.COPY_INSIDE) or ASSUMED_RATE))
-            known = tuple(
-                sum(one - WAKE for one in row if one >= least) + beyond
-                for row, beyond in zip(self._windows, self._beyond, strict=True)
+        """Return the window time in which the engine can copy, for each recent step.
+
+        Windows too short for half a block are excluded, however many there are, because a plan assigns them nothing.
+        """
+        cached = self._cache.get("usable")
+        if not isinstance(cached, tuple):
+            min_seconds = WAKE + BLOCK / 2 / (LEAST_PART * (self.rate(EventKind.COPY_INSIDE) or ASSUMED_RATE))
+            cached = tuple(
+                sum(seconds - WAKE for seconds in row if seconds >= min_seconds) + overflow
+                for row, overflow in zip(self._windows, self._beyond, strict=True)
             )
-            self._cache["usable"] = known
-        return known
+            self._cache["usable"] = cached
+        return cached
 
     @property
     def window_seconds(self) -> float:
-        """Of all windows of a step together."""
-        return _median([sum(row) + beyond for row, beyond in zip(self._windows, self._beyond, strict=True)])
+        """Return the median total window time per step."""
+        return _median([sum(row) + overflow for row, overflow in zip(self._windows, self._beyond, strict=True)])
 
     def rate(self, kind: EventKind) -> float:
-        """At which the engine copies: COPY_INSIDE, COPY_OUTSIDE or COPY_FENCE. What has not been seen for long is not
-        known any more: or a rung that was bad once would never be tried again."""
-        known = self._rates[kind]
-        return _median(known) if known.known(self.taken) else 0.0
+        """Return the copy rate for COPY_INSIDE, COPY_OUTSIDE or COPY_FENCE.
+
+        Old measurements expire and give 0. Otherwise a strategy that was slow once would never be tried again.
+        """
+        rates = self._rates[kind]
+        return _median(rates) if rates.known(self.taken) else 0.0
 
     def copying(self, kind: EventKind) -> float:
-        """Seconds for which it is at work in a step with a snapshot."""
+        """Return the median seconds of `kind` copying in a step with a snapshot."""
         return _median(self._copying[kind])
 
     @property
     def held(self) -> float:
-        """Seconds for which a snapshot holds the training thread, beyond what a step without one does."""
+        """Return the extra stall of the training thread in a step with a snapshot, compared with one without."""
         copied = self._held[True]
         if len(copied) < 3:
             return 0.0
@@ -260,21 +267,21 @@ class Profile:
 
     @property
     def held_seconds(self) -> float:
-        """Seconds for which the training thread is held in a step with a snapshot."""
+        """Return the total stall of the training thread in a step with a snapshot."""
         return _median(self._held[True]) + _median(self._fence)
 
     @property
     def fence_seconds(self) -> float:
-        """Of them those in which it waits for bytes."""
+        """Return the part of `held_seconds` spent waiting for copies at the staging barrier."""
         return _median(self._fence)
 
     def bytes(self) -> tuple[int, int, int]:
-        """Of a snapshot: inside windows, outside, at the fence."""
-        inside, outside, fence = (int(_median([one[at] for one in self._bytes])) for at in range(3))
+        """Return the bytes per snapshot copied inside windows, outside windows, and at the staging barrier."""
+        inside, outside, fence = (int(_median([counts[index] for counts in self._bytes])) for index in range(3))
         return inside, outside, fence
 
     def gaps(self) -> Mapping[str, GapSum]:
-        """Measured idle time by the kind of gap (`GapKind` values; "tail" for the wait before the fence)."""
+        """Return the measured idle time by `GapKind` value, or "tail" for the wait before the staging barrier."""
         names = dict.fromkeys(name for row in self._gaps for name in row)
         copied = self._copied_in
         return {
@@ -287,10 +294,10 @@ class Profile:
         }
 
     def stage_times(self) -> Mapping[int, StageTimes]:
-        """Median seconds of the operations of each stage that the rank holds."""
-        found: dict[int, dict[EventKind, float]] = {}
+        """Return the median operation durations of each stage on this rank."""
+        by_stage: dict[int, dict[EventKind, float]] = {}
         for (stage, kind), lengths in self._times.items():
-            found.setdefault(stage, {})[kind] = median(lengths)
+            by_stage.setdefault(stage, {})[kind] = median(lengths)
         return {
             stage: StageTimes(
                 forward=times.get(EventKind.FORWARD, 0.0),
@@ -299,19 +306,19 @@ class Profile:
                 weight_grad=times.get(EventKind.WEIGHT_GRAD, 0.0),
                 reduce=times.get(EventKind.REDUCE, 0.0),
             )
-            for stage, times in found.items()
+            for stage, times in by_stage.items()
         }
 
     def basis(self) -> Basis:
-        """What a plan of now stands on."""
-        windows = [sum(row) + beyond for row, beyond in zip(self._windows, self._beyond, strict=True)]
+        """Return the current measurements, to detect drift from them later."""
+        windows = [sum(row) + overflow for row, overflow in zip(self._windows, self._beyond, strict=True)]
         return Basis(
             _known(self._seconds), _known(windows), _known(self._rates[EventKind.COPY_INSIDE]), len(self.windows())
         )
 
 
 def low(values: Iterable[float]) -> float:
-    """A value that nine in ten exceed; the least one of fewer than ten, 0 of none."""
+    """Return the 10th percentile: the minimum for fewer than ten values, and 0 for none."""
     ordered = sorted(values)
     return ordered[len(ordered) // 10] if ordered else 0.0
 

@@ -1,4 +1,4 @@
-"""Why a rung was taken, in a sentence with numbers. Pure."""
+"""Explain the chosen copy strategy and snapshot interval to the user."""
 
 from __future__ import annotations
 
@@ -16,26 +16,26 @@ __all__ = ["job_reason", "rank_reason"]
 
 
 def rank_reason(option: Option, facts: RankFacts) -> str:
-    """Why a rank is on its rung."""
+    """Return a sentence that explains a rank's copy strategy."""
     size = format_bytes(facts.bytes)
     windows = low(facts.usable)
-    have = (
-        f"windows of {_seconds(windows)} of a step of {_seconds(facts.step)} hold {format_bytes(windows * facts.inside)}"
+    capacity = (
+        f"{_seconds(windows)} of windows in a {_seconds(facts.step)} step fit {format_bytes(windows * facts.inside)}"
         if windows > 0
-        else f"a step of {_seconds(facts.step)} has no windows"
+        else f"a {_seconds(facts.step)} step has no copy windows"
     )
     rate = f"{format_bytes(facts.inside)}/s" + ("" if facts.rate or facts.rate_outside else ", assumed")
-    text = f"{size} a snapshot; {have} ({rate})"
+    text = f"{size} per snapshot; {capacity} ({rate})"
     if option.rung == "windows":
         return f"{text}."
     if option.rung == "divided":
-        return f"{text}; undivided it would be {format_bytes(facts.held_bytes)}."
+        return f"{text}; it would be {format_bytes(facts.held_bytes)} without deduplication."
     if option.rung == "overlap":
-        late = f", {format_bytes(option.plan.left)} at the fence" if option.plan.left > facts.bytes // 100 else ""
+        late = f", {format_bytes(option.plan.left)} at the barrier" if option.plan.left > facts.bytes // 100 else ""
         outside = format_bytes(option.outside * facts.beside)
-        return f"{text}, {outside} are copied beside computation at {format_bytes(option.plan.outside)}/s{late}."
-    where = "into device memory at the fence" if option.rung == "device" else "at the fence"
-    return f"{text}, {format_bytes(option.plan.left)} are copied {where} in {_seconds(option.planned)}."
+        return f"{text}; {outside} is copied during computation at {format_bytes(option.plan.outside)}/s{late}."
+    where = "to device memory at the staging barrier" if option.rung == "device" else "at the staging barrier"
+    return f"{text}; {format_bytes(option.plan.left)} is copied {where} in {_seconds(option.planned)}."
 
 
 def job_reason(
@@ -47,29 +47,34 @@ def job_reason(
     fixed: Interval,
     measured: Estimate | None,
 ) -> str:
-    """Why the job has its rung and interval.
+    """Return a sentence that explains the job's copy strategy and interval.
 
-    measured: spread over the interval in force. Its figure is not told here: who asks sees the newest one beside it."""
+    `measured` is the overhead amortized over the current interval. Its value is left out of the text, because status
+    output shows the latest figure next to it.
+    """
     option = choice.ranks.get(slowest)
     if option is None:
-        return "Nothing is measured yet: windows take what they can."
+        return "No measurements yet: copying in all available windows."
     expected = choice.overhead(interval)
     text = f"Rank {slowest}: {rank_reason(option, facts[slowest])[:-1]}"
     if interval == 1:
-        text += f"; a snapshot at every step costs {_part(expected)}"
+        text += f"; a snapshot every step costs {_part(expected)}"
     else:
-        text += f"; a snapshot costs {_part(choice.overhead(1))} of a step, every {interval} steps {_part(expected)}"
+        text += f"; a snapshot costs {_part(choice.overhead(1))} of a step, or {_part(expected)} every {interval} steps"
     if fixed.auto and interval >= LONGEST:
         return f"{text}: no interval is long enough for the budget of {_part(budget.part)}."
-    said = "" if fixed.auto else " by an interval that is set"
+    suffix = "" if fixed.auto else " with the configured interval"
     if expected > budget.part:
-        return f"{text}: over the budget of {_part(budget.part)}{said}."
+        return f"{text}: over the budget of {_part(budget.part)}{suffix}."
     if measured is not None and measured.value - 2 * measured.error > budget.part:
-        # Two standard errors: what is expected is a model's word, and this is not chance.
-        return f"{text} by expectation, but it is measured above the budget of {_part(budget.part)}{said}."
+        # The expected cost is only a model. Two standard errors rule out noise in the measurement.
+        return (
+            f"{text} according to the model, but the measured overhead is above the budget of "
+            f"{_part(budget.part)}{suffix}."
+        )
     if fixed.auto and interval > 1:
-        # Said, since a cost between the planned part and the whole looks as if a shorter interval would do.
-        planned = f"{HEADROOM:g} of it is planned with, and a shorter interval is tried with patience"
+        # Mention the headroom. Otherwise a cost just under the budget suggests that a shorter interval would do.
+        planned = f"planning for {HEADROOM:.0%} of it; a shorter interval is tried once costs stay low"
         return f"{text}, within the budget of {_part(budget.part)} ({planned})."
     return f"{text}, within the budget of {_part(budget.part)}."
 
@@ -81,7 +86,7 @@ def _seconds(seconds: float) -> str:
 
 
 def _part(part: float) -> str:
-    """Two digits that count, never an exponent."""
+    """Format a fraction as a percentage with two significant digits and no exponent."""
     value = part * 100
     if abs(value) >= 10 or value == 0:
         return f"{value:.0f} %"

@@ -1,7 +1,7 @@
-"""The newest values of something that is not seen at every step. Pure.
+"""Keep recent values of a quantity that is not measured every step.
 
-What a snapshot showed is seen once an interval: the newest 17 values of an interval of 100 steps would be 1,700 steps
-old, and a short disturbance would be believed for all of these.
+Snapshot measurements arrive once per interval. At an interval of 100 steps, the latest 17 values would span 1,700
+steps, and a brief disturbance would affect decisions for that long. Values therefore also expire by age.
 """
 
 from __future__ import annotations
@@ -15,25 +15,25 @@ __all__ = ["AGE", "FORGOTTEN", "Recent"]
 T = TypeVar("T")
 
 AGE, LEAST = 64, 3
-"""Steps after which a value counts no more, as long as so many newer ones are known."""
+"""A value expires after `AGE` steps, but at least `MIN_VALUES` are always kept."""
 FORGOTTEN = 512
-"""Steps after which values say nothing of now."""
+"""Steps after which even the latest value is stale."""
 
 
 class Recent(Sequence[T], Generic[T]):
-    """At most `most` values, the newest of the last `AGE` steps, and some older ones where these are few."""
+    """Holds at most `most` values from the last `AGE` steps, plus older ones if there are few."""
 
     def __init__(self, most: int) -> None:
         self._all: deque[tuple[int, T]] = deque(maxlen=most)
 
     def add(self, step: int, value: T) -> None:
-        """A value of a step; steps rise."""
+        """Add the value for `step`. Steps must increase."""
         self._all.append((step, value))
         while len(self._all) > LEAST and step - self._all[0][0] > AGE:
             self._all.popleft()
 
     def known(self, step: int) -> bool:
-        """Whether the newest value still says something at `step`."""
+        """Return True if the latest value is not stale at `step`."""
         return bool(self._all) and step - self._all[-1][0] <= FORGOTTEN
 
     def __len__(self) -> int:
@@ -47,5 +47,5 @@ class Recent(Sequence[T], Generic[T]):
     @overload
     def __getitem__(self, index: slice) -> Sequence[T]: ...
     def __getitem__(self, index: int | slice) -> T | Sequence[T]:
-        """Oldest first."""
+        """Return values by position, oldest first."""
         return [value for _, value in self._all][index]

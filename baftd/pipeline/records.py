@@ -1,4 +1,4 @@
-"""What goes into the governor and what comes out of it, as values."""
+"""The governor's input and output records."""
 
 from __future__ import annotations
 
@@ -13,10 +13,13 @@ __all__ = ["Decision", "RankSetup", "RankSummary", "StepRecord"]
 
 
 class StepRecord(NamedTuple):
-    """One period of one rank, as `wire.messages.Timings` brings it. Times ns, sizes bytes.
+    """One step of one rank, from `wire.messages.Timings`. Times are in ns and sizes in bytes.
 
-    Events may be left out (b"") to save time; then for all ranks of the step, or none: what one rank's copying costs
-    the others is only seen where both are there."""
+    `events` may be empty to save time, but then it must be empty for all ranks of the step, because interference
+    between
+    ranks can be measured only with the events of both. `plan` is the plan generation in use, `fence_ns` the wait at the
+    staging barrier, and `held_ns` the total stall of the training thread.
+    """
 
     rank: int
     step: int
@@ -32,31 +35,34 @@ class StepRecord(NamedTuple):
     held_ns: int = 0
     overruns: int = 0
     apart: bool = False
-    """The loop did something else: the period says nothing about training."""
+    """The loop did something other than training in this period, so its timings are ignored."""
 
 
 @dataclass(frozen=True)
 class RankSetup:
-    """What a rank has declared."""
+    """The properties that a rank registers with the governor."""
 
     rank: int
     nbytes: int
-    """Of a snapshot: what this rank saves."""
+    """Bytes that this rank saves per snapshot."""
     held_bytes: int = 0
-    """What it would save if nothing were divided among replicas; 0: nothing is."""
+    """Snapshot size without deduplication, or 0 if nothing is deduplicated."""
     schedule: Schedule | None = None
     place: int = 0
-    """Of the rank in the pipeline."""
+    """The pipeline rank."""
     idle: float = 0.0
-    """Part of a step for which it waits for other stages, by a profile; 0: not known."""
+    """Fraction of a step spent waiting for other stages, from a profile, or 0 if unknown."""
     device_free: int = 0
-    """Bytes of device memory that a stage at the fence may take; 0: no device, or no room."""
+    """Device memory available for staging at the barrier, or 0 if there is no device or no free memory."""
     device_rate: float = 0.0
 
 
 @dataclass(frozen=True)
 class Decision:
-    """What holds from now on. `slowest`: the rank that decides, -1: none."""
+    """The governor's current decision.
+
+    `rung` is the copy strategy and `why` explains it. `slowest` is the rank that determines the cost, or -1 if none.
+    """
 
     rung: str
     interval: int
@@ -65,15 +71,15 @@ class Decision:
     slowest: int
     step_seconds: float
     snapshot: float
-    """Part of a step's time that a snapshot is expected to cost."""
+    """Expected cost of one snapshot, as a fraction of the step time."""
     why: str
     changed: tuple[int, ...]
-    """Ranks whose plan is new; the interval or the reason may be new without any."""
+    """Ranks with a new plan. It can be empty when only the interval or the reason changed."""
 
 
 @dataclass(frozen=True)
 class RankSummary:
-    """Fields of `wire.messages.RankPacing`: seconds of one step, bytes of one snapshot, medians."""
+    """The fields of `wire.messages.RankPacing`: median seconds per step and bytes per snapshot."""
 
     rank: int
     rung: str
@@ -85,5 +91,5 @@ class RankSummary:
     fence_seconds: float
     held_seconds: float
     overruns: int
-    """Counted since the rank declared."""
+    """Total since the rank registered."""
     copy_rate: float

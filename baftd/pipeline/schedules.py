@@ -1,11 +1,11 @@
-"""Pipeline schedules by name: the order of operations of every rank.
+"""Build pipeline schedules by name.
 
-Models follow the papers: GPipe (Huang 2019), 1F1B (DAPPLE, Fan 2021), interleaved (Megatron-LM, Narayanan 2021),
-breadth first (Lamy-Poirier 2023), zero bubble H1, H2 and V (Qi 2024), Chimera (Li & Hoefler 2021), DualPipe's V form;
-SeqPipe is MindSpore's (`mindspore_schedules.py`).
-Where torch has the same schedule, its order is that of torch 2.13, operation for operation (`torch_schedules.py`).
+The models follow the papers: GPipe (Huang 2019), 1F1B (DAPPLE, Fan 2021), interleaved (Megatron-LM, Narayanan 2021),
+breadth first (Lamy-Poirier 2023), zero bubble H1, H2 and V (Qi 2024), Chimera (Li & Hoefler 2021) and DualPipeV.
+SeqPipe is from MindSpore (`mindspore_schedules.py`). Schedules that torch also implements match torch 2.13 operation
+for operation (`torch_schedules.py`).
 
-A stage's gradients are reduced (REDUCE) once, behind the last operation that adds to them.
+Each stage's gradients are reduced (REDUCE) once, after the last operation that accumulates into them.
 """
 
 from __future__ import annotations
@@ -33,12 +33,12 @@ _MOST_OPERATIONS = 1 << 23
 
 
 def looped(ranks: int, chunks: int) -> tuple[int, ...]:
-    """Rank of each stage where stages go round the ranks: 0, 1, 2, 0, 1, 2."""
+    """Return the rank of each stage for round-robin placement: 0, 1, 2, 0, 1, 2."""
     return tuple(stage % ranks for stage in range(ranks * chunks))
 
 
 def v_shaped(ranks: int) -> tuple[int, ...]:
-    """Rank of each of 2p stages where they go there and back: 0, 1, 2, 2, 1, 0."""
+    """Return the rank of each of 2p stages for V-shaped placement: 0, 1, 2, 2, 1, 0."""
     return (*range(ranks), *reversed(range(ranks)))
 
 
@@ -48,17 +48,19 @@ def _gpipe(rank: int, micro: int) -> Iterator[Operation]:
 
 
 def _one_forward_one_backward(rank: int, ranks: int, micro: int) -> Iterator[Operation]:
-    ahead = min(micro, ranks - 1 - rank)
-    yield from (Operation(EventKind.FORWARD, rank, number) for number in range(ahead))
+    warmup = min(micro, ranks - 1 - rank)
+    yield from (Operation(EventKind.FORWARD, rank, number) for number in range(warmup))
     for number in range(micro):
-        if ahead + number < micro:
-            yield Operation(EventKind.FORWARD, rank, ahead + number)
+        if warmup + number < micro:
+            yield Operation(EventKind.FORWARD, rank, warmup + number)
         yield Operation(EventKind.BACKWARD, rank, number)
 
 
 def _zero_bubble(rank: int, micro: int, ahead: int, deferred: int) -> Iterator[Operation]:
-    """Forwards run ahead by so many; weight gradients are put off by so many. Mirror images: what the first rank runs
-    ahead, the last one puts off."""
+    """Yield a zero-bubble order with `warmup` initial forwards and weight gradients delayed by `deferred`.
+
+    The two are symmetric: the last rank defers as much as the first rank runs ahead.
+    """
     yield from (Operation(EventKind.FORWARD, rank, number) for number in range(min(ahead, micro)))
     for number in range(micro):
         yield Operation(EventKind.INPUT_GRAD, rank, number)
@@ -80,8 +82,8 @@ def _one_stage(orders: Callable[[int, int, int], Iterable[Operation]]) -> Callab
 
 def _loops(orders: Callable[[int, int, int, int], Iterable[Operation]]) -> Callable[[str, int, int, int], Schedule]:
     def make(name: str, ranks: int, micro: int, chunks: int) -> Schedule:
-        found = [orders(rank, ranks, micro, chunks) for rank in range(ranks)]
-        return _schedule(name, found, looped(ranks, chunks), micro)
+        rank_orders = [orders(rank, ranks, micro, chunks) for rank in range(ranks)]
+        return _schedule(name, rank_orders, looped(ranks, chunks), micro)
 
     return make
 
@@ -90,8 +92,8 @@ def _in_pieces(
     orders: Callable[[int, int, int, int, int], Iterable[Operation]], pieces: int
 ) -> Callable[[str, int, int, int], Schedule]:
     def make(name: str, ranks: int, micro: int, chunks: int) -> Schedule:
-        found = [orders(rank, ranks, micro, chunks, pieces) for rank in range(ranks)]
-        return _schedule(name, found, looped(ranks, chunks), micro * pieces)
+        rank_orders = [orders(rank, ranks, micro, chunks, pieces) for rank in range(ranks)]
+        return _schedule(name, rank_orders, looped(ranks, chunks), micro * pieces)
 
     return make
 
@@ -125,15 +127,15 @@ _MODELS: dict[str, Callable[[str, int, int, int], Schedule]] = {
     "Chimera": _chimera,
 }
 NAMES = tuple(_MODELS)
-"""What `build` knows; names of torch's classes ("Schedule1F1B") and the models of `MINDSPORE` as well."""
+"""Model names for `build`, which also accepts torch class names such as "Schedule1F1B" and the `MINDSPORE` names."""
 _SEQUENCES = {"SeqPipe": seq_pipe, "SeqVPP": seq_vpp, "SeqSmartVPP": seq_smart_vpp}
-"""Models that can cut the sequence of a micro-batch into pieces."""
+"""Models that can split a micro-batch's sequence into pieces."""
 _MODELS |= {
     "UnevenInterleaved": _loops(uneven_interleaved),
     **{name: _in_pieces(orders, 1) for name, orders in _SEQUENCES.items()},
 }
 MINDSPORE = ("UnevenInterleaved", *_SEQUENCES)
-"""What MindSpore's schedulers do where none of `NAMES` does the same."""
+"""MindSpore schedules that have no equivalent in `NAMES`."""
 _TORCH: dict[str, tuple[str, Sends]] = {
     "ScheduleGPipe": ("GPipe", Sends.PHASES),
     "Schedule1F1B": ("1F1B", Sends.PAIRED),
@@ -147,38 +149,48 @@ _TWO_STAGES = ("ZBV", "DualPipeV", "Chimera")
 
 
 def build(name: str, ranks: int, micro: int, chunks: int | None = None, pieces: int = 1) -> Schedule:
-    """The schedule of that name for p ranks, m micro-batches and v stages a rank [1; 2 where the schedule has two].
-    pieces: into which SeqPipe cuts the sequence of each micro-batch; in the schedule each is a micro-batch of its own.
+    """Build the named schedule.
 
-    A torch class name gives torch's own order and its waits for sends; the other names give the model, in which a
-    sender is never held. Raises UsageError for a name or numbers that make no schedule."""
-    known, sends = _TORCH.get(name, (name, Sends.FREE))
-    make = _MODELS.get(known)
+    Args:
+        name: A torch class name gives torch's order and its blocking sends. A model name gives sends that never block.
+        ranks: Number of pipeline ranks.
+        micro: Micro-batches per step.
+        chunks: Stages per rank. Defaults to 1, or to 2 for schedules that require two.
+        pieces: Pieces into which SeqPipe splits each sequence. Each piece becomes a micro-batch in the result.
+
+    Raises:
+        UsageError: The name is unknown, or the sizes are invalid for this schedule.
+    """
+    model, sends = _TORCH.get(name, (name, Sends.FREE))
+    make = _MODELS.get(model)
     if make is None:
-        raise UsageError(f"schedule {name!r} is not known. Known are {', '.join((*_MODELS, *_TORCH))}.")
+        raise UsageError(f"unknown schedule {name!r}. Supported schedules: {', '.join((*_MODELS, *_TORCH))}.")
     if chunks is None:
-        chunks = 2 if known in _TWO_STAGES else 1
+        chunks = 2 if model in _TWO_STAGES else 1
     if pieces > 1:
-        if known not in _SEQUENCES:
-            raise UsageError(f"schedule {name} does not cut sequences, but there are {pieces} pieces of each.")
-        make = _in_pieces(_SEQUENCES[known], pieces)
+        if model not in _SEQUENCES:
+            raise UsageError(f"schedule {name} does not split sequences, got {pieces} pieces per sequence.")
+        make = _in_pieces(_SEQUENCES[model], pieces)
     if min(ranks, micro, chunks, pieces) < 1:
-        raise UsageError(f"schedule {name}: {ranks} ranks, {micro} micro-batches, {chunks} stages a rank make none.")
+        raise UsageError(
+            f"schedule {name}: all sizes must be at least 1, got {ranks} ranks, {micro} micro-batches and {chunks} "
+            "stages per rank."
+        )
     if ranks > _MOST_RANKS or ranks * micro * chunks * pieces > _MOST_OPERATIONS:
         raise UsageError(
-            f"schedule {name}: {ranks} ranks with {micro} micro-batches and {chunks} stages are more than can be "
-            f"looked at ({_MOST_RANKS} ranks, {_MOST_OPERATIONS:,} forwards)."
+            f"schedule {name} is too large to simulate: {ranks} ranks, {micro} micro-batches and {chunks} stages per "
+            f"rank exceed the limit of {_MOST_RANKS} ranks or {_MOST_OPERATIONS:,} forwards."
         )
     if name == "Schedule1F1B" and micro < ranks:
-        raise UsageError(f"schedule {name} needs a micro-batch for each of {ranks} ranks, but there are {micro}.")
-    made = make(name, ranks, micro, chunks)
-    return made if sends is Sends.FREE else replace(made, sends=sends)
+        raise UsageError(f"schedule {name} needs at least one micro-batch per rank, got {micro} for {ranks} ranks.")
+    schedule = make(name, ranks, micro, chunks)
+    return schedule if sends is Sends.FREE else replace(schedule, sends=sends)
 
 
 def _only(name: str, chunks: int, needed: int) -> None:
     if chunks != needed:
-        one = "one stage" if needed == 1 else f"{needed} stages"
-        raise UsageError(f"schedule {name} has {one} a rank, not {chunks}.")
+        expected = "one stage" if needed == 1 else f"{needed} stages"
+        raise UsageError(f"schedule {name} needs {expected} per rank, got {chunks}.")
 
 
 def _schedule(
@@ -188,18 +200,18 @@ def _schedule(
     micro: int,
     chains: tuple[tuple[int, ...], ...] = (),
 ) -> Schedule:
-    each = {chain_stage: micro // len(chains) for chain in chains for chain_stage in chain}
-    found = tuple(tuple(_reduced(order, each, micro)) for order in orders)
-    return Schedule(name, len(found), micro, len(stage_rank), stage_rank, found, routes=chains)
+    micro_per_stage = {chain_stage: micro // len(chains) for chain in chains for chain_stage in chain}
+    rank_orders = tuple(tuple(_reduced(order, micro_per_stage, micro)) for order in orders)
+    return Schedule(name, len(rank_orders), micro, len(stage_rank), stage_rank, rank_orders, routes=chains)
 
 
 def _reduced(order: Iterable[Operation], each: dict[int, int], micro: int) -> Iterator[Operation]:
-    """Add the reduction of each stage behind the last operation that adds to its gradients."""
-    left: dict[int, int] = {}
+    """Insert each stage's REDUCE after the last operation that accumulates its gradients."""
+    remaining: dict[int, int] = {}
     for operation in order:
         yield operation
         if operation.kind in (EventKind.BACKWARD, EventKind.WEIGHT_GRAD):
             stage = operation.stage
-            left[stage] = left.get(stage, each.get(stage, micro)) - 1
-            if not left[stage]:
+            remaining[stage] = remaining.get(stage, each.get(stage, micro)) - 1
+            if not remaining[stage]:
                 yield Operation(EventKind.REDUCE, stage, -1)

@@ -1,4 +1,4 @@
-"""When does each operation run? Schedule and times in, timeline out; pure and exact."""
+"""Simulate a pipeline schedule to find when each operation runs."""
 
 from __future__ import annotations
 
@@ -11,33 +11,41 @@ from baftd.pipeline.operations import KINDS, Links, Schedule, Timed, Timeline, T
 __all__ = ["simulate"]
 
 _MOST_STEPS = 64
-"""Steps after which a period that still changes is taken as it is."""
+"""Stop after this many steps even if the period has not converged."""
 _SAME = 1e-9
-"""Periods that differ by less than this part are the same: additions in another order round differently."""
+"""Relative tolerance for equal periods, to allow for floating-point error."""
 
 
 def simulate(schedule: Schedule, times: Times, steps: int | None = None) -> Timeline:
-    """The timeline of one step in the steady state. steps: how many are simulated, the last is reported [1 with a
-    barrier, since then all steps are alike; else until the period repeats].
+    """Return the timeline of one steady-state step.
 
-    An operation begins as soon as the one before it on its rank has ended and its input has arrived. Raises UsageError,
-    naming rank and operation, where ranks would wait for each other for ever, and where times do not fit."""
+    An operation starts as soon as the previous one on its rank has ended and its input has arrived.
+
+    Args:
+        schedule: The order of operations.
+        times: Their durations.
+        steps: Number of steps to simulate; the last is returned. By default, 1 with a barrier (all steps are then
+            identical), otherwise until the period converges.
+
+    Raises:
+        UsageError: The schedule deadlocks (the message names the rank and operation), or the times are invalid.
+    """
     _check(schedule, times, steps)
     links = schedule.links
     costs = [stage.of(kind) for stage in times.stages for kind in KINDS]
     begins: list[float] = [0] * schedule.ranks
-    most = (1 if times.barrier else _MOST_STEPS) if steps is None else steps
-    former: list[float] = []
-    for number in range(1, most + 1):
+    max_steps = (1 if times.barrier else _MOST_STEPS) if steps is None else steps
+    previous: list[float] = []
+    for number in range(1, max_steps + 1):
         start, end = _walk(links, costs, times, begins)
         ends = [end[last] for last in links.last]
         if times.barrier:
             ends = [max(ends, default=0)] * schedule.ranks
-        ends = [one + times.tail for one in ends]
+        ends = [moment + times.tail for moment in ends]
         periods = [after - before for after, before in zip(ends, begins, strict=True)]
-        if number == most or (steps is None and _alike(periods, former)):
+        if number == max_steps or (steps is None and _alike(periods, previous)):
             break
-        begins, former = ends, periods
+        begins, previous = ends, periods
     zero = min(begins, default=0)
     return Timeline(
         schedule,
@@ -49,49 +57,51 @@ def simulate(schedule: Schedule, times: Times, steps: int | None = None) -> Time
             )
             for order, nodes in zip(schedule.order, links.operations, strict=True)
         ),
-        tuple(one - zero for one in begins),
-        tuple(one - zero for one in ends),
+        tuple(moment - zero for moment in begins),
+        tuple(moment - zero for moment in ends),
     )
 
 
 def _walk(links: Links, costs: list[float], times: Times, begins: list[float]) -> tuple[list[float], list[float]]:
-    """Begin and end of every node of one step that begins as said on each rank."""
+    """Return the start and end of every node, for a step that starts at `begins` on each rank."""
     start, end = list(begins), list(begins)
-    took_off = times.send
+    send_time = times.send
     arrival = times.send + times.receive
     ranks = len(begins)
     nodes = zip(links.before, links.sender, links.asker, links.cost, strict=True)
     for before, sender, asker, cost in islice(nodes, ranks, None):
-        at = end[before]
+        begin = end[before]
         if sender >= 0:
-            there = end[sender]
-            if asker >= 0 and end[asker] > there:
-                there = end[asker]
-            there = there + (arrival if cost >= 0 else took_off)
-            if there > at:
-                at = there
-        start.append(at)
-        end.append(at + costs[cost] if cost >= 0 else at)
+            ready = end[sender]
+            if asker >= 0 and end[asker] > ready:
+                ready = end[asker]
+            ready = ready + (arrival if cost >= 0 else send_time)
+            if ready > begin:
+                begin = ready
+        start.append(begin)
+        end.append(begin + costs[cost] if cost >= 0 else begin)
     return start, end
 
 
 def _alike(periods: list[float], former: list[float]) -> bool:
-    """All ranks have the period they had in the step before, and the same."""
+    """Return True if all ranks have the same period in this step and the previous one."""
     if not former:
         return False
-    most = max(*periods, *former)
-    return most - min(*periods, *former) <= _SAME * most
+    longest = max(*periods, *former)
+    return longest - min(*periods, *former) <= _SAME * longest
 
 
 def _check(schedule: Schedule, times: Times, steps: int | None) -> None:
     if len(times.stages) != schedule.stages:
         raise UsageError(
-            f"schedule {schedule.name} has {schedule.stages} stages, but times of {len(times.stages)} were given."
+            f"schedule {schedule.name} has {schedule.stages} stages, but times were given for {len(times.stages)}."
         )
     if steps is not None and steps < 1:
-        raise UsageError(f"schedule {schedule.name}: {steps} steps cannot be simulated.")
+        raise UsageError(f"schedule {schedule.name}: expected at least 1 step to simulate, got {steps}.")
     durations = [times.send, times.receive, times.tail]
     durations += [stage.of(kind) for stage in times.stages for kind in KINDS]
     for seconds in durations:
         if not (isfinite(seconds) and seconds >= 0):
-            raise UsageError(f"schedule {schedule.name}: {seconds} seconds are no duration.")
+            raise UsageError(
+                f"schedule {schedule.name}: durations must be finite and non-negative, got {seconds} seconds."
+            )

@@ -1,7 +1,6 @@
-"""Levels that do not swing. Pure.
+"""Hysteresis for planner decisions.
 
-What becomes worse is answered at once, what becomes better only after a while, and after twice that while each time it
-did not last.
+A level gets worse immediately but improves only after a delay. The delay doubles each time an improvement is undone.
 """
 
 from __future__ import annotations
@@ -9,14 +8,14 @@ from __future__ import annotations
 __all__ = ["MOST_PATIENCE", "PATIENCE", "Steady"]
 
 PATIENCE = 32
-"""Steps for which something worse is kept at least, before something better is tried."""
+"""Initial number of steps for which a level is held before a better one is tried."""
 MOST_PATIENCE = 4096
 RELAPSE = 8
-"""Times its patience within which a level that rises again did not last."""
+"""An improvement counts as undone if the level rises again within this multiple of the delay."""
 
 
 class Steady:
-    """A level that rises at once and falls with patience: higher is worse."""
+    """A level that rises immediately and falls only after a delay. Higher is worse."""
 
     def __init__(self, level: int) -> None:
         self.level = level
@@ -25,16 +24,16 @@ class Steady:
         self._fell = -MOST_PATIENCE
 
     def wait(self, step: int) -> bool:
-        """Whether it is too early to fall."""
+        """Return True if it is too early to lower the level."""
         return step - self._since < self._patience
 
     def to(self, level: int, step: int) -> None:
-        """Another level holds from this step on."""
+        """Set the level from `step` on."""
         if level == self.level:
             return
         if level > self.level and step - self._fell < RELAPSE * self._patience:
-            self._patience = min(MOST_PATIENCE, 2 * self._patience)  # what was better did not last
-            self._fell = -RELAPSE * MOST_PATIENCE  # several steps up are one relapse
+            self._patience = min(MOST_PATIENCE, 2 * self._patience)  # The last improvement did not last.
+            self._fell = -RELAPSE * MOST_PATIENCE  # Count consecutive rises as one relapse.
         if level < self.level:
             self._fell = step
         self.level, self._since = level, step

@@ -1,7 +1,6 @@
-"""Orders of operations of torch 2.13's schedules with several stages a rank (torch.distributed.pipelining).
+"""Operation orders of the multi-stage schedules in torch 2.13 (torch.distributed.pipelining).
 
-The facts are torch's; tests compare every order with what torch itself makes. GPipe and 1F1B are those of
-`schedules.py`.
+Tests compare every order with the one that torch generates. GPipe and 1F1B are in `schedules.py`.
 """
 
 from __future__ import annotations
@@ -19,7 +18,9 @@ _F, _B, _I, _W = EventKind.FORWARD, EventKind.BACKWARD, EventKind.INPUT_GRAD, Ev
 
 
 def looped_bfs(rank: int, ranks: int, micro: int, chunks: int) -> Iterator[Operation]:
-    """Breadth first: all micro-batches through a stage before its rank's next stage; all of it backwards."""
+    """Yield the breadth-first order: all micro-batches pass one stage before the next, then the reverse for
+    backward.
+    """
     for chunk in range(chunks):
         yield from (Operation(_F, chunk * ranks + rank, number) for number in range(micro))
     for chunk in reversed(range(chunks)):
@@ -27,26 +28,26 @@ def looped_bfs(rank: int, ranks: int, micro: int, chunks: int) -> Iterator[Opera
 
 
 class _Rounds:
-    """Depth first: micro-batches in rounds; a round passes all stages of a rank before the next one."""
+    """Depth-first numbering: each round of micro-batches passes all stages of a rank before the next round starts."""
 
     def __init__(self, name: str, rank: int, ranks: int, micro: int, chunks: int) -> None:
         rounds = max(1, micro // ranks)
         if micro % rounds:
             raise UsageError(
-                f"{name} needs a number of micro-batches that divides into {rounds} rounds (one for each {ranks}), "
-                f"not {micro}."
+                f"{name} needs a micro-batch count that is divisible by its {rounds} rounds (one per {ranks} "
+                f"micro-batches), got {micro}."
             )
         self.each = micro // rounds
-        """Micro-batches of a round."""
+        """Micro-batches per round."""
         self.all = micro * chunks
-        """Forwards of the rank in a step."""
+        """The rank's forwards per step."""
         self._rank, self._ranks, self._chunks = rank, ranks, chunks
 
     def _micro(self, number: int) -> tuple[int, int]:
-        """Which of the rank's stages a number among its forwards falls on, and the micro-batch."""
-        turn, place = divmod(number, self.each)
-        again, chunk = divmod(turn, self._chunks)
-        return chunk, again * self.each + place
+        """Return the local stage index and the micro-batch of the rank's `number`-th forward."""
+        turn, offset = divmod(number, self.each)
+        round_index, chunk = divmod(turn, self._chunks)
+        return chunk, round_index * self.each + offset
 
     def forward(self, number: int) -> Operation:
         chunk, micro = self._micro(number)
@@ -58,24 +59,24 @@ class _Rounds:
 
 
 def interleaved_1f1b(rank: int, ranks: int, micro: int, chunks: int) -> Iterator[Operation]:
-    """Megatron-LM's interleaved 1F1B, also for micro-batches that are no multiple of the ranks."""
+    """Yield Megatron-LM's interleaved 1F1B order. `micro` need not be a multiple of `ranks`."""
     rounds = _Rounds("interleaved 1F1B", rank, ranks, micro, chunks)
-    ahead = min(rounds.all, (chunks - 1) * rounds.each + 2 * (ranks - 1 - rank))
-    yield from map(rounds.forward, range(ahead))
+    warmup = min(rounds.all, (chunks - 1) * rounds.each + 2 * (ranks - 1 - rank))
+    yield from map(rounds.forward, range(warmup))
     for number in range(rounds.all):
-        if ahead + number < rounds.all:
-            yield rounds.forward(ahead + number)
+        if warmup + number < rounds.all:
+            yield rounds.forward(warmup + number)
         yield rounds.backward(_B, number)
 
 
 def interleaved_zero_bubble(rank: int, ranks: int, micro: int, chunks: int) -> Iterator[Operation]:
-    """The same with half the warm-up; a rank's weight gradients are put off by its number."""
+    """Yield interleaved 1F1B with half the warm-up, and with weight gradients delayed by `rank` micro-batches."""
     rounds = _Rounds("interleaved zero bubble", rank, ranks, micro, chunks)
-    ahead = min(rounds.all, (chunks - 1) * rounds.each + ranks - 1 - rank)
-    yield from map(rounds.forward, range(ahead))
+    warmup = min(rounds.all, (chunks - 1) * rounds.each + ranks - 1 - rank)
+    yield from map(rounds.forward, range(warmup))
     for number in range(rounds.all):
-        if ahead + number < rounds.all:
-            yield rounds.forward(ahead + number)
+        if warmup + number < rounds.all:
+            yield rounds.forward(warmup + number)
         yield rounds.backward(_I, number)
         if number >= rank:
             yield rounds.backward(_W, number - rank)
@@ -83,26 +84,26 @@ def interleaved_zero_bubble(rank: int, ranks: int, micro: int, chunks: int) -> I
 
 
 class _Counting:
-    """Hands out the next micro-batch of each stage and kind."""
+    """Assigns the next micro-batch for each stage and operation kind."""
 
     def __init__(self) -> None:
         self._next: dict[tuple[EventKind, int], int] = {}
 
     def count(self, kind: EventKind, stage: int) -> int:
-        """How many there were."""
+        """Return how many operations of this kind were assigned on `stage`."""
         return self._next.get((kind, stage), 0)
 
     def take(self, kind: EventKind, stage: int) -> Operation:
-        """The next one. A whole backward counts as input and as weight gradient."""
+        """Return the next operation. A full backward counts as both an input and a weight gradient."""
         counted = (_I, _W) if kind is _B else (kind,)
         number = self.count(counted[0], stage)
-        for one in counted:
-            self._next[one, stage] = self.count(one, stage) + 1
+        for counted_kind in counted:
+            self._next[counted_kind, stage] = self.count(counted_kind, stage) + 1
         return Operation(kind, stage, number)
 
 
 def zero_bubble_v(rank: int, ranks: int, micro: int) -> Iterator[Operation]:
-    """ZB-V: laid out for 2p - 1 micro-batches or more; with fewer, the surplus is left out of that layout."""
+    """Yield the ZB-V order. It is built for at least 2p - 1 micro-batches, and any extra ones are then dropped."""
     down, up = rank, 2 * ranks - 1 - rank
     for kind, stage, number in _whole_zero_bubble_v(rank, ranks, max(2 * ranks - 1, micro), down, up):
         if number < micro:
@@ -110,15 +111,15 @@ def zero_bubble_v(rank: int, ranks: int, micro: int) -> Iterator[Operation]:
 
 
 def _whole_zero_bubble_v(rank: int, ranks: int, micro: int, down: int, up: int) -> Iterator[Operation]:
-    counting = _Counting()
-    take, count = counting.take, counting.count
-    behind = ranks - rank  # ranks from here to the turn of the V
-    for _ in range(2 * behind - 1):
+    counter = _Counting()
+    take, count = counter.take, counter.count
+    to_turn = ranks - rank  # Ranks from this one to the bottom of the V.
+    for _ in range(2 * to_turn - 1):
         yield take(_F, down)
     for _ in range(rank):
         yield take(_F, up)
         yield take(_F, down)
-    for _ in range(behind):
+    for _ in range(to_turn):
         yield from (take(kind, up) for kind in (_F, _I, _W))
     while count(_F, down) < micro or count(_F, up) < count(_F, down):
         if count(_F, down) < micro:
@@ -128,7 +129,7 @@ def _whole_zero_bubble_v(rank: int, ranks: int, micro: int, down: int, up: int) 
     for _ in range(rank):
         yield take(_I, down)
         yield take(_I, up)
-    for _ in range(behind):
+    for _ in range(to_turn):
         yield take(_I, down)
         yield take(_W, down)
     for stage in (up, down):
@@ -137,14 +138,16 @@ def _whole_zero_bubble_v(rank: int, ranks: int, micro: int, down: int, up: int) 
 
 
 def dual_pipe_v(rank: int, ranks: int, micro: int) -> Iterator[Operation]:
-    """DualPipeV. Where a forward and a backward overlap on the device, torch carries them out one after the other.
+    """Yield the DualPipeV order. Like torch, it serializes a forward and a backward that could overlap on the device.
 
-    Raises UsageError for fewer micro-batches than stages."""
+    Raises:
+        UsageError: There are fewer micro-batches than stages.
+    """
     if micro < 2 * ranks:
-        raise UsageError(f"DualPipeV needs a micro-batch for each of {2 * ranks} stages, but there are {micro}.")
+        raise UsageError(f"DualPipeV needs at least one micro-batch per stage, got {micro} for {2 * ranks} stages.")
     down, up = rank, 2 * ranks - 1 - rank
     take = _Counting().take
-    behind = ranks - 1 - rank
+    to_turn = ranks - 1 - rank
     deferred: deque[Operation] = deque()
 
     def backward(split: bool, stage: int) -> Operation:
@@ -157,12 +160,12 @@ def dual_pipe_v(rank: int, ranks: int, micro: int) -> Iterator[Operation]:
         if deferred:
             yield take(_W, deferred.popleft().stage)
 
-    for _ in range(2 * behind):
+    for _ in range(2 * to_turn):
         yield take(_F, down)
     for _ in range(rank + 1):
         yield take(_F, down)
         yield take(_F, up)
-    for _ in range(behind):
+    for _ in range(to_turn):
         yield backward(True, up)
         yield from weights()
         yield take(_F, up)
@@ -170,16 +173,16 @@ def dual_pipe_v(rank: int, ranks: int, micro: int) -> Iterator[Operation]:
         for forward_stage, backward_stage in ((down, up), (up, down)):
             yield take(_F, forward_stage)
             yield backward(False, backward_stage)
-    for _ in range(behind):
+    for _ in range(to_turn):
         yield backward(False, up)
         yield take(_F, up)
         yield backward(False, down)
     half = (rank + 1) // 2
     for number in range(rank + 1):
-        # the second half is split: on odd ranks from its first operation, on even ranks from its second
+        # The second half is split, from its first operation on odd ranks and from its second on even ranks.
         yield backward(number > half or (number == half and rank % 2 == 1), up)
         yield backward(number >= half, down)
-    for _ in range(behind):
+    for _ in range(to_turn):
         yield from weights()
         yield backward(True, down)
     for _ in range(rank + 1):
