@@ -1,2 +1,1 @@
-"""File formats of frameworks and descriptions written by hand, read and written without the framework. Pure: text and
-bytes in, values out."""
+"""Readers and writers for framework file formats and layout files. They need no framework and perform no I/O."""

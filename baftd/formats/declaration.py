@@ -1,47 +1,49 @@
-"""A layout declared by hand, in TOML or JSON: who holds which part of which tensor, for a framework that says nothing.
+"""Parse a TOML or JSON layout file, which says which rank holds which part of each tensor.
+
+Use one when the framework cannot describe its own sharding. Defaults are in brackets.
 
     world = 16
-    order = ["pp", "dp", "tp"]              # mesh axes, the slowest first: rank = (pp * 4 + dp) * 2 + tp
+    order = ["pp", "dp", "tp"]              # mesh axes, slowest first: rank = (pp * 4 + dp) * 2 + tp
     axes = { pp = 2, dp = 4, tp = 2 }
-    stages = "pp"                           # axis that is the stage [one called pp]; or { "0-7" = [0], "8-15" = [1] }
-    ranks_per_node = 8                      # [not known]
+    stages = "pp"                           # the pipeline axis [pp, if present]; or { "0-7" = [0], "8-15" = [1] }
+    ranks_per_node = 8                      # [unknown]
 
-    [optimizers.adam]                       # states of each tensor that names it: <tensor>.exp_avg ...
+    [optimizers.adam]                       # adds states to tensors that use it: <tensor>.exp_avg ...
     states = { master = "F32", exp_avg = "F32", exp_avg_sq = "F32" }
-    divided = ["dp"]                        # ZeRO: over these axes [none]
-    by = "flat"                             # equal flat ranges of a rank's part; "rows": of dimension 0 [flat]
+    divided = ["dp"]                        # ZeRO: shard the states over these axes [none]
+    by = "flat"                             # equal flat ranges, or "rows" of dimension 0 [flat]
 
     [[tensors]]
     name = "layers.{layer}.experts.{expert}.weight"
     each = { layer = 24, expert = 8 }       # one tensor for each layer 0..23 and expert 0..7
-    along = { layer = "pp", expert = "dp" } # in equal runs over the coordinates of an axis
+    along = { layer = "pp", expert = "dp" } # in equal contiguous groups along a mesh axis
     shape = [4096, 1024]
     dtype = "BF16"
-    split = { 0 = "tp" }                    # dimension 0 over tp, whole on every other axis
+    split = { 0 = "tp" }                    # shard dimension 0 over tp, replicate on other axes
     optimizer = "adam"
 
     [[tensors]]
     name = "embedding"
     shape = [50257, 1024]
     dtype = "BF16"
-    split = { 0 = { axes = "tp", uneven = true } }   # ceil(size / ranks) each, the rest less; or sizes = [30000, 20257]
+    split = { 0 = { axes = "tp", uneven = true } }   # ceil(size / ranks) each, last smaller; or sizes = [30000, 20257]
     only = { pp = [0, 1] }                  # only at these coordinates (tied: first and last stage)
 
     [[tensors]]
     name = "odd"
     shape = [10, 4]
     dtype = "F32"
-    ranks = { 0 = "0:5, :", "1-3" = ["5:7, :", "7:10, :"] }   # ranges by rank, in the order they are stored
+    ranks = { 0 = "0:5, :", "1-3" = ["5:7, :", "7:10, :"] }   # ranges by rank, in storage order
     kind = "volatile"                       # [stable]
 
     [[tensors]]
     name = "scratch"
     shape = [128]
     dtype = "I64"
-    private = true                          # every rank has its own, no replica of another's [false]
-    itemsize = 8                            # of types that are not safetensors' own
+    private = true                          # per-rank state, not a replica [false]
+    itemsize = 8                            # needed for dtypes that safetensors lacks
 
-This module reads and checks the form; `declared_layout.py` makes the layout. Unknown keys are errors.
+This module validates the syntax, and `declared_layout.py` builds the layout. Unknown keys are errors.
 """
 
 from __future__ import annotations
@@ -73,8 +75,13 @@ _MAX_EACH = 1_000_000
 
 @dataclass(frozen=True)
 class Split:
-    """How one dimension is cut. axes: the first one the slowest. sizes: of each part; empty: equal parts, or with
-    `uneven` ceil(size / parts) each and less at the end."""
+    """How one dimension is sharded.
+
+    Attributes:
+        axes: The mesh axes, slowest first.
+        sizes: The size of each shard, or empty for equal shards.
+        uneven: Use shards of ceil(size / parts), with smaller ones at the end.
+    """
 
     axes: tuple[str, ...]
     sizes: tuple[int, ...] = ()
@@ -83,7 +90,7 @@ class Split:
 
 @dataclass(frozen=True)
 class OptimizerRule:
-    """States (suffix, dtype) beside each tensor, and over which axes they are divided."""
+    """The optimizer states, as (suffix, dtype), of each tensor, and the mesh axes (`divided`) that shard them."""
 
     states: tuple[tuple[str, str], ...]
     divided: tuple[str, ...] = ()
@@ -92,8 +99,11 @@ class OptimizerRule:
 
 @dataclass(frozen=True)
 class TensorRule:
-    """One entry of `tensors`. where: how errors name it. ranks: None, or for each rank its ranges as text. itemsize:
-    bytes an element; None for a type of safetensors."""
+    """One entry of `tensors`.
+
+    `where` locates the entry in error messages. `ranks` gives each rank's ranges as text, if they are explicit.
+    `itemsize` is the bytes per element, or None for a safetensors dtype.
+    """
 
     where: str
     name: str
@@ -112,7 +122,7 @@ class TensorRule:
 
 @dataclass(frozen=True)
 class Declaration:
-    """A whole declaration. axes: (name, size), the slowest first."""
+    """A parsed layout file. `axes` holds (name, size) pairs, slowest first."""
 
     source: str
     world: int
@@ -124,7 +134,7 @@ class Declaration:
 
 
 def parse_declaration(text: str, source: str, form: Literal["toml", "json"]) -> Declaration:
-    """Read a declaration. source: the file's name, for errors. Raises UsageError naming file and place."""
+    """Parse a layout file. `source` is its name in errors. Raise UsageError, with the location, if it is invalid."""
     top = StrictTable(_parsed(text, source, form), source)
     world = top.number("world", least=1, most=MAX_WORLD)
     axes = _axes(top, world)
@@ -136,31 +146,31 @@ def parse_declaration(text: str, source: str, form: Literal["toml", "json"]) -> 
     tensors = tuple(_tensor(table, world, dict(axes), optimizers) for table in listed)
     top.done()
     if not tensors:
-        top.fail("there is no tensor in `tensors`")
+        top.fail("`tensors` is empty")
     return Declaration(source, world, axes, stages, per_node, optimizers, tensors)
 
 
 def _parsed(text: str, source: str, form: Literal["toml", "json"]) -> dict[str, Any]:
-    def no_twins(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    def reject_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
         found: dict[str, Any] = {}
         for key, value in pairs:
             if key in found:
-                raise UsageError(f"{source}: key {key!r} stands there twice.")
+                raise UsageError(f"{source}: duplicate key {key!r}.")
             found[key] = value
         return found
 
     try:
-        value = tomllib.loads(text) if form == "toml" else json.loads(text, object_pairs_hook=no_twins)
+        value = tomllib.loads(text) if form == "toml" else json.loads(text, object_pairs_hook=reject_duplicates)
     except (tomllib.TOMLDecodeError, json.JSONDecodeError) as error:
-        raise UsageError(f"{source} is not {form.upper()}: {error}.", hint=syntax_hint(text)) from None
+        raise UsageError(f"{source} is not valid {form.upper()}: {error}.", hint=syntax_hint(text)) from None
     except RecursionError:
-        raise UsageError(f"{source} is nested too deep.") from None
+        raise UsageError(f"{source} is nested too deeply.") from None
     if not isinstance(value, dict):
-        raise UsageError(f"{source} is not a declaration: its top is no table.")
+        raise UsageError(f"{source} is not a layout file: the top level must be a table.")
     return value
 
 
-# ---------------------------------------------------------------- parts
+# ---------------------------------------------------------------- sections
 
 
 def _axes(top: StrictTable, world: int) -> tuple[tuple[str, int], ...]:
@@ -169,15 +179,15 @@ def _axes(top: StrictTable, world: int) -> tuple[tuple[str, int], ...]:
     order = top.names("order", default=tuple(sizes) if len(sizes) == 1 else () if not sizes else None)
     for name in sizes:
         if _NAME.fullmatch(name) is None:
-            table.fail(f"{name!r} is no name of an axis: letters, digits and _")
+            table.fail(f"invalid axis name {name!r}: use letters, digits and _")
     if sorted(order) != sorted(sizes):
-        top.fail(f"`order` names {named(order)}, but `axes` has {named(sizes)}: each axis once, the slowest first")
+        top.fail(f"`order` lists {named(order)}, but `axes` has {named(sizes)}: list each axis once, slowest first")
     product = 1
     for size in sizes.values():
         product *= size
     if sizes and product != world:
-        words = " x ".join(f"{name} {sizes[name]}" for name in order)
-        top.fail(f"the axes {words} make {product} ranks, but `world` is {world}")
+        mesh = " x ".join(f"{name} {sizes[name]}" for name in order)
+        top.fail(f"the axes {mesh} give {product} ranks, but `world` is {world}")
     return tuple((name, sizes[name]) for name in order)
 
 
@@ -185,17 +195,17 @@ def _stages(top: StrictTable, world: int, axes: Mapping[str, int]) -> str | Mapp
     value = top.value("stages", str, dict) if "stages" in top else "pp" if "pp" in axes else ""
     if isinstance(value, str):
         if value and value not in axes:
-            top.fail(f"`stages` is {value!r}, which is no axis of `axes`{nearest(value, axes)}")
+            top.fail(f"`stages` is {value!r}, which is not in `axes`{nearest(value, axes)}")
         return value
     table = StrictTable(value, f"{top.where}, stages")
-    found: dict[int, tuple[int, ...]] = {}
+    by_rank: dict[int, tuple[int, ...]] = {}
     for key in table:
         stages = table.numbers(key, most=MAX_WORLD)
         for rank in table.ranks(key, world):
-            if rank in found:
-                table.fail(f"rank {rank} stands there twice")
-            found[rank] = stages
-    return found
+            if rank in by_rank:
+                table.fail(f"rank {rank} is listed twice")
+            by_rank[rank] = stages
+    return by_rank
 
 
 def _optimizer(table: StrictTable, axes: Mapping[str, int]) -> OptimizerRule:
@@ -217,47 +227,47 @@ def _tensor(
     kind = table.choice("kind", "stable", ("stable", "volatile"))
     each = table.table("each")
     counts = {key: each.number(key, least=1, most=_MAX_EACH) for key in each}
-    wanted = set(re.findall(r"\{([^{}]*)\}", name))
-    for key in sorted(wanted ^ set(counts)):
+    placeholders = set(re.findall(r"\{([^{}]*)\}", name))
+    for key in sorted(placeholders ^ set(counts)):
         table.fail(
-            f"the name has {{{key}}}, but `each` does not say how many there are{nearest(key, counts)}"
-            if key in wanted
-            else f"`each` counts {key!r}, but the name has no {{{key}}}"
+            f"the name contains {{{key}}}, but `each` has no count for it{nearest(key, counts)}"
+            if key in placeholders
+            else f"`each` has a count for {key!r}, but the name does not contain {{{key}}}"
         )
     along = table.table("along")
     runs = {key: along.text(key) for key in along}
     for key, axis in runs.items():
         if key not in counts:
-            along.fail(f"{key!r} is not counted in `each`{nearest(key, counts)}")
+            along.fail(f"{key!r} has no count in `each`{nearest(key, counts)}")
         along.known_axes(key, (axis,), axes)
         if counts[key] % axes[axis]:
-            along.fail(f"{counts[key]} of {key!r} do not divide into equal runs over {axis} = {axes[axis]}")
+            along.fail(f"the count of {key!r}, {counts[key]}, is not divisible by {axis} = {axes[axis]}")
     split = dict(_splits(table, shape, axes))
     only = table.table("only")
-    at = {axis: only.numbers(axis, most=MAX_WORLD) for axis in only}
-    for axis, places in at.items():
+    only_at = {axis: only.numbers(axis, most=MAX_WORLD) for axis in only}
+    for axis, indices in only_at.items():
         only.known_axes(axis, (axis,), axes)
-        for place in places:
-            if place >= axes[axis]:
-                only.fail(f"{axis} = {place} is outside of 0 to {axes[axis] - 1}")
+        for index in indices:
+            if index >= axes[axis]:
+                only.fail(f"{axis} = {index} is outside the range 0 to {axes[axis] - 1}")
     explicit = _explicit(table, world)
     private = table.flag("private")
     optimizer = table.text("optimizer", default="")
     if optimizer and optimizer not in optimizers:
-        table.fail(f"there is no optimizer {optimizer!r} in `optimizers`{nearest(optimizer, optimizers)}")
+        table.fail(f"optimizer {optimizer!r} is not defined in `optimizers`{nearest(optimizer, optimizers)}")
     itemsize = table.number("itemsize", default=0, least=1, most=1 << 20) or None
     table.done()
-    beside = [key for key, there in (("split", split), ("along", runs), ("only", at)) if there]
-    if explicit is not None and beside:
-        table.fail(f"`ranks` says everything: `{beside[0]}` beside it is unclear")
+    conflicting = [key for key, present in (("split", split), ("along", runs), ("only", only_at)) if present]
+    if explicit is not None and conflicting:
+        table.fail(f"`ranks` cannot be combined with `{conflicting[0]}`")
     if private and (explicit is not None or split):
-        table.fail("a private tensor is whole on its rank: `ranks` and `split` beside it are unclear")
+        table.fail("a private tensor is not sharded, so it cannot have `ranks` or `split`")
     for axis in sorted(axes):
-        cutting = [f"`split` of dimension {d}" for d, cut in split.items() for a in cut.axes if a == axis]
-        cutting += [f"`along` of {key!r}" for key, a in runs.items() if a == axis]
-        cutting += ["`only`"] if axis in at else []
-        if len(cutting) > 1:
-            table.fail(f"axis {axis} stands in {cutting[0]} and in {cutting[1]}")
+        uses = [f"`split` of dimension {d}" for d, sharding in split.items() for a in sharding.axes if a == axis]
+        uses += [f"`along` of {key!r}" for key, a in runs.items() if a == axis]
+        uses += ["`only`"] if axis in only_at else []
+        if len(uses) > 1:
+            table.fail(f"axis {axis} is used in both {uses[0]} and {uses[1]}")
     return TensorRule(
         where=table.where,
         name=name,
@@ -267,7 +277,7 @@ def _tensor(
         each=counts,
         along=runs,
         split=split,
-        only=at,
+        only=only_at,
         ranks=explicit,
         private=private,
         optimizer=optimizer,
@@ -279,39 +289,39 @@ def _splits(table: StrictTable, shape: tuple[int, ...], axes: Mapping[str, int])
     splits = table.table("split")
     for key in splits:
         if not re.fullmatch(r"[0-9]{1,3}", key) or int(key) >= len(shape):
-            splits.fail(f"{key!r} is no dimension of shape {list(shape)}")
+            splits.fail(f"{key!r} is not a dimension of shape {list(shape)}")
         value = splits.value(key, str, list, dict)
         if isinstance(value, dict):
             inner = StrictTable(value, f"{splits.where}, dimension {key}")
-            cut = Split(
+            split = Split(
                 inner.names("axes"),
                 inner.numbers("sizes", default=(), most=_MAX_SIZE),
                 inner.flag("uneven"),
             )
             inner.done()
         else:
-            cut = Split(splits.names(key))
-        splits.known_axes(key, cut.axes, axes)
-        _check_split(splits, int(key), shape[int(key)], cut, axes)
-        yield int(key), cut
+            split = Split(splits.names(key))
+        splits.known_axes(key, split.axes, axes)
+        _check_split(splits, int(key), shape[int(key)], split, axes)
+        yield int(key), split
 
 
 def _check_split(table: StrictTable, dimension: int, size: int, cut: Split, axes: Mapping[str, int]) -> None:
     parts = 1
     for axis in cut.axes:
         parts *= axes[axis]
-    words = " x ".join(f"{axis} {axes[axis]}" for axis in cut.axes)
+    mesh = " x ".join(f"{axis} {axes[axis]}" for axis in cut.axes)
     if cut.sizes and cut.uneven:
         table.fail(f"dimension {dimension} has both `sizes` and `uneven`")
     if cut.sizes and (len(cut.sizes) != parts or sum(cut.sizes) != size):
         table.fail(
-            f"dimension {dimension}: the {len(cut.sizes)} sizes sum to {sum(cut.sizes)}, but {size} elements go to "
-            f"{parts} parts ({words})"
+            f"dimension {dimension}: expected {parts} sizes ({mesh}) that sum to {size}, got {len(cut.sizes)} that "
+            f"sum to {sum(cut.sizes)}"
         )
     if not cut.sizes and not cut.uneven and size % parts:
         table.fail(
-            f"dimension {dimension}: {size} elements do not divide into {parts} equal parts ({words}); say "
-            "`uneven = true` or the `sizes`"
+            f"dimension {dimension}: {size} elements do not divide into {parts} equal parts ({mesh}); set `uneven = "
+            "true` or `sizes`"
         )
 
 
@@ -319,11 +329,11 @@ def _explicit(table: StrictTable, world: int) -> Mapping[int, tuple[str, ...]] |
     if "ranks" not in table:
         return None
     given = table.table("ranks", required=True)
-    found: dict[int, tuple[str, ...]] = {}
+    by_rank: dict[int, tuple[str, ...]] = {}
     for key in given:
         ranges = given.names(key)
         for rank in given.ranks(key, world):
-            if rank in found:
-                given.fail(f"rank {rank} stands there twice")
-            found[rank] = ranges
-    return found
+            if rank in by_rank:
+                given.fail(f"rank {rank} is listed twice")
+            by_rank[rank] = ranges
+    return by_rank

@@ -1,4 +1,4 @@
-"""From a declaration written by hand (`declaration.py`) to the layout: boxes of every tensor for every rank."""
+"""Build a `Layout`, the boxes of every tensor on every rank, from a layout file (`declaration.py`)."""
 
 from __future__ import annotations
 
@@ -22,19 +22,21 @@ _MOST_TENSORS = 2_000_000
 
 _Coordinates: TypeAlias = "Mapping[str, int]"
 _Groups: TypeAlias = "list[tuple[tuple[Box, ...], tuple[int, ...]]]"
-"""Boxes in storage order, and all ranks that hold them."""
+"""Pairs of boxes, in storage order, and the ranks that hold them."""
 
 
 def layout_from_declaration(text: str, source: str, form: Literal["toml", "json"]) -> Layout:
-    """Read a declaration and make its layout. source: the file's name, for errors.
+    """Parse a layout file and build its layout. `source` is the file name for error messages.
 
-    Raises UsageError for its form and LayoutError for ranges that make no layout; both name the file and the tensor.
+    Raises:
+        UsageError: The file is malformed.
+        LayoutError: The ranges do not form a valid layout. Both errors name the file and the tensor.
     """
     return declared_layout(parse_declaration(text, source, form))
 
 
 def declared_layout(declaration: Declaration) -> Layout:
-    """The layout. Raises LayoutError (of the tensor and rank) and UsageError, both with the file's name."""
+    """Build the layout. Raise LayoutError (with the tensor and rank) or UsageError; both name the file."""
     return _Maker(declaration).layout()
 
 
@@ -54,7 +56,7 @@ def _prefix_errors(source: str) -> Iterator[None]:
 
 
 class _Maker:
-    """Makes one layout."""
+    """Expands the tensor rules of one layout file into a layout."""
 
     def __init__(self, declaration: Declaration) -> None:
         self._declaration = declaration
@@ -73,7 +75,9 @@ class _Maker:
                 self._builder.place(self._place(rank))
         count = sum(prod(rule.each.values()) for rule in self._declaration.tensors)
         if count > _MOST_TENSORS:
-            raise UsageError(f"{self._declaration.source}: {count} tensors are more than {_MOST_TENSORS}.")
+            raise UsageError(
+                f"{self._declaration.source}: too many tensors: {count}, and the limit is {_MOST_TENSORS}."
+            )
         for rule in self._declaration.tensors:
             self._add(rule)
         with _prefix_errors(self._declaration.source):
@@ -87,22 +91,22 @@ class _Maker:
             held = stages.get(rank, ())
         per_node = self._declaration.ranks_per_node
         node = ""
-        if per_node:  # names sort as their numbers do
+        if per_node:  # Zero-pad so that names sort numerically.
             node = f"node-{rank // per_node:0{len(str((self._world - 1) // per_node))}}"
         return RankPlace(rank, stages=held, coordinates=at, node=node)
 
     def _add(self, rule: TensorRule) -> None:
-        """All tensors of one entry. Those that lie at the same coordinates share one holding."""
+        """Add all tensors of one rule. Tensors at the same mesh coordinates share one `Holding`."""
         optimizer = self._declaration.optimizers[rule.optimizer] if rule.optimizer else OptimizerRule(())
-        known: dict[tuple[tuple[str, int], ...], tuple[_Groups, Holding, Holding]] = {}
+        cache: dict[tuple[tuple[str, int], ...], tuple[_Groups, Holding, Holding]] = {}
         for name, at in _instances(rule, self._axes):
             key = tuple(sorted(at.items()))
-            if key not in known:
+            if key not in cache:
                 groups = self._groups(rule, at)
                 held = self._holding(rule, groups)
-                divided = groups if rule.private else self._divide(rule, groups, optimizer)
-                known[key] = groups, held, held if divided is groups else self._holding(rule, divided)
-            groups, held, shared = known[key]
+                sharded = groups if rule.private else self._divide(rule, groups, optimizer)
+                cache[key] = groups, held, held if sharded is groups else self._holding(rule, sharded)
+            groups, held, shared = cache[key]
             with _prefix_errors(self._declaration.source):
                 self._put(rule, name, rule.dtype, groups, held)
                 for state, dtype in optimizer.states:
@@ -121,53 +125,53 @@ class _Maker:
                 self._builder.own(name, dtype, rule.shape, rank, itemsize=rule.itemsize, kind=rule.kind)
 
     def _groups(self, rule: TensorRule, at: _Coordinates) -> _Groups:
-        """Who holds what of the tensors of an entry that lie at these coordinates."""
+        """Return the boxes and their ranks for the tensors of `rule` at mesh coordinates `at`."""
         if rule.ranks is not None:
             return [(_ranges(rule, rank, texts), (rank,)) for rank, texts in rule.ranks.items()]
-        cutting = [axis for cut in rule.split.values() for axis in cut.axes]
-        found: dict[tuple[int, ...], list[int]] = {}
+        split_axes = [axis for split in rule.split.values() for axis in split.axes]
+        ranks_by_index: dict[tuple[int, ...], list[int]] = {}
         for rank, coordinates in enumerate(self._coordinates):
-            if all(coordinates[axis] in places for axis, places in rule.only.items()) and all(
-                coordinates[axis] == place for axis, place in at.items()
+            if all(coordinates[axis] in indices for axis, indices in rule.only.items()) and all(
+                coordinates[axis] == index for axis, index in at.items()
             ):
-                found.setdefault(tuple(coordinates[axis] for axis in cutting), []).append(rank)
+                ranks_by_index.setdefault(tuple(coordinates[axis] for axis in split_axes), []).append(rank)
         groups: _Groups = []
-        for places, ranks in found.items():
-            box = _box(rule, dict(zip(cutting, places, strict=True)), self._axes)
+        for indices, ranks in ranks_by_index.items():
+            box = _box(rule, dict(zip(split_axes, indices, strict=True)), self._axes)
             groups.append(((box,), tuple(ranks)))
         return groups
 
     def _divide(self, rule: TensorRule, groups: _Groups, optimizer: OptimizerRule) -> _Groups:
-        """Ranks that hold the same and differ in the divided axes alone share it among themselves."""
+        """Shard optimizer state among ranks that hold the same boxes and differ only in the `divided` axes."""
         if not optimizer.divided:
             return groups
         kept = [axis for axis in self._axes if axis not in optimizer.divided]
-        together: dict[tuple[tuple[Box, ...], tuple[int, ...]], list[int]] = {}
+        replica_groups: dict[tuple[tuple[Box, ...], tuple[int, ...]], list[int]] = {}
         for boxes, ranks in groups:
             for rank in ranks:
-                place = tuple(self._coordinates[rank][axis] for axis in kept)
-                together.setdefault((boxes, place), []).append(rank)
-        divided: _Groups = []
-        for (boxes, _), alike in together.items():
+                position = tuple(self._coordinates[rank][axis] for axis in kept)
+                replica_groups.setdefault((boxes, position), []).append(rank)
+        sharded: _Groups = []
+        for (boxes, _), replicas in replica_groups.items():
             if optimizer.by == "rows" and (len(boxes) != 1 or not rule.shape):
-                what = f"{len(boxes)} ranges" if rule.shape else "a tensor without dimensions"
+                held = f"{len(boxes)} ranges" if rule.shape else "a scalar"
                 raise LayoutError(
-                    f"{rule.where}: rank {alike[0]} holds {what}, which cannot be divided by rows.",
-                    hint='Say by = "flat" for its optimizer.',
+                    f"{rule.where}: rank {replicas[0]} holds {held}, which cannot be sharded by rows.",
+                    hint='Set by = "flat" for its optimizer.',
                     tensor=rule.name,
-                    rank=alike[0],
+                    rank=replicas[0],
                 )
             row = prod(stop - start for start, stop in boxes[0][1:]) if optimizer.by == "rows" else 1
             units = sum(map(volume, boxes)) // max(row, 1)
-            part = -(-units // len(alike))
-            for number, rank in enumerate(sorted(alike)):
-                low, high = (min(units, part * place) * row for place in (number, number + 1))
-                divided.append((flat_parts(boxes, low, high), (rank,)))
-        return divided
+            part = -(-units // len(replicas))
+            for number, rank in enumerate(sorted(replicas)):
+                low, high = (min(units, part * position) * row for position in (number, number + 1))
+                sharded.append((flat_parts(boxes, low, high), (rank,)))
+        return sharded
 
 
 def _instances(rule: TensorRule, axes: Mapping[str, int]) -> Iterator[tuple[str, dict[str, int]]]:
-    """Name and coordinates of every tensor of an entry."""
+    """Yield the name and mesh coordinates of every tensor of a rule."""
     keys = list(rule.each)
     for numbers in product(*(range(rule.each[key]) for key in keys)):
         at = dict(zip(keys, numbers, strict=True))
@@ -176,13 +180,13 @@ def _instances(rule: TensorRule, axes: Mapping[str, int]) -> Iterator[tuple[str,
 
 
 def _box(rule: TensorRule, at: _Coordinates, axes: Mapping[str, int]) -> Box:
-    """The part of a tensor that ranks at these coordinates hold."""
+    """Return the part of a tensor that the ranks at mesh coordinates `at` hold."""
     box = list(whole(rule.shape))
-    for dimension, cut in rule.split.items():
+    for dimension, split in rule.split.items():
         number, parts = 0, 1
-        for axis in cut.axes:
+        for axis in split.axes:
             number, parts = number * axes[axis] + at[axis], parts * axes[axis]
-        box[dimension] = _span(rule.shape[dimension], cut, number, parts)
+        box[dimension] = _span(rule.shape[dimension], split, number, parts)
     return tuple(box)
 
 
@@ -195,14 +199,14 @@ def _span(size: int, cut: Split, number: int, parts: int) -> tuple[int, int]:
 
 
 def _ranges(rule: TensorRule, rank: int, texts: Sequence[str]) -> tuple[Box, ...]:
-    """The ranges that were written for a rank."""
+    """Parse and validate a rank's explicit ranges."""
     boxes = []
     for text in texts:
         box = _written(text, rule.shape)
         if box is None or outside(box, rule.shape):
             raise LayoutError(
-                f"{rule.where}: rank {rank} has {text!r}, which is no range of shape {list(rule.shape)}.",
-                hint=f"One START:STOP for each dimension, such as {said(whole(rule.shape))}.",
+                f"{rule.where}: rank {rank} has {text!r}, which is not a valid range of shape {list(rule.shape)}.",
+                hint=f"Give one START:STOP per dimension, such as {said(whole(rule.shape))}.",
                 tensor=rule.name,
                 rank=rank,
                 ranges=text,
@@ -212,7 +216,7 @@ def _ranges(rule: TensorRule, rank: int, texts: Sequence[str]) -> tuple[Box, ...
 
 
 def _written(text: str, shape: Sequence[int]) -> Box | None:
-    """A box from "0:4, :" or "[0:4, 2:8]"; None where it has another form."""
+    """Parse a box such as "0:4, :" or "[0:4, 2:8]". Return None if it is malformed."""
     inner = text.strip()
     if inner.startswith("[") and inner.endswith("]"):
         inner = inner[1:-1].strip()

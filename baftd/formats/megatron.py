@@ -1,20 +1,20 @@
-"""The layout of a transformer that Megatron-LM trains: from degrees of parallelism to who holds which ranges.
+"""Compute the layout of a Megatron-LM transformer from its parallelism degrees.
 
-What is modelled, and where it comes from (Megatron-Core; file names are those of its tree):
+The model follows Megatron-Core; file names refer to its source tree.
 
-- column-, row- and vocabulary-parallel weights, norms and biases of row-parallel layers whole on every tensor-parallel
-  rank (`tensor_parallel/layers.py`); the vocabulary is padded to a multiple of 128 x tp. Context-parallel ranks hold
-  equal parameters. A gated layer keeps its part of the gate, then its part of the value: two ranges.
-- experts divided in equal runs over ep, and cut over etp; routers are dense.
-- layers in equal runs over virtual stages (or as `stage_layers` says); chunk c of pipeline rank p is virtual stage
-  c * pp + p. A tied embedding lies on the first and on the last stage.
-- mixed precision: parameters in `dtype`, and for each one the states in `states`, F32: master weight and two moments.
-- zero 1 and 2, the distributed optimizer (`distributed/param_and_grad_buffer.py`): each model chunk has a flat buffer
-  of its dense parameters and one of its expert parameters, in reverse order of the model; a parameter begins at a
-  multiple of 64 elements; a bucket ends where it has `bucket` elements (0: one bucket), before and after a tied
-  embedding, and is padded to a multiple of lcm(128, ranks); each of the data-parallel (x context-parallel) ranks owns
-  an equal part of every bucket, which in general begins and ends within a parameter. zero 3 divides the parameters in
-  the same way.
+- Weights are column-, row- or vocabulary-parallel. Norms and the biases of row-parallel layers are replicated on every
+  tensor-parallel rank (`tensor_parallel/layers.py`). The vocabulary is padded to a multiple of 128 x tp.
+  Context-parallel ranks hold identical parameters. A gated layer stores two ranges: its part of the gate, then its part
+  of the value.
+- Experts are split into equal contiguous groups over ep and sharded over etp. Routers are dense.
+- Layers are split evenly over virtual stages, or according to `stage_layers`. Chunk c of pipeline rank p is virtual
+  stage c * pp + p. A tied embedding is on both the first and the last stage.
+- Mixed precision: parameters use `dtype`, and each has the F32 `states`: a master weight and two moments.
+- ZeRO 1 and 2 use the distributed optimizer (`distributed/param_and_grad_buffer.py`). Each model chunk has one flat
+  buffer for dense and one for expert parameters, in reverse model order. Parameters are aligned to 64 elements. A
+  bucket ends once it has `bucket` elements (0 means one bucket) and before and after a tied embedding, and is padded to
+  a multiple of lcm(128, ranks). Each data-parallel (x context-parallel) rank owns an equal part of every bucket, which
+  usually starts and ends inside a parameter. ZeRO 3 shards the parameters in the same way.
 """
 
 from __future__ import annotations
@@ -41,9 +41,9 @@ _PARAMETER_MULTIPLE = 64
 _BUCKET_MULTIPLE = 128
 
 _Groups: TypeAlias = "tuple[tuple[tuple[Box, ...], tuple[int, ...]], ...]"
-"""Boxes, and all ranks that hold them."""
+"""Pairs of boxes and the ranks that hold them."""
 _Flat: TypeAlias = "tuple[tuple[int, int], ...]"
-"""For each data-parallel rank the (start, stop) of a parameter's local part that it owns; equal for nothing."""
+"""The (start, stop) that each data-parallel rank owns of a parameter's local shard. Equal bounds mean nothing."""
 
 
 def megatron_layout(
@@ -56,11 +56,19 @@ def megatron_layout(
     vocabulary_multiple: int = VOCABULARY_MULTIPLE,
     bucket: int = 0,
 ) -> Layout:
-    """Who holds which ranges of `model.<name>` and `optim.0.<name>.<state>`.
+    """Return the layout of the tensors `model.<name>` and `optim.0.<name>.<state>`.
 
-    states: (name, dtype) of each optimizer state. stage_layers: layers of each virtual stage; empty: equal runs.
-    bucket: elements after which the distributed optimizer closes a bucket; 0: one bucket a buffer.
-    Raises UsageError, one sentence, where shape and degrees do not fit together.
+    Args:
+        shape: The model's dimensions.
+        parallel: The parallelism degrees.
+        dtype: The parameter dtype.
+        states: The (name, dtype) of each optimizer state.
+        stage_layers: Layers per virtual stage. Empty means an even split.
+        vocabulary_multiple: The vocabulary is padded to a multiple of this value times tp.
+        bucket: Elements after which the distributed optimizer closes a bucket. 0 means one bucket per buffer.
+
+    Raises:
+        UsageError: The model and the parallelism degrees are incompatible.
     """
     _check(shape, parallel)
     padded = -(-shape.vocab // (vocabulary_multiple * parallel.tp)) * vocabulary_multiple * parallel.tp
@@ -72,7 +80,7 @@ def megatron_layout(
         order[parameter.name] = parameter, [chunks[stage] for stage in stages]
         for stage in stages:
             chunks[stage].parameters.append(parameter)
-    # On the last stage a tied embedding stands where the head would: behind all others.
+    # On the last stage, a tied embedding takes the position of the output head, after all other parameters.
     last = chunks[-1].parameters
     last.sort(key=lambda parameter: parameter.place == "ends" and len(chunks) > 1)
 
@@ -81,61 +89,59 @@ def megatron_layout(
         builder.place(RankPlace(rank, stages=parallel.stages(rank), coordinates=parallel.coordinates(rank)))
     for parameter, owners in order.values():
         if parallel.zero:
-            divided = _holding(parameter, [chunk.divided(parameter) for chunk in owners])
-        whole = divided if parallel.zero == 3 else _holding(parameter, [chunk.held(parameter) for chunk in owners])
-        builder.add(f"model.{parameter.name}", dtype, parameter.shape, whole)
+            sharded = _holding(parameter, [chunk.divided(parameter) for chunk in owners])
+        weights = sharded if parallel.zero == 3 else _holding(parameter, [chunk.held(parameter) for chunk in owners])
+        builder.add(f"model.{parameter.name}", dtype, parameter.shape, weights)
         for state, state_dtype in states:
-            held = divided if parallel.zero else whole
+            held = sharded if parallel.zero else weights
             builder.add(f"optim.0.{parameter.name}.{state}", state_dtype, parameter.shape, held)
     return builder.build()
 
 
 def stage_runs(layers: int, stages: int, stage_layers: Sequence[int] = ()) -> tuple[range, ...]:
-    """The layers of each virtual stage. Raises UsageError where they do not divide."""
+    """Return the layers of each virtual stage. Raise UsageError if they cannot be split as requested."""
     if not stage_layers:
         if layers % stages:
             raise UsageError(
                 f"{layers} layers do not divide into {stages} stages (pp x vpp).",
-                hint=f"Say how many each stage has: --stage-layers {_suggestion(layers, stages)}.",
+                hint=f"Set the layers per stage: --stage-layers {_suggestion(layers, stages)}.",
             )
         stage_layers = (layers // stages,) * stages
     if len(stage_layers) != stages:
         raise UsageError(f"layers are given for {len(stage_layers)} stages, but there are {stages} (pp x vpp).")
     if sum(stage_layers) != layers or min(stage_layers) < 0:
-        raise UsageError(f"the stages have {sum(stage_layers)} layers together, but the model has {layers}.")
+        raise UsageError(f"the stages have {sum(stage_layers)} layers in total, but the model has {layers}.")
     ends = [sum(stage_layers[: number + 1]) for number in range(stages)]
     return tuple(range(end - count, end) for end, count in zip(ends, stage_layers, strict=True))
 
 
 def _suggestion(layers: int, stages: int) -> str:
-    """As even as it can be: the stages that are one short are the last and the first ones, which also have the head."""
-    most = -(-layers // stages)
-    short = most * stages - layers
-    head, tail = short // 2, short - short // 2
-    parts = [(most - 1, head), (most, stages - short), (most - 1, tail)]
+    """Suggest the most even split. The last and first stages, which also hold the head and embedding, get fewer."""
+    largest = -(-layers // stages)
+    smaller = largest * stages - layers
+    head, tail = smaller // 2, smaller - smaller // 2
+    parts = [(largest - 1, head), (largest, stages - smaller), (largest - 1, tail)]
     return ",".join(f"{count}x{times}" if times > 1 else str(count) for count, times in parts if times)
 
 
 def _check(shape: TransformerShape, parallel: ParallelDescription) -> None:
-    """Raise for what Megatron would refuse."""
-    for value, what in ((shape.heads, "heads"), (shape.key_heads, "key-value heads")):
+    """Raise UsageError for a configuration that Megatron would reject."""
+    for value, label in ((shape.heads, "heads"), (shape.key_heads, "key-value heads")):
         if value % parallel.tp:
-            raise UsageError(f"{value} {what} do not divide among tp = {parallel.tp} ranks.")
+            raise UsageError(f"{value} {label} do not divide among tp = {parallel.tp} ranks.")
     width = parallel.expert_tp if shape.experts else parallel.tp
     if shape.inner % width:
         raise UsageError(f"a feed-forward width of {shape.inner} does not divide among {width} tensor-parallel ranks.")
     if parallel.ep > 1 and not shape.experts:
-        raise UsageError(f"ep = {parallel.ep}, but the model has no experts.", hint="Give --experts, or leave ep out.")
+        raise UsageError(f"ep = {parallel.ep}, but the model has no experts.", hint="Pass --experts, or omit ep.")
     if parallel.expert_tp != parallel.tp and not shape.experts:
-        raise UsageError(
-            f"etp = {parallel.etp}, but the model has no experts.", hint="Give --experts, or leave etp out."
-        )
+        raise UsageError(f"etp = {parallel.etp}, but the model has no experts.", hint="Pass --experts, or omit etp.")
     if shape.experts % parallel.ep:
         raise UsageError(f"{shape.experts} experts do not divide among ep = {parallel.ep} ranks.")
 
 
 def _placed(shape: TransformerShape, runs: Sequence[range]) -> Iterator[tuple[Parameter, tuple[int, ...]]]:
-    """Each parameter with the virtual stages that hold it."""
+    """Yield each parameter with the virtual stages that hold it."""
     stage_of = {layer: stage for stage, run in enumerate(runs) for layer in run}
     last = len(runs) - 1
     ends = {"first": (0,), "last": (last,), "ends": tuple(sorted({0, last}))}
@@ -145,27 +151,27 @@ def _placed(shape: TransformerShape, runs: Sequence[range]) -> Iterator[tuple[Pa
 
 
 def _holding(parameter: Parameter, groups: Sequence[_Groups]) -> Holding:
-    """One holding of what the ranks of one stage or several hold."""
+    """Combine the groups of one or more stages into a `Holding`."""
     return Holding.of_groups(parameter.shape, [group for stage in groups for group in stage])
 
 
 def flat_parts(boxes: Sequence[Box], start: int, stop: int) -> tuple[Box, ...]:
-    """Elements `start` to `stop` of what a rank holds, its boxes one after the other, each row-major, as boxes."""
-    found: list[Box] = []
+    """Return elements `start` to `stop` of the concatenated row-major `boxes`, as boxes."""
+    parts: list[Box] = []
     begin = 0
     for box in boxes:
         size = volume(box)
         low, high = max(start - begin, 0), min(stop - begin, size)
         if low < high:
             for part in flat_boxes([end - first for first, end in box], low, high):
-                found.append(tuple((p + first, q + first) for (p, q), (first, _) in zip(part, box, strict=True)))
+                parts.append(tuple((p + first, q + first) for (p, q), (first, _) in zip(part, box, strict=True)))
         begin += size
-    return tuple(found)
+    return tuple(parts)
 
 
 @dataclass(frozen=True)
 class _Grid:
-    """Ranks of one stage: `blocks[i]` hold equal parameters, by their place among their data-parallel ranks."""
+    """The ranks of one stage. The ranks in `blocks[i]` hold identical parameters and are in data-parallel order."""
 
     blocks: tuple[tuple[int, ...], ...]
     tensor: tuple[int, ...]
@@ -177,7 +183,7 @@ class _Grid:
 
     @property
     def copies(self) -> int:
-        """Data-parallel ranks of a block."""
+        """Return the number of data-parallel ranks per block."""
         return len(self.blocks[0])
 
 
@@ -199,33 +205,33 @@ class _Chunk:
         self._owned: dict[str, _Flat] | None = None
 
     def held(self, parameter: Parameter) -> _Groups:
-        """Who holds what when all data-parallel ranks hold the same."""
+        """Return each rank's boxes when the data-parallel ranks hold identical replicas."""
         return tuple(zip(self._boxes(parameter), self._grid(parameter).blocks, strict=True))
 
     def divided(self, parameter: Parameter) -> _Groups:
-        """Who holds what when data-parallel ranks divide the flat buffers."""
+        """Return each rank's boxes when the data-parallel ranks shard the flat buffers."""
         if self._owned is None:
             self._owned = {}
             for expert in (False, True):
                 self._owned.update(self._buffer([p for p in self.parameters if p.expert == expert]))
-        owned = [(place, part) for place, part in enumerate(self._owned[parameter.name]) if part[0] < part[1]]
+        owned = [(index, part) for index, part in enumerate(self._owned[parameter.name]) if part[0] < part[1]]
         return tuple(
-            (flat_parts(boxes, *part), (block[place],))
+            (flat_parts(boxes, *part), (block[index],))
             for boxes, block in zip(self._boxes(parameter), self._grid(parameter).blocks, strict=True)
-            for place, part in owned
+            for index, part in owned
         )
 
     def _grid(self, parameter: Parameter) -> _Grid:
         return self._expert if parameter.expert else self._dense
 
     def _boxes(self, parameter: Parameter) -> list[tuple[Box, ...]]:
-        """What each block of ranks holds."""
+        """Return the boxes of each block of ranks."""
         grid = self._grid(parameter)
         places = zip(grid.tensor, grid.expert, strict=True)
         return [_local(parameter, tensor, grid.tensor_size, expert, grid.expert_size) for tensor, expert in places]
 
     def _buffer(self, parameters: Sequence[Parameter]) -> Mapping[str, _Flat]:
-        """For each parameter of one flat buffer what each data-parallel rank owns of a block's local part."""
+        """Lay out one flat buffer, and return the range that each data-parallel rank owns of each parameter."""
         if not parameters:
             return {}
         grid = self._grid(parameters[0])
@@ -234,16 +240,16 @@ class _Chunk:
         placed: list[tuple[str, int, int, int]] = []
         begin = position = 0
         for parameter in reversed(parameters):
-            alone = parameter.place == "ends" and self._many
+            own_bucket = parameter.place == "ends" and self._many
             position = _up(position, _PARAMETER_MULTIPLE)
-            if alone and position > begin:
+            if own_bucket and position > begin:
                 buckets.append((begin, _up(position, multiple)))
                 begin = position = buckets[-1][1]
             size = parameter.elements // (grid.expert_size if parameter.expert else 1)
             size //= grid.tensor_size if parameter.cut != "none" else 1
             placed.append((parameter.name, position, position + size, len(buckets)))
             position += size
-            if alone or (self._bucket and position - begin >= self._bucket):
+            if own_bucket or (self._bucket and position - begin >= self._bucket):
                 buckets.append((begin, _up(position, multiple)))
                 begin = position = buckets[-1][1]
         if position > begin:
@@ -262,7 +268,7 @@ def _up(value: int, multiple: int) -> int:
 
 
 def _local(parameter: Parameter, tensor: int, tensor_size: int, expert: int, expert_size: int) -> tuple[Box, ...]:
-    """The ranges of a parameter that a rank at these coordinates holds, in the order it stores them."""
+    """Return the ranges of a parameter that a rank at these coordinates holds, in storage order."""
     spans = [[(0, size)] for size in parameter.shape]
     if parameter.expert:
         run = parameter.shape[0] // expert_size

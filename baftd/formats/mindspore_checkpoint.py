@@ -1,8 +1,8 @@
-"""MindSpore's `.ckpt` files, without MindSpore: where each parameter lies in one, and the bytes around it when writing.
+"""Locate parameters in MindSpore `.ckpt` files and encode their record headers, without MindSpore.
 
-A file is protobuf messages `Checkpoint` one behind the other, each of them one *record*: name, shape, type and bytes of
-a parameter, or of the next 512 MiB of one that is larger. At the end may stand "crc_num" and, in 10 bytes (big-endian),
-the CRC-32 of all before it. What has no such end and is cut off between two records looks whole.
+A file is a sequence of protobuf `Checkpoint` messages. Each is one record: the name, shape, type and data of a
+parameter, or the next 512 MiB of a larger one. An optional trailer has "crc_num" and the CRC-32 of everything before
+it, in 10 big-endian bytes. Without the trailer, truncation between two records cannot be detected.
 
 Sources: checkpoint.proto, `save_checkpoint` and `load_checkpoint` of MindSpore 2.10.
 """
@@ -40,22 +40,22 @@ __all__ = [
 ]
 
 RECORD_BYTES = 512 << 20
-"""Bytes of a parameter in one record, at most."""
+"""Maximum bytes of parameter data in one record."""
 MAX_RECORDS = 1 << 22
 MAX_NAME = 1024
 MAX_DIMENSIONS = 64
 
 _CRC = b"crc_num"
 _CRC_BYTES = 10
-_WINDOW = 4096  # holds all of a record but its content
+_WINDOW = 4096  # Large enough for any record header.
 
 Reading = Callable[[int, int], bytes]
-"""(offset, length) -> these bytes of the file; fewer at its end."""
+"""A function that reads `length` bytes at `offset`, or fewer at the end of the file."""
 
 
 @dataclass(frozen=True)
 class Parameter:
-    """One parameter in a file. dtype: MindSpore's name of it. spans: (offset, length) of its bytes, in order."""
+    """A parameter in a file. `dtype` is MindSpore's type name, and `spans` are the (offset, length) of its data."""
 
     name: str
     dtype: str
@@ -64,17 +64,20 @@ class Parameter:
 
     @property
     def nbytes(self) -> int:
-        """Of all spans."""
+        """Return the total length of the spans."""
         return sum(length for _, length in self.spans)
 
 
 @dataclass(frozen=True)
 class CheckpointFile:
-    """What a file holds.
+    """The contents of a checkpoint file.
 
-    crc: the CRC-32 that the file gives of `covered`: bytes, and (offset, length) of the file; None: it has none.
-    left_out: names of what is no parameter: texts of `append_dict`.
-    shared: parameters may be missing that other ranks have (`remove_redundancy`).
+    Attributes:
+        parameters: The tensors in the file.
+        crc: The stored CRC-32, or None if there is none.
+        covered: The input of the CRC, as literal bytes and (offset, length) spans of the file.
+        left_out: Names of entries that are not tensors (strings from `append_dict`).
+        shared: True if parameters that other ranks hold may be missing (`remove_redundancy`).
     """
 
     parameters: tuple[Parameter, ...]
@@ -88,24 +91,27 @@ class CheckpointFile:
 
 
 def record_beginning(name: str, dtype: str, shape: tuple[int, ...], nbytes: int) -> bytes:
-    """What stands before the `nbytes` of content of a record; nothing stands behind them.
+    """Return the header that precedes the `nbytes` of data in a record. Records have no trailer.
 
-    shape: of the whole parameter, in each of its records. Raises UsageError for a type that MindSpore cannot load, an
-    empty parameter (MindSpore takes the shape (0,) for that of a scalar), and for too many bytes.
+    `shape` is the shape of the entire parameter, in each of its records.
+
+    Raises:
+        UsageError: MindSpore cannot load the type, the parameter is empty (MindSpore reads shape (0,) as a scalar), or
+            `nbytes` is too large.
     """
     if element_bytes(dtype) is None:
         raise UsageError(f"MindSpore cannot load parameter {name!r} of type {dtype}.")
     if not prod(shape) or not 0 < nbytes <= RECORD_BYTES:
         raise UsageError(f"a record of parameter {name!r} of shape {shape} cannot have {nbytes} bytes.")
-    described = b"".join(number_field(1, size) for size in shape) + bytes_field(2, dtype.encode())
-    described += bytes_key(3, nbytes)
+    header = b"".join(number_field(1, size) for size in shape) + bytes_field(2, dtype.encode())
+    header += bytes_key(3, nbytes)
     tag = bytes_field(1, name.encode())
-    tensor = bytes_key(2, len(described) + nbytes)
-    return bytes_key(1, len(tag) + len(tensor) + len(described) + nbytes) + tag + tensor + described
+    tensor = bytes_key(2, len(header) + nbytes)
+    return bytes_key(1, len(tag) + len(tensor) + len(header) + nbytes) + tag + tensor + header
 
 
 def crc_ending(crc: int) -> bytes:
-    """The end of a file whose records have this CRC-32."""
+    """Return the file trailer for records with this CRC-32."""
     return _CRC + crc.to_bytes(_CRC_BYTES, "big")
 
 
@@ -113,37 +119,42 @@ def crc_ending(crc: int) -> bytes:
 
 
 def read_records(read: Reading, size: int, source: str) -> CheckpointFile:
-    """Find all parameters of a file of `size` bytes named `source`. Their content is not read.
+    """Locate all parameters in the file `source` of `size` bytes, without reading their data.
 
-    Raises FormatError naming file, parameter and byte for what is cut off, or no such file.
+    Raises:
+        FormatError: The file is truncated or not a checkpoint. The message names the file, parameter and offset.
     """
     end, crc = size, None
     last = read(max(0, size - len(_CRC) - _CRC_BYTES), len(_CRC) + _CRC_BYTES)
     if last.startswith(_CRC) and len(last) == len(_CRC) + _CRC_BYTES:
         end, crc = size - len(last), int.from_bytes(last[len(_CRC) :], "big")
-    found: dict[str, Parameter] = {}
+    parameters: dict[str, Parameter] = {}
     texts: list[str] = []
-    at = records = 0
+    offset = records = 0
     previous = ""
-    while at < end:
-        one = _Record(read(at, min(_WINDOW, end - at)), at, end, source).parameter()
-        known = found.get(one.name)
-        if one.name in texts or (known is not None and (one.name, one.dtype, one.shape) != (previous, *_kind(known))):
-            _refuse(source, at, f"parameter {one.name!r} is there twice")
-        at = one.spans[-1][0] + one.spans[-1][1]
-        previous = one.name
-        if one.dtype == "str":
-            texts.append(one.name)
+    while offset < end:
+        record = _Record(read(offset, min(_WINDOW, end - offset)), offset, end, source).parameter()
+        earlier = parameters.get(record.name)
+        if record.name in texts or (
+            earlier is not None and (record.name, record.dtype, record.shape) != (previous, *_kind(earlier))
+        ):
+            _refuse(source, offset, f"duplicate parameter {record.name!r}")
+        offset = record.spans[-1][0] + record.spans[-1][1]
+        previous = record.name
+        if record.dtype == "str":
+            texts.append(record.name)
             continue
-        found[one.name] = one if known is None else Parameter(one.name, *_kind(one), known.spans + one.spans)
+        parameters[record.name] = (
+            record if earlier is None else Parameter(record.name, *_kind(record), earlier.spans + record.spans)
+        )
         records += 1
         if records > MAX_RECORDS:
-            _refuse(source, at, f"more than {MAX_RECORDS} records")
-    if not found:
-        raise FormatError(f"{source}: it has no parameters: it is empty, or no checkpoint of MindSpore.")
-    for one in found.values():
-        check_parameter(one, source)
-    return CheckpointFile(tuple(found.values()), crc, ((0, end),), tuple(texts))
+            _refuse(source, offset, f"more than {MAX_RECORDS} records")
+    if not parameters:
+        raise FormatError(f"{source}: no parameters found: the file is empty or is not a MindSpore checkpoint.")
+    for record in parameters.values():
+        check_parameter(record, source)
+    return CheckpointFile(tuple(parameters.values()), crc, ((0, end),), tuple(texts))
 
 
 def _kind(parameter: Parameter) -> tuple[str, tuple[int, ...]]:
@@ -151,19 +162,20 @@ def _kind(parameter: Parameter) -> tuple[str, tuple[int, ...]]:
 
 
 def check_parameter(one: Parameter, source: str) -> None:
-    """Raise FormatError for a parameter whose bytes do not fit its type and shape, or whose type is not known."""
+    """Raise FormatError if a parameter's type is unknown or its size does not match its type and shape."""
     size = element_bytes(one.dtype)
     if size is None:
-        _refuse(source, one.spans[0][0], f"parameter {one.name!r} is of type {one.dtype!r}, which is not known")
+        _refuse(source, one.spans[0][0], f"parameter {one.name!r} has unknown type {one.dtype!r}")
     if one.nbytes != size * prod(one.shape):
         why = (
-            f"parameter {one.name!r} {one.dtype} {list(one.shape)} has {one.nbytes} bytes, not {size * prod(one.shape)}"
+            f"parameter {one.name!r} {one.dtype} {list(one.shape)}: expected {size * prod(one.shape)} bytes, got "
+            f"{one.nbytes}"
         )
-        _refuse(source, one.spans[-1][0], f"{why}: the file is cut off, or damaged")
+        _refuse(source, one.spans[-1][0], f"{why}: the file is truncated or corrupt")
 
 
 class _Record:
-    """Reads the beginning of one record. head: its first bytes; at: where it begins; end: of all records."""
+    """Parses a record header from `head`, the bytes at file offset `at`. `end` is where the last record ends."""
 
     def __init__(self, head: bytes, at: int, end: int, source: str) -> None:
         self.head = head
@@ -173,50 +185,50 @@ class _Record:
         self.at = 0
 
     def parameter(self) -> Parameter:
-        """The parameter, as far as this record has it."""
-        record = self.key(1, BYTES, "no record begins here")
+        """Return the part of a parameter that this record contains."""
+        record = self.key(1, BYTES, "expected the start of a record")
         stop = record.at + record.length
         if self.start + stop > self.end:
             left = self.end - self.start - record.at
-            self.refuse(f"a record says it has {record.length} bytes, and {left} are left; the file is cut off")
+            self.refuse(f"a record has length {record.length}, but only {left} bytes remain; the file is truncated")
         name = self.text(1, MAX_NAME, "a record has no name")
-        tensor = self.key(2, BYTES, f"{name!r} is no tensor (a MapParameter is not supported)")
+        tensor = self.key(2, BYTES, f"{name!r} is not a tensor (MapParameter is not supported)")
         if tensor.at + tensor.length != stop:
-            self.refuse(f"something stands behind the tensor of {name!r}")
+            self.refuse(f"unexpected data after the tensor of {name!r}")
         shape: list[int] = []
         while self.head[self.at : self.at + 1] == _DIMENSION:
             self.key(1, VARINT, "")
             shape.append(self.number())
         dtype = self.text(2, MAX_NAME, f"{name!r} has no type")
-        content = self.key(3, BYTES, f"{name!r} has no content")
+        content = self.key(3, BYTES, f"{name!r} has no data")
         if content.at + content.length != stop:
-            self.refuse(f"the content of {name!r} does not end with its record")
+            self.refuse(f"the data of {name!r} does not end at the end of its record")
         if len(shape) > MAX_DIMENSIONS or min(shape, default=0) < 0:
-            self.refuse(f"{name!r} has the impossible shape {shape}")
-        # MindSpore writes a scalar that was given by itself (`append_dict`) as one of shape (0,).
+            self.refuse(f"{name!r} has invalid shape {shape}")
+        # MindSpore writes a scalar from `append_dict` with shape (0,).
         dims = () if shape == [0] else tuple(shape)
         return Parameter(name, dtype, dims, ((self.start + content.at, content.length),))
 
     def key(self, number: int, wire: int, problem: str) -> Key:
-        """The next key, which must be this one."""
+        """Read the next key. Fail with `problem` unless it has this field number and wire type."""
         if self.at >= len(self.head):
             self.refuse(problem)
-        found = read_key(self.head, self.at, self.source, "Checkpoint", offset=self.start)
-        if (found.number, found.wire) != (number, wire):
+        key = read_key(self.head, self.at, self.source, "Checkpoint", offset=self.start)
+        if (key.number, key.wire) != (number, wire):
             self.refuse(problem)
-        self.at = found.at
-        return found
+        self.at = key.at
+        return key
 
     def text(self, number: int, limit: int, problem: str) -> str:
-        found = self.key(number, BYTES, problem)
-        data = self.head[found.at : found.at + found.length]
-        if not 0 < found.length <= limit or len(data) < found.length:
-            self.refuse(f"a name has {found.length} bytes, not 1 to {limit}")
-        self.at += found.length
+        key = self.key(number, BYTES, problem)
+        data = self.head[key.at : key.at + key.length]
+        if not 0 < key.length <= limit or len(data) < key.length:
+            self.refuse(f"expected a name of 1 to {limit} bytes, got {key.length}")
+        self.at += key.length
         try:
             return data.decode("utf-8")
         except UnicodeDecodeError:
-            self.refuse("a name is not UTF-8 text")
+            self.refuse("a name is not valid UTF-8")
 
     def number(self) -> int:
         value, self.at = read_varint(self.head, self.at, self.start, self.source, "Checkpoint")

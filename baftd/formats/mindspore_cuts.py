@@ -1,15 +1,15 @@
-"""MindSpore's slice rule: which block of a tensor each device of a stage holds.
+"""MindSpore's slicing rule: which block of a tensor each device of a stage holds.
 
-The devices of a stage, numbered from 0, are laid out over `dev_matrix`, its last dimension counting fastest. An entry
-of `tensor_map` names the dimensions of that matrix, *counted from the right*, that cut one dimension of the tensor, the
-outermost first. What no entry names are the *replicas* of a part; the optimizer's sharding (`opt_weight_shard_size`)
-cuts dimension 0 of the part once more over them, in the order of their ranks: neighbouring ranks hold neighbouring
-pieces, and with fewer pieces than replicas they begin again.
+The devices of a stage are numbered from 0 and arranged as `dev_matrix`, with the last dimension varying fastest. Each
+`tensor_map` entry lists the matrix dimensions, counted from the right and outermost first, that shard one tensor
+dimension. Slices are replicated over the unused matrix dimensions. Optimizer sharding (`opt_weight_shard_size`) splits
+dimension 0 of a slice again over its replicas in rank order: adjacent ranks hold adjacent pieces, and the pattern
+repeats if there are fewer pieces than replicas.
 
-An embedding cut by hand has unequal parts of its rows (`split_shape`).
+A manually split embedding has slices with unequal row counts (`split_shape`).
 
 Sources: `OperatorInfo::CreateGroupForOptShard`, `TensorLayout::GenerateOptShardSliceShape` and `_load_tensor_by_layout`
-of MindSpore 2.10; `tests/data/mindspore` holds what MindSpore itself cuts.
+of MindSpore 2.10. `tests/data/mindspore` has slices that MindSpore itself produced.
 """
 
 from __future__ import annotations
@@ -32,9 +32,9 @@ __all__ = ["Cut", "coordinates", "cuts_of_tensors"]
 
 @dataclass(frozen=True)
 class Cut:
-    """How a tensor is cut over the devices of a stage; the words are those of `TensorStrategy`.
+    """The sharding of a tensor over the devices of a stage. `TensorStrategy` describes the fields.
 
-    shape: of the whole tensor; None where it is not known.
+    `shape` is the global shape, or None if it is unknown.
     """
 
     dev_matrix: tuple[int, ...]
@@ -47,32 +47,32 @@ class Cut:
 
     @property
     def devices(self) -> int:
-        """Devices of the stage."""
+        """Return the number of devices in the stage."""
         return prod(self.dev_matrix)
 
     @property
     def parts(self) -> tuple[int, ...]:
-        """Into how many parts each dimension is cut, before the optimizer's sharding."""
+        """Return the number of slices along each dimension, before optimizer sharding."""
         return tuple(prod(self.dev_matrix[-1 - axis] for axis in axes) for axes in self.tensor_map)
 
     @property
     def replica_axes(self) -> tuple[int, ...]:
-        """Dimensions of `dev_matrix`, counted from the left, over which parts are repeated."""
+        """Return the `dev_matrix` dimensions, counted from the left, over which slices are replicated."""
         used = {len(self.dev_matrix) - 1 - axis for axes in self.tensor_map for axis in axes}
         return tuple(axis for axis in range(len(self.dev_matrix)) if axis not in used)
 
     @property
     def replicas(self) -> int:
-        """Devices that hold one part, before the optimizer's sharding."""
+        """Return the number of devices that hold each slice, before optimizer sharding."""
         return prod(self.dev_matrix[axis] for axis in self.replica_axes)
 
     @property
     def shards(self) -> int:
-        """Pieces into which the optimizer's sharding cuts dimension 0 of a part."""
+        """Return the number of pieces into which optimizer sharding splits dimension 0 of a slice."""
         return self.replicas if self.shard_size == -1 else max(1, self.shard_size)
 
     def whole_of(self, part: Sequence[int]) -> tuple[int, ...] | None:
-        """Shape of the whole tensor from the shape that one device holds; None where that does not tell it."""
+        """Infer the global shape from a device's local shape `part`. Return None if that is not possible."""
         if self.field:
             return None
         if self.split_shape:
@@ -81,41 +81,41 @@ class Cut:
             return (sum(self.split_shape), *(a * b for a, b in zip(part[1:], others, strict=True))) if fits else None
         parts = list(self.parts)
         if self.split_shape:
-            rest = tuple(size * cuts for size, cuts in zip(part[1:], parts[1:], strict=False))
+            rest = tuple(size * count for size, count in zip(part[1:], parts[1:], strict=False))
             return (sum(self.split_shape), *rest) if len(part) == len(parts) else None
         if parts:
             parts[0] *= self.shards
         if len(part) == len(parts):
-            return tuple(size * cuts for size, cuts in zip(part, parts, strict=True))
+            return tuple(size * count for size, count in zip(part, parts, strict=True))
         if self.shape is None or len(self.shape) != len(parts):
             return None
-        # A tensor with split dimensions (see `in_shape`): those whose parts have `size` rows together are one.
-        pieces = [size // cuts for size, cuts in zip(self.shape, parts, strict=True)]
-        whole: list[int] = []
+        # The tensor has split dimensions (see `in_shape`). Merge those whose local sizes multiply to `size`.
+        pieces = [size // count for size, count in zip(self.shape, parts, strict=True)]
+        global_shape: list[int] = []
         at = 0
         for size in part:
             first = at
             while at < len(pieces) and (at == first or prod(pieces[first:at]) != size):
                 at += 1
-            whole.append(prod(self.shape[first:at]))
-        return tuple(whole) if at == len(pieces) else None
+            global_shape.append(prod(self.shape[first:at]))
+        return tuple(global_shape) if at == len(pieces) else None
 
     def of_part(self, part: Sequence[int], device: int) -> Cut | None:
-        """The same cut with the shape of the whole tensor, of which this device holds a part of that shape; None where
-        it cannot hold one."""
-        whole = self.whole_of(part)
-        cut = self.in_shape(whole) if whole is not None else None
+        """Return this sharding with the global shape inferred from `device`'s local shape, or None on a mismatch."""
+        global_shape = self.whole_of(part)
+        cut = self.in_shape(global_shape) if global_shape is not None else None
         if cut is None or cut.problem():
             return None
         held = tuple(stop - start for start, stop in cut.box(device, tensor="", rank=device))
         return cut if held == tuple(part) else None
 
     def in_shape(self, shape: tuple[int, ...]) -> Cut | None:
-        """The same cut of a tensor that has this shape; None where it cannot have.
+        """Return this sharding for a tensor of global `shape`, or None if the shape is incompatible.
 
-        Where two dimensions of dev_matrix cut one dimension of a tensor, MindSpore splits that dimension in two
-        (rows 0 to 15 become 2 by 8) and describes the tensor in the split shape: here they are joined again. All but
-        the last of them must be cut to single rows, or a part would not be one block.
+        When two `dev_matrix` dimensions shard one tensor dimension, MindSpore splits that dimension in two (16 rows
+        become
+        2 x 8) and describes the tensor in the split shape. This method merges them again. All but the last of the split
+        dimensions must have local size 1, or the slice would not be a single block.
         """
         if self.shape is None or self.shape == shape:
             return replace(self, shape=shape) if len(shape) == len(self.tensor_map) else None
@@ -146,17 +146,18 @@ class Cut:
         return replace(self, shape=shape, tensor_map=tuple(joined))
 
     def with_rows(self, rows: tuple[int, ...]) -> Cut:
-        """The same cut into these parts of dimension 0.
+        """Return this sharding with dimension 0 split into slices of `rows` rows.
 
-        MindSpore gives such a tensor the size that it would have if all parts were as large as the rank's own, so that
-        every rank has another: the sum is right.
+        For such a tensor each rank reports a different global size, computed as if all slices were as large as its own.
+        The true size is the sum.
         """
         return replace(self, split_shape=rows, shape=self.shape and (sum(rows), *self.shape[1:]))
 
     def box(self, device: int, *, tensor: str, rank: int, source: str = "") -> Box:
-        """The block that a device holds. `tensor`, `rank` and the file it is from, `source`, are named in errors.
+        """Return the block that a device holds. `tensor`, `rank` and the file name `source` are used in errors.
 
-        Raises LayoutError where `problem` says something.
+        Raises:
+            LayoutError: `problem` reports that the sharding is invalid.
         """
         problem = self.problem()
         if problem:
@@ -183,7 +184,7 @@ class Cut:
         return tuple(box)
 
     def strategy(self, name: str) -> TensorStrategy:
-        """The cut as a strategy file says it of the parameter `name`."""
+        """Return this sharding as the strategy file entry for parameter `name`."""
         offsets = tuple(sum(self.split_shape[:part]) for part in range(len(self.split_shape)))
         step = self.shard_step
         if step is None:
@@ -201,30 +202,30 @@ class Cut:
         )
 
     def index(self, dimension: int, device: int) -> int:
-        """Which of the parts of a dimension a device holds, before the optimizer's sharding."""
+        """Return which slice of a dimension a device holds, before optimizer sharding."""
         return self._index(dimension, coordinates(self.dev_matrix, device))
 
     def boxes(self, *, tensor: str, rank: int, source: str = "") -> tuple[Box, ...]:
-        """The block of each device of the stage whose first rank is `rank`. Raises LayoutError as `box` does."""
+        """Return the block of each device in the stage that starts at `rank`. Raise LayoutError like `box`."""
         devices = range(self.devices)
         return tuple(self.box(device, tensor=tensor, rank=rank + device, source=source) for device in devices)
 
     def problem(self) -> str:
-        """Why the tensor cannot be cut so; empty if it can."""
+        """Return why this sharding is invalid, or an empty string if it is valid."""
         if self.shape is None:
-            return "its whole shape is not known"
+            return "its global shape is unknown"
         if len(self.shape) != len(self.tensor_map):
-            return f"tensor_map {_said(self.tensor_map)} does not fit its shape {self.shape}"
+            return f"tensor_map {_said(self.tensor_map)} does not match its shape {self.shape}"
         if self.field:
-            return f"it is cut within each of {self.field} fields, which is not supported"
+            return f"it is sharded within each of {self.field} fields, which is not supported"
         for dimension, (size, parts) in enumerate(zip(self.shape, self.parts, strict=True)):
             if dimension == 0 and self.split_shape:
                 if len(self.split_shape) != parts:
-                    return f"{len(self.split_shape)} parts of its rows are given for {parts} devices"
+                    return f"{len(self.split_shape)} row slices are given for {parts} devices"
                 if sum(self.split_shape) != size:
-                    return f"the parts of its rows have {sum(self.split_shape)} rows together, its shape {size}"
+                    return f"its row slices total {sum(self.split_shape)} rows, but its shape has {size}"
             elif size % parts:
-                return f"dimension {dimension} of its shape {self.shape} cannot be cut into {parts} equal parts"
+                return f"dimension {dimension} of its shape {self.shape} cannot be split into {parts} equal parts"
         return self._shard_problem()
 
     def _index(self, dimension: int, at: tuple[int, ...]) -> int:
@@ -234,27 +235,27 @@ class Cut:
         return index
 
     def _shard_problem(self) -> str:
-        """Why the optimizer's sharding cannot be as it is said to be."""
+        """Return why the optimizer sharding is invalid, or an empty string if it is valid."""
         shape = self._known()
         if self.shards == 1:
             return ""
         if self.replicas % self.shards:
             return f"{self.replicas} replicas cannot be sharded by {self.shards} (opt_weight_shard_size)"
         if not shape:
-            return "it has no dimension that the optimizer's sharding could cut"
+            return "optimizer sharding cannot split a scalar"
         if self.split_shape:
-            return "its rows are cut by hand and by the optimizer's sharding, which is not supported"
+            return "a manual row split combined with optimizer sharding is not supported"
         rows = shape[0] // self.parts[0]
         if rows % self.shards:
-            return f"{rows} rows of a part cannot be sharded by {self.shards} (opt_weight_shard_size)"
+            return f"{rows} rows of a slice cannot be sharded by {self.shards} (opt_weight_shard_size)"
         if self.shard_step is not None:
             step = self._step()
             if step != self.shard_step:
-                return f"its replicas are {step} ranks apart, opt_weight_shard_step says {self.shard_step}"
+                return f"its replicas are {step} ranks apart, but opt_weight_shard_step is {self.shard_step}"
         return ""
 
     def _step(self) -> int:
-        """Distance of the ranks that hold neighbouring pieces, as MindSpore works it out: the average, rounded down."""
+        """Return the rank distance between adjacent pieces as MindSpore computes it: the mean, rounded down."""
         if self.replicas == 1:
             return 0
         strides = [prod(self.dev_matrix[axis + 1 :]) for axis in range(len(self.dev_matrix))]
@@ -267,19 +268,19 @@ class Cut:
 
     def _refuse(self, problem: str, tensor: str, rank: int, source: str) -> NoReturn:
         ranges = "" if self.shape is None else said(tuple((0, size) for size in self.shape))
-        whole = f" {ranges}" if ranges else ""
+        extent = f" {ranges}" if ranges else ""
         where = f"{source}: " if source else ""
-        message = (
-            f"{where}tensor {tensor!r}{whole} cannot be cut for rank {rank} over dev_matrix {list(self.dev_matrix)}"
+        message = f"{where}tensor {tensor!r}{extent} cannot be sharded for rank {rank}"
+        raise LayoutError(
+            f"{message} over dev_matrix {list(self.dev_matrix)}: {problem}.", tensor=tensor, rank=rank, ranges=ranges
         )
-        raise LayoutError(f"{message}: {problem}.", tensor=tensor, rank=rank, ranges=ranges)
 
 
 def cuts_of_tensors(tensors: Iterable[TensorStrategy]) -> dict[str, Cut]:
-    """The cuts of one stage by name.
+    """Return the shardings of one stage by parameter name.
 
-    The parts of an embedding that is cut by hand stand at the parameter alone, though its moments ("adam_m." and the
-    like before its name) are cut as it is.
+    The file records a manual split only for the embedding itself. It is copied to the embedding's optimizer moments
+    (names with a prefix such as "adam_m."), which are sharded in the same way.
     """
     cuts = {
         tensor.name: Cut(
@@ -294,23 +295,23 @@ def cuts_of_tensors(tensors: Iterable[TensorStrategy]) -> dict[str, Cut]:
         for tensor in tensors
     }
     for name in [name for name, cut in cuts.items() if cut.split_shape]:
-        by_hand = cuts[name]
+        manual = cuts[name]
         for other, cut in cuts.items():
-            alike = (cut.dev_matrix, cut.tensor_map) == (by_hand.dev_matrix, by_hand.tensor_map)
-            if other == name or (other.endswith(f".{name}") and alike and not cut.split_shape):
-                cuts[other] = cut.with_rows(by_hand.split_shape)
+            same_layout = (cut.dev_matrix, cut.tensor_map) == (manual.dev_matrix, manual.tensor_map)
+            if other == name or (other.endswith(f".{name}") and same_layout and not cut.split_shape):
+                cuts[other] = cut.with_rows(manual.split_shape)
     return cuts
 
 
 def coordinates(dev_matrix: Sequence[int], device: int) -> tuple[int, ...]:
-    """Where a device stands in the matrix, from the left."""
-    found = []
+    """Return a device's coordinates in `dev_matrix`, from left to right."""
+    indices = []
     for size in reversed(dev_matrix):
-        device, at = divmod(device, size)
-        found.append(at)
-    return tuple(reversed(found))
+        device, index = divmod(device, size)
+        indices.append(index)
+    return tuple(reversed(indices))
 
 
 def _said(tensor_map: tuple[tuple[int, ...], ...]) -> str:
-    """A tensor map as MindSpore writes it."""
+    """Format a tensor map in MindSpore's notation."""
     return str([list(axes) if len(axes) > 1 else axes[0] if axes else -1 for axes in tensor_map])

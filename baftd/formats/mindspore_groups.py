@@ -1,6 +1,6 @@
-"""MindSpore's group-info files, read without MindSpore: communication groups, and who can restore whom.
+"""Parse MindSpore group-info files, which list communication groups and replica ranks, without MindSpore.
 
-A rank writes one with `GROUP_INFO_FILE` in its environment, or `group_ckpt_save_file`: protobuf
+A rank writes one if `GROUP_INFO_FILE` or `group_ckpt_save_file` is set. The format is the protobuf message
 `mindspore.straspb.ParallelGroupMap` (node_strategy.proto of MindSpore 2.10).
 """
 
@@ -24,11 +24,13 @@ MAX_RANKS = 1 << 20
 
 @dataclass(frozen=True)
 class GroupFile:
-    """The groups of one rank.
+    """The communication groups of one rank.
 
-    groups: ranks by group name ("<number of ranks>-<hash>"), in the order of the group.
-    restore_ranks: ranks whose checkpoint can stand in for this rank's, itself among them (`ckpt_restore_rank_list`).
-    unknown: fields that this version does not know.
+    Attributes:
+        source: The file name.
+        groups: The ranks of each group in group order, by name ("<number of ranks>-<hash>").
+        restore_ranks: Ranks whose checkpoint can replace this rank's, including itself (`ckpt_restore_rank_list`).
+        unknown: Fields that this version does not recognize.
     """
 
     source: str
@@ -38,14 +40,15 @@ class GroupFile:
 
 
 def parse_groups(data: bytes, source: str) -> GroupFile:
-    """Parse the content of a group file. `source` names it in errors.
+    """Parse a group file. `source` is its name in error messages.
 
-    Raises FormatError, naming file and place, for anything that is not a whole and consistent group file.
+    Raises:
+        FormatError: The file is incomplete or inconsistent. The message gives the location.
     """
     if not data:
-        raise FormatError(f"{source}: an empty file is no group file.")
+        raise FormatError(f"{source}: the group file is empty.")
     if len(data) > MAX_FILE:
-        raise FormatError(f"{source}: {len(data)} bytes are too many for a group file ({MAX_FILE} at most).")
+        raise FormatError(f"{source}: the group file is too large: {len(data)} bytes, and the limit is {MAX_FILE}.")
     message = read_message(data, source, "ParallelGroupMap")
     groups: dict[str, tuple[int, ...]] = {}
     for item in message.many(1, "parallel_group_item"):
@@ -53,10 +56,10 @@ def parse_groups(data: bytes, source: str) -> GroupFile:
         ranks = item.one(2, "parallel_group_ranks").numbers(1, "dim", MAX_RANKS)
         problem = _problem(ranks)
         if name in groups:
-            problem = "it is there twice"
+            problem = "it is listed twice"
         size = name.partition("-")[0]
         if not problem and "-" in name and size.isdecimal() and len(size) < 8 and int(size) != len(ranks):
-            problem = f"its name says {size} ranks, and it has {len(ranks)}"
+            problem = f"its name indicates {size} ranks, but it has {len(ranks)}"
         if problem:
             item.refuse(f"group {name!r}: {problem}")
         groups[name] = ranks
@@ -69,9 +72,9 @@ def parse_groups(data: bytes, source: str) -> GroupFile:
 
 
 def _problem(ranks: tuple[int, ...]) -> str:
-    """What is wrong with a list of ranks; empty if nothing is."""
+    """Return why a rank list is invalid, or an empty string if it is valid."""
     if len(set(ranks)) != len(ranks):
-        return f"a rank is in the list {list(ranks)[:64]} twice"
+        return f"the list {list(ranks)[:64]} contains a rank twice"
     if any(rank >= MAX_RANKS for rank in ranks):
         return f"rank {max(ranks)} is out of range"
     return ""

@@ -1,7 +1,7 @@
-"""The cuts of all parameters of a job, by pipeline stage; and those that are deduced from who holds what. Pure.
+"""The sharding of all parameters of a job by pipeline stage, and its inference from each rank's blocks.
 
-A job that MindSpore did not cut has no strategy. Where its ranks hold even blocks in a regular order there is one that
-says the same, and `deduce_cuts` finds it.
+A job that MindSpore did not shard has no strategy. If its ranks hold equal blocks in a regular order, an equivalent
+strategy exists, and `deduce_cuts` finds it.
 """
 
 from __future__ import annotations
@@ -21,33 +21,36 @@ from baftd.formats.mindspore_strategy import render_strategy
 __all__ = ["JobCuts", "cut_of_boxes", "deduce_cuts"]
 
 MAX_ORDERS = 64
-"""Orders of the factors of a number of devices that are tried."""
+"""Maximum number of permutations of the device count's prime factors to try."""
 
 _Held: TypeAlias = tuple[tuple[int, Box], ...]
-"""(rank, its block), rising."""
+"""(rank, block) pairs in rank order."""
 
 
 @dataclass(frozen=True)
 class JobCuts:
-    """stages: the cut of each parameter of each pipeline stage, by name, whole shapes included. A stage has
-    world / len(stages) ranks, its *devices*."""
+    """The sharding of a job's parameters.
+
+    `stages` maps parameter names to shardings, with global shapes, for each pipeline stage. Each stage has
+    world / len(stages) ranks, called its devices.
+    """
 
     world: int
     stages: tuple[Mapping[str, Cut], ...]
 
     @property
     def devices(self) -> int:
-        """Ranks of a stage."""
+        """Return the number of ranks per stage."""
         return self.world // len(self.stages)
 
     def of(self, rank: int) -> Mapping[str, Cut]:
-        """The cuts of a rank's parameters."""
+        """Return the shardings of a rank's parameters."""
         return self.stages[rank // self.devices]
 
     def box(self, rank: int, name: str) -> Box:
-        """The block of a parameter that a rank holds. Raises LayoutError as `Cut.box` does."""
+        """Return the block of a parameter that a rank holds. Raise LayoutError like `Cut.box`."""
         cut = self.of(rank)[name]
-        if cut not in self._boxes:  # most parameters share one
+        if cut not in self._boxes:  # Most parameters share a sharding.
             self._boxes[cut] = cut.boxes(tensor=name, rank=rank - rank % self.devices)
         return self._boxes[cut][rank % self.devices]
 
@@ -56,7 +59,7 @@ class JobCuts:
         return {}
 
     def files(self) -> list[bytes]:
-        """The strategy file of each rank."""
+        """Return the strategy file of each rank."""
         by_stage = [
             render_strategy([cut.strategy(name) for name, cut in sorted(cuts.items())], stage)
             for stage, cuts in enumerate(self.stages)
@@ -65,61 +68,61 @@ class JobCuts:
 
 
 def deduce_cuts(held: Mapping[str, Mapping[int, Box]], shapes: Mapping[str, tuple[int, ...]], world: int) -> JobCuts:
-    """Cuts of the parameters of which ranks hold these blocks, one each. Parameters that no strategy describes (uneven
-    blocks, or held by some ranks of a stage) are not in it.
+    """Infer shardings from the single block that each rank holds of each parameter.
 
-    The number of stages is the smallest with which most parameters can be described.
+    Uses the smallest stage count that describes the most parameters. Parameters that no strategy can describe (uneven
+    blocks, or held by only some ranks of a stage) are omitted.
     """
     forms: dict[str, tuple[_Held, tuple[int, ...]]] = {
         name: (tuple(sorted(boxes.items())), shapes[name]) for name, boxes in held.items()
     }
-    usual = Counter(forms.values())
+    counts = Counter(forms.values())
     best: tuple[int, int, dict[tuple[_Held, tuple[int, ...]], dict[int, Cut]]] = (-1, 1, {})
     for stages in range(1, world + 1):
         if world % stages:
             continue
-        found = {form: _by_stage(*form, world // stages) for form in usual}
-        described = sum(count for form, count in usual.items() if found[form])
+        cuts = {form: _by_stage(*form, world // stages) for form in counts}
+        described = sum(count for form, count in counts.items() if cuts[form])
         if described > best[0]:
-            best = described, stages, found
-    _, stages, found = best
+            best = described, stages, cuts
+    _, stages, cuts = best
     by_stage: list[dict[str, Cut]] = [{} for _ in range(stages)]
     for name, form in forms.items():
-        for stage, cut in found[form].items():
+        for stage, cut in cuts[form].items():
             by_stage[stage][name] = cut
     return JobCuts(world, tuple(by_stage))
 
 
 def _by_stage(held: _Held, shape: tuple[int, ...], devices: int) -> dict[int, Cut]:
-    """The cut of each stage that holds the parameter; empty where one of them cannot be described."""
+    """Return the sharding on each stage that holds the parameter, or an empty dict if any cannot be described."""
     parts: dict[int, list[Box]] = {}
     for rank, box in held:
         parts.setdefault(rank // devices, []).append(box)
-    found: dict[int, Cut] = {}
+    cuts: dict[int, Cut] = {}
     for stage, boxes in parts.items():
         cut = cut_of_boxes(shape, boxes) if len(boxes) == devices else None
         if cut is None:
             return {}
-        found[stage] = cut
-    return found
+        cuts[stage] = cut
+    return cuts
 
 
 def cut_of_boxes(shape: tuple[int, ...], boxes: Sequence[Box]) -> Cut | None:
-    """A cut by which the devices of a stage hold these blocks, in their order; None where there is none.
+    """Return a sharding that gives the devices of a stage these blocks, in order, or None if there is none.
 
-    The devices are laid out by the prime factors of their number. Going one step along a dimension of that matrix must
-    move the block along one dimension of the tensor, or not at all. Dimensions that belong together are then joined.
+    Arranges the devices in a matrix of the prime factors of their count. One step along a matrix dimension must move
+    the block along at most one tensor dimension. Matrix dimensions that act together are then merged.
     """
     for dev_matrix in _orders(_factors(len(boxes))):
         axes: list[list[tuple[int, int]]] = [[] for _ in shape]
         for axis in range(len(dev_matrix)):
-            neighbour = boxes[prod(dev_matrix[axis + 1 :])]
-            moved = [at for at, (one, other) in enumerate(zip(boxes[0], neighbour, strict=True)) if one != other]
+            neighbor = boxes[prod(dev_matrix[axis + 1 :])]
+            moved = [index for index, (span, other) in enumerate(zip(boxes[0], neighbor, strict=True)) if span != other]
             for dimension in moved:
-                axes[dimension].append((boxes[0][dimension][0] - neighbour[dimension][0], axis))
-        # The axis whose step is the longest is the outermost.
-        ordered = [[axis for _, axis in sorted(found)] for found in axes]
-        if sum(map(len, ordered)) != len({axis for found in ordered for axis in found}):
+                axes[dimension].append((boxes[0][dimension][0] - neighbor[dimension][0], axis))
+        # The axis with the longest step is the outermost.
+        ordered = [[axis for _, axis in sorted(steps)] for steps in axes]
+        if sum(map(len, ordered)) != len({axis for steps in ordered for axis in steps}):
             continue
         cut = _joined(dev_matrix, ordered, shape)
         if not cut.problem() and cut.boxes(tensor="", rank=0) == tuple(boxes):
@@ -128,7 +131,7 @@ def cut_of_boxes(shape: tuple[int, ...], boxes: Sequence[Box]) -> Cut | None:
 
 
 def _joined(dev_matrix: Sequence[int], ordered: Sequence[Sequence[int]], shape: tuple[int, ...]) -> Cut:
-    """The cut, with neighbours in `dev_matrix` made one where they cut one dimension one within the other, or none."""
+    """Build the sharding, merging adjacent `dev_matrix` dimensions that are nested in one dimension or unused."""
     follows = {(a, b) for axes in ordered for a, b in pairwise(axes)}
     used = {axis for axes in ordered for axis in axes}
     groups: list[list[int]] = []
@@ -147,18 +150,18 @@ def _joined(dev_matrix: Sequence[int], ordered: Sequence[Sequence[int]], shape: 
 
 
 def _factors(number: int) -> list[int]:
-    found = []
+    factors = []
     factor = 2
     while factor * factor <= number:
         while not number % factor:
-            found.append(factor)
+            factors.append(factor)
             number //= factor
         factor += 1
-    return [*found, number] if number > 1 else found
+    return [*factors, number] if number > 1 else factors
 
 
 def _orders(factors: Sequence[int]) -> Iterator[tuple[int, ...]]:
-    """Different orders of the factors, `MAX_ORDERS` at most."""
+    """Yield at most `MAX_ORDERS` distinct permutations of the factors."""
     left = MAX_ORDERS
 
     def ordered(taken: tuple[int, ...], rest: Counter[int]) -> Iterator[tuple[int, ...]]:

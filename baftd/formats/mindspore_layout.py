@@ -1,20 +1,20 @@
-"""From MindSpore's descriptions of a job to the neutral layout: who holds which block of which parameter.
+"""Convert MindSpore's description of a job's sharding into a framework-neutral `Layout`.
 
-Three sources, none of which needs MindSpore:
+There are three sources, and none requires MindSpore:
 
-- the strategy file of every rank (`layout_from_strategy_files`): what `baftd plan --mindspore DIR` reads;
+- each rank's strategy file (`layout_from_strategy_files`), as read by `baftd plan --mindspore DIR`;
 - one merged strategy file (`layout_from_merged_strategy`);
-- `net.parameter_layout_dict` of every rank (`layout_from_parameter_layouts`): what an adapter has at hand.
+- each rank's `net.parameter_layout_dict` (`layout_from_parameter_layouts`), which an adapter has at run time.
 
-The pipeline stage of a rank is rank // (world / stages), as MindSpore counts; a file whose operators say another stage
-is refused. A parameter that several stages have (a tied embedding) is one tensor, held by the ranks of all of them.
-Strategy files name it on the first of these stages alone, `parameter_layout_dict` on each.
+As in MindSpore, a rank's pipeline stage is rank // (world / stages). A file whose operators name another stage is
+rejected. A parameter on several stages (a tied embedding) is one tensor, held by the ranks of all those stages.
+Strategy files list it only on the first of them, and `parameter_layout_dict` lists it on each.
 
-Gradient accumulators (`accu_grads.*`) are left out: they are empty at a step boundary, no checkpoint needs them, and at
-ZeRO level 1 the strategy file says that they are sharded when they are not.
+Gradient accumulators (`accu_grads.*`) are omitted. They are empty at a step boundary, so no checkpoint needs them, and
+at ZeRO level 1 the strategy file wrongly describes them as sharded.
 
-Descriptions that do not fit together (files of different jobs, a rank without a file, a group file that says another
-thing than the cuts) are one LayoutError that names file, tensor, rank and range.
+Inconsistent inputs (files from different jobs, a rank without a file, a group file that contradicts the sharding) raise
+one LayoutError that names the file, tensor, rank and range.
 """
 
 from __future__ import annotations
@@ -50,15 +50,15 @@ __all__ = [
 ]
 
 TRANSIENT = ("accu_grads.",)
-"""Beginnings of names of parameters that no checkpoint needs."""
+"""Name prefixes of parameters that no checkpoint needs."""
 
 
 def devices_of_stage(world: int, stages: int) -> int:
-    """Ranks of each pipeline stage: rank r is in stage r // that many. Raises LayoutError where they are not equal."""
+    """Return the ranks per pipeline stage; rank r is in stage r // result. Raise LayoutError if stages are unequal."""
     if world < 1 or stages < 1 or world % stages:
         raise LayoutError(
             f"{world} ranks cannot be divided into {stages} equal pipeline stages.",
-            hint="Give the ranks or the stages of the whole job (baftd plan: --world, --pp).",
+            hint="Specify the number of ranks or stages of the whole job (baftd plan: --world, --pp).",
         )
     return world // stages
 
@@ -77,18 +77,25 @@ def layout_from_strategy_files(
     group_sources: Mapping[int, str] | None = None,
     leave_out: Sequence[str] = TRANSIENT,
 ) -> Layout:
-    """The layout of a job from the strategy file of each of its ranks.
+    """Build a job's layout from the strategy file of each rank.
 
-    files: content by rank, all of 0 to world - 1; binary and JSON. groups: content of group files, of any ranks: what
-        they say of replicas must be what the cuts say.
-    stages: pipeline stages; `world` must be a multiple.
-    shapes: of whole tensors. Needed for binary files, which have none, unless part_shapes gives by rank the shapes
-        of what is saved there (enough: one rank of each stage). Where a file has them too they must agree.
-    dtypes: MindSpore's names or safetensors' tags by tensor; `dtype` for all others (files say nothing of types).
-    sources, group_sources: names of the files by rank, for errors.
-    leave_out: beginnings of names of parameters that are not wanted.
+    Args:
+        files: Binary or JSON file contents for every rank from 0 to world - 1.
+        groups: Group file contents for any ranks. Their replica lists must agree with the sharding.
+        world: Number of ranks, a multiple of `stages`.
+        stages: Number of pipeline stages.
+        shapes: Global tensor shapes. Binary files have none, so they need this or `part_shapes`. Shapes in a file must
+            agree.
+        dtypes: MindSpore type names or safetensors tags by tensor. Strategy files contain no types.
+        part_shapes: Local shapes by rank. One rank per stage is enough.
+        dtype: The type of tensors that are not in `dtypes`.
+        sources: Strategy file names by rank, for error messages.
+        group_sources: Group file names by rank, for error messages.
+        leave_out: Name prefixes of parameters to omit.
 
-    Raises FormatError for a file that is none, LayoutError for files that do not fit together or to the shapes.
+    Raises:
+        FormatError: A file is malformed.
+        LayoutError: The files contradict each other or the shapes.
     """
     job = _of_files(files, world, stages, sources, leave_out)
     job.shape(shapes, part_shapes)
@@ -109,9 +116,9 @@ def layout_from_merged_strategy(
     group_sources: Mapping[int, str] | None = None,
     leave_out: Sequence[str] = TRANSIENT,
 ) -> Layout:
-    """The layout of a job from one merged strategy file (`merge_pipeline_strategys`); else as for files of ranks.
+    """Build a job's layout from a merged strategy file (`merge_pipeline_strategys`).
 
-    A file of one rank will do for a job of one stage.
+    For a single-stage job, any rank's file works too. `layout_from_strategy_files` describes the arguments and errors.
     """
     job = Job(world, stages, leave_out)
     job.take_merged(parse_strategy(data, source))
@@ -130,10 +137,10 @@ def layout_from_parameter_layouts(
     group_sources: Mapping[int, str] | None = None,
     leave_out: Sequence[str] = (*TRANSIENT, "inputs"),
 ) -> Layout:
-    """The layout of a job from `net.parameter_layout_dict` of each rank.
+    """Build a job's layout from each rank's `net.parameter_layout_dict`, omitting network inputs such as "inputs0".
 
-    Inputs of the network ("inputs0") are in there too, and left out.
-    Raises LayoutError for an entry that cannot be read, and as for strategy files.
+    Raises:
+        LayoutError: An entry is malformed, or the ranks contradict each other.
     """
     job = Job(world, stages, leave_out)
     for rank, cuts in enumerate(cuts_of_parameter_layouts(layouts, world, job.devices)):
@@ -152,7 +159,7 @@ def cuts_from_strategy_files(
     sources: Mapping[int, str] | None = None,
     leave_out: Sequence[str] = TRANSIENT,
 ) -> JobCuts:
-    """How a job's parameters are cut, from the strategy file of each rank. Arguments and errors as for the layout."""
+    """Return a job's shardings from per-rank files. Arguments and errors are as in `layout_from_strategy_files`."""
     job = _of_files(files, world, stages, sources, leave_out)
     job.shape(shapes, part_shapes)
     return job.cuts()
@@ -168,7 +175,7 @@ def cuts_from_merged_strategy(
     part_shapes: Mapping[int, Mapping[str, Sequence[int]]] | None = None,
     leave_out: Sequence[str] = TRANSIENT,
 ) -> JobCuts:
-    """The same from a merged file, or for a job of one stage from the file of one rank."""
+    """Return a job's shardings from a merged file or, for a single-stage job, from any rank's file."""
     job = Job(world, stages, leave_out)
     job.take_merged(parse_strategy(data, source))
     job.shape(shapes, part_shapes)
@@ -178,15 +185,15 @@ def cuts_from_merged_strategy(
 def _of_files(
     files: Mapping[int, bytes], world: int, stages: int, sources: Mapping[int, str] | None, leave_out: Sequence[str]
 ) -> Job:
-    """All that the files of ranks say, shapes not yet looked at."""
+    """Load every rank's strategy file into a `Job`, without resolving shapes."""
     job = Job(world, stages, leave_out)
     parsed: dict[bytes, StrategyFile] = {}
     for rank in range(world):
         name = (sources or {}).get(rank, f"strategy file of rank {rank}")
         if rank not in files:
-            hint = "Every rank of the job writes one; give them all, or the merged file."
+            hint = "Every rank writes one; pass all of them, or the merged file."
             raise LayoutError(f"rank {rank} of {world} has no strategy file.", rank=rank, hint=hint)
-        # The ranks of a stage usually write equal files, and parsing is what takes the time.
+        # The ranks of a stage usually write identical files, and parsing is the slow part.
         file = parsed.get(files[rank])
         if file is None:
             file = parsed[files[rank]] = parse_strategy(files[rank], name)
@@ -194,7 +201,10 @@ def _of_files(
     extra = min((rank for rank in files if not 0 <= rank < world), default=None)
     if extra is not None:
         name = (sources or {}).get(extra, f"strategy file of rank {extra}")
-        why = f"it is of rank {extra}, but the job has {world} ranks: it is of another job, or the world is wrong"
+        why = (
+            f"the file is for rank {extra}, but the job has {world} ranks: it is from another job, or the world size "
+            "is wrong"
+        )
         raise LayoutError(f"{name}: {why}.", rank=extra)
     job.check_stages()
     return job
@@ -202,7 +212,7 @@ def _of_files(
 
 @dataclass
 class _Stage:
-    """What is known of one pipeline stage. `source`: the file it was taken from, of rank `first`."""
+    """The shardings of one pipeline stage, as read from the file `source` of rank `first`."""
 
     first: int
     source: str = ""
@@ -210,7 +220,7 @@ class _Stage:
 
 
 class Job:
-    """Collects the cuts of each stage, checks them against one another, and makes the layout."""
+    """Collects the shardings of each stage, checks that they are consistent, and builds the layout."""
 
     def __init__(self, world: int, stages: int, leave_out: Sequence[str]) -> None:
         self.world = world
@@ -220,19 +230,19 @@ class Job:
         self._taken: dict[int, dict[str, Cut]] = {}
 
     def take_file(self, rank: int, file: StrategyFile, source: str) -> None:
-        """Take the file of one rank."""
+        """Add one rank's strategy file."""
         if file.merged:
             raise LayoutError(
-                f"{source}: it is a merged strategy file, not that of rank {rank}.",
-                hint="Give it as the merged file of the whole job.",
+                f"{source}: expected the strategy file of rank {rank}, got a merged strategy file.",
+                hint="Pass it as the merged file of the whole job.",
                 rank=rank,
             )
         stage = rank // self.devices
-        other = [found for found in file.stages if found != stage]
+        other = [file_stage for file_stage in file.stages if file_stage != stage]
         if other:
             raise LayoutError(
-                f"{source}: it is of pipeline stage {other[0]}, but rank {rank} of {self.world} ranks in "
-                f"{len(self.stages)} stages is in stage {stage}: the file of another rank or another job.",
+                f"{source}: the file is for pipeline stage {other[0]}, but with {self.world} ranks in "
+                f"{len(self.stages)} stages rank {rank} is in stage {stage}: it is from another rank or job.",
                 rank=rank,
             )
         if id(file) not in self._taken:
@@ -240,22 +250,22 @@ class Job:
         self.take(rank, self._taken[id(file)], source)
 
     def take_merged(self, file: StrategyFile) -> None:
-        """Take the merged file of all ranks."""
+        """Add the merged strategy file of all ranks."""
         tensors: dict[int, list[TensorStrategy]] = {}
         for tensor in file.tensors.values():
             tensors.setdefault(tensor.stage or 0, []).append(tensor)
-        by_stage = {number: cuts_of_tensors(found) for number, found in tensors.items()}
+        by_stage = {number: cuts_of_tensors(stage_tensors) for number, stage_tensors in tensors.items()}
         for number, stage in enumerate(self.stages):
             if number not in by_stage:
-                why = f"it has no parameters of pipeline stage {number} of {len(self.stages)}"
+                why = f"the file has no parameters for pipeline stage {number} of {len(self.stages)}"
                 raise LayoutError(f"{file.source}: {why}.", rank=stage.first)
             self.take(stage.first, by_stage[number], file.source)
         if len(by_stage) > len(self.stages):
-            why = f"it has parameters of stage {max(by_stage)}, but the job has {len(self.stages)} stages"
-            raise LayoutError(f"{file.source}: {why}: it is of another job.", rank=None)
+            why = f"the file has parameters for stage {max(by_stage)}, but the job has {len(self.stages)} stages"
+            raise LayoutError(f"{file.source}: {why}: it is from another job.", rank=None)
 
     def take(self, rank: int, cuts: dict[str, Cut], source: str) -> None:
-        """Take what one rank says of all parameters of its stage, and compare it with what the others say."""
+        """Add one rank's shardings, and check them against the other ranks of its stage."""
         stage = self.stages[rank // self.devices]
         if stage.cuts is None:
             for name, cut in cuts.items():
@@ -263,10 +273,10 @@ class Job:
                     fit, rest = divmod(self.world, cut.devices)
                     stages = f"{fit} stage{'s' * (fit != 1)}"
                     raise LayoutError(
-                        f"{source}: tensor {name!r} is cut over {cut.devices} devices (dev_matrix "
-                        f"{list(cut.dev_matrix)}), but a stage of rank {rank}'s job has {self.devices}: the file is "
-                        f"of another job, or world {self.world} or {len(self.stages)} stages is wrong.",
-                        hint="" if rest else f"With {cut.devices} ranks in each, {self.world} ranks are in {stages}.",
+                        f"{source}: tensor {name!r} is sharded over {cut.devices} devices (dev_matrix "
+                        f"{list(cut.dev_matrix)}), but the stage of rank {rank} has {self.devices}: the file is from "
+                        f"another job, or world size {self.world} or stage count {len(self.stages)} is wrong.",
+                        hint="" if rest else f"With {cut.devices} ranks per stage, {self.world} ranks form {stages}.",
                         tensor=name,
                         rank=rank,
                     )
@@ -274,24 +284,24 @@ class Job:
             return
         if cuts is stage.cuts or cuts == stage.cuts:
             return
-        # Binary and JSON files of one job differ in this alone, that binary ones have no shapes.
+        # Binary and JSON files of one job differ only in that binary files have no shapes.
         ours, theirs = _with_shapes(cuts, stage.cuts), _with_shapes(stage.cuts, cuts)
         if ours == theirs:
             stage.cuts = theirs
             return
         name = min(name for name in ours.keys() | theirs.keys() if ours.get(name) != theirs.get(name))
-        here, there = (_said(found.get(name)) for found in (ours, theirs))
+        here, there = (_said(side.get(name)) for side in (ours, theirs))
         raise LayoutError(
             f"{source}: tensor {name!r} {here} on rank {rank}; on rank {stage.first} of the same stage it {there} "
-            f"({stage.source}): files of different jobs are mixed.",
+            f"({stage.source}): the files are from different jobs.",
             tensor=name,
             rank=rank,
         )
 
     def check_stages(self) -> None:
-        """Whether each stage has parameters of its own, as strategy files name a shared one on the first stage alone.
+        """Raise LayoutError unless each stage has its own parameters. Files list a shared one only on its first stage.
 
-        Files of a job of fewer stages are found by this, where they stand beside those of a job of more.
+        This detects files from a job with fewer stages that are mixed with those of a job with more.
         """
         seen: dict[str, _Stage] = {}
         for stage in self.stages:
@@ -299,9 +309,9 @@ class Job:
             if len(own) > 1 and own <= seen.keys():
                 name = min(own)
                 raise LayoutError(
-                    f"{stage.source}: all its parameters, such as tensor {name!r} (rank {stage.first}), are on other "
-                    f"stages too, this one on rank {seen[name].first} ({seen[name].source}): files of different jobs "
-                    f"are mixed, or {len(self.stages)} stages is wrong.",
+                    f"{stage.source}: all its parameters, such as tensor {name!r} (rank {stage.first}), are also on "
+                    f"other stages, this one on rank {seen[name].first} ({seen[name].source}): the files are from "
+                    f"different jobs, or stage count {len(self.stages)} is wrong.",
                     tensor=name,
                     rank=stage.first,
                 )
@@ -312,40 +322,40 @@ class Job:
         shapes: Mapping[str, Sequence[int]] | None,
         part_shapes: Mapping[int, Mapping[str, Sequence[int]]] | None,
     ) -> None:
-        """Bring in the shapes of whole tensors where files do not have them, and compare them where they do."""
+        """Fill in global shapes that the files lack, and check those that they have."""
         for stage in self.stages:
             stage.cuts = {name: cut for name, cut in (stage.cuts or {}).items() if not name.startswith(self.leave_out)}
         known: dict[str, tuple[tuple[int, ...], str]] = {}
         for name, shape in (shapes or {}).items():
-            known[name] = tuple(shape), "the shapes that were given"
+            known[name] = tuple(shape), "the given shapes"
         for rank, parts in sorted((part_shapes or {}).items()):
             cuts = self.cuts_of(rank)
             for name, part in parts.items():
-                whole = cuts[name].whole_of(part) if name in cuts else None
-                if whole is not None:
-                    before = known.setdefault(name, (whole, f"what rank {rank} has saved"))
-                    if before[0] != whole:
-                        self._differ(name, before, whole, f"what rank {rank} has saved", rank)
+                global_shape = cuts[name].whole_of(part) if name in cuts else None
+                if global_shape is not None:
+                    before = known.setdefault(name, (global_shape, f"the shard of rank {rank}"))
+                    if before[0] != global_shape:
+                        self._differ(name, before, global_shape, f"the shard of rank {rank}", rank)
         for stage in self.stages:
             for name, cut in self._cuts(stage).items():
                 if cut.shape is None and cut.split_shape and len(cut.tensor_map) == 1:
                     cut = replace(cut, shape=(sum(cut.split_shape),))
                 if cut.shape is not None:
                     before = known.setdefault(name, (cut.shape, stage.source))
-                    whole_cut = cut.in_shape(before[0])
-                    if whole_cut is None:
+                    shaped = cut.in_shape(before[0])
+                    if shaped is None:
                         self._differ(name, before, cut.shape, stage.source, stage.first)
-                    self._cuts(stage)[name] = whole_cut
+                    self._cuts(stage)[name] = shaped
         self._fill(known)
 
     def cuts(self) -> JobCuts:
-        """The cuts of all stages."""
+        """Return the shardings of all stages."""
         return JobCuts(self.world, tuple(self._cuts(stage) for stage in self.stages))
 
     def cuts_of(self, rank: int) -> dict[str, Cut]:
-        """The cuts of a rank's stage. Raises LayoutError for a rank that the job has not."""
+        """Return the shardings of a rank's stage. Raise LayoutError if the rank is out of range."""
         if not 0 <= rank < self.world:
-            raise LayoutError(f"rank {rank} is named, but the job has {self.world} ranks.", rank=rank)
+            raise LayoutError(f"rank {rank} is out of range: the job has {self.world} ranks.", rank=rank)
         return self._cuts(self.stages[rank // self.devices])
 
     def _cuts(self, stage: _Stage) -> dict[str, Cut]:
@@ -355,8 +365,8 @@ class Job:
         self, name: str, before: tuple[tuple[int, ...], str], shape: tuple[int, ...], source: str, rank: int
     ) -> NoReturn:
         raise LayoutError(
-            f"tensor {name!r} has shape {before[0]} by {before[1]}, and {shape} by {source} (rank {rank}): "
-            "descriptions of different jobs are mixed.",
+            f"tensor {name!r} has shape {before[0]} in {before[1]}, but {shape} in {source} (rank {rank}): the "
+            "inputs are from different jobs.",
             tensor=name,
             rank=rank,
         )
@@ -374,9 +384,9 @@ class Job:
             more = len({name for name, _, _ in missing}) - 1
             others = f" and of {more} other{'s' * (more != 1)}" if more else ""
             raise LayoutError(
-                f"{source}: the shape of tensor {name!r} (rank {rank}){others} is not known: "
-                "binary strategy files have no shapes.",
-                hint='Give shapes of whole tensors (baftd plan: --shapes FILE, JSON such as {"name": [4, 8]}), or '
+                f"{source}: the shape of tensor {name!r} (rank {rank}){others} is unknown: binary strategy files "
+                "have no shapes.",
+                hint='Pass the global shapes (baftd plan: --shapes FILE, JSON such as {"name": [4, 8]}), or '
                 "strategy files that end in .json.",
                 tensor=name,
                 rank=rank,
@@ -389,7 +399,7 @@ class Job:
         groups: Mapping[int, bytes] | None,
         group_sources: Mapping[int, str] | None,
     ) -> Layout:
-        """Cut every tensor, compare with the group files, and put the layout together."""
+        """Shard every tensor, check the group files, and build the layout."""
         boxes: dict[tuple[int, Cut], tuple[Box, ...]] = {}
         by_tensor: dict[str, list[tuple[int, Cut]]] = {}
         for number, stage in enumerate(self.stages):
@@ -418,7 +428,7 @@ class Job:
         return builder.build()
 
     def _places(self) -> Iterable[RankPlace]:
-        """Stage, number in the stage, and the place in dev_matrix where all tensors of the job share one."""
+        """Yield each rank's stage, device index and, if all tensors share one `dev_matrix`, its coordinates in it."""
         matrices = {
             tuple(size for size in cut.dev_matrix if size > 1)
             for stage in self.stages
@@ -439,24 +449,24 @@ class Job:
         *,
         complete: bool = True,
     ) -> None:
-        """Whether a group file's list of replicas is what the cuts say; raises LayoutError.
+        """Raise LayoutError if a group file's replica list contradicts the shardings.
 
-        boxes: of all devices of the rank's stage, by stage and cut. complete: the cuts are those of all that the rank
-        holds; if not, ranks that are alike by them may differ in the rest.
+        `boxes` holds the blocks of all devices of the rank's stage, by stage and sharding. `complete` is True if the
+        shardings cover everything that the rank holds. If not, ranks with equal blocks may still differ elsewhere.
         """
         file = parse_groups(data, source)
         if not 0 <= rank < self.world:
-            why = f"it is of rank {rank}, but the job has {self.world} ranks"
-            raise LayoutError(f"{source}: {why}: it is of another job, or the world is wrong.", rank=rank)
+            why = f"the file is for rank {rank}, but the job has {self.world} ranks"
+            raise LayoutError(f"{source}: {why}: it is from another job, or the world size is wrong.", rank=rank)
         cuts = self.cuts_of(rank)
-        named = {member for ranks in (*file.groups.values(), file.restore_ranks) for member in ranks}
-        if max(named, default=0) >= self.world:
-            why = f"it names rank {max(named)}, but the job has {self.world} ranks: it is of another job"
+        listed = {member for ranks in (*file.groups.values(), file.restore_ranks) for member in ranks}
+        if max(listed, default=0) >= self.world:
+            why = f"the file lists rank {max(listed)}, but the job has {self.world} ranks: it is from another job"
             raise LayoutError(f"{source}: {why}.", rank=rank)
         number, device = divmod(rank, self.devices)
         if rank not in file.restore_ranks:
-            why = f"rank {rank} is not among the ranks {list(file.restore_ranks)} that hold what it holds"
-            raise LayoutError(f"{source}: {why}: it is the file of another rank.", rank=rank)
+            why = f"rank {rank} is not among its own replica ranks {list(file.restore_ranks)}"
+            raise LayoutError(f"{source}: {why}: the file is from another rank.", rank=rank)
         for other in range(self.devices):
             member = number * self.devices + other
             differs = next(
@@ -466,22 +476,23 @@ class Job:
                 continue
             name = differs or min(cuts, default="")
             mine, theirs = (said_all([boxes[number, cuts[name]][at]]) if name else "nothing" for at in (device, other))
-            says = "holds" if differs else "does not hold"
+            verb = "is" if differs else "is not"
             raise LayoutError(
-                f"{source}: it says that rank {member} {says} what rank {rank} holds, but by the strategy file rank "
-                f"{rank} holds {mine} of tensor {name!r} and rank {member} {theirs}: they are of different jobs.",
+                f"{source}: rank {member} {verb} listed as a replica of rank {rank}, but in the strategy file rank "
+                f"{rank} holds {mine} of tensor {name!r} and rank {member} holds {theirs}: the files are from "
+                "different jobs.",
                 tensor=name,
                 rank=rank,
                 ranges=mine,
             )
-        stranger = next((member for member in file.restore_ranks if member // self.devices != number), None)
-        if stranger is not None:
-            why = f"rank {stranger} is in another pipeline stage than rank {rank}, and cannot hold the same"
-            raise LayoutError(f"{source}: {why}: it is of another job.", rank=rank)
+        outsider = next((member for member in file.restore_ranks if member // self.devices != number), None)
+        if outsider is not None:
+            why = f"rank {outsider} is in a different pipeline stage from rank {rank} and cannot be its replica"
+            raise LayoutError(f"{source}: {why}: the file is from another job.", rank=rank)
 
 
 def _with_shapes(cuts: Mapping[str, Cut], others: Mapping[str, Cut]) -> dict[str, Cut]:
-    """The cuts, with the shapes of others where they have none."""
+    """Return `cuts` with missing shapes filled in from `others`."""
     return {
         name: replace(cut, shape=others[name].shape) if cut.shape is None and name in others else cut
         for name, cut in cuts.items()
@@ -489,9 +500,9 @@ def _with_shapes(cuts: Mapping[str, Cut], others: Mapping[str, Cut]) -> dict[str
 
 
 def _said(cut: Cut | None) -> str:
-    """A cut in words, after the name of the tensor."""
+    """Describe a sharding as a phrase that follows the tensor's name."""
     if cut is None:
-        return "is not there"
+        return "is missing"
     axes = [list(axes) for axes in cut.tensor_map]
-    shape = "" if cut.shape is None else f" of shape {cut.shape}"
-    return f"is cut by {axes} of {list(cut.dev_matrix)}, sharded by {cut.shard_size}{shape and f',{shape}'}"
+    shape = "" if cut.shape is None else f", shape {cut.shape}"
+    return f"has tensor_map {axes}, dev_matrix {list(cut.dev_matrix)}, shard size {cut.shard_size}{shape}"

@@ -1,9 +1,9 @@
-"""MindSpore's `net.parameter_layout_dict`: how each parameter of one rank is cut, as the compiled network says it.
+"""Parse MindSpore's `net.parameter_layout_dict`, the compiled network's sharding of each parameter on one rank.
 
-An entry is (dev_matrix, tensor_map, slice_shape, field_size, uniform_split, opt_shard_group, full_shape, slice_shape as
-it is cut, ...). Unlike in a strategy file, a tensor two of whose cuts meet in one dimension has that dimension split in
-two; the optimizer's sharding is there as a group only, whose name begins with its size; and of a tensor that is cut by
-hand each rank knows its own part alone.
+An entry is (dev_matrix, tensor_map, slice_shape, field_size, uniform_split, opt_shard_group, full_shape, slice_shape in
+split form, ...). It differs from a strategy file in three ways. A dimension that two matrix dimensions shard is split
+in two. Optimizer sharding appears only as a group whose name starts with its size. For a manually split tensor, each
+rank knows only its own slice.
 """
 
 from __future__ import annotations
@@ -25,22 +25,22 @@ _GROUP_SIZE = re.compile(r"([1-9][0-9]{0,6})-.+")
 def cuts_of_parameter_layouts(
     layouts: Mapping[int, Mapping[str, Sequence[object]]], world: int, devices: int
 ) -> list[dict[str, Cut]]:
-    """The cuts of every rank. devices: ranks of a pipeline stage. Raises LayoutError naming tensor and rank."""
-    own: list[dict[str, Cut]] = []
+    """Return each rank's shardings. `devices` is the ranks per stage. Raise LayoutError with the tensor and rank."""
+    local: list[dict[str, Cut]] = []
     for rank in range(world):
         if rank not in layouts:
             raise LayoutError(f"rank {rank} of {world} has no parameter_layout_dict.", rank=rank)
-        own.append({name: cut_of_entry(name, entry, rank) for name, entry in layouts[rank].items()})
-    whole: list[dict[str, Cut]] = []
-    for rank, cuts in enumerate(own):
+        local.append({name: cut_of_entry(name, entry, rank) for name, entry in layouts[rank].items()})
+    resolved: list[dict[str, Cut]] = []
+    for rank, cuts in enumerate(local):
         first = rank - rank % devices
-        stage = own[first : first + devices]
-        whole.append({name: _by_hand(name, stage, first) if cut.split_shape else cut for name, cut in cuts.items()})
-    return whole
+        stage = local[first : first + devices]
+        resolved.append({name: _by_hand(name, stage, first) if cut.split_shape else cut for name, cut in cuts.items()})
+    return resolved
 
 
 def _by_hand(name: str, stage: Sequence[Mapping[str, Cut]], first: int) -> Cut:
-    """The cut of a tensor of unequal parts, whose `split_shape` on each rank is the rank's own part alone."""
+    """Combine the slice sizes that the ranks of a stage report for a manually split tensor."""
     rows: dict[int, int] = {}
     for device, cuts in enumerate(stage):
         cut = cuts.get(name)
@@ -48,8 +48,8 @@ def _by_hand(name: str, stage: Sequence[Mapping[str, Cut]], first: int) -> Cut:
         index = cut.index(0, device) if cut is not None else 0
         if not part or rows.setdefault(index, part[0]) != part[0]:
             raise LayoutError(
-                f"parameter_layout_dict of rank {first + device}: tensor {name!r} is cut by hand, and its part "
-                f"{index} {f'has {part[0]} rows' if part else 'is not there'} where other ranks of the stage say "
+                f"parameter_layout_dict of rank {first + device}: tensor {name!r} is split manually, and its slice "
+                f"{index} {f'has {part[0]} rows' if part else 'is missing'}, but other ranks of the stage report "
                 f"{rows.get(index, 'otherwise')}.",
                 tensor=name,
                 rank=first + device,
@@ -58,47 +58,47 @@ def _by_hand(name: str, stage: Sequence[Mapping[str, Cut]], first: int) -> Cut:
 
 
 def cut_of_entry(name: str, entry: Sequence[object], rank: int) -> Cut:
-    """An entry of a rank's `parameter_layout_dict` as a cut. Raises LayoutError for one that cannot be read.
+    """Parse one `parameter_layout_dict` entry. Raise LayoutError if it is malformed.
 
-    Of a tensor that is cut by hand `split_shape` is the rank's own part alone.
+    For a manually split tensor, `split_shape` contains only this rank's slice.
     """
 
-    def refuse(why: str) -> NoReturn:
+    def fail(why: str) -> NoReturn:
         message = f"parameter_layout_dict of rank {rank}: tensor {name!r}: {why}"
         raise LayoutError(f"{message}: {str(entry)[:200]}.", tensor=name, rank=rank)
 
-    def numbers(at: int) -> tuple[int, ...]:
-        value = entry[at]
-        if not isinstance(value, (list, tuple)) or any(type(one) is not int for one in value):
-            refuse(f"its element {at} is not a list of whole numbers")
+    def numbers(index: int) -> tuple[int, ...]:
+        value = entry[index]
+        if not isinstance(value, (list, tuple)) or any(type(item) is not int for item in value):
+            fail(f"its element {index} is not a list of integers")
         return tuple(value)
 
     if isinstance(entry, (str, bytes)) or len(entry) < 7:
-        refuse("it has fewer than 7 elements")
+        fail("it has fewer than 7 elements")
     dev_matrix, tensor_map, shape, group = numbers(0), numbers(1), numbers(6), entry[5]
     if any(not -1 <= axis < len(dev_matrix) for axis in tensor_map) or any(size < 1 for size in dev_matrix):
-        refuse("its tensor_map does not fit its dev_matrix")
+        fail("its tensor_map does not match its dev_matrix")
     if not isinstance(group, str):
-        refuse("its optimizer-shard group is not a name")
+        fail("its optimizer-shard group is not a string")
     match = _GROUP_SIZE.fullmatch(group)
     if group and not match and not group.endswith(_WORLD_GROUP):
-        refuse("the name of its optimizer-shard group does not begin with the number of its ranks")
+        fail("the name of its optimizer-shard group does not start with the group size")
     shard_size = int(match[1]) if match else -1 if group else 0
     axes: tuple[tuple[int, ...], ...] = tuple((axis,) if axis != -1 else () for axis in tensor_map)
     field = entry[3]
     if type(field) is not int:
-        refuse("its field size is not a whole number")
+        fail("its field size is not an integer")
     rows = () if entry[4] else numbers(2)[:1]
     if not entry[4] and (not rows or not axes or rows[0] < 0):
-        refuse("it is not cut evenly, and its slice has no rows")
+        fail("it is split unevenly, but its slice has no rows")
     cut = Cut(dev_matrix, axes, split_shape=rows, field=field, shard_size=shard_size)
     if len(axes) != len(shape):
         part = numbers(7) if len(entry) > 7 else ()
         if len(part) != len(axes):
-            refuse("its tensor_map does not fit its shape")
+            fail("its tensor_map does not match its shape")
         split = tuple(size * parts for size, parts in zip(part, cut.parts, strict=True))
         cut = replace(cut, shape=split)
-    whole = cut.in_shape(shape)
-    if whole is None:
-        refuse("its tensor_map does not fit its shape")
-    return whole
+    shaped = cut.in_shape(shape)
+    if shaped is None:
+        fail("its tensor_map does not match its shape")
+    return shaped

@@ -1,13 +1,13 @@
-"""What one rank of a running MindSpore job knows of its own layout: how each of its parameters is cut.
+"""Determine the sharding of one rank's parameters in a running MindSpore job.
 
-`mindspore_layout.py` puts a whole job together from the files of all ranks. A rank at work has two sources:
+`mindspore_layout.py` builds a whole job's layout from the files of all ranks. A running rank has two sources:
 
 - `net.parameter_layout_dict` of the compiled network;
-- the strategy file that it has written, or the merged one of the job.
+- its own strategy file, or the job's merged one.
 
-The shape that the rank holds of each parameter tells the shape of the whole where a source does not, and whether the
-source is of this network at all. A tensor that no source speaks of is left out, and so is one of which a rank cannot
-know the whole: cut within fields, or cut by hand where there is no strategy file.
+The local shape of each parameter gives the global shape where a source lacks it, and shows whether the source belongs
+to this network. A tensor is omitted if no source describes it, or if one rank cannot know its global shape: it is
+sharded within fields, or split manually and there is no strategy file.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ __all__ = ["File", "check_redundancy", "cuts_of_rank"]
 
 
 class File(NamedTuple):
-    """Content of a file, and its name for errors."""
+    """A file's contents, and its name for error messages."""
 
     data: bytes
     source: str
@@ -46,35 +46,43 @@ def cuts_of_rank(
     strategy: File | None = None,
     groups: File | None = None,
 ) -> dict[str, Cut]:
-    """How the parameters of a rank are cut over the devices of its pipeline stage, each with its whole shape.
+    """Return the shardings, with global shapes, of a rank's parameters over the devices of its pipeline stage.
 
-    parts: the shape that the rank holds of each parameter, those too that are not saved.
-    layouts: its `parameter_layout_dict`. strategy: its own strategy file, or the merged one. With both, the file fills
-        in what the other cannot know, and must agree with it.
-    groups: the rank's group file; what it says of replicas must be what the cuts say.
+    Args:
+        parts: The local shape of every parameter, including those that are not saved.
+        rank: The global rank.
+        world: Number of ranks.
+        stages: Number of pipeline stages.
+        layouts: The rank's `parameter_layout_dict`.
+        strategy: The rank's strategy file or the merged one. It supplements `layouts` and must agree with it.
+        groups: The rank's group file. Its replica list must agree with the shardings.
 
-    Raises FormatError for a file that is none, LayoutError for one of another network, another job or another rank.
+    Raises:
+        FormatError: A file is malformed.
+        LayoutError: A file is from another network, job or rank.
     """
     job = Job(world, stages, ())
-    found: dict[str, Cut] = {}
+    cuts: dict[str, Cut] = {}
     if strategy is not None:
-        found = _of_strategy(job, strategy, parts, rank)
+        cuts = _of_strategy(job, strategy, parts, rank)
     if layouts:
-        found = _of_layouts(job, layouts, parts, rank, found, strategy)
+        cuts = _of_layouts(job, layouts, parts, rank, cuts, strategy)
     if groups is not None:
         stage = rank // job.devices
-        job.stages[stage].cuts = found
-        boxes = {(stage, cut): all_boxes for cut, all_boxes in _boxes(found, job, rank).items()}
-        complete = all(name in found or name.startswith(TRANSIENT) for name in parts)
+        job.stages[stage].cuts = cuts
+        boxes = {(stage, cut): all_boxes for cut, all_boxes in _boxes(cuts, job, rank).items()}
+        complete = all(name in cuts or name.startswith(TRANSIENT) for name in parts)
         job.check_groups(rank, groups.data, groups.source, boxes, complete=complete)
-    return found
+    return cuts
 
 
 def check_redundancy(
     cuts: Mapping[str, Cut], redundancy: Mapping[str, Sequence[Sequence[int]]], rank: int, world: int, stages: int
 ) -> None:
-    """Compare the cuts with what MindSpore's `get_parameter_redundancy` returns: for each parameter the ranks of the
-    stage in groups that hold the same. Raises LayoutError, naming tensor and ranks, where they contradict each other.
+    """Check the shardings against MindSpore's `get_parameter_redundancy`, the replica groups of each parameter.
+
+    Raises:
+        LayoutError: They disagree. The message names the tensor and the ranks.
     """
     job = Job(world, stages, ())
     first = rank - rank % job.devices
@@ -83,13 +91,13 @@ def check_redundancy(
         for cut, held in _boxes(cuts, job, rank).items()
     }
     for name, cut in cuts.items():
-        told = next((set(group) for group in redundancy.get(name, ()) if rank in group), None)
-        alike = same[cut]
-        if told is not None and told != alike:
+        reported = next((set(group) for group in redundancy.get(name, ()) if rank in group), None)
+        replicas = same[cut]
+        if reported is not None and reported != replicas:
             raise LayoutError(
-                f"tensor {name!r}: what rank {rank} holds is on ranks {sorted(told)} by get_parameter_redundancy, and "
-                f"on ranks {sorted(alike)} by the layout.",
-                hint="One of them is of another job: give what MindSpore says of the network that runs.",
+                f"tensor {name!r}: the slice of rank {rank} is on ranks {sorted(reported)} according to "
+                f"get_parameter_redundancy, but on ranks {sorted(replicas)} according to the layout.",
+                hint="One of them is from another job: pass the values that MindSpore reports for the running network.",
                 tensor=name,
                 rank=rank,
             )
@@ -102,12 +110,12 @@ def _of_strategy(job: Job, strategy: File, parts: Mapping[str, Sequence[int]], r
     else:
         job.take_file(rank, file, strategy.source)
     cuts = {name: cut for name, cut in job.cuts_of(rank).items() if not name.startswith(TRANSIENT)}
-    strange = sorted(cuts.keys() - parts.keys())
-    if strange:
+    unknown = sorted(cuts.keys() - parts.keys())
+    if unknown:
         raise LayoutError(
-            f"{strategy.source}: it is of another network: rank {rank} does not hold its {_names(strange)}.",
-            hint="Give the strategy file that this job has written, or none: a compiled network knows its layout.",
-            tensor=strange[0],
+            f"{strategy.source}: the file is from another network: rank {rank} does not hold its {_names(unknown)}.",
+            hint="Pass the strategy file that this job wrote, or none: a compiled network knows its layout.",
+            tensor=unknown[0],
             rank=rank,
         )
     return _fitted(cuts, parts, rank, job.devices, strategy.source)
@@ -121,60 +129,60 @@ def _of_layouts(
     by_file: Mapping[str, Cut],
     strategy: File | None,
 ) -> dict[str, Cut]:
-    """What `parameter_layout_dict` says, beside what the strategy file has said."""
+    """Merge the shardings from `parameter_layout_dict` with those from the strategy file, checking that they agree."""
     source = f"parameter_layout_dict of rank {rank}"
     cuts = {name: cut_of_entry(name, entry, rank) for name, entry in layouts.items() if name in parts}
-    known = {name: cut for name, cut in cuts.items() if not cut.split_shape}
-    Job(job.world, len(job.stages), ()).take(rank, known, source)
-    found = _fitted(known, parts, rank, job.devices, source)
+    uniform = {name: cut for name, cut in cuts.items() if not cut.split_shape}
+    Job(job.world, len(job.stages), ()).take(rank, uniform, source)
+    shaped = _fitted(uniform, parts, rank, job.devices, source)
     device = rank % job.devices
-    for name in found.keys() & by_file.keys():
-        here, there = (cut.box(device, tensor=name, rank=rank) for cut in (found[name], by_file[name]))
-        if (here, found[name].shape) != (there, by_file[name].shape) and strategy is not None:
+    for name in shaped.keys() & by_file.keys():
+        here, there = (cut.box(device, tensor=name, rank=rank) for cut in (shaped[name], by_file[name]))
+        if (here, shaped[name].shape) != (there, by_file[name].shape) and strategy is not None:
             raise LayoutError(
-                f"{strategy.source}: rank {rank} holds {said(there)} of tensor {name!r} by it, and {said(here)} by the "
-                "compiled network: the file is of another network or another job.",
+                f"{strategy.source}: rank {rank} holds {said(there)} of tensor {name!r} in this file, but "
+                f"{said(here)} in the compiled network: the file is from another network or job.",
                 tensor=name,
                 rank=rank,
             )
-    return {**by_file, **found}
+    return {**by_file, **shaped}
 
 
 def _fitted(
     cuts: Mapping[str, Cut], parts: Mapping[str, Sequence[int]], rank: int, devices: int, source: str
 ) -> dict[str, Cut]:
-    """The cuts with whole shapes. Raises LayoutError, naming the first, where the rank holds other shapes."""
-    made: dict[tuple[Cut, tuple[int, ...]], Cut | None] = {}
-    found: dict[str, Cut] = {}
-    wrong: list[str] = []
+    """Add global shapes to the shardings. Raise LayoutError, naming the first tensor, if local shapes do not match."""
+    cache: dict[tuple[Cut, tuple[int, ...]], Cut | None] = {}
+    result: dict[str, Cut] = {}
+    mismatched: list[str] = []
     for name, cut in cuts.items():
         if cut.field:
             continue
         key = cut, tuple(parts[name])
-        if key not in made:
-            made[key] = cut.of_part(key[1], rank % devices)
-        whole = made[key]
-        if whole is None:
-            wrong.append(name)
+        if key not in cache:
+            cache[key] = cut.of_part(key[1], rank % devices)
+        shaped = cache[key]
+        if shaped is None:
+            mismatched.append(name)
         else:
-            found[name] = whole
-    if wrong:
-        name = min(wrong)
-        whole_shape = cuts[name].shape == tuple(parts[name])
+            result[name] = shaped
+    if mismatched:
+        name = min(mismatched)
+        is_global = cuts[name].shape == tuple(parts[name])
         raise LayoutError(
-            f"{source}: it does not fit the shapes that rank {rank} holds of {_names(sorted(wrong))}: {name!r} has "
-            f"{tuple(parts[name])} here.",
-            hint="These are shapes of whole tensors: the network is not compiled yet. Ask after the first step."
-            if whole_shape
-            else "It is of another network: give the strategy file that this job has written, or none.",
+            f"{source}: it does not match the local shapes of {_names(sorted(mismatched))} on rank {rank}: "
+            f"{name!r} has shape {tuple(parts[name])} here.",
+            hint="These are global shapes: the network is not compiled yet. Try again after the first step."
+            if is_global
+            else "It is from another network: pass the strategy file that this job wrote, or none.",
             tensor=name,
             rank=rank,
         )
-    return found
+    return result
 
 
 def _boxes(cuts: Mapping[str, Cut], job: Job, rank: int) -> dict[Cut, tuple[Box, ...]]:
-    """The block of each device of the rank's stage, for each different cut."""
+    """Return the block of each device in the rank's stage, for each distinct sharding."""
     first = rank - rank % job.devices
     names = {cut: name for name, cut in cuts.items()}
     return {cut: cut.boxes(tensor=name, rank=first) for cut, name in names.items()}

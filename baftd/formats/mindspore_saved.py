@@ -1,8 +1,7 @@
-"""How MindSpore cut a rank's parameters, as bytes in the small state of its shard.
+"""Serialize the MindSpore shardings of a rank's parameters for the auxiliary state of its shard.
 
-One MessagePack array: [version, pipeline stages, cuts, {parameter: number of its cut}]. Most parameters of a network
-share a cut, and a snapshot holds this at every step, so equal cuts are written once. A cut is the array of the fields
-of `Cut`, in their order.
+The format is one MessagePack array: [version, pipeline stages, shardings, {parameter: sharding index}]. Every snapshot
+includes it and most parameters share a sharding, so each distinct one is written once, as the fields of `Cut` in order.
 """
 
 from __future__ import annotations
@@ -35,9 +34,10 @@ _decoder = msgspec.msgpack.Decoder(_Saved)
 
 
 def encode_cuts(cuts: Mapping[str, Cut], stages: int) -> bytes:
-    """The cuts of one rank's parameters, by name, and the number of pipeline stages of its job, as bytes.
+    """Serialize a rank's shardings, by parameter name, and the job's number of pipeline stages.
 
-    Raises UsageError for a number of stages that no job has.
+    Raises:
+        UsageError: `stages` is out of range.
     """
     if not 1 <= stages <= MAX_WORLD:
         raise UsageError(f"a job cannot have {stages} pipeline stages.")
@@ -47,9 +47,10 @@ def encode_cuts(cuts: Mapping[str, Cut], stages: int) -> bytes:
 
 
 def decode_cuts(data: bytes) -> tuple[dict[str, Cut], int]:
-    """The cuts by name, in the order in which they were given, and the number of pipeline stages.
+    """Return the shardings by name, in their original order, and the number of pipeline stages.
 
-    Raises FormatError for bytes that `encode_cuts` cannot have made, and for another version of them.
+    Raises:
+        FormatError: The data is not the output of `encode_cuts`, or has another version.
     """
     try:
         version, stages, fields, names = _decoder.decode(data)
@@ -58,13 +59,15 @@ def decode_cuts(data: bytes) -> tuple[dict[str, Cut], int]:
     if version != VERSION:
         raise FormatError(
             f"{_SOURCE} has version {version}; this baftd reads {VERSION}.",
-            hint="Use a baftd of the version that wrote it, or a newer one.",
+            hint="Use the baftd version that wrote it, or a newer one.",
         )
-    cuts = [Cut(*one) for one in fields]
+    cuts = [Cut(*values) for values in fields]
     checked: set[int] = set()
     for name, number in names.items():
         if number >= len(cuts):
-            raise FormatError(f"{_SOURCE}: parameter {name!r} has cut {number} of {len(cuts)}.")
+            raise FormatError(
+                f"{_SOURCE}: parameter {name!r} refers to sharding {number}, but there are only {len(cuts)}."
+            )
         if number not in checked:
             checked_tensor(name, cuts[number].strategy(name), _SOURCE)
             checked.add(number)

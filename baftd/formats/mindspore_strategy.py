@@ -1,18 +1,19 @@
-"""MindSpore's strategy checkpoint files, read and written without MindSpore: how each parameter is cut over the devices
-of a stage.
+"""Read and write MindSpore strategy files, which describe each parameter's sharding, without MindSpore.
 
 A rank's file (`strategy_ckpt_config={"save_file": ..., "only_trainable_params": False}`, or
-`AutoParallel.save_param_strategy_file`) comes in two forms, told apart by the first byte:
+`AutoParallel.save_param_strategy_file`) has two forms, distinguished by the first byte:
 
-- protobuf `mindspore.straspb.ParallelStrategyMap` (any file name): no full shapes;
-- JSON (file names ending in `.json`): the same, with full shapes.
+- protobuf `mindspore.straspb.ParallelStrategyMap` (any file name), without global shapes;
+- JSON (file names ending in `.json`), with global shapes.
 
-`merge_pipeline_strategys` joins one file a stage to the *merged* form: every parameter's name begins with "<stage>-".
+`merge_pipeline_strategys` combines one file per stage into the merged form, in which every parameter name starts with
+"<stage>-".
 
-What the file says is kept as it stands, fields of newer versions too. Two things in it mislead: `current_stage` is not
-the pipeline stage (operators carry that), and `opt_weight_shard_size` -1 means "all replicas".
+The parser preserves the file's values, including fields from newer versions. Two are misleading: `current_stage` is not
+the pipeline stage (operators carry that), and an `opt_weight_shard_size` of -1 means all replicas.
 
-Message and field numbers: node_strategy.proto of MindSpore 2.10; JSON: `StrategyCheckpointInfo::to_json` there.
+Message and field numbers are from node_strategy.proto of MindSpore 2.10, and the JSON form from its
+`StrategyCheckpointInfo::to_json`.
 """
 
 from __future__ import annotations
@@ -33,12 +34,12 @@ if TYPE_CHECKING:
 __all__ = ["OperatorStrategy", "StrategyFile", "TensorStrategy", "checked_tensor", "parse_strategy", "render_strategy"]
 
 MAX_FILE = 256 << 20
-"""Bytes of one file, at most: ten thousand parameters need about a megabyte."""
+"""Maximum file size in bytes. Ten thousand parameters need about one megabyte."""
 MAX_NAME = 1024
 MAX_DIMENSIONS = 64
 MAX_DEVICES = 1 << 31
 MAX_SIZE = LARGEST
-_CURRENT_STAGE = 2  # what MindSpore writes, whatever the stage
+_CURRENT_STAGE = 2  # MindSpore writes this value for every stage.
 
 _LAYOUT_KEYS = {
     "dev_matrix", "tensor_map", "tensor_shape", "field", "opt_weight_shard_step", "opt_weight_shard_size",
@@ -49,7 +50,7 @@ _STAGE = re.compile(r"(0|[1-9][0-9]{0,5})-(.+)", re.DOTALL)
 
 @dataclass(frozen=True)
 class OperatorStrategy:
-    """How one operator is cut: for each of its inputs the number of parts a dimension. `stage`: its pipeline stage."""
+    """An operator's pipeline `stage` and sharding. `cuts` has the slices per dimension for each input."""
 
     name: str
     stage: int
@@ -58,17 +59,20 @@ class OperatorStrategy:
 
 @dataclass(frozen=True)
 class TensorStrategy:
-    """How one parameter is cut, in MindSpore's words.
+    """A parameter's sharding, in MindSpore's terms.
 
-    stage: from the prefix of the merged form; None in a rank's own file.
-    dev_matrix: the devices of the stage as a matrix, the last dimension counting fastest.
-    tensor_map: for each dimension of the tensor the dimensions of `dev_matrix` that cut it, the outermost first,
-        counted *from the right*; () where it is not cut.
-    split_shape, indices_offset: rows of each part where an embedding is cut by hand ("manual_split"); else empty.
-    field: number of fields of an embedding that is cut within each field; 0 for all others.
-    shard_size: into how many parts the optimizer's sharding cuts dimension 0 once more; 0 not at all, -1 over all
-        replicas. shard_step: distance of the ranks that hold neighbouring parts.
-    shape: of the whole tensor, where the file has it (JSON).
+    Attributes:
+        name: The parameter name, without a stage prefix.
+        dev_matrix: The stage's devices as a matrix, with the last dimension varying fastest.
+        tensor_map: For each tensor dimension, the `dev_matrix` dimensions that shard it, counted from the right and
+            outermost first. () means not sharded.
+        split_shape: Rows of each slice of a manually split embedding ("manual_split"); otherwise empty.
+        indices_offset: First row of each such slice.
+        field: Number of fields of an embedding that is sharded within each field; otherwise 0.
+        shard_step: Rank distance between adjacent optimizer shards.
+        shard_size: Pieces into which optimizer sharding splits dimension 0 again. 0 means none and -1 all replicas.
+        shape: The global shape, if the file has it (JSON).
+        stage: The stage prefix in a merged file, or None in a rank's own file.
     """
 
     name: str
@@ -85,11 +89,10 @@ class TensorStrategy:
 
 @dataclass(frozen=True)
 class StrategyFile:
-    """One file. `merged`: its parameters carry their stage. `current_stage` is kept, and means nothing.
+    """A parsed strategy file. It is `merged` if its parameters have stage prefixes. `current_stage` is meaningless.
 
-    tensors: by the name in the file, "<stage>-" included.
-    unknown: what this version does not know, by path ("ParallelStrategyMap.parallel_layout_item[3]"): fields of
-        protobuf, or a JSON value.
+    `tensors` is keyed by the name in the file, including any "<stage>-" prefix. `unknown` holds unrecognized protobuf
+    fields or JSON values by path, such as "ParallelStrategyMap.parallel_layout_item[3]".
     """
 
     source: str
@@ -105,35 +108,36 @@ class StrategyFile:
 
     @property
     def stages(self) -> tuple[int, ...]:
-        """The pipeline stages of its operators, rising; empty where it has none."""
+        """Return the sorted pipeline stages of the file's operators, if it has any."""
         return tuple(sorted({operator.stage for operator in self.operators}))
 
 
 def parse_strategy(data: bytes, source: str) -> StrategyFile:
-    """Parse the content of a strategy file. `source` names it in errors.
+    """Parse a strategy file. `source` is its name in error messages.
 
-    Raises FormatError, naming file and place, for anything that is not a whole and consistent strategy file.
+    Raises:
+        FormatError: The file is incomplete or inconsistent. The message gives the location.
     """
     if not data:
-        raise FormatError(f"{source}: an empty file is no strategy file.")
+        raise FormatError(f"{source}: the strategy file is empty.")
     if len(data) > MAX_FILE:
-        raise FormatError(f"{source}: {len(data)} bytes are too many for a strategy file ({MAX_FILE} at most).")
+        raise FormatError(f"{source}: the strategy file is too large: {len(data)} bytes, and the limit is {MAX_FILE}.")
     text = decode_lossy(data[:256]).lstrip(" \t\n")[:1] in ("{", "[")  # the binary form starts with a field tag
     reader = _Json(source) if text else _Protobuf(source)
     file = reader.file(data)
     if not file.tensors:
-        why = "it has no parameters, so it is cut off, or of another kind (a group file is read as a group file)"
+        why = "it has no parameters, so it is truncated or is another kind of file (pass a group file as a group file)"
         raise FormatError(f"{source}: {why}.")
     if any(tensor.stage is None for tensor in file.tensors.values()) and file.merged:
         plain = next(tensor.name for tensor in file.tensors.values() if tensor.stage is None)
-        raise FormatError(f"{source}: some parameters carry a stage before their name, and {plain!r} does not.")
+        raise FormatError(f"{source}: some parameter names have a stage prefix, but {plain!r} does not.")
     return file
 
 
 def render_strategy(tensors: Iterable[TensorStrategy], stage: int) -> bytes:
-    """The strategy file of a rank of pipeline stage `stage`, as protobuf.
+    """Serialize the protobuf strategy file for a rank of pipeline stage `stage`.
 
-    MindSpore merges the files of stages by the stage that operators carry, so the file has one operator, of no inputs.
+    MindSpore merges files by the stage of their operators, so the file contains one operator with no inputs.
     """
     operator = bytes_field(1, b"baftd") + bytes_field(2, number_field(1, stage))
     items = b"".join(bytes_field(3, _rendered(tensor)) for tensor in tensors)
@@ -141,10 +145,10 @@ def render_strategy(tensors: Iterable[TensorStrategy], stage: int) -> bytes:
 
 
 def _rendered(tensor: TensorStrategy) -> bytes:
-    """A `ParallelLayoutItem`. MindSpore wants the first four parts there, also where they are empty."""
+    """Serialize a `ParallelLayoutItem`. MindSpore requires the first four fields even if they are empty."""
     if any(len(axes) > 1 for axes in tensor.tensor_map):
         maps = [axes or (-1,) for axes in tensor.tensor_map]
-        maps += [()] * (len(maps) == 1)  # a single map would be read as one axis a dimension
+        maps += [()] * (len(maps) == 1)  # A single map would be read as one axis per dimension.
     else:
         maps = [tuple(axes[0] if axes else -1 for axes in tensor.tensor_map)]
     layout = b"".join(
@@ -161,59 +165,59 @@ def _rendered(tensor: TensorStrategy) -> bytes:
 
 
 def checked_tensor(name: str, strategy: TensorStrategy, source: str) -> TensorStrategy:
-    """`strategy`, if its values fit one another; else a FormatError that names `source` and the parameter."""
+    """Return `strategy` if its values are consistent. Otherwise raise FormatError, naming `source` and `name`."""
 
-    def refuse(why: str) -> NoReturn:
+    def fail(why: str) -> NoReturn:
         raise FormatError(f"{source}: parameter {name!r}: {why}.")
 
     devices = 1
     for size in strategy.dev_matrix:
         if size < 1:
-            refuse(f"dev_matrix {strategy.dev_matrix} has a dimension below 1")
+            fail(f"dev_matrix {strategy.dev_matrix} has a dimension below 1")
         devices *= size
         if devices > MAX_DEVICES:
-            refuse(f"dev_matrix {strategy.dev_matrix} has more than {MAX_DEVICES} devices")
+            fail(f"dev_matrix {strategy.dev_matrix} has more than {MAX_DEVICES} devices")
     used: set[int] = set()
-    for cuts in strategy.tensor_map:
-        for axis in cuts:
+    for axes in strategy.tensor_map:
+        for axis in axes:
             if not 0 <= axis < len(strategy.dev_matrix):
                 why = f"no dimension {axis} in dev_matrix {strategy.dev_matrix}"
-                refuse(f"tensor_map {strategy.tensor_map}: {why}")
+                fail(f"tensor_map {strategy.tensor_map}: {why}")
             if axis in used:
-                refuse(f"tensor_map {strategy.tensor_map} uses dimension {axis} of dev_matrix twice")
+                fail(f"tensor_map {strategy.tensor_map} uses dimension {axis} of dev_matrix twice")
             used.add(axis)
-    for said, values in (("split_shape", strategy.split_shape), ("indices_offset", strategy.indices_offset)):
+    for label, values in (("split_shape", strategy.split_shape), ("indices_offset", strategy.indices_offset)):
         if any(not -MAX_SIZE <= value <= MAX_SIZE for value in values):
-            refuse(f"{said} {values} is out of range")
+            fail(f"{label} {values} is out of range")
     if any(rows < 0 for rows in strategy.split_shape):
-        refuse(f"split_shape {strategy.split_shape} has a negative size")
+        fail(f"split_shape {strategy.split_shape} has a negative size")
     if strategy.indices_offset and len(strategy.indices_offset) != len(strategy.split_shape):
-        refuse(f"{len(strategy.split_shape)} split shapes, {len(strategy.indices_offset)} offsets")
+        fail(f"got {len(strategy.split_shape)} split shapes but {len(strategy.indices_offset)} offsets")
     if not 0 <= strategy.field <= MAX_SIZE:
-        refuse(f"field {strategy.field} is out of range")
+        fail(f"field {strategy.field} is out of range")
     if not -1 <= strategy.shard_size <= MAX_DEVICES or not 0 <= strategy.shard_step <= MAX_DEVICES:
-        refuse(f"opt_weight_shard_size {strategy.shard_size}, step {strategy.shard_step} are out of range")
+        fail(f"opt_weight_shard_size {strategy.shard_size}, step {strategy.shard_step} are out of range")
     if strategy.shape is not None:
         if len(strategy.shape) != len(strategy.tensor_map):
-            refuse(f"tensor_map {strategy.tensor_map} does not fit tensor_shape {strategy.shape}")
+            fail(f"tensor_map {strategy.tensor_map} does not match tensor_shape {strategy.shape}")
         if any(not 0 <= size <= MAX_SIZE for size in strategy.shape):
-            refuse(f"tensor_shape {strategy.shape} is out of range")
+            fail(f"tensor_shape {strategy.shape} is out of range")
     return strategy
 
 
 class _Reader:
-    """What both forms share: checks of values."""
+    """State and validation shared by both file forms."""
 
     def __init__(self, source: str) -> None:
         self.source = source
         self.unknown: dict[str, object] = {}
 
     def tensor_map(self, name: str, entries: Iterable[Sequence[int]]) -> tuple[tuple[int, ...], ...]:
-        """For each dimension the dimensions of dev_matrix that cut it; -1, "not cut", is left out."""
-        found = tuple(tuple(axis for axis in entry if axis != -1) for entry in entries)
-        if len(found) > MAX_DIMENSIONS:
-            raise FormatError(f"{self.source}: parameter {name!r}: tensor_map has {len(found)} dimensions.")
-        return found
+        """Return the `dev_matrix` dimensions that shard each tensor dimension, dropping -1 (not sharded)."""
+        axes = tuple(tuple(axis for axis in entry if axis != -1) for entry in entries)
+        if len(axes) > MAX_DIMENSIONS:
+            raise FormatError(f"{self.source}: parameter {name!r}: tensor_map has {len(axes)} dimensions.")
+        return axes
 
 
 class _Protobuf(_Reader):
@@ -230,7 +234,7 @@ class _Protobuf(_Reader):
         for index, item in enumerate(message.many(3, "parallel_layout_item")):
             name = item.text(1, "param_name", MAX_NAME)
             if name in tensors:
-                item.refuse(f"parameter {name!r} is there twice")
+                item.refuse(f"duplicate parameter {name!r}")
             tensors[name] = self.layout(name, item, f"parallel_layout_item[{index}]")
         return StrategyFile(self.source, "protobuf", current, tuple(operators), tensors, self.unknown)
 
@@ -267,10 +271,10 @@ class _Protobuf(_Reader):
         )
 
     def only(self, layout: Message, number: int, name: str, limit: int) -> tuple[int, ...]:
-        found = layout.many(number, name)
-        if len(found) > 1:
-            layout.refuse(f"{name} is there {len(found)} times")
-        return tuple(signed(value) for value in found[0].numbers(1, "dim", limit)) if found else ()
+        messages = layout.many(number, name)
+        if len(messages) > 1:
+            layout.refuse(f"{name} occurs {len(messages)} times")
+        return tuple(signed(value) for value in messages[0].numbers(1, "dim", limit)) if messages else ()
 
     def keep(self, message: Message, known: set[int], path: str) -> None:
         extra = message.unknown(frozenset(known))
@@ -286,7 +290,7 @@ class _Json(_Reader):
             tree = json.loads(decode_text(data, self.source, FormatError), object_pairs_hook=_mapping)
         except (ValueError, RecursionError) as problem:
             why = "too deeply nested" if isinstance(problem, RecursionError) else str(problem)
-            raise FormatError(f"{self.source}: it is no JSON text, or cut off: {why}.") from problem
+            raise FormatError(f"{self.source}: it is not valid JSON, or is truncated: {why}.") from problem
         items = self.members(tree, "the file")
         self.keep(items, {"current_stage", "parallel_strategy_item", "parallel_layout_item"}, "")
         operators = tuple(
@@ -313,7 +317,7 @@ class _Json(_Reader):
     def layout(self, name: str, item: object) -> TensorStrategy:
         where = f"parameter {name!r}"
         if not 0 < len(name) <= MAX_NAME:
-            self.refuse(where, f"a name has {len(name)} characters, not 1 to {MAX_NAME}")
+            self.refuse(where, f"expected a name of 1 to {MAX_NAME} characters, got {len(name)}")
         items = self.members(item, where)
         self.keep(items, _LAYOUT_KEYS, f"parallel_layout_item.{name}")
         maps = self.need(items, "tensor_map", where)
@@ -362,7 +366,7 @@ class _Json(_Reader):
             self.refuse(where, f"{name} is not a list")
         for number in value:
             if type(number) is not int or not -MAX_SIZE <= number <= MAX_SIZE:
-                self.refuse(where, f"{name} {str(value)[:80]} holds what is not a whole number, or too large a one")
+                self.refuse(where, f"{name} {str(value)[:80]} contains a value that is not an integer or is too large")
         return tuple(value)
 
     def refuse(self, where: str, why: str) -> NoReturn:
@@ -370,16 +374,16 @@ class _Json(_Reader):
 
 
 def _mapping(pairs: list[tuple[str, object]]) -> dict[str, object]:
-    """A JSON object whose keys are all different."""
-    found: dict[str, object] = {}
+    """Build a JSON object, raising ValueError for a duplicate key."""
+    result: dict[str, object] = {}
     for key, value in pairs:
-        if key in found:
-            raise ValueError(f"the key {key[:80]!r} is there twice")
-        found[key] = value
-    return found
+        if key in result:
+            raise ValueError(f"duplicate key {key[:80]!r}")
+        result[key] = value
+    return result
 
 
 def _stage_of(name: str) -> tuple[int | None, str]:
-    """The stage before a name of the merged form, and the name without it."""
+    """Split a name into its stage prefix (None if absent) and the rest."""
     match = _STAGE.fullmatch(name)
     return (int(match[1]), match[2]) if match else (None, name)

@@ -1,4 +1,4 @@
-"""MindSpore's names of types, and safetensors' tags for them."""
+"""Map between MindSpore type names and safetensors dtype tags."""
 
 from __future__ import annotations
 
@@ -16,18 +16,17 @@ _NOT_LOADED = frozenset({"Float8E4M3FN", "Float8E5M2"})
 
 
 def tag_of(dtype: str) -> str:
-    """The safetensors tag of a type by MindSpore's name ("Float32" -> "F32"); a tag, or an unknown name, as it is."""
+    """Convert a MindSpore type name to its tag ("Float32" -> "F32"). Tags and unknown names are unchanged."""
     return _TAGS.get(dtype, dtype)
 
 
 def type_of(tag: str) -> str:
-    """The inverse of `tag_of`."""
+    """Convert a safetensors tag to its MindSpore type name. Unknown tags are unchanged."""
     return _TYPES.get(tag, tag)
 
 
 def element_bytes(dtype: str) -> int | None:
-    """Bytes that a checkpoint has for an element of a type by MindSpore's name; None for a type that its
-    `load_checkpoint` does not load."""
+    """Return the stored bytes per element of a MindSpore type, or None if `load_checkpoint` cannot load it."""
     if dtype == "Int4":
         return 1
     return None if dtype in _NOT_LOADED or dtype not in _TAGS else NATIVE_DTYPES[_TAGS[dtype]]

@@ -1,17 +1,17 @@
-"""Models whose numbers are published, for `baftd plan --preset`.
+"""Published model configurations, for `baftd plan --preset`.
 
-Sources, and what the counts of parameters are compared with:
+Sources of the dimensions and of the reference parameter counts:
 
 - gpt-*: Brown et al. 2020 (arXiv 2005.14165), tables 2.1 and D.1 (175B: 174,600 million parameters). Table 2.1 gives
-  the 1.3B model 24 heads of 128, which is not its width of 2048: 16 heads are taken, as its reimplementations do.
-- llama-2-*: Touvron et al. 2023 (arXiv 2307.09288); llama-3-*: Grattafiori et al. 2024 (arXiv 2407.21783), table 3.
-  Counts are those of the released weights.
-- mixtral-8x7b: Jiang et al. 2024 (arXiv 2401.04088), table 1; the count is that of the released weights.
-- pangu-alpha-*: Zeng et al. 2021 (arXiv 2104.12369) for the totals, 13.1 and 207.0 billion parameters. Widths and
-  numbers of layers (40, and 64) are those of MindSpore's model zoo; the paper's own table was not at hand. Whether the
-  query layer behind the others is one of these layers is told by the totals alone: 13.1 billion are 40 layers and a
-  query layer, 207.0 billion are 63 layers and a query layer (206.9). MindSpore's `PanguAlpha_Model` makes
-  `num_layers - 1` layers and a query layer.
+  the 1.3B model 24 heads of size 128, which contradicts its width of 2048. Like its reimplementations, we use 16.
+- llama-2-*: Touvron et al. 2023 (arXiv 2307.09288); llama-3-*: Grattafiori et al. 2024 (arXiv 2407.21783), table 3. The
+  counts are those of the released weights.
+- mixtral-8x7b: Jiang et al. 2024 (arXiv 2401.04088), table 1. The count is that of the released weights.
+- pangu-alpha-*: Zeng et al. 2021 (arXiv 2104.12369) for the totals of 13.1 and 207.0 billion parameters. Widths and
+  layer counts (40 and 64) come from MindSpore's model zoo, because the paper's table was not available. Only the totals
+  show whether these counts include the final query layer: 13.1 billion matches 40 layers plus a query layer, and 207.0
+  billion matches 63 plus a query layer (206.9). MindSpore's `PanguAlpha_Model` builds `num_layers - 1` layers plus a
+  query layer.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ PRESETS = {
     "pangu-alpha-13b": TransformerShape(layers=40, hidden=5120, heads=40, **_PANGU),
     "pangu-alpha-200b": TransformerShape(layers=63, hidden=16384, heads=128, **_PANGU),
 }
-"""By the name that `--preset` takes."""
+"""Model shapes by `--preset` name."""
 
 PUBLISHED = {
     "gpt-1.3b": (1_320_000_000, 0.01),
@@ -68,15 +68,14 @@ PUBLISHED = {
     "pangu-alpha-13b": (13_100_000_000, 0.005),
     "pangu-alpha-200b": (207_000_000_000, 0.001),
 }
-"""Published number of parameters, and how exact it is: 0 for a count of released weights, else the largest relative
-difference from ours."""
+"""The published parameter count and the allowed relative difference from ours (0 for counts of released weights)."""
 
 
 def preset(name: str) -> TransformerShape:
-    """The model of this name. Raises UsageError, with the nearest name."""
-    found = PRESETS.get(name.lower())
-    if found is None:
+    """Return the named model. Raise UsageError, suggesting the closest name, if it is unknown."""
+    shape = PRESETS.get(name.lower())
+    if shape is None:
         near = difflib.get_close_matches(name.lower(), PRESETS, n=1)
-        hint = f"Did you mean {near[0]}?" if near else f"There are {', '.join(PRESETS)}."
-        raise UsageError(f"there is no preset {name!r}.", hint=hint)
-    return found
+        hint = f"Did you mean {near[0]}?" if near else f"Available presets: {', '.join(PRESETS)}."
+        raise UsageError(f"unknown preset {name!r}.", hint=hint)
+    return shape

@@ -1,8 +1,8 @@
-"""A strict reader of protobuf's wire format, for small files of known messages, and the few functions to write them.
+"""A strict protobuf wire-format reader and minimal writer, for small files with known messages.
 
-It knows nothing of `.proto` files: it splits a message into fields and reads numbers, packed numbers and text out of
-them. Whoever reads a message says which field numbers it knows and keeps the others. Everything that does not fit its
-place (truncated, too large, a wire type that no longer exists) is a FormatError that names file, message and offset.
+It does not use `.proto` files. It splits a message into fields and decodes integers, packed integers and strings. The
+caller lists the field numbers it knows and can keep the rest. Invalid data (truncated, too large, or with a deprecated
+wire type) raises a FormatError that names the file, message and offset.
 
 Source: https://protobuf.dev/programming-guides/encoding/
 """
@@ -37,15 +37,14 @@ FIXED32: Final = 5
 
 _WIRE_NAMES = {VARINT: "a varint", FIXED64: "8 bytes", BYTES: "bytes", FIXED32: "4 bytes"}
 _FIXED_WIDTH = {FIXED64: 8, FIXED32: 4}
-_MAX_VARINT = 10  # bytes: seven bits each, 64 in all
+_MAX_VARINT = 10  # Bytes needed for 64 bits, at seven bits each.
 _ALL_BITS = (1 << 64) - 1
 _MAX_FIELDS = 4_000_000
 _MAX_NUMBER = (1 << 29) - 1
 
 
 class Field(NamedTuple):
-    """One field as it stands in the file. `value`: an unsigned number (varint), or bytes (all other wire types);
-    `offset`: where its value begins, in bytes from the start of the file."""
+    """A raw field. `value` is an unsigned integer for a varint and bytes otherwise. `offset` is its file offset."""
 
     number: int
     wire: int
@@ -54,8 +53,7 @@ class Field(NamedTuple):
 
 
 class Key(NamedTuple):
-    """What stands before a field's value. `length`: of the value, in bytes; of a varint it is not known here: 0.
-    `at`: where the value begins, from the start of the data that was given."""
+    """A field's key. `length` is the value's size in bytes (0 for a varint), and `at` its offset in the given data."""
 
     number: int
     wire: int
@@ -64,9 +62,9 @@ class Key(NamedTuple):
 
 
 class Message:
-    """The fields of one message in file order, and checked ways to read them.
+    """The fields of one message in file order, with validating accessors.
 
-    `what` names the message in errors, `source` the file. Nothing is copied twice: parts are slices of the file.
+    `what` and `source` name the message and the file in errors. Values are slices of the file and are copied only once.
     """
 
     __slots__ = ("fields", "offset", "source", "what")
@@ -78,66 +76,66 @@ class Message:
         self.offset = offset
 
     def unknown(self, known: frozenset[int]) -> tuple[Field, ...]:
-        """Fields whose number is not in `known`, in file order."""
+        """Return the fields whose number is not in `known`, in file order."""
         return tuple(field for field in self.fields if field.number not in known)
 
     def number(self, number: int, name: str, default: int | None = None) -> int:
-        """An unsigned number; the last one counts, as protobuf has it. Without a default it must be there."""
-        found = self._last(number, name, VARINT)
-        if found is None:
+        """Return an unsigned integer field, which is required unless `default` is given. The last occurrence wins."""
+        field = self._last(number, name, VARINT)
+        if field is None:
             if default is None:
                 self._missing(name)
             return default
-        assert isinstance(found.value, int)
-        return found.value
+        assert isinstance(field.value, int)
+        return field.value
 
     def text(self, number: int, name: str, limit: int) -> str:
-        """Text of 1 to `limit` bytes that must be there."""
-        found = self._last(number, name, BYTES)
-        if found is None:
+        """Return a required string field of 1 to `limit` bytes."""
+        field = self._last(number, name, BYTES)
+        if field is None:
             self._missing(name)
-        assert isinstance(found.value, bytes)
-        if not 0 < len(found.value) <= limit:
-            self.refuse(f"{name} has {len(found.value)} bytes, not 1 to {limit}", found.offset)
+        assert isinstance(field.value, bytes)
+        if not 0 < len(field.value) <= limit:
+            self.refuse(f"expected {name} to have 1 to {limit} bytes, got {len(field.value)}", field.offset)
         try:
-            return found.value.decode("utf-8")
+            return field.value.decode("utf-8")
         except UnicodeDecodeError:
-            self.refuse(f"{name} is not UTF-8 text", found.offset)
+            self.refuse(f"{name} is not valid UTF-8", field.offset)
 
     def one(self, number: int, name: str) -> Message:
-        """A message that must be there exactly once."""
-        found = self.many(number, name)
-        if len(found) != 1:
-            if not found:
+        """Return a nested message that must occur exactly once."""
+        messages = self.many(number, name)
+        if len(messages) != 1:
+            if not messages:
                 self._missing(name)
-            self.refuse(f"{name} is there {len(found)} times, not once", found[1].offset)
-        return found[0]
+            self.refuse(f"{name} occurs {len(messages)} times, expected once", messages[1].offset)
+        return messages[0]
 
     def many(self, number: int, name: str) -> tuple[Message, ...]:
-        """All messages under one number, in file order."""
+        """Return all nested messages with this field number, in file order."""
         return tuple(self._message(field, name) for field in self.fields if field.number == number)
 
     def numbers(self, number: int, name: str, limit: int) -> tuple[int, ...]:
-        """Unsigned numbers, packed or one by one, `limit` at most."""
-        found: list[int] = []
+        """Return at most `limit` unsigned integers from a packed or unpacked repeated field."""
+        values: list[int] = []
         for field in self.fields:
             if field.number != number:
                 continue
             if isinstance(field.value, int):
-                found.append(field.value)
+                values.append(field.value)
             elif field.wire == BYTES:
                 at = 0
                 while at < len(field.value):
                     value, at = read_varint(field.value, at, field.offset, self.source, f"{self.what}.{name}")
-                    found.append(value)
+                    values.append(value)
             else:
                 self._wrong_wire(field, name, VARINT)
-            if len(found) > limit:
+            if len(values) > limit:
                 self.refuse(f"{name} has more than {limit} numbers", field.offset)
-        return tuple(found)
+        return tuple(values)
 
     def refuse(self, why: str, offset: int | None = None) -> NoReturn:
-        """Raise the FormatError of this message."""
+        """Raise a FormatError located in this message."""
         at = self.offset if offset is None else offset
         raise FormatError(f"{self.source}: {self.what}, byte {at}: {why}.")
 
@@ -148,25 +146,26 @@ class Message:
         return read_message(field.value, self.source, f"{self.what}.{name}", offset=field.offset)
 
     def _last(self, number: int, name: str, wire: int) -> Field | None:
-        found = None
+        last = None
         for field in self.fields:
             if field.number == number:
                 if field.wire != wire:
                     self._wrong_wire(field, name, wire)
-                found = field
-        return found
+                last = field
+        return last
 
     def _wrong_wire(self, field: Field, name: str, wanted: int) -> NoReturn:
         self.refuse(f"{name} is stored as {_WIRE_NAMES[field.wire]}, not as {_WIRE_NAMES[wanted]}", field.offset)
 
     def _missing(self, name: str) -> NoReturn:
-        self.refuse(f"{name} is missing; the file is cut off or of another kind")
+        self.refuse(f"{name} is missing; the file is truncated or is another kind of file")
 
 
 def read_message(data: bytes, source: str, what: str, *, offset: int = 0) -> Message:
-    """Split a message into its fields. `offset` is where `data` begins in the file named `source`.
+    """Split a message into fields. `offset` is the position of `data` in the file `source`.
 
-    Raises FormatError for a field that does not end within the message, number 0, or a wire type that is not used.
+    Raises:
+        FormatError: A field extends past the message, has number 0, or has an unsupported wire type.
     """
     fields: list[Field] = []
     at = 0
@@ -180,7 +179,7 @@ def read_message(data: bytes, source: str, what: str, *, offset: int = 0) -> Mes
             value, at = read_varint(data, at, offset, source, what)
         else:
             if length > end - at:
-                why = f"field {number} says it has {length} bytes, and {end - at} are left; the file is cut off"
+                why = f"field {number} has length {length}, but only {end - at} bytes remain; the file is truncated"
                 _refuse(source, what, offset + start, why)
             value = data[at : at + length]
             at += length
@@ -191,45 +190,46 @@ def read_message(data: bytes, source: str, what: str, *, offset: int = 0) -> Mes
 
 
 def read_key(data: bytes, at: int, source: str, what: str, *, offset: int = 0) -> Key:
-    """The key of the field at `at`, whose value need not be in `data`: so a large one can be left in its file.
+    """Read the field key at `at`. The value need not be in `data`, so a large one can stay on disk.
 
-    Raises FormatError for number 0, and a wire type that is not used.
+    Raises:
+        FormatError: The field number is invalid or the wire type is unsupported.
     """
     start = at
     key, at = read_varint(data, at, offset, source, what)
     number, wire = key >> 3, key & 7
     if not 0 < number <= _MAX_NUMBER:
-        _refuse(source, what, offset + start, f"field number {number} is not possible")
+        _refuse(source, what, offset + start, f"invalid field number {number}")
     if wire == BYTES:
         length, at = read_varint(data, at, offset, source, what)
         return Key(number, wire, length, at)
     if wire != VARINT and wire not in _FIXED_WIDTH:
-        _refuse(source, what, offset + start, f"field {number} has wire type {wire}, which is not used")
+        _refuse(source, what, offset + start, f"field {number} has unsupported wire type {wire}")
     return Key(number, wire, _FIXED_WIDTH.get(wire, 0), at)
 
 
 def signed(value: int) -> int:
-    """A varint of 64 bits read as a signed number (int32 and int64 are both stored so)."""
+    """Interpret a 64-bit varint as a signed integer, which is how both int32 and int64 are stored."""
     return value - (1 << 64) if value >> 63 else value
 
 
 def number_field(number: int, value: int) -> bytes:
-    """A field that holds a number of 64 bits, signed or not."""
+    """Encode a signed or unsigned 64-bit integer field."""
     return _written(number << 3 | VARINT) + _written(value & _ALL_BITS)
 
 
 def bytes_field(number: int, value: bytes) -> bytes:
-    """A field that holds bytes, text in UTF-8, or a message."""
+    """Encode a field that holds bytes, UTF-8 text or a nested message."""
     return bytes_key(number, len(value)) + value
 
 
 def bytes_key(number: int, length: int) -> bytes:
-    """What stands before the `length` bytes of such a field."""
+    """Encode the key and length that precede the value of a length-delimited field."""
     return _written(number << 3 | BYTES) + _written(length)
 
 
 def _written(value: int) -> bytes:
-    """An unsigned number: seven bits a byte, the lowest first."""
+    """Encode an unsigned varint: seven bits per byte, least significant first."""
     out = bytearray()
     while value > 0x7F:
         out.append(value & 0x7F | 0x80)
@@ -239,9 +239,10 @@ def _written(value: int) -> bytes:
 
 
 def read_varint(data: bytes, at: int, base: int, source: str, what: str) -> tuple[int, int]:
-    """An unsigned number of at most 64 bits at `at`, and where the next byte is. Raises FormatError.
+    """Return the varint at `at` and the next offset. `base` is the position of `data` in the file.
 
-    base: where `data` begins in the file.
+    Raises:
+        FormatError: The varint is truncated or has more than 64 bits.
     """
     value = 0
     for index, byte in enumerate(data[at : at + _MAX_VARINT]):
@@ -250,8 +251,8 @@ def read_varint(data: bytes, at: int, base: int, source: str, what: str) -> tupl
             if value >> 64:
                 break
             return value, at + index + 1
-    short = len(data) - at < _MAX_VARINT and not value >> 64
-    return _refuse(source, what, base + at, "a number is cut off" if short else "a number has more than 64 bits")
+    truncated = len(data) - at < _MAX_VARINT and not value >> 64
+    return _refuse(source, what, base + at, "a number is truncated" if truncated else "a number has more than 64 bits")
 
 
 def _refuse(source: str, what: str, offset: int, why: str) -> NoReturn:

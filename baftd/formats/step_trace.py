@@ -1,12 +1,13 @@
-"""`step_trace_time.csv` of the Ascend profiler: where the time of each profiled step went on one device.
+"""Parse the Ascend profiler's `step_trace_time.csv`, a time breakdown of each profiled step on one device.
 
-The profiler writes commas and UTF-8; what a spreadsheet has made of the file is read as well (semicolons or tabs,
-decimal commas, a byte order mark, UTF-16). Times are microseconds. Of the device's time
+The profiler writes comma-separated UTF-8. Files saved from a spreadsheet are also accepted (semicolons or tabs, decimal
+commas, a byte order mark, UTF-16). Times are in microseconds. The device's total time is the sum of three disjoint
+columns:
 
     Computing + Communication(Not Overlapped) + Free
 
-is all, each moment in one of them, and Bubble is the sum of all sends to and receives from other pipeline stages, some
-of which may run beside computation. Source: `ascend_step_trace_time_viewer.py` of MindSpore 2.10.
+Bubble is the total time of sends to and receives from other pipeline stages, some of which may overlap computation.
+Source: `ascend_step_trace_time_viewer.py` of MindSpore 2.10.
 """
 
 from __future__ import annotations
@@ -27,29 +28,31 @@ _COMPUTING, _WAITING, _FREE, _BUBBLE = "Computing", "Communication(Not Overlappe
 
 
 class TracedStep(NamedTuple):
-    """One step. Seconds."""
+    """The time breakdown of one step, in seconds."""
 
     computing: float
     communication: float
-    """While nothing was computed."""
+    """Communication that did not overlap computation."""
     free: float
     """Neither computing nor communicating."""
     bubble: float
-    """Sending to other stages and receiving from them."""
+    """Sends to and receives from other pipeline stages."""
 
     @property
     def idle(self) -> float:
-        """Part of the step in which the device only waited for other stages; 0 for a step without any time."""
-        whole = self.computing + self.communication + self.free
-        return min(self.bubble, self.communication) / whole if whole > 0 else 0.0
+        """Return the fraction of the step spent only waiting for other stages, or 0 for an empty step."""
+        total = self.computing + self.communication + self.free
+        return min(self.bubble, self.communication) / total if total > 0 else 0.0
 
 
 def parse_step_trace(data: bytes, source: str) -> tuple[TracedStep, ...]:
-    """The steps of a file, in their order. `source` names it in errors.
+    """Parse the steps of a trace file, in order. `source` is its name in error messages.
 
-    Raises FormatError, naming file, line and column, for what is no such file, and for one without steps."""
+    Raises:
+        FormatError: The file is malformed or has no steps. The message gives the line and column.
+    """
     if len(data) > MAX_FILE:
-        raise FormatError(f"{source}: {len(data)} bytes are too many for a step trace ({MAX_FILE} at most).")
+        raise FormatError(f"{source}: the step trace is too large: {len(data)} bytes, and the limit is {MAX_FILE}.")
     lines = decode_text(data, source, FormatError).splitlines()
     # Spreadsheets may put a title or a "sep=;" line above the header.
     required = [name.lower() for name in (_COMPUTING, _FREE, _BUBBLE)]
@@ -60,28 +63,26 @@ def parse_step_trace(data: bytes, source: str) -> tuple[TracedStep, ...]:
     try:
         rows = list(csv.reader(lines, delimiter=delimiter, strict=True))
     except csv.Error as error:
-        raise FormatError(f"{source}: it is no table: {error}.") from error
+        raise FormatError(f"{source}: it is not valid CSV: {error}.") from error
     columns = {name.strip().lower(): place for place, name in enumerate(rows[0])} if rows else {}
     missing = [name for name in (_COMPUTING, _WAITING, _FREE, _BUBBLE) if name.lower() not in columns]
     if missing:
         raise FormatError(
             f"{source}: it has no column {', '.join(map(repr, missing))}.",
-            hint="Give the step_trace_time.csv of an ASCEND_PROFILER_OUTPUT directory.",
+            hint="Pass the step_trace_time.csv from an ASCEND_PROFILER_OUTPUT directory.",
         )
-    found = [
+    steps = [
         _step(row, columns, f"{source}, line {number}", commas=delimiter != ",")
         for number, row in enumerate(rows[1:], skipped + 2)
         if any(map(str.strip, row))
     ]
-    if not found:
-        raise FormatError(
-            f"{source}: it has no steps.", hint="Profile some steps: the first one is not like the others."
-        )
-    return tuple(found)
+    if not steps:
+        raise FormatError(f"{source}: it has no steps.", hint="Profile several steps: the first is not representative.")
+    return tuple(steps)
 
 
 def idle_share(steps: Sequence[TracedStep]) -> float:
-    """Part of a usual step for which the device waits for other stages (the median); 0 where none is known."""
+    """Return the median fraction of a step spent waiting for other stages, or 0 if there are no steps."""
     return median(step.idle for step in steps) if steps else 0.0
 
 

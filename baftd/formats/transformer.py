@@ -1,11 +1,10 @@
-"""A transformer's parameters from its few numbers: names, shapes, and how Megatron-LM cuts each one.
+"""Derive a transformer's parameter names, shapes and Megatron-LM sharding from its dimensions.
 
-Names and shapes are those of Megatron-Core (`decoder.layers.3.mlp.linear_fc1.weight`); shapes are of whole tensors, in
-elements. `Parameter.cut` says which dimension tensor parallelism cuts; where a layer lies is for the one who knows the
-stages (`megatron.py`).
+Names and shapes follow Megatron-Core (`decoder.layers.3.mlp.linear_fc1.weight`). Shapes are global and in elements.
+`Parameter.cut` gives the tensor-parallel sharding. `megatron.py` assigns layers to pipeline stages.
 
-Parameters of one layer, with h = hidden, d = head_dim, q = heads, k = kv_heads, f = ffn (2f where gated):
-attention (q + 2k)d x h and h x qd, feed-forward f x h and h x f, two norms; biases where `bias`.
+With h = hidden, d = head_dim, q = heads, k = kv_heads and f = ffn (2f if gated), a layer has attention weights
+(q + 2k)d x h and h x qd, feed-forward weights f x h and h x f, two norms, and biases if `bias` is set.
 """
 
 from __future__ import annotations
@@ -20,19 +19,21 @@ from baftd.errors import UsageError
 __all__ = ["MAX_LAYERS", "Cut", "Parameter", "Place", "TransformerShape"]
 
 MAX_LAYERS = 10_000
-"""Each layer makes dozens of tensors: a number that was mistyped must not take all memory."""
+"""Each layer adds dozens of tensors, so a mistyped layer count could otherwise exhaust memory."""
 
 Cut: TypeAlias = Literal["none", "column", "row", "gated"]
-"""How tensor parallelism cuts a parameter: "column" the outputs (the last dimension but one of a weight, the only one
-of a bias), "row" the inputs (the last dimension), "gated" the outputs of gate and value, each by itself: a rank holds
-two ranges. "none": every tensor-parallel rank holds it whole."""
+"""The tensor-parallel sharding of a parameter.
+
+"column" shards the outputs (a weight's second-to-last dimension, or a bias), and "row" the inputs (the last dimension).
+"gated" shards the gate and value outputs separately, so each rank holds two ranges. "none" replicates the parameter.
+"""
 Place: TypeAlias = "Literal['first', 'last', 'ends'] | int"
-"""Stage: the first, the last, both of these (a tied embedding), or that of a layer."""
+"""Where a parameter belongs: the first stage, the last, both (a tied embedding), or the stage of a layer index."""
 
 
 @dataclass(frozen=True)
 class Parameter:
-    """One parameter. expert: dimension 0 counts experts. vocabulary: the cut dimension is padded before it is cut."""
+    """One parameter. With `expert`, dimension 0 indexes experts. With `vocabulary`, the sharded dimension is padded."""
 
     name: str
     shape: tuple[int, ...]
@@ -43,12 +44,12 @@ class Parameter:
 
     @property
     def elements(self) -> int:
-        """Number of elements of the whole tensor."""
+        """Return the number of elements in the global tensor."""
         return prod(self.shape)
 
     @property
     def cut_dimension(self) -> int:
-        """The dimension that tensor parallelism cuts; -1 for none."""
+        """Return the dimension that tensor parallelism shards, or -1 for none."""
         matrix = len(self.shape) - self.expert
         if self.cut == "none":
             return -1
@@ -59,13 +60,17 @@ class Parameter:
 
 @dataclass(frozen=True)
 class TransformerShape:
-    """The numbers that make a decoder-only transformer.
+    """The dimensions of a decoder-only transformer. Construction raises UsageError if they are invalid.
 
-    kv_heads, ffn, head_dim: 0 for the usual (heads, 4 x hidden, hidden / heads). sequence: rows of learned positions.
-    gated: SwiGLU, two matrices in front. norm_bias: layer norm; without it RMS norm. experts: 0 for a dense model, else
-    every layer's feed-forward is that many experts and a router. query_layer: one more layer with an embedding of its
-    own behind the last (PanGu-alpha).
-    Raises UsageError for numbers that make no transformer.
+    Attributes:
+        sequence: Number of learned position embeddings.
+        kv_heads: Key-value heads. 0 means `heads`.
+        ffn: Feed-forward width. 0 means 4 x hidden.
+        head_dim: Size of one head. 0 means hidden / heads.
+        experts: Experts per feed-forward layer, which then also has a router. 0 means a dense model.
+        gated: Use SwiGLU, which has two input matrices.
+        norm_bias: Use layer norm. Otherwise RMS norm is used.
+        query_layer: Add a final layer with its own embedding (PanGu-alpha).
     """
 
     layers: int
@@ -87,40 +92,40 @@ class TransformerShape:
     def __post_init__(self) -> None:
         for item in fields(self):
             value = getattr(self, item.name)
-            least = 0 if item.default == 0 else 1
-            if not isinstance(value, bool) and not least <= value < 1 << 32:
-                raise UsageError(f"{item.name} is {value}: a transformer needs a whole number from {least} up.")
+            minimum = 0 if item.default == 0 else 1
+            if not isinstance(value, bool) and not minimum <= value < 1 << 32:
+                raise UsageError(f"{item.name} is {value}: expected an integer of at least {minimum}, below 2**32.")
         if self.layers > MAX_LAYERS:
-            raise UsageError(f"layers is {self.layers}: no transformer has more than {MAX_LAYERS}.")
+            raise UsageError(f"layers is {self.layers}: the limit is {MAX_LAYERS}.")
         if not self.head_dim and self.hidden % self.heads:
             raise UsageError(
-                f"hidden {self.hidden} does not divide into {self.heads} heads.", hint="Or give the size of a head."
+                f"hidden {self.hidden} does not divide into {self.heads} heads.", hint="Or specify the head size."
             )
         if self.heads % self.key_heads:
             raise UsageError(f"{self.heads} heads do not divide among {self.key_heads} key-value heads.")
 
     @property
     def key_heads(self) -> int:
-        """Key-value heads."""
+        """Return the number of key-value heads."""
         return self.kv_heads or self.heads
 
     @property
     def head_size(self) -> int:
-        """Elements of one head."""
+        """Return the size of one head."""
         return self.head_dim or self.hidden // self.heads
 
     @property
     def inner(self) -> int:
-        """Width of the feed-forward layer."""
+        """Return the feed-forward width."""
         return self.ffn or 4 * self.hidden
 
     @property
     def elements(self) -> int:
-        """Number of parameters, without padding."""
+        """Return the parameter count, without padding."""
         return sum(parameter.elements for parameter in self.parameters())
 
     def parameters(self) -> Iterator[Parameter]:
-        """All parameters in the order of the model: embedding, layers, head. A tied head is not a second one."""
+        """Yield all parameters in model order: embedding, layers, head. A tied head is not yielded again."""
         tied: Place = "ends" if self.tied else "first"
         yield Parameter("embedding.word_embeddings.weight", (self.vocab, self.hidden), tied, "column", vocabulary=True)
         if self.learned_positions:
@@ -155,7 +160,7 @@ class TransformerShape:
     def _linear(self, prefix: str, shape: tuple[int, int], place: Place, cut: Cut) -> Iterator[Parameter]:
         yield Parameter(f"{prefix}.weight", shape, place, cut)
         if self.bias:
-            # The bias of a row-parallel layer is added after the sum: every rank has all of it.
+            # A row-parallel layer adds its bias after the all-reduce, so the bias is replicated.
             yield Parameter(f"{prefix}.bias", shape[:1], place, "none" if cut == "row" else cut)
 
     def _norm(self, prefix: str, place: Place) -> Iterator[Parameter]:
