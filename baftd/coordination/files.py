@@ -1,7 +1,7 @@
-"""The files in which the in-process coordinator keeps its state, behind one small interface.
+"""The file interface through which the in-process coordinator persists its state.
 
-The room that knows how journals are written is `memory`; the daemon hands its implementation in. Tests hand in one
-that fails or ends the process at a chosen operation.
+`baftd.memory` implements the journals, and the daemon injects that implementation. Tests inject one that fails or
+exits the process at a chosen operation.
 """
 
 from __future__ import annotations
@@ -21,15 +21,15 @@ class RecordLog(Protocol):
 
     @property
     def wants_rewrite(self) -> bool:
-        """Whether the file has grown enough to be worth a rewrite."""
+        """Return True if the file has grown enough to be worth compacting."""
         ...
 
     def append(self, *records: Record, sync: bool) -> None:
-        """Add records; with `sync` they survive a power loss once this returns. Raises `NoRoom`, `OSError`."""
+        """Append records. With `sync`, they survive a power loss once this returns. Raise `NoRoom` or `OSError`."""
         ...
 
     def rewrite(self, records: Iterable[Record]) -> None:
-        """Replace the content atomically, and durably. Raises `NoRoom`, `OSError`."""
+        """Replace the contents atomically and durably. Raise `NoRoom` or `OSError` on failure."""
         ...
 
     def close(self) -> None:
@@ -39,7 +39,7 @@ class RecordLog(Protocol):
 
 @dataclass(frozen=True)
 class OpenedLog:
-    """A log and what it held. `problem`: one sentence where some of it could not be read."""
+    """An open log and its records. `problem` describes any part that could not be read."""
 
     log: RecordLog
     records: Sequence[Record]
@@ -47,22 +47,22 @@ class OpenedLog:
 
 
 class StateFiles(Protocol):
-    """Files below the state directory. All of it blocks; paths are absolute."""
+    """Access to files under the state directory. All methods block, and paths are absolute."""
 
     def directories(self, path: Path) -> Sequence[str]:
-        """Names of the directories in `path`; empty where it does not exist."""
+        """Return the names of the directories in `path`, or nothing if it does not exist."""
         ...
 
     def make_directory(self, path: Path) -> None:
-        """Make a directory (0700), durably; nothing if it is there."""
+        """Durably create a directory with mode 0700, unless it exists."""
         ...
 
     def open_log(self, path: Path) -> OpenedLog:
-        """Open, or make, a log. A torn tail is cut off; what is damaged is kept aside and rewritten."""
+        """Open or create a log. A torn tail is truncated; a corrupt file is set aside and rewritten."""
         ...
 
     def read(self, path: Path) -> bytes | None:
-        """Content of a small file; None where it does not exist."""
+        """Return the contents of a small file, or None if it does not exist."""
         ...
 
     def replace(self, path: Path, data: bytes) -> None:
@@ -70,7 +70,7 @@ class StateFiles(Protocol):
         ...
 
     def remove(self, path: Path) -> None:
-        """Remove a file; nothing where it does not exist."""
+        """Remove a file if it exists."""
         ...
 
     def remove_directory(self, path: Path) -> None:

@@ -1,10 +1,10 @@
-"""The coordinator of one node: the daemon's own state machine, kept in its state directory. No server.
+"""The single-node coordinator, which runs in the daemon and persists to its state directory.
 
-    <state_dir>/<job>/coordinator.json     who coordinates this job, and which life of the coordinator this is
-    <state_dir>/<job>/history              epochs, lineage, quarantine, cadence, durable steps (a log of records)
+    <state_dir>/<job>/coordinator.json     which coordinator owns the job, and its current store ID
+    <state_dir>/<job>/history              a log of epochs, lineage, quarantine, snapshot schedule and durable steps
 
-What is not in the history (which steps are committed in memory) is rebuilt after a restart from the node's report of
-what it holds: every start is a new *store*, and a node that sees one reports everything again.
+The history does not record which steps are committed in memory. That is rebuilt after a restart: every restart creates
+a new store ID, and a node that sees a new store ID reports everything it holds again.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ T = TypeVar("T")
 class _Job:
     core: JobCoordinator
     log: RecordLog | None
-    """None: nothing was ever stored of this job."""
+    """None until something is stored for this job."""
     store: str
     unsaved: list[Record] = field(default_factory=list)
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
@@ -65,7 +65,7 @@ class _Job:
 
 
 class InProcessCoordinator:
-    """`Coordinator` for the ranks of one node. All methods belong to one event loop."""
+    """A `Coordinator` for the ranks of one node. Use it from a single event loop."""
 
     def __init__(
         self,
@@ -76,7 +76,7 @@ class InProcessCoordinator:
         random_bits: Callable[[], int],
         clock: Callable[[], float],
     ) -> None:
-        """`random_bits` gives 64 random bits, `clock` monotonic seconds."""
+        """Create the coordinator. `random_bits` returns 64 random bits, and `clock` returns monotonic seconds."""
         self._state_dir = state_dir
         self._policy = policy
         self._files = files
@@ -91,12 +91,12 @@ class InProcessCoordinator:
 
     @property
     def name(self) -> str:
-        """ "in-process"."""
+        """Return "in-process"."""
         return _KIND
 
     @property
     def several_nodes(self) -> bool:
-        """False: this coordinator sees one node."""
+        """Return False, because this coordinator sees only one node."""
         return False
 
     @property
@@ -108,9 +108,10 @@ class InProcessCoordinator:
         return self._facts.incarnation
 
     async def start(self, node: NodeFacts, listener: Listener, *, only: str | None = None) -> None:
-        """Remember who asks. Raises `UsageError` when another coordinator owns a job of this state directory.
+        """Register this node. Raise `UsageError` if another coordinator owns a job in the state directory.
 
-        `only`: the one job that will be asked about, whoever owns the others."""
+        With `only`, check just that job, because no other will be accessed.
+        """
         self._facts, self._listener = node, listener
         for job in await self.jobs() if only is None else (only,):
             self._owner.check(job, self._node)
@@ -124,64 +125,69 @@ class InProcessCoordinator:
         self._jobs.clear()
 
     async def nodes(self, *, sure: bool = False) -> Sequence[NodeLease]:
-        """This node."""
+        """Return this node."""
         return (NodeLease(self._facts, True, 0.0),)
 
     def health(self) -> Health:
-        """Always within reach: it is this process."""
+        """Report the coordinator as reachable, since it runs in this process."""
         return Health()
 
     async def lead(self, job: str) -> str:
-        """This node."""
+        """Return this node's name."""
         return self._node
 
     async def jobs(self) -> Sequence[str]:
-        """Jobs that have a history here."""
-        # A name that was only asked about is no job: what was mistyped once would count as known from then on.
-        found = {name for name, job in self._jobs.items() if job.log is not None or job.unsaved}
+        """Return the jobs that have a history here."""
+        # Skip names that were only queried. Otherwise a typo would become a known job.
+        names = {name for name, job in self._jobs.items() if job.log is not None or job.unsaved}
         for name in await asyncio.to_thread(self._files.directories, self._state_dir):
             with contextlib.suppress(JobNameError):
-                found.add(check_job_name(name))
-        return sorted(found)
+                names.add(check_job_name(name))
+        return sorted(names)
 
     async def history(self, job: str) -> History:
-        """The live history: read it, do not keep it."""
+        """Return the live history. Callers must not modify or keep it."""
         return (await self._job(job)).core.history
 
     async def records(self, job: str) -> tuple[Record, ...]:
-        """Everything that another coordinator must know to go on with the job."""
+        """Return the records that another coordinator needs to take over the job."""
         return (await self._job(job)).core.to_records()
 
     async def view(self, job: str) -> JobView:
-        """The view in force."""
+        """Return the job's current view."""
         return (await self._job(job)).core.view
 
     async def join(self, job: str, inventory: Inventory | None) -> Joined:
         """See `Coordinator.join`."""
-        announced = await self._do(job, lambda core: core.join(self._node, self._incarnation, inventory, self._clock()))
+        announced = await self._do(
+            job, lambda machine: machine.join(self._node, self._incarnation, inventory, self._clock())
+        )
         return _one(announced, Joined)
 
     # ------------------------------------------------------------------ every step
 
     async def report(self, job: str, said: Sequence[Said]) -> Sequence[Answer]:
         """See `Coordinator.report`."""
-        return [_one(await self._do(job, lambda core: core.hear(one, self._clock())), Answer) for one in said]  # noqa: B023
+        return [
+            _one(await self._do(job, lambda machine: machine.hear(message, self._clock())), Answer)  # noqa: B023
+            for message in said
+        ]
 
     async def tick(self) -> float | None:
         """See `Coordinator.tick`."""
         for name, job in list(self._jobs.items()):
             due = job.core.next_tick(self._clock())
             if due is not None and due <= 0:
-                await self._do(name, lambda core: core.tick(self._clock()))
+                await self._do(name, lambda machine: machine.tick(self._clock()))
         waits = [job.core.next_tick(self._clock()) for job in self._jobs.values()]
         return min((wait for wait in waits if wait is not None), default=None)
 
-    # ------------------------------------------------------------------ cadence
+    # ------------------------------------------------------------------ snapshot schedule
 
     async def propose(self, job: str, token: Token, proposal: CadenceProposal) -> JobView:
         """See `Coordinator.propose`."""
-        announced = await self._do(job, lambda core: core.propose(token, self._incarnation, proposal))
-        if any(isinstance(news, NotJoined) for news in announced):
+        announced = await self._do(job, lambda machine: machine.propose(token, self._incarnation, proposal))
+        if any(isinstance(event, NotJoined) for event in announced):
             raise TryAgain(f"job {job}: node {proposal.node} has not joined, so it cannot propose an interval.")
         return await self.view(job)
 
@@ -189,23 +195,23 @@ class InProcessCoordinator:
 
     async def want_durable(self, job: str, token: Token, step: int) -> None:
         """See `Coordinator.want_durable`."""
-        await self._do(job, lambda core: core.want_durable(token, step, self._clock()))
+        await self._do(job, lambda machine: machine.want_durable(token, step, self._clock()))
 
     async def manifest_written(self, job: str, checkpoint: CheckpointId) -> None:
         """See `Coordinator.manifest_written`."""
-        await self._do(job, lambda core: core.manifest_written(checkpoint, self._clock()))
+        await self._do(job, lambda machine: machine.manifest_written(checkpoint, self._clock()))
 
     async def durable_failed(self, job: str, token: Token, step: int, rank: int, reason: str) -> None:
         """See `Coordinator.durable_failed`."""
-        await self._do(job, lambda core: core.durable_failed(token, step, rank, reason, self._clock()))
+        await self._do(job, lambda machine: machine.durable_failed(token, step, rank, reason, self._clock()))
 
     async def copy_failed(self, job: str, token: Token, step: int, rank: int, reason: str, pause: float = 0.0) -> None:
         """See `Coordinator.copy_failed`."""
-        await self._do(job, lambda core: core.copy_failed(token, step, rank, reason, pause, self._clock()))
+        await self._do(job, lambda machine: machine.copy_failed(token, step, rank, reason, pause, self._clock()))
 
     async def finish(self, job: str, token: Token, rank: int, step: int) -> None:
         """See `Coordinator.finish`."""
-        await self._do(job, lambda core: core.finish(token, rank, step, self._clock()))
+        await self._do(job, lambda machine: machine.finish(token, rank, step, self._clock()))
 
     # ------------------------------------------------------------------ restore
 
@@ -222,8 +228,8 @@ class InProcessCoordinator:
         prefer: Mapping[int, str] | None = None,
     ) -> RestorePlan:
         """See `Coordinator.plan`."""
-        core = (await self._job(job)).core
-        return core.plan(
+        machine = (await self._job(job)).core
+        return machine.plan(
             inventories, world=world, step=step, at_most=at_most, fresh=fresh, reshard=reshard, prefer=prefer
         )
 
@@ -231,45 +237,45 @@ class InProcessCoordinator:
         """See `Coordinator.open_epoch`."""
         await self._do(
             job,
-            lambda core: core.open_epoch(incarnation, plan, world=world, expected=expected, now=self._clock()),
+            lambda machine: machine.open_epoch(incarnation, plan, world=world, expected=expected, now=self._clock()),
         )
         return await self.view(job)
 
     async def source_failed(self, job: str, token: Token, bad: BadSource) -> None:
         """See `Coordinator.source_failed`."""
-        await self._do(job, lambda core: core.source_failed(token, bad))
+        await self._do(job, lambda machine: machine.source_failed(token, bad))
 
     async def reparent(self, job: str, token: Token, plan: RestorePlan) -> JobView:
         """See `Coordinator.reparent`."""
-        await self._do(job, lambda core: core.reparent(token, plan))
+        await self._do(job, lambda machine: machine.reparent(token, plan))
         return await self.view(job)
 
     async def quarantine(self, job: str, checkpoint: CheckpointId, reason: str) -> None:
         """See `Coordinator.quarantine`."""
-        await self._do(job, lambda core: core.quarantine(checkpoint, reason))
+        await self._do(job, lambda machine: machine.quarantine(checkpoint, reason))
 
     async def lease(self, job: str, holder: str, seconds: float) -> None:
         """See `Coordinator.lease`."""
-        held = await self._job(job)
+        state = await self._job(job)
         now = self._clock()
-        if held.holder not in ("", holder) and now < held.lease_ends:
+        if state.holder not in ("", holder) and now < state.lease_ends:
             raise TryAgain(
-                f"job {job}: {held.holder} is changing the restore plan (for {held.lease_ends - now:.0f} s at most)."
+                f"job {job}: {state.holder} is changing the restore plan (for {state.lease_ends - now:.0f} s at most)."
             )
-        held.holder, held.lease_ends = holder, now + seconds
+        state.holder, state.lease_ends = holder, now + seconds
 
     async def release(self, job: str, holder: str) -> None:
         """See `Coordinator.release`."""
-        held = await self._job(job)
-        if held.holder == holder:
-            held.holder = ""
+        state = await self._job(job)
+        if state.holder == holder:
+            state.holder = ""
 
     async def forget(self, job: str) -> None:
         """See `Coordinator.forget`."""
-        held = await self._job(job)
-        async with held.lock:
-            if held.log is not None:
-                held.log.close()
+        state = await self._job(job)
+        async with state.lock:
+            if state.log is not None:
+                state.log.close()
             self._jobs.pop(job, None)
             await asyncio.to_thread(self._owner.remove, job)
 
@@ -278,7 +284,7 @@ class InProcessCoordinator:
     async def _do(
         self, name: str, change: Callable[[JobCoordinator], Ready[CoordinatorInstruction]]
     ) -> tuple[CoordinatorInstruction, ...]:
-        """Let the core decide, store what it says must be stored, then announce. One at a time for each job."""
+        """Apply a change to the state machine, persist its records, then announce its events. Serialized per job."""
         job = await self._job(name)
         async with job.lock:
             ready = change(job.core)
@@ -294,8 +300,12 @@ class InProcessCoordinator:
         return ready.announce
 
     async def _store(self, name: str, job: _Job) -> None:
-        """Write what is not written yet. What failed is written before anything else is announced: the core has
-        moved on, and a decision must not be seen before it is stored."""
+        """Persist the pending records.
+
+        Records from a failed write stay pending and are retried first, because the state machine has already advanced
+        and
+        a decision must not be announced before it is stored.
+        """
         records = tuple(job.unsaved)
         sync = any(needs_fsync(record) for record in records)
         try:
@@ -304,7 +314,7 @@ class InProcessCoordinator:
             elif sync:
                 await asyncio.to_thread(job.log.append, *records, sync=True)
             else:
-                job.log.append(*records, sync=False)  # to the page cache: not worth a thread
+                job.log.append(*records, sync=False)  # A page-cache write is too cheap to need a thread.
         except (OSError, BaftError) as error:
             if sync:
                 raise
@@ -333,22 +343,22 @@ class InProcessCoordinator:
         previous = self._owner.check(name, self._node)
         store = next_incarnation(previous, self._random_bits())
         if previous is None and not self._files.directories(directory.parent).count(name):
-            core = JobCoordinator(name, store=store, policy=self._policy, now=self._clock())
-            return _Job(core, None, store)
+            machine = JobCoordinator(name, store=store, policy=self._policy, now=self._clock())
+            return _Job(machine, None, store)
         opened = self._files.open_log(directory / "history")
         if opened.problem:
             self._log.warning("history_damaged", job=name, why=opened.problem)
         records = self._sane(name, opened.records)
         self._owner.claim(name, self._node, store)
-        core = JobCoordinator.replay(name, records, store=store, policy=self._policy, now=self._clock())
+        machine = JobCoordinator.replay(name, records, store=store, policy=self._policy, now=self._clock())
         if self._policy.interval_fixed:
-            change = core.set_cadence(self._policy.interval)
+            change = machine.set_cadence(self._policy.interval)
             if change.records:
                 opened.log.append(*change.records, sync=True)
-        return _Job(core, opened.log, store)
+        return _Job(machine, opened.log, store)
 
     def _sane(self, name: str, records: Sequence[Record]) -> list[Record]:
-        """Records that the core can read; the others are named in the log and left out."""
+        """Return the records that the state machine can replay. Log and drop the others."""
         kept: list[Record] = []
         for record in records:
             try:

@@ -1,13 +1,13 @@
-"""What a daemon asks of a coordinator: one interface, several implementations, one contract suite.
+"""The coordinator interface. All implementations pass the same contract tests.
 
-A coordinator decides for a whole job: who may write (tokens, lineage), which steps are snapshot (cadence), which
-steps are complete at which tier, which are made durable, and from which step the next start goes on. The decisions
-themselves are `baftd.checkpoint.commit.machine.JobCoordinator`; an implementation gives them a place to live.
+A coordinator makes job-wide decisions: who may write (fencing tokens and lineage), which steps are snapshotted, which
+steps are complete at each tier, which become durable, and where the next attempt resumes. The logic is in
+`baftd.checkpoint.commit.machine.JobCoordinator`; an implementation provides storage and delivery.
 
-Everything here is idempotent: a daemon that did not see an answer asks again. Nothing is announced, neither as an
-answer nor to the listener, before what it rests on is stored.
+Every call is idempotent, so a daemon can retry after a lost reply. A decision is never returned or announced before
+the state it depends on is stored.
 
-Every method may raise `Unreachable` (the store does not answer; nothing is lost, ask again).
+Any method may raise `Unreachable` if the store does not respond. Nothing is lost, and the call can be retried.
 """
 
 from __future__ import annotations
@@ -28,127 +28,146 @@ __all__ = ["Coordinator", "Health", "Listener"]
 
 @dataclass(frozen=True)
 class Health:
-    """Whether the coordinator's store answers."""
+    """The reachability of the coordinator's store."""
 
     reachable: bool = True
     away: float = 0.0
-    """Seconds for which it has not answered."""
+    """Seconds since the store stopped responding."""
     why: str = ""
     waiting: int = 0
-    """Reports that wait for it."""
+    """Number of reports waiting for the store."""
 
 
 Listener: TypeAlias = Callable[[str, CoordinatorInstruction], None]
-"""Called with (job, instruction) on the event loop's thread, in the order of the decisions. Must not block or raise.
+"""A callback that receives (job, event) on the event loop thread, in decision order. It must not block or raise.
 
-A daemon hears every `Publish`, `Committed`, `Dead`, `Withdrawn`, `Quarantined`, `GivenUp`, `Retain`, `Finished` of its
-jobs, and the `WriteManifest` that names its node. `Answer` and `Joined` are returned to whoever asked.
+A daemon receives every `Publish`, `Committed`, `Dead`, `Withdrawn`, `Quarantined`, `GivenUp`, `Retain` and `Finished`
+for its jobs, and each `WriteManifest` addressed to its node. `Answer` and `Joined` are returned to the caller instead.
 """
 
 
 class Coordinator(Protocol):
-    """See the module's docstring."""
+    """Makes and stores the job-wide decisions. Calls are idempotent and may raise `Unreachable`."""
 
     @property
     def name(self) -> str:
-        """For people: "in-process", "redis://..."."""
+        """Return a display name: "in-process" or "redis://..."."""
         ...
 
     @property
     def several_nodes(self) -> bool:
-        """Whether ranks of other nodes take part: else a world larger than this node's ranks can never gather."""
+        """Return True if other nodes can join. If not, a job with more ranks than this node has can never start."""
         ...
 
     async def start(self, node: NodeFacts, listener: Listener) -> None:
-        """Register this daemon. A second one that lives under the same name is refused with `TryAgain`."""
+        """Register this daemon. Raise `TryAgain` if a live daemon already has its node name."""
         ...
 
     async def nodes(self, *, sure: bool = False) -> Sequence[NodeLease]:
-        """The nodes that have registered, by name; those that were lost within the last day as well.
+        """Return the registered nodes sorted by name, including those lost within the last day.
 
-        A store that was away or has lost its data takes nodes that live for lost, or does not know them. With `sure`
-        this returns when they have had the time to come back."""
+        After an outage or data loss, the store may treat live nodes as lost or unknown. With `sure`, wait until they
+        have
+        had time to register again.
+        """
         ...
 
     def health(self) -> Health:
-        """Whether the store answers, and since when not."""
+        """Return whether the store is reachable and, if not, for how long."""
         ...
 
     async def lead(self, job: str) -> str:
-        """The node whose daemon leads the starts of a job: the first that asks, for as long as its lease holds. One for
-        all of them: ranks that drew an incarnation each are told so, and one restore waits for the other."""
+        """Return the node that leads the job's attempts: the first to ask, for as long as its lease lasts.
+
+        One leader handles all attempts, so it can detect ranks that each generated their own attempt ID, and it can
+        serialize restores.
+        """
         ...
 
     async def close(self) -> None:
-        """Close connections. What is stored stays, and this node's lease runs on: a daemon that is restarted beside its
-        slots is not lost."""
+        """Close connections. Stored state and this node's lease remain, so a quickly restarted daemon is not lost."""
         ...
 
     async def jobs(self) -> Sequence[str]:
-        """Jobs that have a history, sorted."""
+        """Return the sorted names of the jobs that have a history."""
         ...
 
     async def history(self, job: str) -> History:
-        """Epochs, lineage and quarantine of a job; empty for an unknown one. A copy, or read-only."""
+        """Return a job's epochs, lineage and quarantine, empty for an unknown job. Treat the result as read-only."""
         ...
 
     async def view(self, job: str) -> JobView:
-        """All that nodes must know of a job."""
+        """Return the job state that nodes need."""
         ...
 
     async def join(self, job: str, inventory: Inventory | None) -> Joined:
-        """This node takes part in the job. What its slots and manifests prove teaches a store that knows less."""
+        """Add this node to the job. `inventory`, from its slots and manifests, restores state that the store lost."""
         ...
 
     # ------------------------------------------------------------------ every step
 
     async def report(self, job: str, said: Sequence[Said]) -> Sequence[Answer]:
-        """What ranks of this node have to say, in order, and an answer to each: a shard is verified at a tier, a rank
-        has no snapshot of a step, a rank has loaded what the head began from."""
+        """Submit messages from this node's ranks in order, and return one answer for each.
+
+        A message reports a shard verified at a tier, a skipped snapshot, or that a rank has loaded the checkpoint from
+        which the current epoch resumed.
+        """
         ...
 
     async def tick(self) -> float | None:
-        """Do what has become due by time. Seconds until the next call; None: not before the next report."""
+        """Run due timers. Return the seconds until the next call, or None if none is needed before the next report."""
         ...
 
-    # ------------------------------------------------------------------ cadence
+    # ------------------------------------------------------------------ snapshot schedule
 
     async def propose(self, job: str, token: Token, proposal: CadenceProposal) -> JobView:
-        """This node says which steps its ranks can afford to snapshot. The view after it.
+        """Propose the snapshot interval that this node can afford, and return the updated view.
 
-        The longest interval that a live node proposes becomes the job's, from a step on that no rank has reached; the
-        view says whose it was (`cadence_by`). A node's newer proposal replaces its older one, and the same again
-        changes nothing. A proposal goes with its node, with its start of the job, and with a coordinator's memory: say
-        it again when the view's store is another. Without effect where the interval is fixed by the settings. Raises
-        `Fenced` for an old token, `UsageError` for a cadence that makes no sense, `TryAgain` before the node has
-        joined.
+        The longest interval proposed by a live node applies to the job, from a step that no rank has reached. The
+        view's
+        `cadence_by` names that proposal. A node's new proposal replaces its previous one, and repeating one has no
+        effect.
+        A proposal is dropped when its node is lost, the attempt ends or the store loses its state, so propose again
+        when
+        the view's store ID changes. Proposals are ignored if the settings fix the interval.
+
+        Raises:
+            Fenced: The token is outdated.
+            UsageError: The proposal is invalid.
+            TryAgain: The node has not joined yet.
         """
         ...
 
     # ------------------------------------------------------------------ durable tier
 
     async def want_durable(self, job: str, token: Token, step: int) -> None:
-        """Make the newest step committed in memory, at least `step`, durable as soon as possible.
+        """Request that the newest step committed in memory, at least `step`, be made durable as soon as possible.
 
-        Raises `Fenced` for an old token, `UsageError` when no durable tier is on.
+        Raises:
+            Fenced: The token is outdated.
+            UsageError: No durable tier is configured.
         """
         ...
 
     async def manifest_written(self, job: str, checkpoint: CheckpointId) -> None:
-        """`WriteManifest` was carried out."""
+        """Report that a `WriteManifest` command has completed."""
         ...
 
     async def durable_failed(self, job: str, token: Token, step: int, rank: int, reason: str) -> None:
-        """A part of the step cannot be written: the step is given up, the next one that is due is taken."""
+        """Report that a shard cannot be written. The durable write of this step is aborted; the next due step is
+        used.
+        """
         ...
 
     async def copy_failed(self, job: str, token: Token, step: int, rank: int, reason: str, pause: float = 0.0) -> None:
-        """No other node keeps a copy of the rank's shard: the step is given up, and the next one that is committed
-        in `pause` seconds is copied."""
+        """Report that no peer holds a replica of the rank's shard.
+
+        Replication of this step is aborted, and resumes with the first step committed after `pause` seconds.
+        """
         ...
 
     async def finish(self, job: str, token: Token, rank: int, step: int) -> None:
-        """The rank is done. `Finished` follows when all are. Raises `Fenced` for an old token."""
+        """Report that a rank has finished. `Finished` follows once all have. Raise `Fenced` for an outdated token."""
         ...
 
     # ------------------------------------------------------------------ restore
@@ -165,39 +184,41 @@ class Coordinator(Protocol):
         reshard: bool = False,
         prefer: Mapping[int, str] | None = None,
     ) -> RestorePlan:
-        """What a start of the job would go on from; changes nothing. Raises `NothingRestorable`, `UsageError`.
+        """Return the checkpoint from which a new attempt would resume, without changing any state.
 
-        `reshard`: also from what another world has saved; without it such a checkpoint is an error."""
+        A checkpoint saved with another world size is an error unless `reshard` is set. Raises `NothingRestorable` or
+        `UsageError`.
+        """
         ...
 
     async def open_epoch(self, job: str, incarnation: str, plan: RestorePlan, *, world: int, expected: int) -> JobView:
-        """Fix the plan as what the incarnation begins from, by compare-and-set on the epoch `expected`.
+        """Open an epoch for the attempt `incarnation` that resumes from `plan`, by compare-and-set on epoch `expected`.
 
-        Fences every older token. The same incarnation again changes nothing: the plan that stands is the parent of
-        the view's head. Raises `EpochConflict` when another start was quicker.
+        This fences all older tokens. Repeating the call for the same attempt has no effect; the plan in effect is the
+        parent of the view's head. Raises `EpochConflict` if another attempt opened an epoch first.
         """
         ...
 
     async def source_failed(self, job: str, token: Token, bad: BadSource) -> None:
-        """A shard of the head's plan is bad at one place, and is not tried again there. Raises `Fenced`."""
+        """Mark one source of a planned shard as bad, so that it is not tried again. May raise `Fenced`."""
         ...
 
     async def reparent(self, job: str, token: Token, plan: RestorePlan) -> JobView:
-        """Let the head begin from an older checkpoint than planned. Raises `Fenced`, `UsageError` once it has begun."""
+        """Make the current epoch resume from an older checkpoint. Raise `Fenced`, or `UsageError` if it has trained."""
         ...
 
     async def quarantine(self, job: str, checkpoint: CheckpointId, reason: str) -> None:
-        """The checkpoint failed verification and is never offered again."""
+        """Exclude a checkpoint that failed verification from all future plans."""
         ...
 
     async def lease(self, job: str, holder: str, seconds: float) -> None:
-        """Take or renew the right to change the job's restore plan. Raises `TryAgain` naming another holder."""
+        """Acquire or renew the right to change the job's restore plan. Raise `TryAgain` if another holder has it."""
         ...
 
     async def release(self, job: str, holder: str) -> None:
-        """Give the lease back; harmless when it is not held."""
+        """Release the lease if `holder` has it."""
         ...
 
     async def forget(self, job: str) -> None:
-        """Drop all that is known of a job: nothing of it is left in any tier."""
+        """Delete all state of a job that no longer has data in any tier."""
         ...

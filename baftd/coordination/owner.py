@@ -1,6 +1,6 @@
-"""Who coordinates the jobs of a state directory: `<state_dir>/<job>/coordinator.json`.
+"""Record which coordinator owns each job, in `<state_dir>/<job>/coordinator.json`.
 
-A job whose history is in one coordinator must not be gone on with under another that knows nothing of it.
+This prevents resuming a job under a coordinator that does not have its history.
 """
 
 from __future__ import annotations
@@ -21,49 +21,51 @@ _VERSION = 1
 
 
 class Owner:
-    """The owner's file of each job, as one coordinator sees it. All of it blocks."""
+    """Reads and writes the ownership files on behalf of one coordinator. All methods block."""
 
     def __init__(self, state_dir: Path, files: StateFiles, kind: str) -> None:
-        """`kind`: "in-process" or "redis"."""
+        """Create the accessor. `kind` is "in-process" or "redis"."""
         self._state_dir = state_dir
         self._files = files
         self._kind = kind
         self._writing = threading.Lock()
-        """Several questions about a job that is new here may claim it at once, each in a thread of its own."""
+        """Concurrent requests for a new job may each claim it from their own thread."""
         self._log = get_logger("coordination")
 
     def check(self, job: str, node: str) -> str | None:
-        """The last store of a job that is ours; None where nothing is known. Raises `UsageError` for another's."""
+        """Return the job's last store ID, or None if unknown. Raise `UsageError` if another coordinator owns it."""
         path = self._state_dir / job / FILE
-        found = self._read(job)
-        if found is None:
+        record = self._read(job)
+        if record is None:
             return None
-        kind, owner, store = found
+        kind, owner, store = record
         if kind != self._kind:
-            take = "`baftd adopt` takes its history into Redis" if self._kind == "redis" else "set `redis` again"
+            remedy = (
+                "run `baftd adopt` to migrate its history to Redis" if self._kind == "redis" else "set `redis` again"
+            )
             raise UsageError(
-                f"job {job}: {path} says that {kind} coordinates it, this daemon's coordinator is {self._kind}.",
-                hint=f"Either {take}, or use another state_dir.",
+                f"job {job}: {path} says that its coordinator is {kind}, but this daemon uses {self._kind}.",
+                hint=f"Either {remedy}, or use another state_dir.",
             )
         if owner != node:
             raise UsageError(
-                f"job {job}: {path} belongs to node {owner!r}, this is node {node!r}.",
+                f"job {job}: {path} belongs to node {owner!r}, but this is node {node!r}.",
                 hint=f"Set node = {owner!r} if it was renamed; two nodes cannot share one state_dir.",
             )
         return store
 
     def check_all(self, node: str) -> None:
-        """Raises `UsageError` when another coordinator has a job of this state directory."""
+        """Raise `UsageError` if another coordinator owns any job in the state directory."""
         for job in self._files.directories(self._state_dir):
             self.check(job, node)
 
     def has(self, job: str) -> bool:
-        """Whether the file says that a coordinator of this kind has the job."""
-        found = self._read(job)
-        return found is not None and found[0] == self._kind
+        """Return True if a coordinator of this kind owns the job."""
+        record = self._read(job)
+        return record is not None and record[0] == self._kind
 
     def claim(self, job: str, node: str, store: str) -> None:
-        """Say that this coordinator has the job. Raises `OSError`, `NoRoom`."""
+        """Record this coordinator as the job's owner. Raise `OSError` or `NoRoom` on failure."""
         directory = self._state_dir / job
         text = {"version": _VERSION, "coordinator": self._kind, "node": node, "store": store}
         with self._writing:
@@ -80,14 +82,14 @@ class Owner:
             self._files.remove_directory(directory)
 
     def _read(self, job: str) -> tuple[str, str, str] | None:
-        """Kind of the coordinator, node, store; None where there is no file, or none that can be read."""
+        """Return (coordinator kind, node, store ID), or None if the file is missing or corrupt."""
         path = self._state_dir / job / FILE
         data = self._files.read(path)
         if data is None:
             return None
         try:
-            found = json.loads(data)
-            kind, owner, store = str(found["coordinator"]), str(found["node"]), str(found["store"])
+            record = json.loads(data)
+            kind, owner, store = str(record["coordinator"]), str(record["node"]), str(record["store"])
             next_incarnation(store, 0)
         except (ValueError, KeyError, TypeError) as error:
             self._log.warning("coordinator_file_damaged", job=job, path=path, why=repr(error))

@@ -1,9 +1,10 @@
-"""The coordinator of several nodes: what is decided for a job lives in Redis, and is decided there by Lua scripts.
+"""The multi-node coordinator. Job state is stored in Redis, and Lua scripts make the decisions atomically.
 
-Every event of a rank is one round trip, whatever the size of the job. Lineage changes rarely: it is worked out here by
-`History` and written by compare-and-set. What others must hear goes through one stream a job. The daemons' manifests
-are the truth and Redis an index of them: when it may have lost anything, the job's store is a new one, and every node
-joins and reports again.
+Each rank event costs one round trip, regardless of job size. Lineage changes are rare, so they are computed here with
+`History` and written by compare-and-set. Events for other nodes go through one stream per job.
+
+The daemons' manifests are the source of truth and Redis is an index of them. Whenever Redis may have lost data, the job
+gets a new store ID, and every node joins and reports again.
 """
 
 from __future__ import annotations
@@ -45,17 +46,17 @@ __all__ = ["RedisCoordinator"]
 
 _JOBS = "baft:jobs"
 _LEAVE_WITHIN = 1.0
-"""Seconds in which a daemon that ends says so."""
+"""Seconds that a stopping daemon spends trying to deregister."""
 _SOON = 0.25
-"""Seconds until a server that is away is told again that this node lives."""
+"""Seconds between heartbeat retries while the server is unreachable."""
 _TRIES = 20
-"""Times that a change of the history is worked out again because another was quicker."""
+"""Compare-and-set attempts for one history change."""
 
 Change = Callable[[History], tuple[Record, ...]]
 
 
 class RedisCoordinator:
-    """`Coordinator` for the ranks of many nodes. All methods belong to one event loop."""
+    """A `Coordinator` for the ranks of many nodes. Use it from a single event loop."""
 
     def __init__(
         self,
@@ -68,9 +69,17 @@ class RedisCoordinator:
         time: Callable[[], float] | None = None,
         owner: Owner | None = None,
     ) -> None:
-        """`lease`: seconds after which a silent node is lost. `clock`: monotonic seconds, for pauses and `health`.
-        `time`: the time of leases and of durable steps; None: the server's. `owner`: of the jobs in this node's state
-        directory; None: it has none."""
+        """Create the coordinator without connecting.
+
+        Args:
+            address: The Redis server.
+            policy: The job-wide snapshot, replication and durability settings.
+            lease: Seconds without a heartbeat after which a node is lost.
+            random_bits: Returns 64 random bits.
+            clock: Monotonic seconds, for backoff and `health`.
+            time: The clock for leases and durable intervals. None uses the server's.
+            owner: The ownership files in this node's state directory, or None if it has no state directory.
+        """
         self._address = address
         self._policy = policy
         self._clock = clock
@@ -90,12 +99,12 @@ class RedisCoordinator:
 
     @property
     def name(self) -> str:
-        """The server's address, without a password."""
+        """Return the server's address without the password."""
         return str(self._address)
 
     @property
     def several_nodes(self) -> bool:
-        """True."""
+        """Return True."""
         return True
 
     async def start(self, node: NodeFacts, listener: Listener) -> None:
@@ -111,7 +120,7 @@ class RedisCoordinator:
                 raise UsageError(error.message, hint=error.hint) from None
             if self._link.refused:
                 raise UsageError(str(error), hint="Check `redis` and `redis_password_file` in baftd.toml.") from None
-            # Training and snapshots need no coordinator: `_live` registers as soon as there is one.
+            # Training and snapshots work without a coordinator. The heartbeat loop registers once it is reachable.
             self._log.warning("coordinator_away", why=str(error))
         self._news = NewsReader(self._address, self._hear, clock=self._clock)
         self._beat = asyncio.get_running_loop().create_task(self._live(), name="lease of this node")
@@ -141,14 +150,14 @@ class RedisCoordinator:
         leader = (await self._call(job, "lead", node=name)).decode()
         if leader == name:
             return str(leader)
-        if any(one.alive and one.facts.name == leader for one in await self.nodes(sure=True)):
+        if any(node.alive and node.facts.name == leader for node in await self.nodes(sure=True)):
             return str(leader)
         return str((await self._call(job, "lead", node=name, instead=leader)).decode())
 
     async def jobs(self) -> Sequence[str]:
         """See `Coordinator.jobs`."""
         names = (name.decode(errors="replace") for name in await self._link.ask("SMEMBERS", _JOBS))
-        return sorted(name for name in names if is_job_name(name))  # each becomes a directory's name
+        return sorted(name for name in names if is_job_name(name))  # Job names become directory names.
 
     async def history(self, job: str) -> History:
         """See `Coordinator.history`."""
@@ -162,10 +171,11 @@ class RedisCoordinator:
 
     async def join(self, job: str, inventory: Inventory | None) -> Joined:
         """See `Coordinator.join`."""
-        facts = self._facts
-        await self._nodes.register(facts)  # a server that has lost its data does not know it: others could not ask it
+        node = self._facts
+        # A server that lost its data no longer knows this node, so peers could not find it.
+        await self._nodes.register(node)
         await self._compare()
-        accepted = await self._call(job, "join", node=facts.name, incarnation=facts.incarnation)
+        accepted = await self._call(job, "join", node=node.name, incarnation=node.incarnation)
         if accepted:
             self._joined.add(job)
             if inventory is not None:
@@ -173,7 +183,7 @@ class RedisCoordinator:
                 if inventory.copied is not None:
                     await self._teach(job, inventory.copied)
             await self._own(job)
-        return Joined(facts.name, facts.incarnation, bool(accepted), self._jobs.view(job))
+        return Joined(node.name, node.incarnation, bool(accepted), self._jobs.view(job))
 
     # ------------------------------------------------------------------ every step
 
@@ -184,7 +194,7 @@ class RedisCoordinator:
         try:
             for count, group in wire.said(said):
                 decided = await self._decide(job, "report", **group)
-                # With its own view, not the newest: by now there may be another store, to which nobody has said this.
+                # Use this reply's view, not the latest: there may be a new store by now that never saw these reports.
                 for message, (verdict, detail) in zip(said[len(answers) :][:count], decided.result, strict=True):
                     answers.append(_answer(message, Verdict(verdict.decode()), decided.view, detail.decode()))
         finally:
@@ -192,34 +202,38 @@ class RedisCoordinator:
         return answers
 
     async def adopt(self, job: str, records: Sequence[Record]) -> None:
-        """Take over what another coordinator has stored of a job (`JobCoordinator.to_records`). The same again is
-        harmless, also when the job has gone on here since. Raises `UsageError` when both have gone on."""
+        """Import a job's records from another coordinator (`JobCoordinator.to_records`).
+
+        Repeating the import is harmless, even if the job has since advanced here. Raises `UsageError` if the two
+        histories
+        have diverged.
+        """
 
         def change(history: History) -> tuple[Record, ...]:
-            brought = History.replay(records)
-            known = {epoch.token for epoch in brought.epochs()}
+            imported = History.replay(records)
+            known = {epoch.token for epoch in imported.epochs()}
             other = next((epoch.token for epoch in history.epochs() if epoch.token not in known), None)
             if other is not None and known <= {epoch.token for epoch in history.epochs()}:
                 return ()
             if other is not None:
                 raise UsageError(
-                    f"job {job}: {self._address} knows another history of it (epoch {other.epoch}, started as "
-                    f"{other.incarnation[:8]}), so this one cannot be adopted.",
-                    hint="Give one of the two jobs another name.",
+                    f"job {job}: {self._address} has a different history for it (epoch {other.epoch}, attempt "
+                    f"{other.incarnation[:8]}), so this one cannot be migrated.",
+                    hint="Rename one of the two jobs.",
                 )
             before = {repr(record) for record in history.to_records()}
-            new = tuple(record for record in brought.to_records() if repr(record) not in before)
+            new = tuple(record for record in imported.to_records() if repr(record) not in before)
             for record in new:
                 history.apply(record)
             return new
 
-        found = {str(record["k"]): record for record in records}
-        durable = checkpoint_from(found["durable"]["checkpoint"]) if "durable" in found else None
+        by_kind = {str(record["k"]): record for record in records}
+        durable = checkpoint_from(by_kind["durable"]["checkpoint"]) if "durable" in by_kind else None
         await self._change(
             job,
             change,
             durable=wire.name_of(durable) if durable is not None else None,
-            finished=found["finished"]["epoch"] if "finished" in found else None,
+            finished=by_kind["finished"]["epoch"] if "finished" in by_kind else None,
         )
         await self._own(job)
 
@@ -235,15 +249,17 @@ class RedisCoordinator:
                 waits.append(float(wait))
         return min(waits, default=None)
 
-    # ------------------------------------------------------------------ cadence
+    # ------------------------------------------------------------------ snapshot schedule
 
     async def propose(self, job: str, token: Token, proposal: CadenceProposal) -> JobView:
         """See `Coordinator.propose`."""
         proposal.validate()
         incarnation = self._facts.incarnation
-        said = wire.pack_proposal(incarnation, proposal)
-        done = await self._with_token(job, "propose", token, node=proposal.node, incarnation=incarnation, proposal=said)
-        if done == b"not joined":
+        packed = wire.pack_proposal(incarnation, proposal)
+        result = await self._with_token(
+            job, "propose", token, node=proposal.node, incarnation=incarnation, proposal=packed
+        )
+        if result == b"not joined":
             raise TryAgain(f"job {job}: node {proposal.node} has not joined, so it cannot propose an interval.")
         return self._jobs.view(job)
 
@@ -261,13 +277,13 @@ class RedisCoordinator:
 
     async def durable_failed(self, job: str, token: Token, step: int, rank: int, reason: str) -> None:
         """See `Coordinator.durable_failed`."""
-        said = {"step": step, "rank": rank, "reason": reason}
-        await self._call(job, "durable_failed", epoch=token.epoch, start=token.incarnation, **said)
+        failure = {"step": step, "rank": rank, "reason": reason}
+        await self._call(job, "durable_failed", epoch=token.epoch, start=token.incarnation, **failure)
 
     async def copy_failed(self, job: str, token: Token, step: int, rank: int, reason: str, pause: float = 0.0) -> None:
         """See `Coordinator.copy_failed`."""
-        said = {"step": step, "rank": rank, "reason": reason, "pause": pause}
-        await self._call(job, "copy_failed", epoch=token.epoch, start=token.incarnation, **said)
+        failure = {"step": step, "rank": rank, "reason": reason, "pause": pause}
+        await self._call(job, "copy_failed", epoch=token.epoch, start=token.incarnation, **failure)
 
     async def finish(self, job: str, token: Token, rank: int, step: int) -> None:
         """See `Coordinator.finish`."""
@@ -323,8 +339,8 @@ class RedisCoordinator:
             _check(job, history, token)
             return history.quarantine_source(bad)
 
-        news = ["quarantined", wire.name_of(bad.checkpoint), bad.reason, [[bad.rank, bad.node]]]
-        await self._change(job, change, news=[news])
+        event = ["quarantined", wire.name_of(bad.checkpoint), bad.reason, [[bad.rank, bad.node]]]
+        await self._change(job, change, news=[event])
 
     async def reparent(self, job: str, token: Token, plan: RestorePlan) -> JobView:
         """See `Coordinator.reparent`."""
@@ -339,8 +355,8 @@ class RedisCoordinator:
 
     async def quarantine(self, job: str, checkpoint: CheckpointId, reason: str) -> None:
         """See `Coordinator.quarantine`."""
-        news = ["quarantined", wire.name_of(checkpoint), reason, []]
-        await self._change(job, lambda history: history.quarantine(checkpoint, reason), news=[news])
+        event = ["quarantined", wire.name_of(checkpoint), reason, []]
+        await self._change(job, lambda history: history.quarantine(checkpoint, reason), news=[event])
 
     async def lease(self, job: str, holder: str, seconds: float) -> None:
         """See `Coordinator.lease`."""
@@ -365,19 +381,19 @@ class RedisCoordinator:
         if self._owner is not None:
             await asyncio.to_thread(self._owner.remove, job)
 
-    # ------------------------------------------------------------------ the scripts
+    # ------------------------------------------------------------------ script calls
 
     async def _call(self, job: str, command: str, **arguments: Any) -> Any:
-        """The result of a command: see `_decide`."""
+        """Run a command with `_decide` and return only its result."""
         return (await self._decide(job, command, **arguments)).result
 
     async def _decide(self, job: str, command: str, **arguments: Any) -> Decided:
-        """As `RedisJobs.ask`; returns when the listener has heard what was decided."""
+        """Run a command, and return once the listener has received the events that it produced."""
         store = self._jobs.known(job).store
         decided = await self._jobs.ask(job, command, arguments)
         if self._news is not None:
             if self._news.listens(job) and self._jobs.known(job).store != store:
-                self._news.listen(job, "0-0")  # another store has another stream; its clock may be behind
+                self._news.listen(job, "0-0")  # A new store has a new stream, and its clock may be behind.
             if command == "join" and decided.result and not self._news.listens(job):
                 self._news.listen(job, decided.since)
             if decided.told and self._news.listens(job):
@@ -385,34 +401,35 @@ class RedisCoordinator:
         return decided
 
     async def _with_token(self, job: str, command: str, token: Token, **arguments: Any) -> Any:
-        done = await self._call(job, command, epoch=token.epoch, start=token.incarnation, **arguments)
-        if done == b"fenced":
+        result = await self._call(job, command, epoch=token.epoch, start=token.incarnation, **arguments)
+        if result == b"fenced":
             epoch = (self._jobs.known(job).history or History()).epoch
             raise Fenced(f"epoch {token.epoch} of job {job} may write nothing: epoch {epoch} is open.")
-        return done
+        return result
 
     async def _own(self, job: str) -> None:
-        """Say in the state directory that this coordinator has the job, once there is anything to have."""
+        """Record this coordinator as the job's owner in the state directory, once the job has an epoch."""
         known = self._jobs.known(job)
         if self._owner is not None and job not in self._owned and known.history is not None and known.history.epoch:
             await asyncio.to_thread(self._owner.claim, job, self._facts.name, known.store)
             self._owned.add(job)
 
     async def _teach(self, job: str, copied: Copied) -> None:
-        """Say which checkpoint was the last that was safe on other nodes: the store may have lost it."""
+        """Report the last checkpoint that was replicated to peers, in case the store has lost it."""
         for _ in range(_TRIES):
             known = self._jobs.known(job)
             valid = (known.history or History()).valid_copied(copied) is not None
-            said = {"checkpoint": wire.name_of(copied.checkpoint), "copied_in": copied.start, "valid": valid}
-            if await self._call(job, "teach", **said, lineage=max(known.lineage, 0)) != b"conflict":
+            arguments = {"checkpoint": wire.name_of(copied.checkpoint), "copied_in": copied.start, "valid": valid}
+            if await self._call(job, "teach", **arguments, lineage=max(known.lineage, 0)) != b"conflict":
                 return
 
     async def _change(
         self, job: str, change: Change, *, unbegun: bool = False, news: Sequence[Sequence[Any]] = (), **more: Any
     ) -> bool:
-        """Let `change` work on a copy of the history, and write what it returns if nobody else was quicker.
+        """Apply `change` to a copy of the history, and write its records by compare-and-set, retrying on conflict.
 
-        False: `unbegun` was asked for, and the head has begun to train. Raises what `change` raises."""
+        Return False if `unbegun` is set and the current epoch has started training. Exceptions from `change` propagate.
+        """
         for _ in range(_TRIES):
             await self._call(job, "view")
             known = self._jobs.known(job)
@@ -421,7 +438,7 @@ class RedisCoordinator:
             if not (records or unbegun):
                 return True
             await self._link.ask("SADD", _JOBS, job)
-            done = await self._call(
+            result = await self._call(
                 job,
                 "write",
                 lineage=max(known.lineage, 0),
@@ -433,46 +450,46 @@ class RedisCoordinator:
                 news=news,
                 **more,
             )
-            if done != b"conflict":
-                return bool(done != b"begun")
-        raise EpochConflict(f"job {job}: others change its history all the time; ask again.")
+            if result != b"conflict":
+                return bool(result != b"begun")
+        raise EpochConflict(f"job {job}: its history keeps changing concurrently; try again.")
 
-    # ------------------------------------------------------------------ what others have decided
+    # ------------------------------------------------------------------ events from the job's stream
 
     async def _hear(self, job: str, entry: bytes) -> None:
-        """Hand an entry of the job's stream to the listener."""
+        """Pass an entry of the job's stream to the listener."""
         with readable(f"job {job}", self._address):
-            store, news, shown = wire.unpack(entry)
+            store, events, packed_view = wire.unpack(entry)
             known, old = self._jobs.known(job), store.decode() < self._jobs.known(job).store
         if old:
             return
-        if shown is not False and store.decode() == known.store and int(shown[1]) == known.lineage:
-            view = self._jobs.take(job, known, known.store, shown, known.lineage, False, 0)
-        elif shown is not False:  # its lineage is not known here
+        if packed_view is not False and store.decode() == known.store and int(packed_view[1]) == known.lineage:
+            view = self._jobs.take(job, known, known.store, packed_view, known.lineage, False, 0)
+        elif packed_view is not False:  # Its lineage is not cached.
             await self._jobs.ask(job, "view", {})
             view = self._jobs.view(job)
         else:
             view = self._jobs.view(job)
-        for packed in news:
+        for packed in events:
             if packed[0] != b"manifest":
                 self._listener(job, wire.event(packed, view))
             elif packed[1].decode() == self._facts.name:
-                order = await self._manifest(job, packed[2])
-                if order is not None:
-                    self._listener(job, order)
-        if shown is not False:
+                command = await self._manifest(job, packed[2])
+                if command is not None:
+                    self._listener(job, command)
+        if packed_view is not False:
             self._listener(job, Publish(view))
-            with contextlib.suppress(BaftError, OSError):  # tried again with the next view
+            with contextlib.suppress(BaftError, OSError):  # Retried with the next view.
                 await self._own(job)
 
     async def _manifest(self, job: str, name: bytes) -> WriteManifest | None:
-        """What this node is asked to write; None when it is not wanted any more."""
-        found = (await self._jobs.ask(job, "written", {"checkpoint": name.decode()})).result
+        """Build the manifest command for this node, or return None if the manifest is no longer needed."""
+        reply = (await self._jobs.ask(job, "written", {"checkpoint": name.decode()})).result
         checkpoint, history = wire.checkpoint_of(name), self._jobs.known(job).history or History()
         head, origin = history.head, history.find(checkpoint.epoch) if checkpoint is not None else None
-        if not found or checkpoint is None or head is None or origin is None:
+        if not reply or checkpoint is None or head is None or origin is None:
             return None
-        by_rank = sorted(zip(map(int, found[::2]), found[1::2], strict=True))
+        by_rank = sorted(zip(map(int, reply[::2]), reply[1::2], strict=True))
         parts = tuple(wire.part_of(packed) for _, packed in by_rank)
         return WriteManifest(
             node=self._facts.name,
@@ -487,36 +504,38 @@ class RedisCoordinator:
     # ------------------------------------------------------------------ leases
 
     async def _compare(self) -> None:
-        """Say in the log, once, if other nodes are set otherwise."""
-        found = disagreement(self._facts.name, await self._nodes.all())
-        if found and found != self._disagreement:
-            self._log.warning("settings_differ", why=found, hint="Set them alike on all nodes.")
-        self._disagreement = found
+        """Log a warning, once, if other nodes have different settings."""
+        difference = disagreement(self._facts.name, await self._nodes.all())
+        if difference and difference != self._disagreement:
+            self._log.warning("settings_differ", why=difference, hint="Use the same values on all nodes.")
+        self._disagreement = difference
 
     async def _live(self) -> None:
-        """Say that this node lives, and take those for lost that do not."""
-        pause = between = self._nodes.lease / BEATS
+        """Renew this node's lease periodically, and report nodes whose leases have expired."""
+        pause = interval = self._nodes.lease / BEATS
         while True:
             await asyncio.sleep(pause)
             try:
                 await self._say_alive()
             except BaftError as error:
                 self._log.debug("lease_not_renewed", why=str(error))
-                pause = min(between, _SOON)
+                pause = min(interval, _SOON)
             else:
-                pause = between
+                pause = interval
 
     async def _say_alive(self) -> None:
-        """See `_live`."""
+        """Send one heartbeat and act on the reply."""
         beat = await self._nodes.beat()
         for job in sorted(self._joined):
-            if beat.forgotten:  # the server may have lost its data: a view of another store makes the node join again
+            if beat.forgotten:  # The server may have lost its data. A view with a new store ID makes the node rejoin.
                 await self._call(job, "view")
                 self._listener(job, Publish(self._jobs.view(job)))
             elif beat.late:
                 self._listener(job, NotJoined(self._facts.name, self._facts.incarnation))
             if beat.silent:
-                nodes = [[one.name, one.incarnation, f"silent for {one.seconds:.0f} s"] for one in beat.silent]
+                nodes = [
+                    [node.name, node.incarnation, f"no heartbeat for {node.seconds:.0f} s"] for node in beat.silent
+                ]
                 await self._call(job, "lost", nodes=nodes)
 
 

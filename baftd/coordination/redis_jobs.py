@@ -1,4 +1,4 @@
-"""Jobs as their state in Redis says: the script that decides, and what is known here of its answers."""
+"""Run the job script in Redis, and cache each job's latest view and history from the replies."""
 
 from __future__ import annotations
 
@@ -21,31 +21,31 @@ __all__ = ["Decided", "RedisJobs"]
 
 @cache
 def _script() -> Script:
-    """The program that decides for a job."""
+    """Return the Lua script that makes a job's decisions."""
     parts = ("state", "cadence", "store", "memory", "copies", "durable", "commands")
     return Script("\n".join((files("baftd.coordination") / "lua" / f"{name}.lua").read_text() for name in parts))
 
 
 @dataclass(frozen=True)
 class Decided:
-    """The answer to a command."""
+    """The reply to a script command."""
 
     result: Any
     view: JobView
-    """The job as the command has left it. What is known here may be newer when the answer is made use of."""
+    """The view right after the command. The cache may be newer by the time the reply is used."""
     since: str = ""
-    """The newest entry of the job's stream before the command."""
+    """ID of the latest entry in the job's stream before the command."""
     told: str = ""
-    """The entry that it added; "": none."""
+    """ID of the stream entry that the command added, or empty if none."""
 
 
 class RedisJobs:
-    """See the module's docstring. Belongs to one event loop."""
+    """Runs job commands and caches the resulting state. Use it from a single event loop."""
 
     def __init__(
         self, link: RedisLink, policy: Policy, *, random_bits: Callable[[], int], time: Callable[[], float] | None
     ) -> None:
-        """`time`: None: the server's."""
+        """Create the client. A `time` of None uses the server's clock."""
         self._link = link
         self._policy = policy
         self._random_bits = random_bits
@@ -53,20 +53,20 @@ class RedisJobs:
         self._known: dict[str, Known] = {}
 
     def known(self, job: str) -> Known:
-        """What the newest answer has said."""
+        """Return the cached state from the latest reply."""
         return self._known.get(job, Known())
 
     def view(self, job: str) -> JobView:
-        """The newest view; an empty one of a job that nobody knows."""
+        """Return the latest view, or an empty one for an unknown job."""
         view = self.known(job).view
         return view if view is not None else wire.empty_view(self._policy)
 
     def forget(self, job: str) -> None:
-        """The job is no more. Nodes know its store: that of a new job of this name must sort after it."""
+        """Drop a job's cache but keep its store ID. Nodes know that ID, so a new job's ID must sort after it."""
         self._known[job] = Known(self.known(job).store)
 
     async def ask(self, job: str, command: str, arguments: Mapping[str, Any]) -> Decided:
-        """Have a command carried out. Raises `Unreachable`, and `FormatError` for what no daemon has written there."""
+        """Run a command. Raise `Unreachable`, or `FormatError` if Redis holds data that no daemon wrote."""
         known = self.known(job)
         time = self._time() if self._time is not None else None
         packed = wire.pack(arguments)
@@ -77,22 +77,24 @@ class RedisJobs:
         reply = await self._link.evaluate(_script(), [f"baft:{{{check_job_name(job)}}}:state"], ask)
         if reply == b"moved":
             await self._link.close()
-            raise Unreachable(f"job {job}: the server behind {self._link.address} has changed; ask again.")
+            raise Unreachable(f"job {job}: the server behind {self._link.address} has changed; try again.")
         if not reply:
             return Decided(None, wire.empty_view(self._policy))
         with readable(f"job {job}", self._link.address):
-            store, shown, lineage, records, highest, since, told, result = wire.unpack(reply)
-            view = self.take(job, known, store.decode(), shown, int(lineage), records, int(highest))
-            return Decided(result, view, since.decode(), told.decode() if told else "")
+            store, packed_view, lineage, records, highest, since, added, result = wire.unpack(reply)
+            view = self.take(job, known, store.decode(), packed_view, int(lineage), records, int(highest))
+            return Decided(result, view, since.decode(), added.decode() if added else "")
 
     def take(self, job: str, asked: Known, store: str, shown: Any, lineage: int, records: Any, highest: int) -> JobView:
-        """Keep what an answer or an entry says, unless something newer is known. The view that it speaks of."""
+        """Cache the state from a reply or stream entry unless a newer one is cached. Return the view that it
+        carries.
+        """
         history = asked.history if records is False else wire.history_of(records, highest)
         assert history is not None
         history.see_step(highest)
         view = asked.view if shown is False else wire.view_of(store, shown, history)
         assert view is not None
-        now = self.known(job)
-        if (store, view.version, lineage) >= (now.store, now.version, now.lineage):
+        current = self.known(job)
+        if (store, view.version, lineage) >= (current.store, current.version, current.lineage):
             self._known[job] = Known(store, view.version, lineage, view, history)
         return view

@@ -1,7 +1,7 @@
-"""Connections to a Redis server: short timeouts, no retries of the library's own, one server's identity each.
+"""Redis connections with short timeouts, no client-library retries, and server identity tracking.
 
-A connection that fails is dropped, and the next one is tried after a pause that grows. In that pause every call fails
-at once, so nobody waits for a server that is known to be away.
+A failed connection is dropped and retried with exponential backoff. During the backoff every call fails immediately,
+so callers do not wait for a server that is known to be down.
 """
 
 from __future__ import annotations
@@ -40,15 +40,16 @@ from baftd.text import decode_text, detect_encoding
 __all__ = ["LONGEST_PAUSE", "Address", "RedisLink", "Script", "info_fields", "readable"]
 
 TIMEOUT = 2.0
-"""Seconds that the server has to take a connection, and to answer."""
+"""Seconds allowed for connecting and for each reply."""
 _FIRST_PAUSE, LONGEST_PAUSE = 0.05, 2.0
-"""Seconds until a server that failed is tried again."""
+"""Initial and maximum reconnect backoff, in seconds."""
 _AWAY = (OutOfMemoryError, ReadOnlyError, ClusterDownError, TryAgainError)
 _AWAY_CODES = ("MISCONF", "BUSY", "NOREPLICAS")
-"""Errors that end by themselves, or when somebody has repaired the server: by class, and by code where the library has
-no class for them."""
-_LOOK = "See whether it runs, and whether this node can reach it; `baftd doctor` looks closer."
-_REPLICA = "it is a replica and takes no writes"
+"""Errors that end on their own or once the server is repaired. They are matched by class, or by code if the library has
+no class for them.
+"""
+_LOOK = "Check that it is running and that this node can reach it; `baftd doctor` gives details."
+_REPLICA = "it is a read-only replica"
 _UNSUPPORTED_MODES = {
     "cluster": "it runs in Redis Cluster mode",
     "sentinel": "it is a Redis Sentinel, which stores no data",
@@ -57,35 +58,35 @@ _ADVICE = {
     _UNSUPPORTED_MODES["cluster"]: "Set `redis` to a standalone Redis or Valkey server (`cluster-enabled no`).",
     _UNSUPPORTED_MODES["sentinel"]: "Set `redis` to the primary (`SENTINEL GET-MASTER-ADDR-BY-NAME <name>` prints its "
     "address), or to a DNS name or proxy that follows failovers.",
-    _REPLICA: "Set `redis` to the server that it follows, or to an address that moves with the role.",
-    "its memory is full": "Raise its `maxmemory`, or empty it of what is not baftd's.",
-    "it cannot write to its disk": "Make room there; its log says more.",
-    "it lacks replicas that follow": "See their logs, or lower its `min-replicas-to-write`.",
+    _REPLICA: "Set `redis` to its primary, or to an address that follows failovers.",
+    "its memory is full": "Raise its `maxmemory`, or remove data that does not belong to baftd.",
+    "it cannot write to its disk": "Free disk space on the server; its log has details.",
+    "it has too few connected replicas": "Check the replicas' logs, or lower its `min-replicas-to-write`.",
 }
-"""What it refuses to do its work for, and what helps."""
+"""The hint for each reason for which a reachable server rejects commands."""
 
 Text: TypeAlias = str | bytes | int | float
 
 
 @dataclass(frozen=True)
 class Address:
-    """Where the server is and how to get in. `str()` has no password."""
+    """A server's address and credentials. `str()` omits the password."""
 
     url: str
-    """redis://, rediss:// or unix://; user and password may be in it."""
+    """A redis://, rediss:// or unix:// URL, optionally with a user and password."""
     password: str = ""
-    """In place of the one in the URL."""
+    """Overrides the password in the URL."""
     ca: str = ""
-    """File with the certificate that the server's must be signed with; empty: the system's."""
+    """The CA certificate file for verifying the server. Empty means the system's CAs."""
 
     @classmethod
     def read(cls, url: str, password_file: Path | None, ca: Path | None) -> Address:
-        """With the password of a file. Raises `UsageError` for files that cannot be read."""
+        """Build an address, reading the password from a file. Raise `UsageError` if a file is unreadable."""
         try:
             password = decode_text(password_file.read_bytes(), str(password_file)).strip() if password_file else ""
         except OSError as error:
             raise UsageError(f"redis_password_file {password_file} cannot be read: {error}.") from None
-        try:  # the connection's error would not name the file
+        try:  # Read it now, because the connection error would not name the file.
             encoding = detect_encoding(ca.read_bytes()) if ca else "UTF-8"
         except OSError:
             raise UsageError(f"redis_ca {ca} cannot be read.") from None
@@ -98,7 +99,7 @@ class Address:
         return f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}{parts.path}"
 
     def connection(self, *, timeout: float) -> AbstractConnection:
-        """A connection that is not open yet. Raises `UsageError` for an address that makes no sense."""
+        """Return an unopened connection. Raise `UsageError` if the address is invalid."""
         try:
             options: dict[str, Any] = dict(parse_url(self.url))
             kind = options.pop("connection_class", None)
@@ -110,40 +111,40 @@ class Address:
                 from redis.asyncio.connection import Connection as kind  # noqa: N813
             return kind(**options, socket_timeout=timeout, socket_connect_timeout=TIMEOUT, protocol=2)  # type: ignore[no-any-return]
         except (ValueError, TypeError) as error:
-            raise UsageError(f"{self} is no address of a Redis server: {error}.") from None
+            raise UsageError(f"{self} is not a valid Redis address: {error}.") from None
 
 
 @dataclass(frozen=True)
 class Script:
-    """A Lua program, kept by the server under its digest."""
+    """A Lua script, which the server caches by its digest."""
 
     text: str
 
     @cached_property
     def digest(self) -> str:
-        """What EVALSHA wants."""
+        """Return the SHA-1 digest for EVALSHA."""
         return hashlib.sha1(self.text.encode(), usedforsecurity=False).hexdigest()
 
 
 class _OldConnection(Exception):
-    """One that has brought answers before was closed by the other side."""
+    """The server closed a connection that had worked before."""
 
 
 class RedisLink:
-    """One connection, opened when it is needed. Calls wait for one another. Belongs to one event loop."""
+    """One lazily opened connection with serialized calls. Use it from a single event loop."""
 
     def __init__(self, address: Address, *, clock: Callable[[], float], timeout: float = TIMEOUT) -> None:
-        """`clock`: monotonic seconds. `timeout`: seconds for an answer."""
+        """Create the link. `clock` returns monotonic seconds, and `timeout` is the seconds allowed for a reply."""
         self.address = address
         self.server = ""
-        """Identity of the server's data: changes when it is started again and when a replica takes over."""
+        """Identity of the server's data. It changes on a restart or failover."""
         self.refused = False
-        """Whether the server did not take user or password when it was last asked."""
+        """Whether the server rejected the credentials on the last attempt."""
         self._clock = clock
         self._timeout = timeout
         self._connection: AbstractConnection | None = None
         self._proven = False
-        """Whether the connection has brought an answer."""
+        """Whether this connection has delivered a reply."""
         self._lock = asyncio.Lock()
         self._away_since: float | None = None
         self._why = ""
@@ -156,27 +157,29 @@ class RedisLink:
         return self._why in _UNSUPPORTED_MODES.values()
 
     def health(self) -> Health:
-        """Whether the last call was answered."""
+        """Return the health as of the last call."""
         if self._away_since is None:
             return Health()
         return Health(False, self._clock() - self._away_since, self._why)
 
     async def evaluate(self, script: Script, keys: Sequence[str], args: Callable[[str], Sequence[Text]]) -> Any:
-        """Run a script with what `args` makes of the server's identity. Raises `Unreachable`, or `BaftError` for what
-        the server refuses."""
+        """Run a script with the arguments `args(server identity)`.
+
+        Raises `Unreachable`, or `BaftError` if the server rejects the call.
+        """
 
         async def run() -> Any:
             await self._connected()
-            asked = (len(keys), *keys, *args(self.server))
+            arguments = (len(keys), *keys, *args(self.server))
             try:
-                return await self._ask("EVALSHA", script.digest, *asked)
+                return await self._ask("EVALSHA", script.digest, *arguments)
             except NoScriptError:
-                return await self._ask("EVAL", script.text, *asked)
+                return await self._ask("EVAL", script.text, *arguments)
 
         return await self._in_turn(run)
 
     async def ask(self, *command: Text) -> Any:
-        """Run a command. Raises as `evaluate`."""
+        """Run a command. Raises the same errors as `evaluate`."""
         return await self._in_turn(lambda: self._ask(*command))
 
     async def close(self) -> None:
@@ -184,8 +187,10 @@ class RedisLink:
         await self._drop()
 
     async def _in_turn(self, call: Callable[[], Awaitable[Any]]) -> Any:
-        """Make a call when those before it are answered. It is made again if only the connection was old: the server
-        may have been started again since it was last used. Everything that is asked may be asked twice."""
+        """Run `call` after earlier calls finish.
+
+        Retries once if the connection was stale, since the server may have restarted. All commands are idempotent.
+        """
         async with self._lock:
             try:
                 return await call()
@@ -202,13 +207,13 @@ class RedisLink:
         except ResponseError as error:
             if isinstance(error, _AWAY) or str(error).startswith(_AWAY_CODES):
                 raise await self._failed(_refusal(error)) from None
-            raise BaftError(f"{self.address} refuses {command[0]!s}: {error}") from None
+            raise BaftError(f"{self.address} rejected {command[0]!s}: {error}") from None
         except (RedisError, OSError, asyncio.TimeoutError) as error:
             if self._proven and isinstance(error, RedisConnectionError | ConnectionError):
                 await self._drop()
                 raise _OldConnection from None
             raise await self._failed(_in_words(error)) from None
-        except BaseException:  # cancelled: an answer that nobody has read must not be taken for the next one
+        except BaseException:  # Canceled: an unread reply must not be mistaken for the next one.
             await self._drop()
             raise
         self._away_since, self._why, self._pause = None, "", _FIRST_PAUSE
@@ -230,23 +235,23 @@ class RedisLink:
         try:
             await connection.connect()  # type: ignore[no-untyped-call]
             await connection.send_command("INFO", "server")
-            found = info_fields(await connection.read_response())
+            info = info_fields(await connection.read_response())
             await connection.send_command("INFO", "replication")
-            found |= info_fields(await connection.read_response())
+            info |= info_fields(await connection.read_response())
         except BaseException as error:
             await connection.disconnect(nowait=True)
             self.refused = isinstance(error, AuthenticationError | NoPermissionError)
             if self.refused:
-                raise ConnectionError(f"it refuses user or password ({error})") from None
+                raise ConnectionError(f"it rejected the user or password ({error})") from None
             if mode := _mode_from_select_error(error):
                 raise ConnectionError(_UNSUPPORTED_MODES[mode]) from None
             raise
         self.refused = False
-        mode = found.get("redis_mode") or found.get("server_mode", "")  # Valkey 8 renamed the field
-        if mode in _UNSUPPORTED_MODES or found.get("role") != "master":
+        mode = info.get("redis_mode") or info.get("server_mode", "")  # Valkey 8 renamed the field
+        if mode in _UNSUPPORTED_MODES or info.get("role") != "master":
             await connection.disconnect(nowait=True)
             raise ConnectionError(_UNSUPPORTED_MODES.get(mode, _REPLICA))
-        self.server = f"{found.get('run_id', '')} {found.get('master_replid', '')}"
+        self.server = f"{info.get('run_id', '')} {info.get('master_replid', '')}"
         return connection
 
     async def _failed(self, why: str) -> Unreachable:
@@ -261,10 +266,10 @@ class RedisLink:
 
     def _unreachable(self) -> Unreachable:
         advice = _ADVICE.get(self._why)
-        fails = "does not answer" if advice is None else "decides nothing now"
+        state = "is unreachable" if advice is None else "is unavailable"
         if self.unsupported:
-            fails = "is not supported"
-        return Unreachable(f"the coordinator {self.address} {fails}: {self._why}.", hint=advice or _LOOK)
+            state = "is not supported"
+        return Unreachable(f"the coordinator {self.address} {state}: {self._why}.", hint=advice or _LOOK)
 
     async def _drop(self) -> None:
         connection, self._connection = self._connection, None
@@ -284,36 +289,37 @@ def _mode_from_select_error(error: BaseException) -> str:
 
 
 def _refusal(error: ResponseError) -> str:
-    """Why a server that answers does not do what it is asked; one of `_ADVICE` where that is known."""
+    """Describe why a reachable server rejected a command, as a key of `_ADVICE` if the cause is known."""
     if isinstance(error, OutOfMemoryError):
         return "its memory is full"
     if isinstance(error, ReadOnlyError):
         return _REPLICA
-    known = {"MISCONF": "it cannot write to its disk", "NOREPLICAS": "it lacks replicas that follow"}
+    known = {"MISCONF": "it cannot write to its disk", "NOREPLICAS": "it has too few connected replicas"}
     return known.get(str(error).partition(" ")[0], str(error))
 
 
 def _in_words(error: BaseException) -> str:
-    """Why there was no answer: what the system says where it was asked, without the library's frame around it."""
-    for one in (error.__cause__ or error.__context__, error):
-        if isinstance(one, OSError) and one.errno and not isinstance(one, ssl.SSLError):
-            return os.strerror(one.errno) if one.errno > 0 else str(one.strerror)  # below 0: names that mean no host
+    """Describe a connection error, preferring the OS message to the client library's wrapper."""
+    for cause in (error.__cause__ or error.__context__, error):
+        if isinstance(cause, OSError) and cause.errno and not isinstance(cause, ssl.SSLError):
+            # A negative errno is a name resolution error.
+            return os.strerror(cause.errno) if cause.errno > 0 else str(cause.strerror)
     return str(error) or type(error).__name__
 
 
 @contextlib.contextmanager
 def readable(what: str, address: Address) -> Iterator[None]:
-    """Within, what the server holds is read: others may have written there. Raises `FormatError` naming both."""
+    """Convert errors from parsing server data into a `FormatError`, since other programs may write to the server."""
     try:
         yield
     except (ValueError, TypeError, LookupError, AttributeError, AssertionError, ArithmeticError) as error:
         raise FormatError(
-            f"what {address} says of {what} cannot be read: {type(error).__name__}: {error!s:.300}.",
-            hint="Does something else write to that server? Once it is emptied, the daemons fill it again.",
+            f"cannot parse the data of {what} in {address}: {type(error).__name__}: {error!s:.300}.",
+            hint="Check whether something else writes to that server. If you empty it, the daemons repopulate it.",
         ) from error
 
 
 def info_fields(info: bytes) -> dict[str, str]:
-    """The answer to INFO, by name."""
+    """Parse an INFO reply into a dict."""
     pairs = (line.partition(":") for line in info.decode(errors="replace").splitlines())
     return {name: value for name, colon, value in pairs if colon}

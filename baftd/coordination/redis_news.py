@@ -1,4 +1,4 @@
-"""Reading the streams of jobs: one connection a daemon, all its jobs, in order, going on after a break where it was."""
+"""Read the event streams of all of a daemon's jobs in order over one connection, resuming after a disconnect."""
 
 from __future__ import annotations
 
@@ -14,18 +14,18 @@ from baftd.telemetry import get_logger
 __all__ = ["NewsReader"]
 
 _BLOCK = 5.0
-"""Seconds that the server holds a question that has no answer yet."""
+"""Seconds for which XREAD blocks while there are no entries."""
 _PAUSE = 0.2
-"""Seconds until a server that failed is asked again."""
+"""Seconds before retrying after a failure."""
 
 
 class NewsReader:
-    """See the module's docstring. Belongs to one event loop."""
+    """Delivers the entries of subscribed job streams to a callback. Use it from a single event loop."""
 
     def __init__(
         self, address: Address, deliver: Callable[[str, bytes], Awaitable[None]], *, clock: Callable[[], float]
     ) -> None:
-        """`deliver(job, entry)` is awaited for one entry after the other."""
+        """Start reading. `deliver(job, entry)` is awaited for one entry at a time."""
         self._link = RedisLink(address, clock=clock, timeout=_BLOCK + TIMEOUT)
         self._deliver = deliver
         self._read: dict[str, tuple[int, int]] = {}
@@ -35,21 +35,21 @@ class NewsReader:
         self._task = asyncio.get_running_loop().create_task(self._run(), name="news of jobs")
 
     def listen(self, job: str, since: str) -> None:
-        """Deliver what is told of the job after the entry `since`."""
+        """Deliver the job's entries after the entry ID `since`."""
         self._read[job] = _number(since)
         self._changed.set()
 
     def listens(self, job: str) -> bool:
-        """Whether the job's news are delivered."""
+        """Return True if the job's entries are being delivered."""
         return job in self._read
 
     def leave(self, job: str) -> None:
-        """Deliver no more of the job."""
+        """Stop delivering the job's entries."""
         if self._read.pop(job, None) is not None:
             self._changed.set()
 
     async def reached(self, job: str, entry: str) -> None:
-        """Return when the entry has been delivered, or cannot be for now."""
+        """Wait until the entry is delivered, the server is unreachable or the timeout expires."""
         wanted = _number(entry)
         with contextlib.suppress(asyncio.TimeoutError):
             async with self._heard:
@@ -61,7 +61,7 @@ class NewsReader:
                 )
 
     async def close(self) -> None:
-        """End."""
+        """Stop reading and close the connection."""
         self._task.cancel()
         with contextlib.suppress(asyncio.CancelledError):
             await self._task
@@ -77,7 +77,7 @@ class NewsReader:
             reading = asyncio.ensure_future(self._next())
             try:
                 await asyncio.wait({changed, reading}, return_when=asyncio.FIRST_COMPLETED)
-                if not reading.done():  # another job: ask anew, for it as well
+                if not reading.done():  # The subscriptions changed, so restart the read.
                     continue
                 await self._take(reading.result())
             except BaftError as error:
@@ -104,11 +104,11 @@ class NewsReader:
                     break
                 try:
                     await self._deliver(job, fields[1])
-                except FormatError as error:  # no daemon has written it
+                except FormatError as error:  # No daemon wrote this entry.
                     self._log.warning("news_unreadable", job=job, entry=entry.decode(), why=str(error))
-                except BaftError:  # it is read again
+                except BaftError:  # The entry will be read again.
                     raise
-                except Exception:  # noqa: BLE001 - one entry must not keep those after it from being heard; it is logged
+                except Exception:  # noqa: BLE001 - logged; one bad entry must not block the later ones
                     self._log.exception("news_failed", job=job, entry=entry.decode())
                 if job in self._read:
                     self._read[job] = max(self._read[job], _number(entry.decode()))
@@ -117,8 +117,12 @@ class NewsReader:
 
 
 async def _end(*tasks: asyncio.Future[Any]) -> None:
-    """Cancel and wait. A cancellation that comes just as something has been sent is lost (`asyncio.wait_for` of Python
-    3.11 and before), so it is said again."""
+    """Cancel tasks and wait for them.
+
+    Cancels repeatedly, because `asyncio.wait_for` in Python 3.11 and earlier can lose a cancellation that arrives just
+    as
+    a send completes.
+    """
     running = set(tasks)
     while running:
         for task in running:
@@ -126,7 +130,7 @@ async def _end(*tasks: asyncio.Future[Any]) -> None:
         _, running = await asyncio.wait(running, timeout=0.05)
     for task in tasks:
         if not task.cancelled():
-            task.exception()  # whoever had to know of it has heard
+            task.exception()  # Mark it as retrieved; the caller has already handled it.
 
 
 def _number(entry: str) -> tuple[int, int]:

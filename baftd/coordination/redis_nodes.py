@@ -1,4 +1,4 @@
-"""The registry of nodes in Redis: who takes part, where it is reached, and whether it still says that it lives."""
+"""The node registry in Redis: members, their addresses, and their heartbeat leases."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ __all__ = ["BEATS", "Beat", "NodeRegistry", "Silent"]
 
 _KEYS = ("baft:nodes", "baft:nodes:seen", "baft:nodes:unsure")
 BEATS = 3
-"""Times within its lease that a node says that it lives."""
+"""Heartbeats per lease period."""
 _POLL = 0.25
-"""Seconds between two looks at a lease that may be about to end."""
+"""Seconds between polls of a lease that may be about to expire."""
 
 
 @cache
@@ -32,7 +32,7 @@ def _script() -> Script:
 
 @dataclass(frozen=True)
 class Silent:
-    """A node that has not said for `seconds`, longer than its lease, that it lives."""
+    """A node whose last heartbeat was `seconds` ago, which is longer than its lease."""
 
     name: str
     incarnation: str
@@ -41,20 +41,20 @@ class Silent:
 
 @dataclass(frozen=True)
 class Beat:
-    """What a node hears when it says that it lives."""
+    """The reply to a heartbeat."""
 
     silent: tuple[Silent, ...] = ()
     late: bool = False
-    """Its own lease had ended: the others may have taken it for lost."""
+    """This node's own lease had expired, so others may have declared it lost."""
     forgotten: bool = False
-    """The server did not know it any more."""
+    """The server no longer knew this node."""
 
 
 class NodeRegistry:
-    """See the module's docstring. Belongs to one event loop."""
+    """Registers this node, renews its lease and lists the other nodes. Use it from a single event loop."""
 
     def __init__(self, link: RedisLink, *, lease: float, time: Callable[[], float] | None) -> None:
-        """`lease`: seconds after which a silent node is lost. `time`: None: the server's."""
+        """Create the client. A node is lost after `lease` seconds without a heartbeat. `time` None is server time."""
         self.lease = lease
         self._link = link
         self._time = time
@@ -63,70 +63,71 @@ class NodeRegistry:
         self._log = get_logger("coordination")
 
     async def register(self, facts: NodeFacts) -> None:
-        """Take the name. Waits for the lease of a daemon that is gone; raises `TryAgain` if it still lives."""
+        """Claim the node name. Wait for a dead daemon's lease to expire, or raise `TryAgain` if it is alive."""
         self._facts = facts
-        seen: float | None = None
+        previous_age: float | None = None
         while True:
-            found = await self._ask("register")
-            if found[0] == b"lives":
+            reply = await self._ask("register")
+            if reply[0] == b"lives":
                 self._registered = True
                 return
-            name, incarnation, _, silent, lease, _ = found[1]
-            if seen is not None and silent < seen:
+            name, incarnation, _, age, lease, _ = reply[1]
+            if previous_age is not None and age < previous_age:
                 raise TryAgain(
-                    f"a daemon of node {name.decode()!r} lives already (incarnation {incarnation.decode()[:16]}), "
-                    f"with other memory than this one's.",
-                    hint="Two machines must not have one name: set node = ... in baftd.toml of one of them.",
+                    f"a daemon for node {name.decode()!r} is already running (instance {incarnation.decode()[:16]}) "
+                    "with different shared memory.",
+                    hint="Node names must be unique: set node = ... in baftd.toml on one of the machines.",
                 )
-            seen = silent
-            await asyncio.sleep(min(max(lease - silent, 0.01), _POLL))
+            previous_age = age
+            await asyncio.sleep(min(max(lease - age, 0.01), _POLL))
 
     async def beat(self) -> Beat:
-        """Say that this node lives. Raises `TryAgain` if another daemon has its name."""
-        found = await self._ask("beat")
-        if found[0] == b"taken":
+        """Renew this node's lease. Raise `TryAgain` if another daemon has taken its name."""
+        reply = await self._ask("beat")
+        if reply[0] == b"taken":
             raise TryAgain(f"another daemon has taken the name of node {self._facts.name!r}.")
-        silent = tuple(Silent(one[0].decode(), one[1].decode(), float(one[2])) for one in found[1])
-        return Beat(silent, bool(found[2]), bool(found[3]))
+        expired = tuple(Silent(entry[0].decode(), entry[1].decode(), float(entry[2])) for entry in reply[1])
+        return Beat(expired, bool(reply[2]), bool(reply[3]))
 
     async def leave(self) -> None:
-        """Say that this node's daemon was stopped: once its lease is over it is not lost, but away."""
+        """Record a clean shutdown, so that the node counts as stopped and not lost once its lease expires."""
         if self._registered:
             await self._ask("leave")
 
     async def all(self, *, sure: bool = False) -> Sequence[NodeLease]:
-        """Every node that is known, by name.
+        """Return all known nodes, sorted by name.
 
-        `sure`: after the server was away or has lost its data, wait until all that live have said so again."""
+        With `sure`, wait after a server outage or data loss until all live nodes have had time to send a heartbeat.
+        """
         loop = asyncio.get_running_loop()
         until = loop.time() + self._patience
         nodes, unsure = await self._ask("nodes")
         while sure and unsure and loop.time() < until:
             await asyncio.sleep(min(unsure, _POLL))
             nodes, unsure = await self._ask("nodes")
-        found = []
-        for name, incarnation, packed, silent, lease, stopped in nodes:
+        leases = []
+        for name, incarnation, packed, age, lease, stopped in nodes:
             try:
                 with readable(f"node {name!r}", self._link.address):
-                    facts: dict[str, Any] = msgpack.unpackb(packed)
-                    known = {name: str(facts[name]) for name in NodeFacts.__dataclass_fields__ if name in facts}
+                    fields: dict[str, Any] = msgpack.unpackb(packed)
+                    known = {name: str(fields[name]) for name in NodeFacts.__dataclass_fields__ if name in fields}
                     known |= {"name": name.decode(), "incarnation": incarnation.decode()}
-                    found.append(NodeLease(NodeFacts(**known), silent < lease, silent, bool(stopped)))
-            except FormatError as error:  # the others are known all the same
+                    leases.append(NodeLease(NodeFacts(**known), age < lease, age, bool(stopped)))
+            except FormatError as error:  # Still return the other nodes.
                 self._log.warning("node_unreadable", why=str(error))
-        return sorted(found, key=lambda one: one.facts.name)
+        return sorted(leases, key=lambda node: node.facts.name)
 
     @property
     def _patience(self) -> float:
-        """Seconds within which every node that lives says so to a server that is back."""
+        """Return the seconds within which every live node sends a heartbeat to a recovered server."""
         return self.lease / BEATS + LONGEST_PAUSE
 
     async def _ask(self, command: str) -> Any:
-        facts = self._facts
+        node = self._facts
         now = "" if self._time is None else repr(self._time())
-        packed = msgpack.packb(asdict(facts))
-        patience = self._patience if self._registered else 0.0
-        asked = (command, facts.name, facts.incarnation, packed, self.lease, now, patience)
-        reply = await self._link.evaluate(_script(), _KEYS, lambda server: asked)
-        with readable("its nodes", self._link.address):
+        packed = msgpack.packb(asdict(node))
+        grace = self._patience if self._registered else 0.0
+        arguments = (command, node.name, node.incarnation, packed, self.lease, now, grace)
+        reply = await self._link.evaluate(_script(), _KEYS, lambda server: arguments)
+        with readable("the node registry", self._link.address):
             return msgpack.unpackb(reply, raw=True)

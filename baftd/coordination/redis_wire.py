@@ -1,7 +1,7 @@
-"""What goes to the Lua scripts and comes back: values of `checkpoint.facts` in MessagePack.
+"""Encode the arguments of the Lua scripts and decode their replies, in MessagePack.
 
-Lua has one kind of text, so what it must read is packed without the difference between text and bytes; what it only
-keeps (records of the history, durable parts) is packed with it, inside.
+Lua has a single string type, so values that a script reads are packed without distinguishing text from bytes. Values
+that it only stores (history records and durable parts) are nested as opaque blobs that keep the distinction.
 """
 
 from __future__ import annotations
@@ -62,18 +62,18 @@ __all__ = [
 
 
 def pack(value: Any) -> bytes:
-    """For a script."""
+    """Encode a value for a script."""
     return msgpack.packb(value, use_bin_type=False)  # type: ignore[no-any-return]
 
 
 def unpack(data: bytes) -> Any:
-    """From a script: all text is bytes."""
+    """Decode a script's reply. All strings are returned as bytes."""
     return msgpack.unpackb(data, raw=True, strict_map_key=False)
 
 
 @dataclass(frozen=True)
 class Known:
-    """What a daemon knows of a job: what is missing in it comes with the next answer."""
+    """A daemon's cached state of a job. Replies include whatever is newer than these versions."""
 
     store: str = ""
     version: int = -1
@@ -83,7 +83,7 @@ class Known:
 
 
 def asking(known: Known, policy: Policy, server: str, random_bits: int, now: float | None) -> bytes:
-    """Who asks, and how it is set."""
+    """Encode the caller's cached versions and policy, which accompany every command."""
     return pack(
         {
             "server": server,
@@ -105,11 +105,11 @@ def asking(known: Known, policy: Policy, server: str, random_bits: int, now: flo
     )
 
 
-# ---------------------------------------------------------------- what ranks say
+# ---------------------------------------------------------------- rank reports
 
 
 def said(messages: Sequence[Said]) -> Iterator[tuple[int, dict[str, Any]]]:
-    """Arguments of `report`, one for each run of messages of one node under one token, with their number."""
+    """Yield (count, `report` arguments) for each run of messages with the same node and token."""
 
     def header(message: Said) -> tuple[str, str, str, Token]:
         token = message.shard.token if isinstance(message, Report) else message.token
@@ -133,7 +133,7 @@ def said(messages: Sequence[Said]) -> Iterator[tuple[int, dict[str, Any]]]:
 def _said(message: Said) -> dict[str, Any]:
     if isinstance(message, Report):
         shard = message.shard
-        found: dict[str, Any] = {
+        fields: dict[str, Any] = {
             "kind": message.tier,
             "rank": shard.rank,
             "world": shard.world,
@@ -142,14 +142,16 @@ def _said(message: Said) -> dict[str, Any]:
             "held": message.held,
         }
         if message.tier == "durable":
-            # The digests of chunks are in the shard's own manifest.
-            found["part"] = msgpack.packb([replace(shard, digests=b"").to_record(), message.incarnation, message.place])
+            # The chunk digests are in the shard's own manifest.
+            fields["part"] = msgpack.packb(
+                [replace(shard, digests=b"").to_record(), message.incarnation, message.place]
+            )
         elif message.tier == "memory":
-            found |= {"root": shard.root_digest, "tree": shard.tree_digest, "plan": shard.plan}
-            found["replicas"] = shard.replicas
+            fields |= {"root": shard.root_digest, "tree": shard.tree_digest, "plan": shard.plan}
+            fields["replicas"] = shard.replicas
         else:
-            found["light"] = bool((message.place or {}).get("light", False))
-        return found
+            fields["light"] = bool((message.place or {}).get("light", False))
+        return fields
     if isinstance(message, RestoredRank):
         checkpoint = message.checkpoint
         return {
@@ -170,14 +172,14 @@ def _said(message: Said) -> dict[str, Any]:
 
 
 def part_of(value: bytes) -> Part:
-    """A durable part, as the job's state keeps it."""
+    """Decode a durable part as stored in the job's state."""
     node, _, packed = value.partition(b"\n")
     shard, incarnation, place = msgpack.unpackb(packed)
     return Part(ShardFacts.from_record(shard), node.decode(), incarnation, place)
 
 
 def pack_proposal(incarnation: str, proposal: CadenceProposal) -> list[Any]:
-    """A cadence that a node asks for."""
+    """Encode a node's proposed snapshot schedule."""
     return [
         proposal.node,
         incarnation,
@@ -190,16 +192,16 @@ def pack_proposal(incarnation: str, proposal: CadenceProposal) -> list[Any]:
     ]
 
 
-# ---------------------------------------------------------------- views and news
+# ---------------------------------------------------------------- views and events
 
 
 def name_of(checkpoint: CheckpointId) -> str:
-    """ "<epoch>.<step>"."""
+    """Format a checkpoint ID as "<epoch>.<step>"."""
     return f"{checkpoint.epoch}.{checkpoint.step}"
 
 
 def checkpoint_of(name: bytes | None) -> CheckpointId | None:
-    """The checkpoint that "<epoch>.<step>" names."""
+    """Parse "<epoch>.<step>". Return None for an empty name."""
     if not name:
         return None
     epoch, _, step = name.partition(b".")
@@ -207,12 +209,12 @@ def checkpoint_of(name: bytes | None) -> CheckpointId | None:
 
 
 def empty_view(policy: Policy) -> JobView:
-    """The view of a job that nobody knows."""
+    """Return the view of an unknown job."""
     return JobView("", 0, (), None, None, (), (), (), Cadence(0, policy.interval))
 
 
 def view_of(store: str, packed: Sequence[Any], history: History) -> JobView:
-    """A view as scripts answer with it, and the history of its lineage."""
+    """Decode a view from a script's reply and the history of its lineage."""
     version, _, committed, durable, dead, pending, cadence, by, finished, peer, copying, copied_in = packed
     first, every, probe, earlier = unpack(cadence)
     before = tuple(Cadence(int(a), int(b), int(c)) for a, b, c in earlier)
@@ -240,7 +242,7 @@ def _proposal(packed: Sequence[Any]) -> CadenceProposal:
 
 
 def event(packed: Sequence[Any], view: JobView) -> CoordinatorInstruction:
-    """One piece of news but `manifest`, of which the parts must be asked for. `view`: the one that came with it."""
+    """Decode a stream event, given the `view` that came with it. `manifest` events need a separate query."""
     kind, *rest = packed
     if kind == b"retain":
         pins = {view.restored, view.durable, *view.persisting}
@@ -268,7 +270,7 @@ def _tier(name: bytes) -> Tier:
 
 
 def recordname_of(record: Record) -> str:
-    """Under which name the history keeps a record: a newer one of the same takes its place."""
+    """Return the key under which a history record is stored. A newer record with the same key replaces it."""
     if record["k"] == "epoch":
         return f"epoch.{record['token'][0]}"
     epoch, step = record["checkpoint"]
@@ -278,25 +280,25 @@ def recordname_of(record: Record) -> str:
 
 
 def packed_records(records: Iterable[Record]) -> Mapping[str, bytes]:
-    """Records of a history by name; the highest step is kept elsewhere."""
+    """Encode history records by key. The highest step is stored separately."""
     return {recordname_of(record): msgpack.packb(record) for record in records if record["k"] != "highest"}
 
 
 def history_of(records: Iterable[bytes], highest: int) -> History:
-    """The history that these records make. Raises `FormatError`."""
-    found = sorted((msgpack.unpackb(record) for record in records), key=lambda record: str(recordname_of(record)))
-    history = History.replay(found)
+    """Rebuild a history from packed records. Raise `FormatError` if they are invalid."""
+    ordered = sorted((msgpack.unpackb(record) for record in records), key=lambda record: str(recordname_of(record)))
+    history = History.replay(ordered)
     history.see_step(highest)
     return history
 
 
 def copy_of(history: History) -> History:
-    """One that may be changed."""
+    """Return a copy of `history` that is safe to modify."""
     return History.replay(history.to_records())
 
 
 def head_of(history: History) -> dict[str, Any]:
-    """What the scripts must know of the newest epoch. `saved`: the ranks that saved what it began from."""
+    """Return what the scripts need of the latest epoch. `saved` is the world size of the checkpoint it resumed from."""
     head = history.head
     if head is None:
         return {"epoch": 0}
@@ -311,5 +313,5 @@ def head_of(history: History) -> dict[str, Any]:
 
 
 def limits_of(history: History) -> dict[str, int]:
-    """Epoch on the line -> the last step of it that belongs there; -1: all."""
+    """Map each epoch in the lineage to its last step that belongs to the lineage, or to -1 for all steps."""
     return {str(epoch): -1 if limit is None else limit for epoch, limit in history.limits.items()}

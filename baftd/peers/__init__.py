@@ -1,5 +1,5 @@
-"""The bulk channel between daemons: a verified shard, from a slot of one node into a slot of another.
+"""The bulk channel, which transfers verified shards between the slots of two daemons.
 
-The fetching side asks for ranges over a few TCP connections, the other side hands them to the kernel (`sendfile`).
-Tickets and digests come over the control channel; this room knows descriptors, offsets and lengths, no slots.
+The receiver requests ranges over a few TCP connections, and the sender serves them with `sendfile`. Tickets and digests
+travel over the control channel. This package works with descriptors, offsets and lengths, and knows nothing of slots.
 """

@@ -1,9 +1,8 @@
-"""The fetching side: a shard's bytes from another node into a file here, each chunk compared with its digest.
+"""Fetch a shard from another node into a local file, verifying each chunk against its digest.
 
-Bytes pass through a buffer that stays in the processor's cache: there they are digested, from there they are written.
-The file is never mapped, for somebody else may cut it short. Instead of a file a function may take them (`Take`). A
-connection that breaks is made anew, and goes on at the first chunk that is not there yet; it may also carry on what an
-earlier call has begun (`Missing`).
+Data is hashed and written from a buffer small enough to stay in the CPU cache. The file is never mapped, because
+another process could truncate it. A callback (`ChunkSink`) can receive the data instead of a file. A broken connection
+is reopened and resumes at the first missing chunk, and a later call can resume an earlier one (`MissingChunks`).
 """
 
 from __future__ import annotations
@@ -32,28 +31,33 @@ from baftd.settings.addresses import parse_address
 __all__ = ["Peer", "Take", "fetch"]
 
 Take: TypeAlias = Callable[[memoryview, int], None]
-"""Is given each chunk once, when its digest is right, with the place of its first byte; by several threads. The bytes
-are there until it returns."""
+"""A callback that receives each verified chunk once, with its offset. It is called from several threads, and the buffer
+is valid only during the call.
+"""
 
 PIECE = 2 << 20
-"""Bytes that are received, digested and written in turn: fewer cost more calls, more no longer stay in the cache."""
+"""Bytes received, hashed and written at a time. Less means more system calls, and more exceeds the CPU cache."""
 LINES = 2
-"""Connections for one shard."""
+"""Connections per shard."""
 SMALL = 32 << 20
-"""Bytes up to which one connection does."""
+"""Transfers up to this many bytes use a single connection."""
 TICK = 0.25
-"""Seconds after which a connection that waits looks at deadlines and whether it shall stop."""
+"""Seconds between checks for timeouts and cancellation while waiting."""
 CONNECT = 2.0
-"""Seconds for an answer to the first packet."""
+"""Connect timeout in seconds."""
 PAUSE = 0.1
-"""Seconds before a connection is made anew."""
+"""Seconds before reconnecting."""
 _TICK = struct.pack("@ll", 0, int(TICK * 1e6))
 
 
 @dataclass(frozen=True)
 class Peer:
-    """Who has the bytes. `what` names them in errors: "the shard of rank 3, step 120 of job x". `tls`: made by
-    `tls.context`; None: the bytes are not encrypted."""
+    """The source of a transfer.
+
+    `what` describes the data in errors, such as "the shard of rank 3, step 120 of job x". `tls` comes from
+    `tls.context`,
+    or is None for an unencrypted transfer.
+    """
 
     node: str
     address: str
@@ -65,24 +69,26 @@ class Peer:
         return f"node {self.node} ({self.address})"
 
     def connect(self, timeout: float) -> socket.socket:
-        """A connection, greeted if it is encrypted; `timeout` seconds for each of the two. Raises `OSError`, and
-        `ProtocolError` for what is no address."""
+        """Open a connection and perform the TLS handshake, if any, allowing `timeout` seconds for each.
+
+        Raises `OSError`, or `ProtocolError` if the address is invalid.
+        """
         try:
-            line = socket.create_connection(parse_address(self.address), timeout=timeout)
-        except ValueError as error:  # a name may also be none for the resolver
-            why = f"node {self.node} says a wrong address for {self.what}: {error}."
+            sock = socket.create_connection(parse_address(self.address), timeout=timeout)
+        except ValueError as error:  # The resolver also raises this for an invalid name.
+            why = f"node {self.node} sent an invalid address for {self.what}: {error}."
             raise ProtocolError(why, field="address") from error
         if self.tls is None:
-            return line
-        return self.tls.wrap_socket(line)  # closes it where it fails
+            return sock
+        return self.tls.wrap_socket(sock)  # Closes the socket on failure.
 
 
 class _Broken(Exception):
-    """A connection ended before its work did."""
+    """A connection ended before its transfer was complete."""
 
 
 class _Fetch:
-    """One call of `fetch`, shared by its connections."""
+    """The state of one `fetch` call, shared by its connections."""
 
     def __init__(
         self,
@@ -105,26 +111,26 @@ class _Fetch:
         self.watch = Watch(patience, time.monotonic())
         self.error: BaseException | None = None
         self.trouble = ""
-        """Why a connection broke last."""
+        """Why the last connection failed."""
 
     def check(self) -> None:
-        """Raise what ends the fetch: another connection's error, the caller's wish, or the other side's silence."""
+        """Raise if another connection has failed, the caller has canceled, or the peer has timed out."""
         if self.error is not None:
             raise _Broken
         if self.cancel():
-            raise Degraded(f"fetching {self.peer.what} from {self.peer} was stopped.")
+            raise Degraded(f"fetching {self.peer.what} from {self.peer} was canceled.")
         with self.lock:
             problem = self.watch.problem(time.monotonic())
         if problem:
             because = f"; the last connection {self.trouble}" if self.trouble else ""
-            raise Unreachable(f"{self.peer} {problem}, and was to send {self.peer.what}{because}.")
+            raise Unreachable(f"{self.peer} {problem} while sending {self.peer.what}{because}.")
 
     def moved(self, nbytes: int) -> None:
         with self.lock:
             self.watch.moved(nbytes, time.monotonic())
 
     def admit(self, nbytes: int) -> None:
-        """Wait as the limit wants."""
+        """Wait as long as the rate limiter requires."""
         wait = self.limiter(nbytes) if self.limiter is not None else 0.0
         if wait > 0:
             with self.lock:
@@ -132,7 +138,7 @@ class _Fetch:
             self.pause(wait)
 
     def pause(self, seconds: float) -> None:
-        """Sleep, unless the fetch ends."""
+        """Sleep, but raise as soon as the fetch has to stop."""
         until = time.monotonic() + seconds
         while (left := until - time.monotonic()) > 0:
             self.check()
@@ -143,20 +149,20 @@ class _Fetch:
             return self.missing.take()
 
     def came(self, number: int, digest: bytes) -> bool:
-        """Whether a chunk has come with the right bytes; else it is asked for again."""
+        """Return True if a received chunk matches its digest. Otherwise queue it to be fetched again."""
         try:
             with self.lock:
-                right = self.missing.came(number, digest)
+                valid = self.missing.came(number, digest)
                 done = self.missing.done
         except VerificationFailed as error:
-            raise VerificationFailed(f"{self.peer} sends {self.peer.what} damaged: {error}") from error
-        if right:
+            raise VerificationFailed(f"{self.peer} sent corrupt data for {self.peer.what}: {error}") from error
+        if valid:
             self.progress(done)
-        return right
+        return valid
 
 
 class _Line:
-    """One connection after the other, each with what it was asked for and has not sent yet."""
+    """One connection of a fetch and its outstanding requests. Reconnects after a failure."""
 
     def __init__(self, work: _Fetch) -> None:
         self._work = work
@@ -165,22 +171,22 @@ class _Line:
         self._asked: list[Run] = []
 
     def run(self) -> None:
-        """Fetch until there is nothing left to ask for. Raises what ends the fetch."""
+        """Fetch until nothing is left to request. Raise any error that ends the fetch."""
         work = self._work
         while True:
             work.check()
             try:
-                with work.peer.connect(CONNECT) as line:
-                    self._converse(line)
+                with work.peer.connect(CONNECT) as sock:
+                    self._converse(sock)
                 return
             except ConnectionRefusedError as error:
                 raise Unreachable(
-                    f"{work.peer}, which has {work.peer.what}, takes no connections: its daemon has ended."
+                    f"{work.peer}, which has {work.peer.what}, refused the connection: its daemon is not running."
                 ) from error
             except (_Broken, OSError) as error:
                 if isinstance(error, ssl.SSLError) and (why := tls.refusal(error)):
                     raise Unreachable(f"{work.peer}, which has {work.peer.what}, {why}.") from error
-                work.trouble = f"broke: {error}"
+                work.trouble = f"failed: {error}"
             finally:
                 with work.lock:
                     for run in reversed(self._asked):
@@ -197,19 +203,19 @@ class _Line:
         line.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         line.sendall(hello(self._work.peer.ticket))
         self._ask(line)
-        self._ask(line)  # one more than is being received: the line never runs dry
+        self._ask(line)  # Keep one extra request in flight so that the connection is never idle.
         if not self._asked:
-            return  # others have taken all of it
+            return  # Other connections took all the work.
         self._fill(line, self._buffer[:1], counts=False)
         if self._buffer[0] == Answer.ENCRYPTED:
             raise Unreachable(
-                f"{self._work.peer}, which has {self._work.peer.what}, takes only encrypted connections.",
-                hint="Set bulk_tls alike on all nodes.",
+                f"{self._work.peer}, which has {self._work.peer.what}, accepts only encrypted connections.",
+                hint="Set bulk_tls to the same value on all nodes.",
             )
         if self._buffer[0] != Answer.READY:
             raise Unreachable(
-                f"{self._work.peer} does not know the ticket for {self._work.peer.what}: it has run out.",
-                hint="Fetch it once more.",
+                f"{self._work.peer} does not recognize the ticket for {self._work.peer.what}: it has expired.",
+                hint="Retry the fetch.",
             )
         target = self._work.target
         while self._asked:
@@ -219,7 +225,7 @@ class _Line:
                 self._receive_chunks(line, target)
             self._ask(line)
         if self._work.missing.complete:
-            with contextlib.suppress(OSError):  # then it finds out by itself
+            with contextlib.suppress(OSError):  # The sender's offer will time out instead.
                 line.sendall(HAS_ALL)
 
     def _ask(self, line: socket.socket) -> None:
@@ -230,7 +236,7 @@ class _Line:
             line.sendall(REQUEST.pack(starts[run.start], starts[run.stop] - starts[run.start]))
 
     def _receive_chunks(self, line: socket.socket, take: Take) -> None:
-        """As `_receive`, but hand on only what is right: who takes it cannot take it back."""
+        """Receive the oldest requested run, and pass on only verified chunks, since the sink cannot undo a write."""
         work, run = self._work, self._asked[0]
         for number in run:
             start, end = work.missing.starts[number : number + 2]
@@ -247,7 +253,7 @@ class _Line:
         del self._asked[0]
 
     def _receive(self, line: socket.socket, target: Part) -> None:
-        """Receive the run that was asked for first."""
+        """Receive the oldest requested run into the file."""
         work, run = self._work, self._asked[0]
         starts = work.missing.starts
         at, end, number = starts[run.start], starts[run.stop], run.start
@@ -271,9 +277,9 @@ class _Line:
         del self._asked[0]
 
     def _fill(self, line: socket.socket, piece: memoryview, *, counts: bool = True) -> None:
-        """Receive all of `piece`. counts: they are bytes of the shard, and show that the other side moves."""
+        """Fill `piece` from the socket. `counts` marks shard data, which counts as progress."""
         work, done = self._work, 0
-        heard = time.monotonic()
+        last_received = time.monotonic()
         while done < len(piece):
             work.check()
             try:
@@ -281,14 +287,16 @@ class _Line:
                     got = line.recv_into(piece[done:], 0, socket.MSG_WAITALL)
                 else:
                     got = tls.receive(line, piece[done:], TICK)
-            except BlockingIOError:  # a tick has passed
-                if time.monotonic() - heard >= work.patience.silent / 3:  # others may still move
-                    raise _Broken("nothing came on it") from None
+            except BlockingIOError:  # The receive timed out after one tick.
+                if (
+                    time.monotonic() - last_received >= work.patience.silent / 3
+                ):  # Other connections may still be progressing.
+                    raise _Broken("it received no data") from None
                 continue
             if got == 0:
-                raise _Broken("the other side closed it")
+                raise _Broken("the peer closed it")
             done += got
-            heard = time.monotonic()
+            last_received = time.monotonic()
             if counts:
                 work.moved(got)
 
@@ -312,39 +320,49 @@ def fetch(
     progress: Callable[[int], None] = lambda done: None,
     limiter: Callable[[int], float] | None = None,
 ) -> None:
-    """Bring all that is `missing` to `target`, verified. Blocks. What `target` holds counts for nothing before.
+    """Fetch and verify all `missing` chunks into `target`. Blocks; `target` is not valid until this returns.
 
-    lines: connections at once. progress: told the bytes that are there, by several threads, not always in order.
-    limiter: called with bytes about to be received, returns seconds to wait.
+    After an error, `missing` records what has arrived, so another call can resume the transfer.
 
-    Raises `Unreachable` (the other side is gone, silent, slow, or knows the ticket no more), `VerificationFailed` (its
-    bytes are not those that were asked for), `Degraded` (cancelled, or the target takes no more bytes). `missing`
-    then says what is there already: another call may go on with it.
+    Args:
+        peer: The source.
+        missing: The chunks to fetch.
+        target: A file range, or a callback for verified chunks.
+        connections: Number of concurrent connections.
+        timeouts: Limits for an idle or slow peer.
+        cancel: Polled; the fetch stops when it returns True.
+        progress: Called with the verified byte count, from several threads and not always in order.
+        limiter: Called with the bytes about to be received. Returns the seconds to wait.
+
+    Raises:
+        Unreachable: The peer is down, unresponsive or too slow, or the ticket has expired.
+        VerificationFailed: The data does not match its digests.
+        Degraded: The fetch was canceled, or the target cannot be written.
     """
     if not missing.wanted:
         _tell(peer, HAS_ALL)
         return
     if isinstance(target, Part) and missing.total > target.length:
-        raise Degraded(f"{peer.what} has {missing.total} bytes, and there is room for {target.length}.")
+        raise Degraded(f"{peer.what} has {missing.total} bytes, but the target holds only {target.length}.")
     work = _Fetch(peer, missing, target, patience or Patience(), cancel, progress, limiter)
 
     def run() -> None:
         try:
             _Line(work).run()
-        except _Broken:  # by the error of another
+        except _Broken:  # Stopped by another connection's error.
             pass
-        except BaseException as error:  # noqa: BLE001 - raised again by the caller's thread
+        except BaseException as error:  # noqa: BLE001 - re-raised in the caller's thread
             with work.lock:
                 work.error = work.error or error
 
-    crew = [
+    threads = [
         threading.Thread(target=run, name="baftd-fetch", daemon=True)
         for _ in range(1, lines if missing.wanted > SMALL else 1)
     ]
-    for thread in crew:
+    for thread in threads:
         thread.start()
     run()
-    for thread in crew:
+    for thread in threads:
         thread.join()
     if work.error is not None:
         if not isinstance(work.error, Unreachable):
@@ -353,6 +371,6 @@ def fetch(
 
 
 def _tell(peer: Peer, end: bytes) -> None:
-    """Let the other side know that nothing more is wanted; if it cannot be told, it will find out by itself."""
-    with contextlib.suppress(OSError, ProtocolError), peer.connect(1.0) as line:
-        line.sendall(hello(peer.ticket) + end)
+    """Tell the sender that the transfer is over. If that fails, its offer times out instead."""
+    with contextlib.suppress(OSError, ProtocolError), peer.connect(1.0) as sock:
+        sock.sendall(hello(peer.ticket) + end)

@@ -1,7 +1,7 @@
-"""The exclusive or of several strings of bytes, made at the speed of memory in a file that only this process writes.
+"""Compute the XOR of several byte strings at memory speed, in a file that only this process writes.
 
-The file is mapped: its memory is reserved before, and nobody else may cut it short. To map pages costs as much as to
-fold them, so a `Fold` is kept and used again.
+The file is mapped, so its space is allocated up front and no other process may truncate it. Mapping the pages costs as
+much as the XOR itself, so an `XorAccumulator` is meant to be reused.
 """
 
 from __future__ import annotations
@@ -18,56 +18,57 @@ __all__ = ["Fold"]
 
 
 class Fold:
-    """The first bytes of the file `fd` become the exclusive or of all strings. Each begins with `begin`; its parts may
-    then come in any order, also from several threads, but each byte only once. `end` after the last.
+    """Accumulates the XOR of byte strings at the start of the file `fd`, using at most `capacity` bytes.
 
-    `room`: bytes of the file that can be used. The descriptor may be closed. Raises OSError where there is no memory.
+    Call `begin` for each string, `add` for its parts, and `end` after the last string. Parts may be added in any order
+    and from several threads, but each byte only once. The descriptor may be closed after construction, which raises
+    OSError if the memory cannot be allocated.
     """
 
     def __init__(self, fd: int, room: int) -> None:
-        import numpy as np  # 0.1 s, and only nodes with parity need it
+        import numpy as np  # The import takes 0.1 s, and only nodes that use parity need it.
 
-        os.posix_fallocate(fd, 0, max(1, room))  # else a full tmpfs would be a SIGBUS
+        os.posix_fallocate(fd, 0, max(1, room))  # Otherwise a full tmpfs would cause SIGBUS.
         self.room = room
         self._xor = np.bitwise_xor
         self._array = np.frombuffer
-        # Unmapped with the last view of it. Pages come as they are touched: `mmap` would hold the GIL for all of them.
+        # The mapping is released with its last view. Pages fault in lazily, because `mmap` would hold the GIL while
+        # populating all of them.
         self._target = np.frombuffer(mmap.mmap(fd, max(1, room)), np.uint8)
         self._base: npt.NDArray[np.uint8] | None = None
         self._known = 0
         self._current = 0
 
     def clear(self, base: memoryview | None = None) -> None:
-        """What was folded counts for nothing any more. `base`: the first string, which is only read, and is no shorter
-        than any other."""
+        """Reset the result. `base` is an optional read-only first string, at least as long as every other."""
         self._base = self._array(base, "u1") if base is not None else None
         self._known = self._current = 0
 
     def begin(self, length: int) -> None:
-        """A string of `length` bytes begins; all of the one before was added."""
+        """Start a string of `length` bytes. The previous string must be complete."""
         self._known, self._current = max(self._known, self._current), length
 
     def add(self, piece: memoryview, at: int) -> None:
-        """A part of the string, from its byte `at` on."""
+        """Add a part of the current string at byte offset `at`."""
         part = self._array(piece, "u1")
         end = at + len(part)
         if at < 0 or end > min(self.room, self._current):
-            raise ValueError(f"bytes {at} to {end} do not lie within a string of {self._current}")
+            raise ValueError(f"bytes {at} to {end} are outside a string of {self._current} bytes")
         middle = at + max(0, min(end, self._known) - at)
-        known, new = self._target[at:middle], self._target[middle:end]
-        self._xor(known, part[: middle - at], out=known)
+        initialized, new = self._target[at:middle], self._target[middle:end]
+        self._xor(initialized, part[: middle - at], out=initialized)
         if self._base is None:
             new[:] = part[middle - at :]
         else:
             self._xor(self._base[middle:end], part[middle - at :], out=new)
 
     def end(self) -> None:
-        """All strings were added."""
+        """Finish the result after the last string."""
         self.begin(0)
-        if self._base is not None:  # it is longer than the others
+        if self._base is not None:  # Copy the part of the base that extends past the other strings.
             self._target[self._known : len(self._base)] = self._base[self._known :]
             self._base = None
 
     def view(self, at: int, length: int) -> memoryview:
-        """Bytes of the file, to be read."""
+        """Return a read-only view of the result."""
         return self._target[at : at + length].data.toreadonly()

@@ -1,12 +1,12 @@
-"""What is said on a bulk connection. All numbers are little-endian.
+"""The wire format of bulk connections. All integers are little-endian.
 
-The fetching side begins with HELLO: 8 bytes of magic and version, and a ticket. It goes on with requests, each an
-offset and a length (64 bits each) of the bytes that were offered, without waiting for answers. The other side answers
-HELLO with one byte (`Answer`), and each request with the bytes themselves, in order and with nothing between them. A
-request of no bytes ends the transfer, and the ticket is void: HAS_ALL or GIVES_UP.
+The receiver starts with HELLO: 8 bytes of magic and version, then a ticket. It then pipelines requests, each a 64-bit
+offset and a 64-bit length within the offered data. The sender answers HELLO with one byte (`Answer`), and each request
+with the raw data, in order and without framing. A zero-length request (HAS_ALL or ABORT) ends the transfer and
+invalidates the ticket.
 
-With `bulk_tls` all of this is said within TLS. Who comes without is answered ENCRYPTED, who comes with TLS to a daemon
-that has none is answered NO_TLS.
+With `bulk_tls`, the whole exchange runs inside TLS. A plaintext client is then answered with ENCRYPTED. A TLS client of
+a daemon without TLS is answered with NO_TLS.
 """
 
 from __future__ import annotations
@@ -35,9 +35,9 @@ REQUEST = struct.Struct("<QQ")
 HAS_ALL = REQUEST.pack(0, 0)
 GIVES_UP = REQUEST.pack(1, 0)
 MOST_ASKED = 64 << 20
-"""Bytes of one request, at most."""
+"""Maximum length of one request."""
 NO_TLS = bytes.fromhex("15030300020246")
-"""Of TLS: a fatal alert, "protocol version"."""
+"""A fatal TLS "protocol version" alert."""
 
 
 class Answer(IntEnum):
@@ -45,16 +45,16 @@ class Answer(IntEnum):
 
     READY = 1
     UNKNOWN = 2
-    """No such ticket: it was used up, has run out, or never was."""
+    """The ticket is used, expired or was never issued."""
     ENCRYPTED = 3
-    """Only encrypted connections are taken."""
+    """The server accepts only encrypted connections."""
 
 
 def hello(ticket: bytes) -> bytes:
-    """The first bytes of a connection."""
+    """Return the HELLO message that opens a connection."""
     return MAGIC + ticket
 
 
 def ticket_of(said: bytes) -> bytes | None:
-    """The ticket in HELLO; None if it is none."""
+    """Return the ticket of a HELLO message, or None if the message is invalid."""
     return said[len(MAGIC) :] if len(said) == HELLO_BYTES and said.startswith(MAGIC) else None

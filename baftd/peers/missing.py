@@ -1,6 +1,6 @@
-"""Which chunks of a shard are still to come. Pure, and not thread-safe: `fetch` holds its lock.
+"""Track which chunks of a shard still have to be fetched. Not thread-safe: `fetch` holds a lock.
 
-It outlives connections and tickets: a fetch that broke goes on at the chunk where it stopped.
+The state outlives connections and tickets, so an interrupted fetch resumes at the chunk where it stopped.
 """
 
 from __future__ import annotations
@@ -15,30 +15,34 @@ from baftd.errors import ProtocolError, VerificationFailed
 __all__ = ["Missing", "Run"]
 
 RUN = 8 << 20
-"""Bytes of whole chunks that are asked for at once, if one chunk is not longer."""
+"""Maximum bytes of whole chunks per request, unless a single chunk is larger."""
 TRIES = 3
-"""How often a chunk may come with bytes that are not what its digest says: one flipped bit is bad luck, not damage."""
+"""Digest mismatches after which a chunk counts as corrupt. A single mismatch may be a transmission error."""
 
 Run = range
-"""Numbers of chunks that lie one behind the other."""
+"""A range of consecutive chunk indices."""
 
 
 class Missing:
-    """`lengths` and `digests` (16 bytes each) of all chunks, in order, without gaps. `here`: numbers of those that are
-    not wanted, because their bytes are known already. Raises `ProtocolError`."""
+    """The chunks that a transfer still needs.
+
+    `lengths` and `digests` (16 bytes each) describe all chunks, in order and without gaps. `present` holds the indices
+    of
+    chunks that are already available locally. Raises `ProtocolError` if the lengths and digests do not match.
+    """
 
     def __init__(self, lengths: Sequence[int], digests: bytes, here: Container[int] = ()) -> None:
         if len(digests) != DIGEST_BYTES * len(lengths) or min(lengths, default=0) <= 0:
-            raise ProtocolError(f"{len(digests)} bytes of digests do not fit {len(lengths)} chunks", field="digests")
+            raise ProtocolError(f"{len(digests)} bytes of digests do not match {len(lengths)} chunks", field="digests")
         self.starts = (0, *accumulate(lengths))
-        """First byte of each chunk, and the length of all."""
+        """The offset of each chunk, followed by the total length."""
         self.digests = digests
         self.longest = max(lengths, default=0)
-        """Bytes of the longest chunk."""
+        """Length of the longest chunk."""
         self.done = 0
-        """Bytes that have come, verified."""
+        """Bytes received and verified."""
         self.wanted = 0
-        """Bytes that are to come in all."""
+        """Total bytes to fetch."""
         self._runs: deque[Run] = deque()
         self._failed: dict[int, int] = {}
         first = 0
@@ -53,27 +57,27 @@ class Missing:
 
     @property
     def total(self) -> int:
-        """Bytes of all chunks, wanted or not."""
+        """Return the length of all chunks, including those already present."""
         return self.starts[-1]
 
     @property
     def complete(self) -> bool:
-        """Whether every chunk that is wanted is there, verified."""
+        """Return True if every needed chunk has been received and verified."""
         return self.done == self.wanted
 
     def take(self) -> Run | None:
-        """What to ask for next; None: all of it was asked for."""
+        """Return the next run to request, or None if all have been requested."""
         return self._runs.popleft() if self._runs else None
 
     def give_back(self, run: Run) -> None:
-        """These chunks will not come on the connection on which they were asked for."""
+        """Requeue chunks whose connection failed before they arrived."""
         if run:
             self._runs.appendleft(run)
 
     def came(self, number: int, digest: bytes) -> bool:
-        """A chunk has come with bytes of this digest; False: they are wrong, and are asked for again.
+        """Check a received chunk's digest. On a mismatch, requeue the chunk and return False.
 
-        Raises `VerificationFailed` when they are wrong time after time.
+        Raises `VerificationFailed` after repeated mismatches.
         """
         at = DIGEST_BYTES * number
         start, end = self.starts[number : number + 2]
@@ -83,8 +87,8 @@ class Missing:
         failed = self._failed[number] = self._failed.get(number, 0) + 1
         if failed == TRIES:
             raise VerificationFailed(
-                f"chunk {number} of {len(self.starts) - 1} (bytes {start} to {end}) has come {failed} times with bytes "
-                "that are not what its digest says."
+                f"chunk {number} of {len(self.starts) - 1} (bytes {start} to {end}) did not match its digest in "
+                f"{failed} transfers."
             )
         self._runs.appendleft(range(number, number + 1))
         return False

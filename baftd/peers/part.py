@@ -1,4 +1,4 @@
-"""A part of an open file: how slots are handed into this room."""
+"""A byte range of an open file, which is how callers pass slots to this package."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ __all__ = ["Part"]
 
 @dataclass(frozen=True)
 class Part:
-    """`length` bytes of the open file `fd`, from `offset` on."""
+    """`length` bytes of the open file `fd`, starting at `offset`."""
 
     fd: int
     offset: int

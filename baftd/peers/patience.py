@@ -1,4 +1,4 @@
-"""How long one side bears with the other. Pure: the clock's seconds are passed in."""
+"""Detect idle and slow transfers. The caller passes in the time."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ __all__ = ["Patience", "Watch"]
 
 @dataclass(frozen=True)
 class Patience:
-    """silent: seconds without a byte. slow: seconds in which at least `rate` bytes a second must have come."""
+    """A transfer fails after `idle` seconds without data, or below `rate` bytes per second over `window` seconds."""
 
     silent: float = 15.0
     slow: float = 30.0
@@ -17,7 +17,7 @@ class Patience:
 
 
 class Watch:
-    """Whether bytes still move as they must."""
+    """Checks that a transfer keeps making enough progress."""
 
     def __init__(self, patience: Patience, now: float) -> None:
         self._patience = patience
@@ -26,24 +26,24 @@ class Watch:
         self._moved = 0
 
     def moved(self, nbytes: int, now: float) -> None:
-        """So many bytes have come, or were taken. None at all is a sign of life too."""
+        """Record transferred bytes. A count of zero still resets the idle timer."""
         self._heard = now
         self._moved += nbytes
 
     def paused(self, seconds: float) -> None:
-        """For so long this side itself has held the bytes back."""
+        """Exclude time during which this side throttled the transfer."""
         self._heard += seconds
         self._since += seconds
 
     def problem(self, now: float) -> str:
-        """What is wrong, in words that follow the other side's name; empty if nothing is."""
-        patience = self._patience
-        if now - self._heard >= patience.silent:
-            return f"has not moved a byte for {now - self._heard:.0f} s"
-        passed = now - self._since
-        if passed < patience.slow:
+        """Return the failure as a phrase that follows the peer's name, or an empty string if there is none."""
+        timeouts = self._patience
+        if now - self._heard >= timeouts.silent:
+            return f"made no progress for {now - self._heard:.0f} s"
+        elapsed = now - self._since
+        if elapsed < timeouts.slow:
             return ""
         moved, self._moved, self._since = self._moved, 0, now
-        if moved >= patience.rate * passed:
+        if moved >= timeouts.rate * elapsed:
             return ""
-        return f"moves {moved / passed / 1e6:.2f} MB/s, less than the {patience.rate / 1e6:g} MB/s that are the least"
+        return f"transferred {moved / elapsed / 1e6:.2f} MB/s, below the minimum of {timeouts.rate / 1e6:g} MB/s"

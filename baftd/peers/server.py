@@ -1,13 +1,14 @@
-"""The sending side: hands out bytes that were offered, to whoever brings the ticket.
+"""Serve offered file ranges to the peer that presents the matching ticket.
 
-One thread accepts connections, reads their first bytes and watches deadlines; one more for each connection with a
-valid ticket sends, with `sendfile`: no byte passes through this process, and a file that somebody has cut short is an
-end of the transfer, not a fault of memory. (What is encrypted is read first, and never mapped.) An offer ends when the
-other side says that it has all, when it is silent or slow for too long, when its node is no longer allowed, or when it
-is withdrawn; who made the offer is told, after the last thread has let go of the file.
+One thread accepts connections, reads their HELLO and enforces timeouts. Each connection with a valid ticket gets its
+own sender thread, which uses `sendfile`. No data passes through this process, and a truncated file ends the transfer
+instead of causing a memory fault. With TLS, data is read into a buffer, and is never mapped either.
 
-A ticket is of use to one side alone: to the node with the certificate that it said when it asked, or, where nothing is
-encrypted, to the host that brings it first.
+An offer ends when the peer confirms the transfer, is idle or slow for too long, or loses its authorization, or when the
+offer is withdrawn. Its owner is notified after the last thread has released the file.
+
+A ticket is bound to one peer: the holder of the certificate sent with the request or, without TLS, the first host that
+presents it.
 """
 
 from __future__ import annotations
@@ -39,32 +40,35 @@ from baftd.telemetry.refusals import Refusals
 __all__ = ["BulkServer", "Ended"]
 
 TICK = 0.25
-"""Seconds between looks at deadlines, while there is one."""
+"""Seconds between timeout checks while there are connections or offers."""
 HELLO_WITHIN = 5.0
-"""Seconds for the first bytes of a connection."""
+"""Seconds allowed for a connection's HELLO."""
 MOST_CALLERS = 64
-"""Connections whose first bytes are awaited; the oldest makes way for the next."""
+"""Maximum connections awaiting HELLO. The oldest is dropped to admit a new one."""
 MOST_LINES = 16
-"""Connections of one transfer."""
+"""Maximum connections per transfer."""
 MOST_OFFERS = 256
-"""Offers to one node that have not ended: each holds a descriptor and a slot."""
+"""Maximum open offers per node. Each holds a descriptor and a slot."""
 PIECE = 4 << 20
-"""Bytes between two signs of life: those of one call of `sendfile`. On each of two connections that are just fast
-enough (`Patience.rate`) they take 8 s, which is not yet silence."""
+"""Bytes per `sendfile` call, and so between progress updates. With two connections at the minimum rate
+(`TransferTimeouts.rate`) this takes 8 s, which is within the idle timeout.
+"""
 SEALED = 256 << 10
-"""Bytes that are read and encrypted in turn: they stay in the processor's cache."""
+"""Bytes read and encrypted at a time, small enough to stay in the CPU cache."""
 AGAIN, SPARE = 3, 256 << 20
-"""An offer ends when so many times its bytes, and some more for connections that broke, have been sent."""
+"""An offer ends after sending this multiple of its size, plus an allowance for broken connections."""
 _RESET = struct.pack("ii", 1, 0)
 
 Ended = Callable[[str], None]
-"""Told why an offer has ended, in words that follow the other side's name; empty: it has fetched all."""
+"""A callback that receives why an offer ended, as a phrase that follows the peer's name, or "" on success."""
 
 
 @dataclass(eq=False)
 class _Offer:
-    """What a ticket stands for: `parts`, one behind the other, with descriptors of its own. `starts`: the first byte of
-    each, and the length of all."""
+    """The data behind a ticket: `parts` in sequence, with duplicated descriptors.
+
+    `starts` holds the offset of each part, followed by the total length.
+    """
 
     ticket: bytes
     parts: Sequence[Part]
@@ -73,33 +77,33 @@ class _Offer:
     ended: Ended
     pace: Callable[[int], object]
     to: str = ""
-    """The node that asked."""
+    """The requesting node."""
     certificate: bytes = b""
-    """Its certificate; empty where nothing is encrypted."""
+    """That node's certificate, or empty without TLS."""
     host: str = ""
-    """From where the ticket was brought first."""
+    """The host that first presented the ticket."""
     lines: set[socket.socket] = field(default_factory=set)
     left: int = 0
-    """Bytes that may still be sent: nobody keeps the file by fetching it over and over."""
+    """Bytes that may still be sent, so that a peer cannot hold the file forever by refetching it."""
     end: str | None = None
 
 
 @dataclass(eq=False)
 class _Caller:
-    """A connection that has not said all of HELLO."""
+    """A connection that has not sent a complete HELLO yet."""
 
     line: socket.socket
     host: str
     since: float
     said: bytes = b""
     greeted: bool = False
-    """It has shown a certificate that some node has, or needs none."""
+    """It presented a known node's certificate, or TLS is off."""
     refused: bool = False
-    """It was told why, and is to hang up: if this side did, what it was told might be lost."""
+    """It was sent a rejection and should close first. Closing from this side could discard the rejection."""
 
 
 class BulkServer:
-    """Thread-safe. `start` it, `offer` parts of files, `close` it."""
+    """Serves file ranges to peers. Call `start`, then `offer` for each transfer, then `close`. Thread-safe."""
 
     def __init__(
         self,
@@ -113,13 +117,21 @@ class BulkServer:
         clock: Callable[[], float] = time.monotonic,
         random_bytes: Callable[[int], bytes] = secrets.token_bytes,
     ) -> None:
-        """`listen`: "host:port", port 0: any. `limiter`: called with bytes about to be sent, returns seconds to wait.
-        `counters`: of the daemon; `bulk_sent` and `bulk_refused` are counted. `certificate`: of this daemon; only
-        encrypted connections are taken then. `allowed`: whether a node may still have what it was offered; asked from
-        the thread of this server."""
+        """Create the server without listening.
+
+        Args:
+            listen: "host:port". Port 0 picks a free port.
+            timeouts: Limits for an idle or slow peer.
+            limiter: Called with the bytes about to be sent. Returns the seconds to wait.
+            counters: The daemon's counters, for `bulk_sent` and `bulk_refused`.
+            certificate: This daemon's certificate. If given, only encrypted connections are accepted.
+            allowed: Returns whether a node is still authorized. Called from the server's thread.
+            clock: Monotonic seconds.
+            random_bytes: Generates tickets.
+        """
         self.patience = patience or Patience()
         self.address = ""
-        """Where others connect to, once started."""
+        """The address that peers connect to, set by `start`."""
         self._listen = listen
         self._limiter = limiter
         self.counters = counters or Counters(DAEMON_COUNTERS)
@@ -131,7 +143,7 @@ class BulkServer:
         self._callers: dict[_Caller, None] = {}
         self._allowed = allowed
         self._certificates: dict[str, bytes] = {}
-        """Node -> the one that it said last."""
+        """The latest certificate of each node."""
         self._tls = tls.context(certificate, (), server=True) if certificate is not None else None
         self._senders: set[threading.Thread] = set()
         self._stop = threading.Event()
@@ -145,19 +157,19 @@ class BulkServer:
 
     @property
     def public(self) -> bytes:
-        """The certificate as others are told it; empty: nothing is encrypted."""
+        """Return the certificate to send to peers, or empty bytes without TLS."""
         return self.certificate.public if self.certificate is not None else b""
 
     def start(self) -> str:
-        """Listen; returns `address`. Raises `Degraded` where that cannot be."""
+        """Start listening and return `address`. Raise `Degraded` on failure."""
         host, port = parse_address(self._listen)
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         try:
             listener = socket.create_server((host, port), family=family, backlog=128)
         except OSError as error:
             raise Degraded(
-                f"no other node can fetch shards from here: {self._listen} cannot be listened on ({error.strerror}).",
-                hint="Set bulk_listen to an address of this node and a port that is free.",
+                f"other nodes cannot fetch shards from this node: cannot listen on {self._listen} ({error.strerror}).",
+                hint="Set bulk_listen to an address of this node and a free port.",
             ) from error
         listener.setblocking(False)
         self._woken.setblocking(False)
@@ -175,37 +187,43 @@ class BulkServer:
         certificate: bytes = b"",
         pace: Callable[[int], object] = lambda nbytes: None,
     ) -> bytes:
-        """Let one other side fetch `parts`, as if they were one: the ticket that it must bring.
+        """Offer `parts`, concatenated, to one peer and return the ticket that it must present.
 
-        `ended` is called once, in a thread of this server, when the files are read no more. Their descriptors may be
-        closed before. `to`: the node that asked, with the certificate that it said. `pace` is called with the bytes of
-        each piece before it is sent, in the thread that sends it.
+        Args:
+            parts: The file ranges. The caller may close their descriptors once this returns.
+            ended: Called once, from a server thread, when the files are no longer being read.
+            to: The requesting node.
+            certificate: The certificate that the node sent with its request.
+            pace: Called in the sender thread with the size of each piece before it is sent.
 
-        Raises `Degraded` after `close`, and where one side encrypts and the other does not; `TryAgain` for a node that
-        has too many offers; `ProtocolError` for a certificate that is none.
+        Raises:
+            Degraded: The server is closed, or only one side uses TLS.
+            TryAgain: The node has too many open offers.
+            ProtocolError: The certificate is invalid.
         """
         if bool(certificate) != (self.certificate is not None):
-            one, other = ("this node", to or "the other") if self.certificate is not None else (to, "this node")
+            encrypting, other = ("this node", to or "the peer") if self.certificate is not None else (to, "this node")
             raise Degraded(
-                f"{one} encrypts the bytes of shards and {other} does not.", hint="Set bulk_tls alike on all nodes."
+                f"{encrypting} encrypts shard transfers and {other} does not.",
+                hint="Set bulk_tls to the same value on all nodes.",
             )
         ticket = self._random_bytes(TICKET_BYTES)
         given = (parts,) if isinstance(parts, Part) else parts
         starts = (0, *accumulate(part.length for part in given))
         descriptors: dict[int, int] = {}
         try:
-            for known in {part.fd for part in given}:
-                descriptors[known] = os.dup(known)
+            for descriptor in {part.fd for part in given}:
+                descriptors[descriptor] = os.dup(descriptor)
             own = [replace(part, fd=descriptors[part.fd]) for part in given]
             with self._lock:
                 if self._stop.is_set():
-                    raise Degraded("the daemon ends, and sends no more shards.")
+                    raise Degraded("the daemon is shutting down and no longer sends shards.")
                 if sum(offer.to == to for offer in self._offers.values()) >= MOST_OFFERS:
-                    raise TryAgain(f"{to or 'the other side'} has {MOST_OFFERS} shards on offer that it did not fetch.")
+                    raise TryAgain(f"{to or 'the peer'} has {MOST_OFFERS} offered shards that it has not fetched.")
                 self._believe(to, certificate)
-                watch = Watch(self.patience, self._clock())
+                monitor = Watch(self.patience, self._clock())
                 left = AGAIN * starts[-1] + SPARE
-                self._offers[ticket] = _Offer(ticket, own, starts, watch, ended, pace, to, certificate, left=left)
+                self._offers[ticket] = _Offer(ticket, own, starts, monitor, ended, pace, to, certificate, left=left)
                 self._wake_up()
         except BaseException:
             for copy in descriptors.values():
@@ -214,28 +232,28 @@ class BulkServer:
         return ticket
 
     def _wake_up(self) -> None:
-        with contextlib.suppress(BlockingIOError):  # it was woken often enough, and has not come to it yet
+        with contextlib.suppress(BlockingIOError):  # The buffer is full, so a wake-up is already pending.
             self._wake.send(b"w")
 
     def _believe(self, node: str, certificate: bytes) -> None:
-        """Take connections of that certificate from now on, and no more of the one that the node had before."""
+        """Trust `certificate` for `node`, replacing its previous one."""
         if self.certificate is None or self._certificates.get(node) == certificate:
             return
         certificates = {**self._certificates, node: certificate}
         try:
             self._tls = tls.context(self.certificate, certificates.values(), server=True)
         except ssl.SSLError as error:
-            why = f"the certificate that node {node} says is none: {error.reason}."
+            why = f"node {node} sent an invalid certificate: {error.reason}."
             raise ProtocolError(why, field="certificate") from error
         self._certificates = certificates
 
     def close(self) -> None:
-        """End all offers, close all sockets, wait for all threads."""
+        """End all offers, close all sockets and join all threads."""
         with self._lock:
             self._stop.set()
             offers = list(self._offers.values())
         for offer in offers:
-            self._end(offer, "was left alone: this daemon ends")
+            self._end(offer, "was disconnected: this daemon is shutting down")
         self._wake_up()
         if self._thread is not None:
             self._thread.join()
@@ -244,7 +262,7 @@ class BulkServer:
         self._wake.close()
         self._woken.close()
 
-    # ------------------------------------------------------------------ the thread that accepts and watches
+    # ------------------------------------------------------------------ accept thread
 
     def _run(self, listener: socket.socket) -> None:
         with selectors.DefaultSelector() as selector, listener:
@@ -260,7 +278,7 @@ class BulkServer:
                     elif isinstance(key.data, _Caller) and key.data in self._callers:
                         try:
                             self._hear(selector, key.data)
-                        except Exception:  # noqa: BLE001 - nothing that one says may end it for all; it is logged
+                        except Exception:  # noqa: BLE001 - logged; one client must not stop the server
                             self._log.exception("caller_failed", host=key.data.host)
                             self._hang_up(selector, key.data)
                 self._expire(selector)
@@ -270,25 +288,25 @@ class BulkServer:
     def _accept(self, selector: selectors.BaseSelector, listener: socket.socket) -> None:
         oldest = next(iter(self._callers), None)
         try:
-            line, address = listener.accept()
-        except (BlockingIOError, ConnectionAbortedError):  # it has gone again
+            sock, address = listener.accept()
+        except (BlockingIOError, ConnectionAbortedError):  # The client has already disconnected.
             return
-        except OSError as error:  # no descriptors left: who said nothing yet makes way, else we wait for one to end
+        except OSError as error:  # Out of descriptors: drop the oldest pending connection, or wait for one to close.
             if oldest is not None:
-                self._refuse(selector, oldest, f"says nothing, and there is no room for others ({error.strerror})")
+                self._refuse(selector, oldest, f"sent no request and was dropped to admit others ({error.strerror})")
             else:
                 self.counters.add("bulk_refused")
                 self._stop.wait(TICK)
             return
         if len(self._callers) >= MOST_CALLERS and oldest is not None:
-            self._refuse(selector, oldest, f"says nothing, as {MOST_CALLERS - 1} others do")
-        line.setblocking(False)
-        caller = _Caller(line, str(address[0]), self._clock(), greeted=self._tls is None)
+            self._refuse(selector, oldest, f"sent no request, like {MOST_CALLERS - 1} other connections")
+        sock.setblocking(False)
+        caller = _Caller(sock, str(address[0]), self._clock(), greeted=self._tls is None)
         self._callers[caller] = None
-        selector.register(line, selectors.EVENT_READ, caller)
+        selector.register(sock, selectors.EVENT_READ, caller)
 
     def _hear(self, selector: selectors.BaseSelector, caller: _Caller) -> None:
-        """Take what it says: the greeting of TLS, where that is on, then HELLO."""
+        """Read from a pending connection: the TLS handshake, if enabled, and then HELLO."""
         try:
             if caller.refused:
                 if not socket.socket.recv(caller.line, 4096):
@@ -297,30 +315,30 @@ class BulkServer:
             if not caller.greeted and not self._greet(selector, caller):
                 return
             while len(caller.said) < HELLO_BYTES:
-                said = caller.line.recv(HELLO_BYTES - len(caller.said))
-                if not said and not caller.said:  # somebody looked whether this port can be reached
+                data = caller.line.recv(HELLO_BYTES - len(caller.said))
+                if not data and not caller.said:  # A reachability probe.
                     self._hang_up(selector, caller)
                     return
-                if not said:
-                    self._refuse(selector, caller, "hung up before it had said what it wants")
+                if not data:
+                    self._refuse(selector, caller, "disconnected before completing its request")
                     return
-                caller.said += said
+                caller.said += data
         except (BlockingIOError, ssl.SSLWantReadError):
             return
         except ssl.SSLError as error:
-            self._refuse(selector, caller, f"is no node that asked for anything: {error.reason}")
+            self._refuse(selector, caller, f"is not from a node that requested a shard: {error.reason}")
             return
         except OSError as error:
-            self._refuse(selector, caller, f"hung up: {error.strerror}")
+            self._refuse(selector, caller, f"disconnected: {error.strerror}")
             return
         self._admit(selector, caller)
 
     def _greet(self, selector: selectors.BaseSelector, caller: _Caller) -> bool:
-        """Go on with the greeting; whether the line may be used."""
+        """Continue the TLS handshake. Return True once it is complete."""
         if not isinstance(caller.line, ssl.SSLSocket):
-            said = caller.line.recv(1, socket.MSG_PEEK)
-            if said != bytes([tls.RECORD]):
-                why = "is not encrypted, which bulk_tls asks for: it must be set alike on all nodes"
+            first = caller.line.recv(1, socket.MSG_PEEK)
+            if first != bytes([tls.RECORD]):
+                why = "is not encrypted, but bulk_tls is on here: it must have the same value on all nodes"
                 self._refuse(selector, caller, why, bytes([Answer.ENCRYPTED]))
                 return False
             assert self._tls is not None
@@ -333,48 +351,48 @@ class BulkServer:
         return True
 
     def _admit(self, selector: selectors.BaseSelector, caller: _Caller) -> None:
-        """Give the connection a thread if its ticket is good."""
-        ticket, line = ticket_of(caller.said), caller.line
+        """Start a sender thread for the connection if its ticket is valid."""
+        ticket, sock = ticket_of(caller.said), caller.line
         if ticket is None:
             if caller.said[0] == tls.RECORD:
-                why = "is encrypted, and bulk_tls is off here: it must be set alike on all nodes"
+                why = "is encrypted, but bulk_tls is off here: it must have the same value on all nodes"
                 self._refuse(selector, caller, why, NO_TLS)
             else:
-                self._refuse(selector, caller, "does not speak as a daemon does")
+                self._refuse(selector, caller, "does not use the baftd bulk protocol")
             return
         answer = bytes([Answer.UNKNOWN])
         with self._lock:
             offer = self._offers.get(ticket)
             if offer is None:
                 why = "has no valid ticket"
-            elif isinstance(line, ssl.SSLSocket) and line.getpeercert(binary_form=True) != offer.certificate:
-                why = f"has the ticket of node {offer.to}, and another certificate"
+            elif isinstance(sock, ssl.SSLSocket) and sock.getpeercert(binary_form=True) != offer.certificate:
+                why = f"has the ticket of node {offer.to} but a different certificate"
             elif offer.host not in ("", caller.host):
-                why = f"has the ticket of node {offer.to}, which {offer.host} has brought before"
+                why = f"has the ticket of node {offer.to}, which {offer.host} has already presented"
             elif len(offer.lines) >= MOST_LINES:
-                why = f"has {MOST_LINES} connections for one ticket already"
+                why = f"exceeds the limit of {MOST_LINES} connections per ticket"
             else:
-                sender = threading.Thread(target=self._serve, args=(offer, line), name="baftd-send", daemon=True)
+                sender = threading.Thread(target=self._serve, args=(offer, sock), name="baftd-send", daemon=True)
                 try:
-                    sender.start()  # it lets go of nothing before it has the lock
+                    sender.start()  # The thread takes the lock before it releases anything.
                 except RuntimeError as error:
-                    why, answer = f"was to have a thread: {error}", b""  # it comes again
+                    why, answer = f"could not get a sender thread: {error}", b""  # The client will retry.
                 else:
                     self._senders.add(sender)
-                    selector.unregister(line)
+                    selector.unregister(sock)
                     del self._callers[caller]
                     offer.host = caller.host
-                    offer.lines.add(line)
+                    offer.lines.add(sock)
                     offer.watch.moved(0, self._clock())
                     return
         self._refuse(selector, caller, why, answer)
 
     def _refuse(self, selector: selectors.BaseSelector, caller: _Caller, why: str, answer: bytes = b"") -> None:
-        """`why`: in words that follow "a connection from ..."."""
+        """Reject a connection. `why` is a phrase that follows "a connection from <host>"."""
         if not caller.refused:
             self._count(f"a connection from {caller.host}", f"{why}.")
             if answer:
-                with contextlib.suppress(OSError):  # it does not wait for the answer any more
+                with contextlib.suppress(OSError):  # The client is no longer waiting for the answer.
                     caller.line.send(answer)
                     socket.socket.shutdown(caller.line, socket.SHUT_WR)
                     caller.refused = True
@@ -393,17 +411,17 @@ class BulkServer:
 
     def _expire(self, selector: selectors.BaseSelector) -> None:
         now = self._clock()
-        for caller in [one for one in self._callers if now - one.since >= HELLO_WITHIN]:
-            self._refuse(selector, caller, f"did not say within {HELLO_WITHIN:g} s what it wants")
+        for caller in [pending for pending in self._callers if now - pending.since >= HELLO_WITHIN]:
+            self._refuse(selector, caller, f"sent no request within {HELLO_WITHIN:g} s")
         with self._lock:
             late = [(offer, problem) for offer in self._offers.values() if (problem := self._problem(offer, now))]
         for offer, problem in late:
             self._end(offer, problem)
 
     def _problem(self, offer: _Offer, now: float) -> str:
-        return offer.watch.problem(now) if self._allowed(offer.to) else "is no longer allowed to have it"
+        return offer.watch.problem(now) if self._allowed(offer.to) else "is no longer authorized"
 
-    # ------------------------------------------------------------------ the end of an offer
+    # ------------------------------------------------------------------ ending offers
 
     def _end(self, offer: _Offer, why: str) -> None:
         with self._lock:
@@ -411,11 +429,11 @@ class BulkServer:
                 return
             offer.end = why
             del self._offers[offer.ticket]
-            for line in offer.lines:
-                with contextlib.suppress(OSError):  # the other side was faster
-                    # Its thread wakes up. Not `line.shutdown`: that of TLS lets go of the encryption first, and what
-                    # the thread sends meanwhile would go out in clear.
-                    socket.socket.shutdown(line, socket.SHUT_RDWR)
+            for sock in offer.lines:
+                with contextlib.suppress(OSError):  # The peer closed it first.
+                    # Wake the sender thread. Do not use `SSLSocket.shutdown`: it drops the encryption first, so data
+                    # that the thread sends meanwhile would go out in plaintext.
+                    socket.socket.shutdown(sock, socket.SHUT_RDWR)
             unused = not offer.lines
         if unused:
             self._let_go(offer, why)
@@ -425,7 +443,7 @@ class BulkServer:
             os.close(descriptor)
         offer.ended(why)
 
-    # ------------------------------------------------------------------ a thread for each connection
+    # ------------------------------------------------------------------ sender threads
 
     def _serve(self, offer: _Offer, line: socket.socket) -> None:
         try:
@@ -434,8 +452,8 @@ class BulkServer:
             line.sendall(bytes([Answer.READY]))
             self._answer(offer, line)
         except OSError:
-            # The line broke. The other side comes again, or it is silent, and the offer ends by that. What was not
-            # taken yet refers to pages of the file: it is dropped, not sent later.
+            # The connection broke. The peer reconnects, or the offer times out. Unsent data still refers to the file's
+            # pages, so discard it instead of sending it later.
             line.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
         finally:
             with self._lock:
@@ -447,21 +465,21 @@ class BulkServer:
             self._senders.discard(threading.current_thread())
 
     def _answer(self, offer: _Offer, line: socket.socket) -> None:
-        while len(asked := _next_request(line)) == REQUEST.size:
-            offset, length = REQUEST.unpack(asked)
+        while len(request := _next_request(line)) == REQUEST.size:
+            offset, length = REQUEST.unpack(request)
             if length == 0:
-                self._end(offer, "" if asked == HAS_ALL else "wants it no more")
+                self._end(offer, "" if request == HAS_ALL else "canceled the transfer")
                 return
             if length > MOST_ASKED or offset + length > offer.starts[-1]:
                 wanted = f"{length} bytes at {offset} of {offer.starts[-1]}"
-                self._count(f"node {offer.to} ({offer.host})", f"asks for what it was not offered: {wanted}.")
+                self._count(f"node {offer.to} ({offer.host})", f"requested data outside the offer: {wanted}.")
                 return
             if not self._send(offer, line, offset, length):
-                self._end(offer, "cannot have it all: the file was cut short")
+                self._end(offer, "could not fetch all data: the file was truncated")
                 return
 
     def _send(self, offer: _Offer, line: socket.socket, offset: int, length: int) -> bool:
-        """Whether the files had all these bytes."""
+        """Send a range. Return False if a file ended before the range did."""
         buffer = memoryview(bytearray(min(SEALED, length))) if isinstance(line, ssl.SSLSocket) else None
         end, number = offset + length, bisect_right(offer.starts, offset) - 1
         while offset < end:
@@ -489,13 +507,13 @@ class BulkServer:
                 offer.left -= sent
             self.counters.add("bulk_sent", sent)
             if offer.left < 0:
-                self._end(offer, "fetches the same bytes over and over")
+                self._end(offer, "fetched the same data too many times")
         return True
 
 
 def _next_request(line: socket.socket) -> bytes:
-    """Shorter than one: the other side has hung up."""
-    asked = b""
-    while len(asked) < REQUEST.size and (said := line.recv(REQUEST.size - len(asked))):
-        asked += said
-    return asked
+    """Read one request. A short result means that the peer has disconnected."""
+    request = b""
+    while len(request) < REQUEST.size and (data := line.recv(REQUEST.size - len(request))):
+        request += data
+    return request

@@ -1,9 +1,9 @@
-"""Encryption of the bulk channel, with both sides known to each other.
+"""Mutually authenticated TLS for the bulk channel.
 
-A daemon makes a certificate when it starts, and has it for as long as it runs. Nobody signs it: whom to believe is said
-over the control channel, which is encrypted and knows a node by its key. The asking daemon says its certificate with
-the request for a shard, the other one answers with its own; a connection is then taken from exactly that one. So
-nothing has to be given out, renewed or revoked besides the list of allowed keys.
+A daemon generates a self-signed certificate at startup and keeps it until it exits. Trust is established over the
+control channel, which is encrypted and identifies nodes by key. The receiver sends its certificate with the shard
+request, the sender replies with its own, and each accepts exactly that certificate. Apart from the list of allowed
+keys, nothing has to be distributed, renewed or revoked.
 """
 
 from __future__ import annotations
@@ -23,78 +23,82 @@ from baftd.syscalls import memfd_create
 __all__ = ["RECORD", "Certificate", "context", "make_certificate", "receive", "refusal"]
 
 RECORD = 0x16
-"""The first byte of whoever speaks TLS."""
+"""The first byte of a TLS handshake."""
 
 _CONFIG = b"[req]\ndistinguished_name=name\nx509_extensions=own\n[name]\n[own]\nbasicConstraints=CA:FALSE\n"
 _BEGIN = b"-----BEGIN CERTIFICATE-----"
 _FLAGS = ssl.VerifyFlags(0x200000 | 0x080000)
-"""Of OpenSSL. Times do not matter: a certificate lasts as long as its daemon, and clocks of two nodes are not compared.
-Each is compared as a whole (partial chain): else one with the name of another would keep that one out."""
+"""OpenSSL verification flags. Validity periods are ignored, because a certificate lives as long as its daemon and node
+clocks may differ. Each certificate is matched in full (partial chain); otherwise one with another's name would lock
+that one out.
+"""
 _REASONS = {
-    "PROTOCOL_VERSION": "takes no encrypted connections: bulk_tls must be set alike on all nodes",
-    "UNKNOWN_CA": "does not know this daemon's certificate",
+    "PROTOCOL_VERSION": "does not accept encrypted connections: bulk_tls must have the same value on all nodes",
+    "UNKNOWN_CA": "does not trust this daemon's certificate",
 }
 
 
 @dataclass(frozen=True)
 class Certificate:
-    """Of this daemon, with its secret key. `public`: what others are told, DER."""
+    """This daemon's certificate and private key. `public` is the DER certificate that is sent to peers."""
 
     public: bytes
     secret: bytes = field(repr=False)
-    """Key and certificate, PEM."""
+    """The key and certificate in PEM format."""
 
 
 def make_certificate() -> Certificate:
-    """A new one; it is on no disk. Blocks for some milliseconds. Raises `UsageError` where OpenSSL's command fails."""
-    hint = "Install the package openssl, or set bulk_tls = false on all nodes."
+    """Generate a certificate in memory. Blocks for a few milliseconds. Raise `UsageError` if `openssl` fails."""
+    hint = "Install the openssl package, or set bulk_tls = false on all nodes."
     command = ["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes"]
     subject = f"/CN=baftd-{secrets.token_hex(16)}"
-    places = ["-config", "/dev/stdin", "-keyout", "/dev/stdout", "-out", "/dev/stdout"]
+    paths = ["-config", "/dev/stdin", "-keyout", "/dev/stdout", "-out", "/dev/stdout"]
     try:
-        made = subprocess.run([*command, "-subj", subject, *places], input=_CONFIG, capture_output=True, timeout=60)
+        result = subprocess.run([*command, "-subj", subject, *paths], input=_CONFIG, capture_output=True, timeout=60)
     except (OSError, subprocess.TimeoutExpired) as error:
-        raise UsageError(f"no certificate can be made for the bulk channel: openssl: {error}.", hint=hint) from error
-    at = made.stdout.find(_BEGIN)
-    if made.returncode != 0 or at < 0:
-        said = made.stderr.decode(errors="replace").strip()[-300:]
-        raise UsageError(f"no certificate can be made for the bulk channel: openssl says: {said}", hint=hint)
-    return Certificate(ssl.PEM_cert_to_DER_cert(made.stdout[at:].decode("ascii")), made.stdout)
+        raise UsageError(f"cannot create a certificate for the bulk channel: openssl: {error}.", hint=hint) from error
+    at = result.stdout.find(_BEGIN)
+    if result.returncode != 0 or at < 0:
+        stderr = result.stderr.decode(errors="replace").strip()[-300:]
+        raise UsageError(f"cannot create a certificate for the bulk channel: openssl failed: {stderr}", hint=hint)
+    return Certificate(ssl.PEM_cert_to_DER_cert(result.stdout[at:].decode("ascii")), result.stdout)
 
 
 def context(own: Certificate, others: Iterable[bytes], *, server: bool) -> ssl.SSLContext:
-    """For connections with those that have one of these certificates, and nobody else. Raises `ssl.SSLError`."""
-    made = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if server else ssl.PROTOCOL_TLS_CLIENT)
-    made.minimum_version = ssl.TLSVersion.TLSv1_3
-    made.check_hostname = False  # the certificate itself is what is known
-    made.verify_mode = ssl.CERT_REQUIRED
-    made.verify_flags = _FLAGS
+    """Return a TLS context that accepts only the certificates `others`. Raise `ssl.SSLError` if one is invalid."""
+    ssl_context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if server else ssl.PROTOCOL_TLS_CLIENT)
+    ssl_context.minimum_version = ssl.TLSVersion.TLSv1_3
+    ssl_context.check_hostname = False  # Peers are identified by certificate, not by name.
+    ssl_context.verify_mode = ssl.CERT_REQUIRED
+    ssl_context.verify_flags = _FLAGS
     if server:
-        made.num_tickets = 0  # nothing is taken up again, and nobody would read them
-    descriptor = memfd_create("baftd-certificate")  # the module reads nothing but files
+        ssl_context.num_tickets = 0  # Sessions are never resumed, and clients would not read the tickets.
+    descriptor = memfd_create("baftd-certificate")  # The ssl module loads keys only from files.
     try:
         with open(descriptor, "wb", closefd=False) as file:
             file.write(own.secret)
-        made.load_cert_chain(f"/proc/self/fd/{descriptor}")
+        ssl_context.load_cert_chain(f"/proc/self/fd/{descriptor}")
     finally:
         os.close(descriptor)
     if trusted := b"".join(others):
-        made.load_verify_locations(cadata=trusted)
-    return made
+        ssl_context.load_verify_locations(cadata=trusted)
+    return ssl_context
 
 
 def refusal(error: ssl.SSLError) -> str:
-    """Why there is no use in trying again, in words that follow the other side's name; empty: there may be."""
+    """Describe a non-retryable error as a phrase that follows the peer's name. Return "" if a retry may succeed."""
     if isinstance(error, ssl.SSLCertVerificationError):
-        return "has another certificate than it said: another daemon listens there"
+        return "presented a different certificate than it announced: another daemon is listening there"
     reason = error.reason or ""
     return next((words for name, words in _REASONS.items() if reason.endswith(name)), "")
 
 
 def receive(line: socket.socket, piece: memoryview, within: float) -> int:
-    """Into `piece` what comes within so many seconds, 0 for the end of the connection.
+    """Read into `piece` for up to `timeout` seconds. Return the byte count, or 0 at the end of the stream.
 
-    `line`: encrypted, with a timeout. Each read brings 16 KiB at most. Raises `BlockingIOError` if nothing came."""
+    `sock` must be a TLS socket with a timeout. Each read returns at most 16 KiB. Raises `BlockingIOError` if no data
+    arrived.
+    """
     until = time.monotonic() + within
     done = 0
     while done < len(piece):

@@ -1,4 +1,4 @@
-"""What baftd says about itself: log lines, one an event, and counters."""
+"""Structured logging, counters and traces."""
 
 from baftd.telemetry.counters import DAEMON_COUNTERS, JOB_COUNTERS, Counters
 from baftd.telemetry.log import LEVELS, Logger, configure, get_logger

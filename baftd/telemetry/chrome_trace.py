@@ -1,9 +1,9 @@
-"""What ranks and daemons did, in Chrome's Trace Event Format, which Perfetto (https://ui.perfetto.dev) opens. Pure.
+"""Export rank and daemon activity in Chrome's Trace Event Format, for Perfetto (https://ui.perfetto.dev).
 
-A process stands for a node. Each rank has tracks for its steps, for what its training thread did, for the time between
-its operations, for the windows that were granted and for what the copy engine did in them; the daemon has one for each
-kind of its work. Slices of one track always lie inside or beside one another, as viewers want them: what overlaps
-otherwise gets a further track. Times are microseconds after the first thing shown, in thousandths.
+Each node is a process. Each rank has tracks for its steps, its training thread, the gaps between its operations, its
+copy windows and its copy engine. The daemon has one track per kind of work. Viewers require the slices of a track to be
+nested or disjoint, so partially overlapping slices go on additional tracks. Times are microseconds from the earliest
+event, with three decimals.
 
 Format: "Trace Event Format", https://docs.google.com/document/d/1CvAClvFfyA5R-PhYUmn5OOQtYMH4h6I0nSsKchNAySU
 """
@@ -22,7 +22,9 @@ from baftd.telemetry.spans import Span
 __all__ = ["NodeTrace", "Period", "TraceDocument", "TraceEvent", "chrome_trace"]
 
 NO_LIMIT = (1 << 52) - 1
-"""From so many bytes on a window may copy as much as it can: plans say 2^53 - 1, engines 2^64 - 1, or what is left."""
+"""A window budget of at least this size is unlimited. Plans use 2^53 - 1 and engines 2^64 - 1, or what remains of
+it.
+"""
 
 Number = int | float | str | bool
 _NAMES = {
@@ -51,7 +53,7 @@ _OF_A_STAGE = OPERATIONS - {EventKind.REDUCE}
 
 
 class Period(NamedTuple):
-    """What one rank did between two boundaries. Times are ns of CLOCK_MONOTONIC."""
+    """One rank's events between two step boundaries. Times are CLOCK_MONOTONIC ns."""
 
     rank: int
     step: int
@@ -59,13 +61,13 @@ class Period(NamedTuple):
     period: int
     events: Sequence[Event]
     copied: bool = False
-    """A snapshot of the step was being copied."""
+    """Whether a snapshot was being copied during the step."""
     plan: int = 0
-    """Generation of the copy plan in force."""
+    """Generation of the active copy plan."""
 
 
 class NodeTrace(NamedTuple):
-    """What happened on one node."""
+    """The recorded activity of one node."""
 
     node: str
     periods: Sequence[Period]
@@ -87,7 +89,7 @@ class TraceEvent(TypedDict, total=False):
 
 
 class TraceDocument(TypedDict):
-    """The whole file."""
+    """A complete trace file."""
 
     traceEvents: list[TraceEvent]
     displayTimeUnit: str
@@ -104,9 +106,10 @@ class _Slice:
 
 
 def chrome_trace(job: str, nodes: Sequence[NodeTrace]) -> TraceDocument:
-    """The document for these nodes, to be written as JSON. Events are in the order of their time, names first.
+    """Build the JSON trace document for these nodes, with metadata events first and the rest sorted by time.
 
-    Whatever the records say, no slice is of negative length and none begins before 0."""
+    No slice has a negative duration or starts before 0, even if the input is invalid.
+    """
     moments = [period.begun for node in nodes for period in node.periods]
     moments += [event.begin for node in nodes for period in node.periods for event in period.events]
     moments += [span.begun for node in nodes for span in node.spans]
@@ -143,22 +146,22 @@ class _Writer:
         self._names.append({"name": what, "ph": "M", "pid": pid, "tid": tid, "args": args})
 
     def track(self, pid: int, name: str, slices: Iterable[_Slice]) -> None:
-        """A track, and further ones for what cannot lie in it."""
+        """Add a track, plus additional ones for slices that partially overlap."""
         for lane in _lanes(slices):
             self._tracks += 1
             self._name("thread_name", pid, self._tracks, {"name": name})
             self._name("thread_sort_index", pid, self._tracks, {"sort_index": self._tracks})
-            for one in lane:
+            for item in lane:
                 self._events.append(
                     {
-                        "name": one.name,
-                        "cat": one.category,
+                        "name": item.name,
+                        "cat": item.category,
                         "ph": "X",
-                        "ts": self._micros(one.begin - self._origin),
-                        "dur": self._micros(one.end - one.begin),
+                        "ts": self._micros(item.begin - self._origin),
+                        "dur": self._micros(item.end - item.begin),
                         "pid": pid,
                         "tid": self._tracks,
-                        "args": one.args,
+                        "args": item.args,
                     }
                 )
 
@@ -173,20 +176,20 @@ class _Writer:
 
 
 def _lanes(slices: Iterable[_Slice]) -> list[list[_Slice]]:
-    """The slices, each in the first lane in which it lies inside or beside all others."""
+    """Assign each slice to the first lane in which it is nested in, or disjoint from, all others."""
     lanes: list[tuple[list[_Slice], list[int]]] = []
-    for one in sorted(slices, key=lambda one: (one.begin, -one.end)):
-        for found in lanes:
-            ends = found[1]  # of what is open
-            while ends and ends[-1] <= one.begin:
+    for item in sorted(slices, key=lambda item: (item.begin, -item.end)):
+        for candidate in lanes:
+            ends = candidate[1]  # End times of the open slices.
+            while ends and ends[-1] <= item.begin:
                 ends.pop()
-            if not ends or one.end <= ends[-1]:
+            if not ends or item.end <= ends[-1]:
                 break
         else:
-            found = ([], [])
-            lanes.append(found)
-        found[0].append(one)
-        found[1].append(one.end)
+            candidate = ([], [])
+            lanes.append(candidate)
+        candidate[0].append(item)
+        candidate[1].append(item.end)
     return [lane for lane, _ in lanes]
 
 
@@ -195,7 +198,7 @@ def _lanes(slices: Iterable[_Slice]) -> list[list[_Slice]]:
 
 def _write_rank(writer: _Writer, pid: int, rank: int, periods: list[Period]) -> None:
     name = f"rank {rank}"
-    doing: list[_Slice] = []
+    thread: list[_Slice] = []
     gaps: list[_Slice] = []
     windows: list[_Slice] = []
     copying: list[_Slice] = []
@@ -208,10 +211,10 @@ def _write_rank(writer: _Writer, pid: int, rank: int, periods: list[Period]) -> 
         copies = [event for event in events if event.kind in _COPYING]
         copying += [_of_copy(event, period.step) for event in copies]
         windows += _windows([event for event in events if event.kind is EventKind.WINDOW], copies, period.step)
-        doing += [_of_event(event, period.step) for event in events if event.kind in _DOING]
+        thread += [_of_event(event, period.step) for event in events if event.kind in _DOING]
         gaps += _gaps(period, events, end)
     writer.track(pid, f"{name}: steps", steps)
-    writer.track(pid, name, doing)
+    writer.track(pid, name, thread)
     writer.track(pid, f"{name}: between operations", gaps)
     writer.track(pid, f"{name}: windows", windows)
     writer.track(pid, f"{name}: copy engine", copying)
@@ -246,12 +249,12 @@ def _of_copy(event: Event, step: int) -> _Slice:
 
 
 def _windows(windows: list[Event], copies: list[Event], step: int) -> list[_Slice]:
-    """Windows with what was granted, what was used of it, and by how long the engine overran the end."""
-    found = []
+    """Return window slices with the bytes granted and used, and the time by which copying overran the window."""
+    slices = []
     for window in windows:
-        inside = [one for one in copies if one.kind is EventKind.COPY_INSIDE and one.micro == window.micro >= 0]
-        used = sum(one.amount for one in inside)
-        overrun = max((one.end - window.end for one in inside), default=0)
+        inside = [copy for copy in copies if copy.kind is EventKind.COPY_INSIDE and copy.micro == window.micro >= 0]
+        used = sum(copy.amount for copy in inside)
+        overrun = max((copy.end - window.end for copy in inside), default=0)
         args: dict[str, Number] = {"step": step, "window": window.micro, "used": used}
         if window.amount < NO_LIMIT:
             args["granted"] = window.amount
@@ -262,23 +265,24 @@ def _windows(windows: list[Event], copies: list[Event], step: int) -> list[_Slic
             args["overrun_us"] = overrun / 1000
         waited = _NAMES.get(_KINDS.get(window.stage, EventKind.WINDOW), "window").removeprefix("wait: ")
         name = f"window {window.micro}: {waited}" + (" (overrun)" if overrun > 0 else "")
-        found.append(_Slice(window.begin, window.end, name, "window", args))
-    return found
+        slices.append(_Slice(window.begin, window.end, name, "window", args))
+    return slices
 
 
 _KINDS = {int(kind): kind for kind in EventKind}
 
 
 def _gaps(period: Period, events: list[Event], end: int) -> list[_Slice]:
-    """The time in which no operation ran, from the boundary to the first one, between them, and to the next boundary.
+    """Return the spans of a step in which no operation ran.
 
-    Named by the kind of gap before the operation that follows; `waited_us` of it was spent in waits."""
+    Each is named after the gap kind of the next operation. `waited_us` is the part of it spent in waits.
+    """
     operations = sorted((event for event in events if event.kind in OPERATIONS), key=lambda event: event.begin)
     if not operations:
         return []
-    kinds = gap_kinds([Operation(one.kind, one.stage, one.micro) for one in operations])
+    kinds = gap_kinds([Operation(operation.kind, operation.stage, operation.micro) for operation in operations])
     waits = _merged([(event.begin, event.end) for event in events if event.kind in WAITS])
-    found = []
+    slices = []
     at = period.begun
     for following in range(len(operations) + 1):
         last = following == len(operations)
@@ -288,24 +292,24 @@ def _gaps(period: Period, events: list[Event], end: int) -> list[_Slice]:
             args: dict[str, Number] = {"step": period.step, "waited_us": _overlap(waits, at, until) / 1000}
             if not last:
                 args["before"] = _of_event(operations[following], period.step).name
-            found.append(_Slice(at, until, name, "gap", args))
+            slices.append(_Slice(at, until, name, "gap", args))
         if not last:
             at = max(at, operations[following].end)
-    return found
+    return slices
 
 
 def _merged(spans: list[tuple[int, int]]) -> list[tuple[int, int]]:
-    found: list[tuple[int, int]] = []
+    union: list[tuple[int, int]] = []
     for begin, end in sorted(spans):
-        if found and begin <= found[-1][1]:
-            found[-1] = (found[-1][0], max(end, found[-1][1]))
+        if union and begin <= union[-1][1]:
+            union[-1] = (union[-1][0], max(end, union[-1][1]))
         else:
-            found.append((begin, end))
-    return found
+            union.append((begin, end))
+    return union
 
 
 def _overlap(spans: list[tuple[int, int]], begin: int, end: int) -> int:
-    """Length of what merged spans have in [begin, end)."""
+    """Return the overlap of sorted, disjoint `spans` with [begin, end)."""
     at = max(0, bisect_left(spans, (begin, begin)) - 1)
     total = 0
     for first, last in spans[at:]:
@@ -316,13 +320,13 @@ def _overlap(spans: list[tuple[int, int]], begin: int, end: int) -> int:
 
 
 def _rates(copying: list[_Slice]) -> list[tuple[int, float]]:
-    """(moment, MB/s) at every change."""
-    found: list[tuple[int, float]] = []
-    for one in sorted(copying, key=lambda one: (one.begin, one.end)):
-        rate = one.args.get("MB/s")
+    """Return (time, MB/s) at every change of the copy rate."""
+    changes: list[tuple[int, float]] = []
+    for copy in sorted(copying, key=lambda copy: (copy.begin, copy.end)):
+        rate = copy.args.get("MB/s")
         if isinstance(rate, int | float):
-            found += [(one.begin, float(rate)), (one.end, 0.0)]
-    return found
+            changes += [(copy.begin, float(rate)), (copy.end, 0.0)]
+    return changes
 
 
 # ---------------------------------------------------------------- the daemon

@@ -1,4 +1,4 @@
-"""Counters: whole numbers that only grow, each with a name and a meaning written down in one table."""
+"""Monotonic integer counters, with the tables that name and describe them."""
 
 from __future__ import annotations
 
@@ -12,77 +12,77 @@ __all__ = ["DAEMON_COUNTERS", "JOB_COUNTERS", "Counters"]
 JOB_COUNTERS: Mapping[str, str] = {
     "snapshots": "steps committed at the memory tier",
     "sealed": "shards sealed by ranks of this node",
-    "verified": "shards of this node whose digest was recorded",
-    "skipped": "skips reported by ranks of this node",
-    "torn": "snapshots dropped because the state changed under the copy",
-    "dead": "steps declared dead",
-    "no_slot": "boundaries for which no slot was free",
+    "verified": "shards on this node whose digest was recorded",
+    "skipped": "snapshot skips reported by ranks of this node",
+    "torn": "snapshots dropped because the state changed during the copy",
+    "dead": "steps whose snapshot was aborted",
+    "no_slot": "step boundaries at which no slot was free",
     "durable_written": "checkpoints committed at the durable tier",
     "durable_failed": "durable writes that failed",
     "durable_bytes": "bytes written to the durable tier",
     "durable_removed": "durable checkpoints removed by retention or gc",
-    "copied": "steps of which other nodes hold copies",
-    "not_copied": "steps whose copies were given up",
-    "copy_bytes_sent": "bytes of shards of this node that others have fetched to keep copies",
-    "copy_bytes_kept": "bytes fetched from other nodes to keep copies of their shards",
+    "copied": "steps replicated to other nodes",
+    "not_copied": "steps whose replication was aborted",
+    "copy_bytes_sent": "shard bytes sent to other nodes for their peer replicas",
+    "copy_bytes_kept": "shard bytes fetched from other nodes to hold as peer replicas",
     "quarantined": "checkpoints quarantined after a failed verification",
-    "restores": "restore plans taken by resume()",
-    "passed_over": "newer steps passed over by restore plans",
-    "fenced": "processes of an older start that were told to write nothing any more",
-    "lost_ranks": "training processes that ended without finish() or leave()",
-    "rescued": "snapshots of ranks that died while they were copied, completed from replicas",
-    "timings": "steps of ranks of this node of which timings came",
-    "timings_refused": "timings that could not be, answered with an error",
-    "steps_refused": "begins and skips of a step far ahead of the job, answered with an error",
-    "events_lost": "events of steps for which a rank had no room",
-    "cadences_told_again": "times that a rank went by an outdated cadence and was told the job's once more",
-    "left_out": "steps without a snapshot because the interval is longer than a step",
-    "probes": "steps left without a snapshot to measure what snapshots cost",
-    "intervals_lengthened": "changes of the job's interval to more steps",
-    "intervals_shortened": "changes of the job's interval to fewer steps",
-    "divided_anew": "divisions of replicated ranges that were replaced by a better one",
+    "restores": "restore plans used by resume()",
+    "passed_over": "newer steps skipped by restore plans",
+    "fenced": "processes of an older attempt that were fenced off from writing",
+    "lost_ranks": "trainers that exited without finish() or leave()",
+    "rescued": "snapshots completed from replicas after their rank died during the copy",
+    "timings": "steps for which ranks of this node reported timings",
+    "timings_refused": "invalid timing reports that were rejected",
+    "steps_refused": "snapshot starts and skips rejected because their step was far ahead of the job",
+    "events_lost": "step events dropped because a rank's buffer was full",
+    "cadences_told_again": "times the snapshot schedule was resent to a rank that used an outdated one",
+    "left_out": "steps without a snapshot because the interval is longer than one step",
+    "probes": "snapshots skipped to measure their overhead",
+    "intervals_lengthened": "increases of the job's snapshot interval",
+    "intervals_shortened": "decreases of the job's snapshot interval",
+    "divided_anew": "deduplication plans that were replaced by a better one",
     "copy_plans": "copy plans made for ranks of this node",
-    "plans_refused": "copy plans that could not be made a message of: the rank goes by the one before",
-    "overruns": "windows that closed before their share was copied",
-    "fence_waits": "steps of ranks whose fence waited for bytes that were not copied yet",
-    "bytes_in_windows": "bytes of snapshots copied inside windows",
-    "bytes_outside": "bytes of snapshots copied while no window was open",
-    "late_work": "digests and durable writes that got full speed because their deadline came near",
-    "bytes_at_fence": "bytes of snapshots copied at the fence",
+    "plans_refused": "copy plans that could not be encoded, so the rank kept its previous plan",
+    "overruns": "copy windows that closed before their planned bytes were copied",
+    "fence_waits": "steps in which a rank waited for the copy at the staging barrier",
+    "bytes_in_windows": "snapshot bytes copied inside windows",
+    "bytes_outside": "snapshot bytes copied while no window was open",
+    "late_work": "digests and durable writes that ran unthrottled because their deadline was near",
+    "bytes_at_fence": "snapshot bytes copied at the staging barrier",
 }
 """Counters of one job on one node."""
 
 DAEMON_COUNTERS: Mapping[str, str] = {
     "messages": "messages received",
-    "bad_messages": "messages refused: not a message, another protocol version, a wrong field",
-    "foreign_peers": "messages of users that may not speak to this daemon",
+    "bad_messages": "messages rejected as malformed, from another protocol version, or with an invalid field",
+    "foreign_peers": "messages from users who are not allowed to use this daemon",
     "errors_answered": "requests answered with an error",
-    "reconnects": "hellos that brought a token along",
-    "swept_files": "files removed by the sweep at start and by gc",
-    "journal_repairs": "journals and manifests with a torn or damaged tail",
-    "nodes_refused": "what other daemons were refused: a wrong key, name or field, an older start",
-    "bulk_sent": "bytes of shards sent to other nodes",
-    "bulk_fetched": "bytes of shards fetched from other nodes",
-    "bulk_refused": "connections to the bulk port without a valid ticket, or with a request that makes no sense",
-    "internal_errors": "unexpected exceptions; each is in the log with its traceback",
+    "reconnects": "client handshakes that presented an existing token",
+    "swept_files": "files removed by the startup sweep and by gc",
+    "journal_repairs": "journals and manifests with a torn or corrupt tail",
+    "nodes_refused": "requests from other daemons rejected for a wrong key, name or field, or an older attempt",
+    "bulk_sent": "shard bytes sent to other nodes",
+    "bulk_fetched": "shard bytes fetched from other nodes",
+    "bulk_refused": "bulk connections rejected for an invalid ticket or request",
+    "internal_errors": "unexpected exceptions, each logged with its traceback",
 }
 """Counters of one daemon."""
 
 MOST = LARGEST
-"""At which a counter stays: the largest number that a message takes. Some hundred GB a step come to it in a week."""
+"""Counters saturate at the largest integer a message can carry. A few hundred GB per step reach it in a week."""
 
 
 class Counters:
-    """Thread-safe counters over one of the tables above; a name that is not in the table is a `KeyError`."""
+    """Thread-safe counters for the names in `table`. Any other name raises `KeyError`."""
 
     def __init__(self, table: Mapping[str, str]) -> None:
         self._lock = threading.Lock()
         self._values = dict.fromkeys(table, 0)
 
     def add(self, name: str, count: int = 1) -> None:
-        """Add `count` (not negative) to `name`, up to `MOST`."""
+        """Add a non-negative `count` to a counter, saturating at `MAX_COUNT`."""
         if count < 0:
-            raise ValueError(f"counter {name} cannot go down by {-count}")
+            raise ValueError(f"counter {name} cannot decrease by {-count}")
         with self._lock:
             self._values[name] = min(MOST, self._values[name] + count)
 
@@ -90,6 +90,6 @@ class Counters:
         return self._values[name]
 
     def as_dict(self) -> dict[str, int]:
-        """A copy of all values, in the order of the table."""
+        """Return a copy of all values, in table order."""
         with self._lock:
             return dict(self._values)

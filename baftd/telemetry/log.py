@@ -1,12 +1,12 @@
-"""Structured log lines: one line an event, logfmt or JSON, on top of the standard `logging` module.
+"""Structured logging on top of the standard `logging` module: one logfmt or JSON line per event.
 
     log = get_logger("daemon").bind(job="gpt", rank=3)
     log.info("sealed", step=1200, bytes=4096)
 
     2025-01-31T12:00:00.123Z level=info room=daemon event=sealed job=gpt rank=3 step=1200 bytes=4096
 
-The loggers are `baftd.<room>` of the standard library, so a training process keeps its own configuration: where it
-has none, warnings and errors reach stderr and nothing else is said. The daemon calls `configure` once.
+`room` is the component that logged the event. The loggers are the standard `baftd.<room>` loggers, so a trainer keeps
+its own logging configuration. Without one, only warnings and errors reach stderr. The daemon calls `configure` once.
 """
 
 from __future__ import annotations
@@ -32,13 +32,13 @@ __all__ = ["LEVELS", "Logger", "configure", "get_logger"]
 LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
 
 _FIRST = ("job", "rank", "step")
-"""Fields that come first in a line, in this order, so that lines can be compared by eye."""
+"""Fields that always come first, in this order, so that lines are easy to compare."""
 
 _PLAIN = re.compile(r"[^\s\"=\\\x00-\x1f\x7f]+")
 
 
 class _Event:
-    """A record's message: rendered only when a handler wants it."""
+    """The message of a log record, rendered only if a handler needs it."""
 
     __slots__ = ("fields", "name", "room")
 
@@ -48,13 +48,12 @@ class _Event:
         self.fields = fields
 
     def __str__(self) -> str:
-        """Logfmt without time and level: what a foreign handler prints."""
+        """Return logfmt without the time and level, for handlers that the application installed."""
         return _logfmt({"room": self.room, "event": self.name, **self.fields})
 
 
 class Logger:
-    """Writes events of one room; `bind` gives a logger whose events carry more fields. Thread-safe, never raises
-    because of a field's value."""
+    """Logs the events of one component (`room`). Thread-safe, and never raises because of a field's value."""
 
     __slots__ = ("_bound", "_logger", "_room")
 
@@ -64,35 +63,35 @@ class Logger:
         self._logger = logging.getLogger(f"baftd.{room}")
 
     def bind(self, **fields: object) -> Logger:
-        """A logger that adds `fields` to every event."""
+        """Return a logger that adds `fields` to every event."""
         return Logger(self._room, {**self._bound, **fields})
 
     def enabled(self, level: str) -> bool:
-        """Whether events of `level` go anywhere: for fields that are costly to compute."""
+        """Return True if `level` is enabled. Use it to skip computing expensive fields."""
         return self._logger.isEnabledFor(LEVELS[level])
 
     def event(self, name: str, /, *, level: str = "info", **fields: object) -> None:
-        """Write one event. `name` is a short verb or noun in snake case; None fields are left out."""
+        """Log one event. `name` is a short snake_case verb or noun. Fields that are None are omitted."""
         self._write(LEVELS[level], name, fields, exception=False)
 
     def debug(self, name: str, /, **fields: object) -> None:
-        """Write an event that only a developer wants."""
+        """Log an event that is only of interest to developers."""
         self._write(logging.DEBUG, name, fields, exception=False)
 
     def info(self, name: str, /, **fields: object) -> None:
-        """Write an event of normal life."""
+        """Log an event of normal operation."""
         self._write(logging.INFO, name, fields, exception=False)
 
     def warning(self, name: str, /, **fields: object) -> None:
-        """Write an event that somebody should look at; work goes on."""
+        """Log a problem that needs attention but does not stop the work."""
         self._write(logging.WARNING, name, fields, exception=False)
 
     def error(self, name: str, /, **fields: object) -> None:
-        """Write an event after which something asked for was not done."""
+        """Log the failure of a requested operation."""
         self._write(logging.ERROR, name, fields, exception=False)
 
     def exception(self, name: str, /, **fields: object) -> None:
-        """`error`, with the traceback of the exception being handled."""
+        """Log an error with the traceback of the exception being handled."""
         self._write(logging.ERROR, name, fields, exception=True)
 
     def _write(self, level: int, name: str, fields: Mapping[str, object], *, exception: bool) -> None:
@@ -105,7 +104,7 @@ class Logger:
 
 
 def get_logger(room: str) -> Logger:
-    """The logger of a room: "daemon", "memory", "wire", "client", "torch", ..."""
+    """Return the logger of a component, such as "daemon", "memory", "wire", "client" or "torch"."""
     return Logger(room)
 
 
@@ -117,14 +116,26 @@ def configure(
     path: Path | None = None,
     max_bytes: int = 16 << 20,
 ) -> logging.Handler:
-    """Send the events of this process to `stream` (default stderr) and nowhere else; for programs of ours only.
+    """Send this process's baftd events to a single destination, replacing the handler of any earlier call.
 
-    `format` is "logfmt" or "json". With `path` they go to that file, and so does everything else written to stdout and
-    stderr; a file that has grown past `max_bytes` is renamed to `<path>.1` and begun anew. May be called again: the
-    previous handler of ours is replaced. Raises `OSError` when the file cannot be opened.
+    Meant for baftd's own programs, not for trainers.
+
+    Args:
+        level: A key of `LEVELS`.
+        format: "logfmt" or "json".
+        stream: The destination if there is no `path`. Defaults to stderr.
+        path: A log file. stdout and stderr are redirected to it too.
+        max_bytes: Size above which the file is rotated to `<path>.1`.
+
+    Returns:
+        The installed handler.
+
+    Raises:
+        ValueError: The level or format is unknown.
+        OSError: The file cannot be opened.
     """
     if level not in LEVELS or format not in ("logfmt", "json"):
-        raise ValueError(f"no such log level or format: {level!r}, {format!r}")
+        raise ValueError(f"unknown log level or format: {level!r}, {format!r}")
     root = logging.getLogger("baftd")
     for old in [handler for handler in root.handlers if isinstance(handler, _Handler)]:
         root.removeHandler(old)
@@ -141,18 +152,17 @@ def configure(
 
 
 class _Handler(_StreamHandler):
-    """Marks the handler that `configure` installed. A closed or full log file must not end the daemon, nor
-    print a traceback for every event."""
+    """The handler that `configure` installs. A closed or full log file must not stop the daemon or flood stderr."""
 
-    def handleError(self, record: logging.LogRecord) -> None:  # noqa: N802 - name given by logging
-        """Say once a process that log lines are being lost."""
-        if not getattr(_Handler, "_said", False):
-            _Handler._said = True  # type: ignore[attr-defined]
+    def handleError(self, record: logging.LogRecord) -> None:  # noqa: N802 - overrides logging.Handler
+        """Report only the first logging failure in the process."""
+        if not getattr(_Handler, "_reported", False):
+            _Handler._reported = True  # type: ignore[attr-defined]
             super().handleError(record)
 
 
 class _FileHandler(_Handler):
-    """Appends to a file, keeps one older one, and lets stdout and stderr follow (tracebacks of the interpreter)."""
+    """Appends to a file and keeps one rotated file. Also redirects stdout and stderr, to capture crash tracebacks."""
 
     def __init__(self, path: Path, max_bytes: int) -> None:
         self._path = path
@@ -179,7 +189,7 @@ class _FileHandler(_Handler):
             self.handleError(record)
 
     def close(self) -> None:
-        """Close the file; stdout and stderr go on into it."""
+        """Close the file. stdout and stderr stay redirected to it."""
         super().close()
         self.stream.close()
 
@@ -208,7 +218,7 @@ def _fields(record: logging.LogRecord) -> dict[str, object]:
 
 
 def _plain(value: object) -> Any:
-    """What a line can hold: JSON's scalars, lists and mappings of them; anything else as its text."""
+    """Convert a value to JSON scalars, lists and mappings. Any other type becomes its string form."""
     if value is None or isinstance(value, bool | int | str):
         return value
     if isinstance(value, float):
@@ -219,7 +229,7 @@ def _plain(value: object) -> Any:
         return [_plain(item) for item in value]
     try:
         return str(value)
-    except Exception as error:  # noqa: BLE001 - a log line must not be the thing that fails
+    except Exception as error:  # noqa: BLE001 - logging must never raise
         return f"<{type(value).__name__}: str() raised {type(error).__name__}>"
 
 
@@ -238,5 +248,5 @@ def _logfmt_value(value: object) -> str:
 
 
 def _time(seconds: float) -> str:
-    """UTC with milliseconds: lines of several nodes can be sorted together."""
+    """Format a time as UTC with milliseconds, so that logs from several nodes can be sorted together."""
     return f"{time.strftime('%Y-%m-%dT%H:%M:%S', time.gmtime(seconds))}.{int(seconds * 1000) % 1000:03d}Z"

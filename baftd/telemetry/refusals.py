@@ -1,4 +1,4 @@
-"""Log lines about those who are refused something: each is named, and nobody fills the log by trying again."""
+"""Rate-limited logging of rejected requests, so that a retrying client is named but cannot flood the log."""
 
 from __future__ import annotations
 
@@ -7,20 +7,21 @@ from baftd.telemetry.log import Logger
 __all__ = ["Refusals"]
 
 REMEMBERED = 1024
-"""Pairs of kind and culprit whose number is known; beyond that all begin anew."""
+"""Maximum (kind, client) pairs that are counted. At the limit, all counts are reset."""
 
 
 class Refusals:
-    """Belongs to one thread."""
+    """Logs rejected requests at a decreasing rate. Not thread-safe."""
 
     def __init__(self, log: Logger) -> None:
         self._log = log
         self._times: dict[tuple[str, str], int] = {}
 
     def tell(self, kind: str, who: str, why: str) -> None:
-        """Log that `who` was refused something, unless it was lately. `why`: the rest of a sentence that `who` begins.
+        """Count a rejection, and log the 1st, 10th, 100th and every 1000th for each kind and client.
 
-        The first time of each kind and culprit is told, the tenth, the hundredth, and every thousandth."""
+        `why` completes a sentence that starts with `who`.
+        """
         if len(self._times) >= REMEMBERED:
             self._times.clear()
         times = self._times[kind, who] = self._times.get((kind, who), 0) + 1

@@ -1,6 +1,6 @@
-"""What a daemon did and when: the newest spans of its own work on a job, for `baftd trace`.
+"""Record recent spans of the daemon's work on a job, for `baftd trace`.
 
-Recording one costs about a microsecond and a bounded piece of memory, so it is always on.
+Recording a span takes about a microsecond and memory is bounded, so it is always on.
 """
 
 from __future__ import annotations
@@ -14,36 +14,37 @@ from typing import NamedTuple
 __all__ = ["Span", "Spans"]
 
 KEPT = 4096
-"""Spans of a job: some hundred steps of four ranks, half a megabyte."""
+"""Spans kept per job: a few hundred steps of four ranks, or about half a megabyte."""
 
 
 class Span(NamedTuple):
-    """One piece of work. `begun` and `duration` are nanoseconds of CLOCK_MONOTONIC."""
+    """One unit of work. `begun` and `duration` are CLOCK_MONOTONIC nanoseconds."""
 
     what: str
-    """digest, durable, manifest, commit, fetch, restore, retention; copy: having other nodes keep copies; keep: keeping
-    one of theirs"""
+    """The kind of work: digest, durable, manifest, commit, fetch, restore, retention, copy (replicating to peers) or
+    keep (receiving a peer's replica).
+    """
     begun: int
     duration: int
     rank: int = -1
-    """-1: of no single rank."""
+    """The rank, or -1 if the work is not for a single rank."""
     step: int = 0
     bytes: int = 0
 
 
 class Spans:
-    """The newest spans. `add` may be called from any thread; reading belongs to one that may see a span late."""
+    """A ring buffer of spans. Any thread may call `add`; a reader may not see the latest span yet."""
 
     def __init__(self, kept: int = KEPT) -> None:
         self._spans: deque[Span] = deque(maxlen=kept)
 
     def add(self, what: str, begun: int, *, rank: int = -1, step: int = 0, bytes: int = 0) -> None:
-        """Note work that began at `begun` (ns of CLOCK_MONOTONIC) and ends now."""
+        """Record work that started at `begun` (CLOCK_MONOTONIC ns) and ends now."""
         self._spans.append(Span(what, begun, max(0, time.monotonic_ns() - begun), rank, step, bytes))
 
     @contextlib.contextmanager
     def span(self, what: str, *, rank: int = -1, step: int = 0, bytes: int = 0) -> Iterator[None]:
-        """Note what is done within, also where it fails."""
+        """Record the enclosed block as a span, even if it raises."""
         begun = time.monotonic_ns()
         try:
             yield
@@ -51,9 +52,9 @@ class Spans:
             self.add(what, begun, rank=rank, step=step, bytes=bytes)
 
     def newest(self) -> list[Span]:
-        """All that are kept, in the order in which they ended."""
+        """Return all retained spans in the order in which they ended."""
         return list(self._spans)
 
     def within(self, begin: int, end: int) -> list[Span]:
-        """Those that were under way between two moments (ns of CLOCK_MONOTONIC)."""
+        """Return the spans that overlap [begin, end], in CLOCK_MONOTONIC ns."""
         return [span for span in self.newest() if span.begun <= end and span.begun + span.duration >= begin]
