@@ -143,7 +143,7 @@ def test_buffers_of_each_rank_are_refused_until_it_is_said_that_one_is_meant() -
     assert live.running_mean.tolist() == [1.0] * 3
     assert plan.said == [
         "buffers differ between replicas (model.running_mean): using the values of the first replica (rank 0), because "
-        "attach(layout=) calls them replicated"
+        "attach(layout=) marks them as replicated"
     ]
 
 
