@@ -8,8 +8,8 @@ import time
 from collections.abc import Callable, MutableMapping
 
 from baftd.checkpoint.model.ids import Token
-from baftd.daemon.durable.reclaim import MemoryReclaimer
 from baftd.daemon.job.local_job import JobOnNode
+from baftd.daemon.recovery.reclaim import MemoryReclaimer
 from baftd.daemon.runtime.clients import ClientTable
 from baftd.daemon.runtime.context import Context
 from baftd.errors import BaftError, Unreachable

@@ -505,14 +505,14 @@ class Service:
             if job is None:
                 job = await open_job(self.context, self.clients, name)
                 if self.durable is not None:
-                    self.durable.attach(job)
+                    job.set_persister(self.durable)
                 if self.context.links is not None:
                     make = GroupProtector if self.settings.redundancy == "parity" else Protector
                     self.protectors[name] = protector = make(self.context, job)
-                    job.protected_by(protector.start)
+                    job.set_replicator(protector)
                     if self.settings.redundancy in ("peer", "parity"):  # else the copies are light where they can be
                         self.light_protectors[name] = light = LightProtector(self.context, job)
-                        job.protect_light = light.start
+                        job.set_aux_replicator(light)
                 self.jobs[name] = job
                 # What was published between the join and now went to nobody.
                 with contextlib.suppress(Unreachable):

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import ctypes
 import hashlib
 import os
+import platform
 import subprocess
 import sys
 import threading
@@ -17,7 +19,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from baftd.daemon.runtime.priority import Priorities, io_class, make_way
+from baftd.daemon.runtime.priority import Priorities, make_way
 from baftd.daemon.runtime.throttle import MOST_SPREAD, PART, SPREAD, Spread, Work
 from baftd.daemon.runtime.workers import Workers
 from baftd.storage.base.limiter import TokenBucket
@@ -25,6 +27,18 @@ from scripts.harness.daemon import ROOT
 from tests.support.scheduling import slice_of
 
 MiB = 1 << 20
+IOPRIO_GET = {"x86_64": 252, "aarch64": 31}
+IOPRIO_WHO_PROCESS = 1
+IOPRIO_CLASS_SHIFT = 13
+
+
+def io_class() -> int | None:
+    """Return the calling thread's I/O class (0 none, 1 real-time, 2 best-effort, 3 idle), or None if unavailable."""
+    syscall = IOPRIO_GET.get(platform.machine())
+    if syscall is None:
+        return None
+    priority = int(ctypes.CDLL(None).syscall(syscall, IOPRIO_WHO_PROCESS, threading.get_native_id()))
+    return None if priority < 0 else priority >> IOPRIO_CLASS_SHIFT
 
 
 # ---------------------------------------------------------------- when a part is due (no clock, no threads)

@@ -12,9 +12,9 @@ import pytest
 
 from baftd.checkpoint.model.ids import CheckpointId, Copied
 from baftd.checkpoint.model.metadata import Held, JobView, ShardFacts
-from baftd.daemon.job.local_job import wire_token
 from baftd.daemon.replication.receiver import Keeper
 from baftd.daemon.replication.shard_server import offer_shard
+from baftd.daemon.runtime.wire_convert import wire_token
 from baftd.daemon.slots import replica_store
 from baftd.daemon.slots.replica_store import digests_of
 from baftd.errors import Degraded, NoRoom, TryAgain

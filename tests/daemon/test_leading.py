@@ -11,8 +11,8 @@ import msgpack
 import pytest
 
 from baftd.checkpoint.recovery.codec import plan_record
-from baftd.daemon.job.local_job import wire_token
 from baftd.daemon.recovery.leader import PATIENCE
+from baftd.daemon.runtime.wire_convert import wire_token
 from baftd.daemon.service import Service
 from baftd.errors import TryAgain, Unreachable
 from baftd.wire.messages.nodes import Bring, NodeReply, NodeRequest, RankHere, StartNews

@@ -10,9 +10,10 @@ import msgspec
 import pytest
 
 from baftd.checkpoint.model.ids import Copied, Token
-from baftd.daemon.job.local_job import JobOnNode, wire_token
+from baftd.daemon.job.local_job import JobOnNode
 from baftd.daemon.replication import parity_decoder
 from baftd.daemon.replication.parity_decoder import PartFailed
+from baftd.daemon.runtime.wire_convert import wire_token
 from baftd.daemon.slots.parity_store import KeptParity
 from baftd.errors import Degraded, TryAgain, Unreachable, VerificationFailed
 from baftd.wire.messages.nodes import Kept, NodeReply, NodeRequest, Portion

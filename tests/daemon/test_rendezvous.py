@@ -14,12 +14,12 @@ from baftd.daemon.job.rendezvous import (
     SILENT_AFTER,
     Completed,
     Member,
-    Pace,
     Phase,
     Predecessor,
     Rendezvous,
     check_newcomer,
 )
+from baftd.daemon.scheduling.progress import Pace
 from baftd.errors import BaftError, RankError, TryAgain
 
 A = "a" * 32

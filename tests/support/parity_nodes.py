@@ -14,9 +14,9 @@ from baftd.checkpoint.model.metadata import EpochFacts, Held
 from baftd.checkpoint.node.commands import ReceiveSlot
 from baftd.checkpoint.recovery.parity_sources import Rebuilding, with_parity
 from baftd.checkpoint.serialization.shard import TensorEntry
-from baftd.daemon.job.local_job import wire_token
 from baftd.daemon.replication.parity_decoder import Rebuilder, fetch_rebuilt
 from baftd.daemon.replication.parity_encoder import Encoder
+from baftd.daemon.runtime.wire_convert import wire_token
 from baftd.wire.messages.nodes import Encode, Kept, NodeReply, NodeRequest, Rebuild
 from tests.support.bulk_nodes import JOB, Asking, Node
 from tests.support.images import Slot, default_entries, make_slot

@@ -16,8 +16,8 @@ from baftd.checkpoint.commit.machine import WriteManifest
 from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.ids import CheckpointId
 from baftd.daemon.durable.inventory import divergence_tag
-from baftd.daemon.job.local_job import read_token, wire_token
 from baftd.daemon.runtime.context import Context
+from baftd.daemon.runtime.wire_convert import read_token, wire_token
 from baftd.errors import BaftError, Unreachable
 from baftd.storage.base.interface import ShardRecord, Tier
 from baftd.wire.messages.nodes import NameCheckpoint

@@ -8,8 +8,9 @@ from msgspec import structs
 
 from baftd.checkpoint.model.ids import CheckpointId
 from baftd.daemon.durable.drain import ASK_WITHIN, LOOK_AGAIN, can_become_durable, newest_whole
-from baftd.daemon.job.local_job import JobOnNode, wire_token
+from baftd.daemon.job.local_job import JobOnNode
 from baftd.daemon.runtime.context import Context
+from baftd.daemon.runtime.wire_convert import wire_token
 from baftd.errors import BaftError, Degraded, UsageError
 from baftd.wire.messages.nodes import Holdings, HoldingsRequest
 from baftd.wire.records import read_inventory

@@ -137,22 +137,18 @@ class DurableWriter:
 
     # ------------------------------------------------------------------ shards
 
-    def attach(self, job: JobOnNode) -> None:
-        """Carry out this job's orders."""
-        job.persist = lambda order: self._start(job, order)
-        job.cancel_persist = lambda order: self._cancel(job, order)
-
-    def _start(self, job: JobOnNode, order: StartPersist) -> None:
-        key = (job.name, order.shard.checkpoint, order.rank)
+    def start_persist(self, job: JobOnNode, command: StartPersist) -> None:
+        """Start writing a shard of `job`, unless it is already being written."""
+        key = (job.name, command.shard.checkpoint, command.rank)
         if key in self._running:
             return
-        if self._given_up.get(job.name) == order.shard.checkpoint:  # it is tried again: a later start began from it
+        if self._given_up.get(job.name) == command.shard.checkpoint:  # it is tried again: a later start began from it
             del self._given_up[job.name]
-        work = self._context.workers.work("durable", order.shard.image_length, within=self._until_next(job))
-        if self._is_wanted(job) or order.shard.image_length <= AT_ONCE:
+        work = self._context.workers.work("durable", command.shard.image_length, within=self._until_next(job))
+        if self._is_wanted(job) or command.shard.image_length <= AT_ONCE:
             work.hurry()
         write = self._running[key] = _Write(threading.Event(), work)
-        self._context.tasks.start(self._write(job, order, write), f"durable write of {job.name} rank {order.rank}")
+        self._context.tasks.start(self._write(job, command, write), f"durable write of {job.name} rank {command.rank}")
 
     def _is_wanted(self, job: JobOnNode) -> bool:
         """Whether somebody waits for what is written, here or on another node."""
@@ -164,8 +160,9 @@ class DurableWriter:
         every, step = self._context.settings.durable_every, job.pace.median_step
         return min((seconds for seconds in (every.seconds, every.steps * step) if seconds), default=None)
 
-    def _cancel(self, job: JobOnNode, order: CancelPersist) -> None:
-        write = self._running.get((job.name, order.checkpoint, order.rank))
+    def cancel_persist(self, job: JobOnNode, command: CancelPersist) -> None:
+        """Cancel the write of a shard of `job`."""
+        write = self._running.get((job.name, command.checkpoint, command.rank))
         if write is not None:
             write.stop()
 

@@ -15,11 +15,12 @@ from baftd.checkpoint.model.ids import Token
 from baftd.checkpoint.model.metadata import EpochFacts, Inventory
 from baftd.checkpoint.recovery.planner import name_ranks
 from baftd.daemon.handlers.snapshot import Trainer
-from baftd.daemon.job.local_job import JobOnNode, read_token, wire_token
+from baftd.daemon.job.local_job import JobOnNode
 from baftd.daemon.job.rendezvous import check_newcomer
 from baftd.daemon.recovery.shard_loader import Bringer, Brought
 from baftd.daemon.runtime.clients import Client, ClientTable
 from baftd.daemon.runtime.context import Context, may_go_unheard
+from baftd.daemon.runtime.wire_convert import read_token, wire_token
 from baftd.daemon.slots.verify import NO_PLACE
 from baftd.errors import BaftError, Fenced, ProtocolError, RankError, TryAgain, Unreachable, UsageError
 from baftd.procfs import start_time

@@ -12,7 +12,7 @@ from baftd.checkpoint.recovery.codec import inventory_record
 from baftd.daemon.durable.inventory import read_durable
 from baftd.daemon.durable.writer import DurableWriter
 from baftd.daemon.handlers.join import Joining
-from baftd.daemon.job.local_job import JobOnNode, read_token
+from baftd.daemon.job.local_job import JobOnNode
 from baftd.daemon.management.manager import CheckpointManager
 from baftd.daemon.recovery.leader import Leading
 from baftd.daemon.recovery.rank_failures import Deaths
@@ -22,6 +22,7 @@ from baftd.daemon.replication.receiver import Keeper
 from baftd.daemon.replication.shard_server import offer_shard
 from baftd.daemon.runtime.clients import ClientTable
 from baftd.daemon.runtime.context import Context
+from baftd.daemon.runtime.wire_convert import read_token
 from baftd.daemon.status.node_loss import free_memory
 from baftd.errors import Degraded, Fenced, ProtocolError
 from baftd.storage.base.relocated import relocation_problem

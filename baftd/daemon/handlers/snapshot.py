@@ -15,11 +15,12 @@ from baftd.daemon.durable.allocation import allocate
 from baftd.daemon.durable.persist import persist_parent
 from baftd.daemon.handlers.dedup import Divisions
 from baftd.daemon.handlers.step_validation import check_step, is_near
-from baftd.daemon.job.local_job import JobOnNode, read_token, wire_cadence, wire_token
+from baftd.daemon.job.local_job import JobOnNode
 from baftd.daemon.job.waiters import Waiters
 from baftd.daemon.runtime.clients import Client
 from baftd.daemon.runtime.context import Context
 from baftd.daemon.runtime.throttle import Work
+from baftd.daemon.runtime.wire_convert import read_token, wire_cadence, wire_token
 from baftd.daemon.scheduling.schedules import schedule_record, schedule_said
 from baftd.errors import BaftError, Degraded, Fenced, FormatError, NoRoom, RankError, UsageError, VerificationFailed
 from baftd.memory import preflight
@@ -398,7 +399,7 @@ class Trainer:
         job.training.sealed(message.step)
         job.log.debug("sealed", rank=rank, step=message.step, bytes=shard.image_length, held_ms=message.held_ms)
         job.apply(job.core.seal(rank, writer, shard, slot, generation, digested=digested))
-        job.mark_verified(rank, slot, generation)
+        job.verifier.mark_verified(rank, slot, generation)
         self.admit(job, client, message.token, message.rank)
 
     def skip(self, job: JobOnNode, client: Client, message: Skip) -> None:

@@ -8,14 +8,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
-from typing import TypeAlias
+from typing import Protocol
 
 from baftd.checkpoint.health.node_loss import CopyWatch
 from baftd.checkpoint.health.stalls import IncompleteSteps
-from baftd.checkpoint.model import metadata
 from baftd.checkpoint.model.ids import Token
 from baftd.checkpoint.model.metadata import (
     EpochFacts,
@@ -23,8 +21,6 @@ from baftd.checkpoint.model.metadata import (
     JobView,
     Ready,
     Record,
-    Said,
-    ShardFacts,
     Writer,
     token_from,
 )
@@ -33,42 +29,35 @@ from baftd.checkpoint.node.commands import (
     CancelPersist,
     Digest,
     DropShard,
-    FenceWriter,
     FreeSlot,
     GrantSlot,
     NodeInstruction,
     ReceiveSlot,
-    Refuse,
-    RefuseGrant,
     RemoveRank,
     RemoveSlot,
     Rescue,
-    SendCopyFailed,
-    SendJoin,
-    SendPersistFailed,
-    SendReport,
-    SendRestored,
-    SendSkip,
     StartCopies,
     StartPersist,
     Superseded,
-    TellCadence,
-    TellCommitted,
 )
 from baftd.checkpoint.node.machine import NodeJob
 from baftd.daemon.job.divergence import DivergenceMonitor
 from baftd.daemon.job.journal import JobRecords
-from baftd.daemon.job.rendezvous import Pace, Rendezvous
+from baftd.daemon.job.notifier import ClientCommand, ClientNotifier, grant_message
+from baftd.daemon.job.outbox import RESEND_AFTER, CoordinatorCommand, CoordinatorOutbox
+from baftd.daemon.job.rendezvous import Rendezvous
 from baftd.daemon.job.salvage import Rescues
+from baftd.daemon.job.verifier import SlotVerifier
 from baftd.daemon.runtime.clients import Client, ClientTable
 from baftd.daemon.runtime.context import Context
-from baftd.daemon.runtime.throttle import Work
+from baftd.daemon.runtime.wire_convert import read_token, wire_token
 from baftd.daemon.scheduling.planner import JobPacing
+from baftd.daemon.scheduling.progress import Pace
 from baftd.daemon.scheduling.step_stats import Training
 from baftd.daemon.slots.files import SlotFiles
 from baftd.daemon.slots.parity_store import KeptParity
 from baftd.daemon.slots.replica_store import KeptCopies
-from baftd.errors import BaftError, Degraded, FormatError, Unreachable
+from baftd.errors import FormatError
 from baftd.memory.arena import JobArena
 from baftd.memory.journal import Journal
 from baftd.memory.manifest import NodeManifest
@@ -76,43 +65,30 @@ from baftd.memory.processes import lock_holder
 from baftd.telemetry.counters import JOB_COUNTERS, Counters
 from baftd.telemetry.spans import Spans
 from baftd.wire.messages import (
-    Cadence,
-    Committed,
-    ErrorReply,
-    Fence,
     Grant,
-    NoGrant,
-    Reply,
-    WireToken,
 )
 
-ToCoordinator: TypeAlias = SendReport | SendSkip | SendRestored | SendJoin | SendPersistFailed | SendCopyFailed
-
-__all__ = ["JobOnNode", "wire_cadence", "wire_token"]
-
-RESEND_AFTER = 1.0
-"""Seconds until what the coordinator did not answer is sent again."""
+__all__ = ["RESEND_AFTER", "JobOnNode", "Persister", "ReplicationBackend", "read_token", "wire_token"]
 
 
-def wire_token(token: Token) -> WireToken:
-    """A token as messages carry it."""
-    return WireToken(token.epoch, token.incarnation)
+class Persister(Protocol):
+    """Writes shards to the durable tier."""
+
+    def start_persist(self, job: JobOnNode, command: StartPersist) -> None:
+        """Start writing a shard of `job`."""
+        ...
+
+    def cancel_persist(self, job: JobOnNode, command: CancelPersist) -> None:
+        """Cancel the write of a shard of `job`."""
+        ...
 
 
-def read_token(token: WireToken) -> Token:
-    """The inverse of `wire_token`."""
-    return Token(token.epoch, token.incarnation)
+class ReplicationBackend(Protocol):
+    """Replicates one job's shards to other nodes."""
 
-
-def wire_cadence(cadence: metadata.Cadence, token: WireToken) -> Cadence:
-    """A cadence as messages carry it."""
-    return Cadence(
-        token=token,
-        from_step=cadence.from_step,
-        every=cadence.every,
-        probe=cadence.probe,
-        earlier=[(one.from_step, one.every, one.probe) for one in cadence.earlier],
-    )
+    def start(self, command: StartCopies, /) -> None:
+        """Start the replication that `command` asks for."""
+        ...
 
 
 class JobOnNode:
@@ -165,12 +141,10 @@ class JobOnNode:
         self.layouts: dict[int, Record] = {int(record["rank"]): dict(record) for record in layouts}
         """Rank -> what it has declared: survives the daemon in the journal."""
         self.records = JobRecords(context, core, journal, manifest, self.layouts, self.log)
-        self.persist: Callable[[StartPersist], None] = self._no_tier
-        self.cancel_persist: Callable[[CancelPersist], None] = lambda order: None
-        self.protect: Callable[[StartCopies], None] = self._no_copies
-        self._not_carried_out: StartCopies | None = None
-        self.protect_light: Callable[[StartCopies], None] = lambda order: None
-        self._catching_up: set[asyncio.Future[None]] = set()
+        self._persister: Persister | None = None
+        self._replicator: ReplicationBackend | None = None
+        self._aux_replicator: ReplicationBackend | None = None
+        self._pending_replication: StartCopies | None = None
         self.orphans: dict[Writer, Callable[[], None]] = {}
         """Processes that held a slot when the daemon started and have not come back -> how to stop watching them."""
         self.pinned = False
@@ -182,11 +156,33 @@ class JobOnNode:
         self._recording_commit: asyncio.Task[None] | None = None
         self._trees: tuple[bytes, ...] = ()
         self._generation = 0
-        self._digests: dict[asyncio.Task[None], Work] = {}
-        self._outbox: deque[ToCoordinator | asyncio.Future[None]] = deque()
-        self._wake = asyncio.Event()
-        self._resend: asyncio.TimerHandle | None = None
-        self._sender = context.tasks.start(self._send(), f"reports of {name}")
+        self.verifier = SlotVerifier(
+            context,
+            core,
+            self.apply,
+            files=self.files,
+            divergence=self.divergence,
+            counters=self.counters,
+            spans=self.spans,
+        )
+        self._notifier = ClientNotifier(context, core, clients, self.counters)
+        self._outbox = CoordinatorOutbox(context, core, self.apply)
+
+    # ------------------------------------------------------------------ collaborators
+
+    def set_persister(self, persister: Persister) -> None:
+        """Set the writer for the durable tier. Without one, durable writes fail."""
+        self._persister = persister
+
+    def set_replicator(self, replicator: ReplicationBackend) -> None:
+        """Set the shard replicator and pass it the last command that was issued while the job was reopened."""
+        self._replicator = replicator
+        if self._pending_replication is not None:
+            replicator.start(self._pending_replication)
+
+    def set_aux_replicator(self, replicator: ReplicationBackend) -> None:
+        """Set the replicator for auxiliary state."""
+        self._aux_replicator = replicator
 
     # ------------------------------------------------------------------ asking
 
@@ -200,22 +196,10 @@ class JobOnNode:
         """The coordinator's last word."""
         return self.core.last_view
 
-    def client_of(
-        self, order: GrantSlot | RefuseGrant | TellCommitted | TellCadence | FenceWriter | Refuse
-    ) -> Client | None:
-        """Whom an order of the core is for. One process may hold several sessions, one after the other: each has an
-        incarnation of its own, and only one that is not the token's is ever fenced."""
-        sessions = [
-            client
-            for client in self.clients.of_job(self.name)
-            if (client.rank, client.pid, client.pid_start) == (order.rank, order.writer.pid, order.writer.start)
-        ]
-        current = self.token.incarnation if self.token is not None else ""
-        if isinstance(order, FenceWriter):
-            sessions = [client for client in sessions if client.incarnation != current]
-        elif not isinstance(order, Refuse):
-            sessions = [client for client in sessions if client.incarnation == order.token.incarnation]
-        return sessions[-1] if sessions else None
+    @property
+    def manifest(self) -> NodeManifest | None:
+        """Return the node's manifest of the job, or None if none was written yet."""
+        return self.records.manifest
 
     def writer_of(self, client: Client) -> Writer:
         """How the core knows a process."""
@@ -231,7 +215,7 @@ class JobOnNode:
             self.records.write(ready.records)
         for order in ready.announce:
             if isinstance(order, GrantSlot) and keep_grants is not None:
-                keep_grants.append(Grant(token=wire_token(order.token), slot=order.slot, generation=order.generation))
+                keep_grants.append(grant_message(order))
             else:
                 self._carry_out(order)
         self._record_first_commit()
@@ -264,11 +248,10 @@ class JobOnNode:
         return max(self.core.history.highest_step, self.pacing.newest + 1)
 
     def _carry_out(self, order: NodeInstruction) -> None:
-        if isinstance(order, ToCoordinator):
-            self._outbox.append(order)
-            self._wake.set()
-        elif isinstance(order, GrantSlot | RefuseGrant | TellCommitted | TellCadence | FenceWriter | Refuse):
-            self._tell(order)
+        if isinstance(order, CoordinatorCommand):
+            self._outbox.put(order)
+        elif isinstance(order, ClientCommand):
+            self._notifier.notify(order)
         elif isinstance(order, FreeSlot):
             try:
                 self.files.free(order.rank, order.slot, order.generation)
@@ -279,21 +262,18 @@ class JobOnNode:
         elif isinstance(order, RemoveRank):
             self.tidy()
         elif isinstance(order, Digest):
-            within = self._until_next_snapshot()
-            work = self.context.workers.work("digest", order.shard.image_length, within=within)
-            task = self.context.tasks.start(self._digest(order, work), f"digest of {self.name} rank {order.rank}")
-            self._digests[task] = work
-            task.add_done_callback(self._digests.pop)
+            self.verifier.start(order, within=self._until_next_snapshot())
         elif isinstance(order, Rescue):
             self.rescues.start(order)
         elif isinstance(order, StartPersist):
-            self.persist(order)
+            self._start_persist(order)
         elif isinstance(order, CancelPersist):
-            self.cancel_persist(order)
+            if self._persister is not None:
+                self._persister.cancel_persist(self, order)
         elif isinstance(order, StartCopies):
             self.copies.look()
             self.parity.look()
-            (self.protect_light if order.light else self.protect)(order)
+            self._start_replication(order)
         elif isinstance(order, DropShard):
             step = order.checkpoint.step
             self.log.warning(
@@ -303,32 +283,6 @@ class JobOnNode:
             self.log.error("superseded", why="another daemon runs under the name of this node", node=self.context.node)
         else:
             assert isinstance(order, ReceiveSlot)  # taken by whoever called `receive`
-
-    def _tell(self, order: GrantSlot | RefuseGrant | TellCommitted | TellCadence | FenceWriter | Refuse) -> None:
-        client = self.client_of(order)
-        if client is None:
-            return
-        reply: Reply
-        if isinstance(order, GrantSlot):
-            reply = Grant(token=wire_token(order.token), slot=order.slot, generation=order.generation)
-        elif isinstance(order, RefuseGrant):
-            self.counters.add("no_slot")
-            self.log.info("no_slot", rank=order.rank, why=order.reason)
-            reply = NoGrant(token=wire_token(order.token), reason=order.reason[:4000])
-        elif isinstance(order, TellCommitted):
-            reply = Committed(token=wire_token(order.token), step=order.step, tier=order.tier)
-        elif isinstance(order, TellCadence):
-            reply = wire_cadence(order.cadence, wire_token(order.token))
-        elif isinstance(order, FenceWriter):
-            if self.token is None:
-                return
-            self.counters.add("fenced")
-            self.log.warning("fenced", rank=order.rank, pid=client.pid, why=order.reason)
-            reply = Fence(token=wire_token(self.token), reason=order.reason)
-        else:
-            self.log.warning("refused", rank=order.rank, what=order.message, why=order.reason)
-            reply = ErrorReply(code="usage", message=order.reason, field=order.message)
-        self.context.server.send(client.peer, reply)
 
     @contextlib.contextmanager
     def held(self) -> Iterator[None]:
@@ -344,77 +298,28 @@ class JobOnNode:
         died have left half done, if it can be completed."""
         if rescues:
             await self.rescues.settled()
-        for work in self._digests.values():
-            work.hurry()
-        if self._digests:
-            await asyncio.wait(set(self._digests))  # not those that begin meanwhile: a live process seals on and on
-        done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        if self.closed:
-            return
-        self._outbox.append(done)
-        self._wake.set()
-        self._catching_up.add(done)
-        try:
-            await done
-        finally:
-            self._catching_up.discard(done)
-
-    def _give_up_reports(self) -> None:
-        """Nothing queued will be sent now: nobody waits for it."""
-        self._outbox.clear()
-        for done in self._catching_up:
-            if not done.done():
-                done.set_result(None)
-
-    async def _digest(self, order: Digest, work: Work) -> None:
-        step, nbytes = order.shard.step, order.shard.image_length
-
-        def digest() -> ShardFacts:
-            with self.spans.span("digest", rank=order.rank, step=step, bytes=nbytes):
-                return self.files.verify(order.rank, order.slot, self.context.workers.cancel, work)
-
-        try:
-            with work:
-                found = await self.context.workers.background(digest, paced=work)
-            self.counters.add("late_work", work.late)
-            await self.divergence.screen(order.slot, found)
-        except Degraded:
-            return  # the daemon ends; the next one digests the slot
-        except (BaftError, OSError) as error:
-            self.apply(self.core.digest_failed(order.rank, order.slot, order.generation, str(error)))
-            return
-        self.apply(self.core.digested(order.rank, order.slot, order.generation, found))
-        self.mark_verified(order.rank, order.slot, order.generation)
+        await self.verifier.flush()
+        await self._outbox.flush()
 
     def _until_next_snapshot(self) -> float | None:
         """Seconds from one snapshot to the next: then a slot must be free. None: it is not known yet."""
         step, view = self.pace.median_step, self.view
         return step * view.cadence.every if step > 0 and view is not None else None
 
-    def mark_verified(self, rank: int, slot: int, generation: int) -> None:
-        """Write VERIFIED into the header of a slot that the core takes for verified."""
-        table = self.core.tables.get(rank)
-        held = table.slots.get(slot) if table is not None else None
-        if held is None or held.generation != generation or held.state is not SlotState.VERIFIED or held.shard is None:
-            return
-        self.counters.add("verified")
-        try:
-            self.files.mark_verified(rank, slot, held.shard)
-        except (OSError, FormatError) as error:
-            self.log.warning("slot_not_marked", rank=rank, slot=slot, why=str(error))
+    def _start_persist(self, order: StartPersist) -> None:
+        if self._persister is not None:
+            self._persister.start_persist(self, order)
+        else:
+            self.apply(self.core.persist_failed(order.rank, order.shard.checkpoint, "no durable tier is on"))
 
-    def _no_tier(self, order: StartPersist) -> None:
-        self.apply(self.core.persist_failed(order.rank, order.shard.checkpoint, "no durable tier is on"))
-
-    def protected_by(self, start: Callable[[StartCopies], None]) -> None:
-        """Who carries orders to copy out. One that came as the job was taken up is still the last word."""
-        self.protect = start
-        if self._not_carried_out is not None:
-            start(self._not_carried_out)
-
-    def _no_copies(self, order: StartCopies) -> None:
-        if self.context.links is not None:
-            self._not_carried_out = order
+    def _start_replication(self, order: StartCopies) -> None:
+        if order.light:
+            if self._aux_replicator is not None:
+                self._aux_replicator.start(order)
+        elif self._replicator is not None:
+            self._replicator.start(order)
+        elif self.context.links is not None:
+            self._pending_replication = order
         elif order.checkpoint is not None and order.shards:
             why = f"node {self.context.node} reaches no other node"
             self.apply(self.core.copy_failed(order.shards[0].rank, order.checkpoint, why))
@@ -424,75 +329,6 @@ class JobOnNode:
         own = self.core.inventory()
         received = (*self.copies.inventory(self.context.node), *self.parity.inventory())
         return replace(own, shards=(*own.shards, *received))
-
-    # ------------------------------------------------------------------ to the coordinator
-
-    async def _send(self) -> None:
-        """Send what is queued, in order. What cannot be sent now is said again by `resend`."""
-        while True:
-            await self._wake.wait()
-            self._wake.clear()
-            while self._outbox:
-                try:
-                    await self._send_next()
-                except Unreachable as error:
-                    self._give_up_reports()
-                    self.log.warning("coordinator_away", why=str(error))
-                    self.apply(self.core.away())
-                    self._resend_later()
-                except (BaftError, OSError) as error:
-                    self.log.warning("report_not_taken", why=str(error))
-                    self._resend_later()
-
-    async def _send_next(self) -> None:
-        """What ranks have said up to here goes in one message; everything else in one of its own."""
-        said: list[Said] = []
-        while self._outbox and isinstance(order := self._outbox[0], SendReport | SendSkip | SendRestored):
-            said.append(_said(order))
-            self._outbox.popleft()
-        if said:
-            for answer in await self.context.coordinator.report(self.name, said):
-                self.apply(self.core.take_answer(answer))
-            return
-        order = self._outbox.popleft()
-        if isinstance(order, asyncio.Future):
-            if not order.done():
-                order.set_result(None)
-        elif isinstance(order, SendJoin):
-            joined = await self.context.coordinator.join(self.name, order.inventory)
-            self.apply(self.core.joined(joined.view))
-            if not self.core.is_joined:  # an epoch began meanwhile, and the coordinator has lost it
-                self._resend_later()
-        elif isinstance(order, SendPersistFailed):
-            await self.context.coordinator.durable_failed(self.name, order.token, order.step, order.rank, order.reason)
-        elif isinstance(order, SendCopyFailed):
-            await self.context.coordinator.copy_failed(
-                self.name, order.token, order.step, order.rank, order.reason, order.pause
-            )
-
-    def _resend_later(self) -> None:
-        if self._resend is None:
-            self._resend = asyncio.get_running_loop().call_later(RESEND_AFTER, self._say_again)
-
-    def _say_again(self) -> None:
-        self._resend = None
-        if self.closed:
-            return
-        if self.context.coordinator.health().reachable:
-            self.apply(self.core.resend())
-        else:
-            self.context.tasks.start(self._ask_whether_back(), f"coordinator of {self.name}")
-
-    async def _ask_whether_back(self) -> None:
-        """Not by saying all again: a shard that may have been reported is kept until that is answered, and soon no slot
-        would be left to train on in."""
-        try:
-            await self.context.coordinator.jobs()
-        except BaftError:
-            self._resend_later()
-        else:
-            if not self.closed:
-                self.apply(self.core.resend())
 
     # ------------------------------------------------------------------ events from elsewhere
 
@@ -545,11 +381,6 @@ class JobOnNode:
             self._generation += 1
         return self._generation
 
-    @property
-    def digesting(self) -> bool:
-        """Whether a sealed slot is being digested."""
-        return bool(self._digests)
-
     def client_died(self, client: Client) -> None:
         """A training process is gone: its half-filled slot is completed or dropped, one that it had sealed is taken."""
         writer = self.writer_of(client)
@@ -582,16 +413,7 @@ class JobOnNode:
         for stop in self.orphans.values():
             stop()
         self.orphans.clear()
-        self._sender.cancel()
-        self._give_up_reports()
-        if self._resend is not None:
-            self._resend.cancel()
+        self._outbox.close()
         self.files.close()
         self.parity.close()
         self.records.close()
-
-
-def _said(order: SendReport | SendSkip | SendRestored) -> Said:
-    if isinstance(order, SendReport):
-        return order.report
-    return order.skipped if isinstance(order, SendSkip) else order.restored

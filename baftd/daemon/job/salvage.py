@@ -9,23 +9,26 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 import msgpack
 
-from baftd.checkpoint.model.metadata import Held, ShardFacts
-from baftd.checkpoint.node.commands import ReceiveSlot, Rescue
+from baftd.checkpoint.model.metadata import Held, Ready, ShardFacts
+from baftd.checkpoint.node.commands import NodeInstruction, ReceiveSlot, Rescue
+from baftd.checkpoint.node.machine import NodeJob
 from baftd.checkpoint.node.slots import Slot
 from baftd.checkpoint.recovery.codec import inventory_from
 from baftd.checkpoint.recovery.salvage import RescuePlan, plan_rescue
-from baftd.daemon.runtime.context import may_go_unheard
-from baftd.daemon.slots.fetch import fetch_chunks
+from baftd.daemon.job.divergence import DivergenceMonitor
+from baftd.daemon.job.verifier import SlotVerifier
+from baftd.daemon.runtime.clients import ClientTable
+from baftd.daemon.runtime.context import Context, may_go_unheard
+from baftd.daemon.slots.fetch import FetchingJob, fetch_chunks
 from baftd.daemon.slots.partial import Begun, complete_from, complete_here, complete_with, read_begun
 from baftd.errors import BaftError, Degraded, Unreachable
+from baftd.telemetry.counters import Counters
+from baftd.telemetry.log import Logger
 from baftd.wire.messages.nodes import Holdings, HoldingsRequest, NodeReply
-
-if TYPE_CHECKING:
-    from baftd.daemon.job.local_job import JobOnNode
 
 __all__ = ["Rescues"]
 
@@ -41,10 +44,27 @@ ASK_WITHIN = 10.0
 """Seconds for another node to answer."""
 
 
+class SalvagingJob(FetchingJob, Protocol):
+    """The parts of `LocalJob` that salvaging uses."""
+
+    context: Context
+    clients: ClientTable
+    core: NodeJob
+    divergence: DivergenceMonitor
+    verifier: SlotVerifier
+    counters: Counters
+    log: Logger
+    closed: bool
+
+    def apply(self, ready: Ready[NodeInstruction]) -> None:
+        """Execute the output of the state machine."""
+        ...
+
+
 class Rescues:
     """Those of one job on this node. Belongs to the event loop."""
 
-    def __init__(self, job: JobOnNode) -> None:
+    def __init__(self, job: SalvagingJob) -> None:
         self._job = job
         self._running: dict[asyncio.Task[None], _Rescue] = {}
 
@@ -66,7 +86,7 @@ class Rescues:
 class _Rescue:
     """Of one slot."""
 
-    def __init__(self, job: JobOnNode, order: Rescue) -> None:
+    def __init__(self, job: SalvagingJob, order: Rescue) -> None:
         self.copying = False
         self._job = job
         self._order = order
@@ -134,8 +154,8 @@ class _Rescue:
             self.copying = False
 
     def _check_wanted(self) -> None:
-        view, shard = self._job.view, self._shard
-        if self._job.closed or self._job.token != shard.token:
+        view, shard = self._job.core.last_view, self._shard
+        if self._job.closed or self._job.core.token != shard.token:
             raise Degraded("a newer start of the job goes on without it.")
         done = view.committed if view is not None else None
         if done is not None and done.epoch == shard.token.epoch and done.step >= shard.step:
@@ -149,7 +169,7 @@ class _Rescue:
         others = [one for one in job.clients.of_job(job.name) if one.rank != self._order.rank]
         return (
             self._living_elsewhere
-            or job.digesting
+            or job.verifier.is_busy
             or any(one.alive and one.state == "training" and one.incarnation == incarnation for one in others)
         )
 

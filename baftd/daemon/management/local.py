@@ -14,9 +14,10 @@ from baftd.checkpoint.model.metadata import Held
 from baftd.daemon.durable.drain import newest_whole
 from baftd.daemon.durable.finalize import Naming
 from baftd.daemon.durable.persist import POLL_INTERVAL, persist_newest
-from baftd.daemon.job.local_job import JobOnNode, read_token
+from baftd.daemon.job.local_job import JobOnNode
 from baftd.daemon.runtime.clients import ClientTable
 from baftd.daemon.runtime.context import Context
+from baftd.daemon.runtime.wire_convert import read_token
 from baftd.errors import TryAgain, UsageError
 from baftd.storage.base.forking import copy_shard
 from baftd.storage.base.interface import DurableCheckpoint, Tier

@@ -8,9 +8,10 @@ from __future__ import annotations
 import asyncio
 
 from baftd.checkpoint.model.ids import Token
-from baftd.daemon.job.local_job import JobOnNode, read_token, wire_token
+from baftd.daemon.job.local_job import JobOnNode
 from baftd.daemon.runtime.clients import Client
 from baftd.daemon.runtime.context import Context
+from baftd.daemon.runtime.wire_convert import read_token, wire_token
 from baftd.errors import BaftError, Fenced
 from baftd.wire.messages import Ack, RankLost
 from baftd.wire.messages.nodes import RankDied

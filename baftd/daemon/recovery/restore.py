@@ -25,8 +25,9 @@ from baftd.checkpoint.model.metadata import Inventory
 from baftd.checkpoint.recovery.codec import plan_record
 from baftd.checkpoint.recovery.planner import RestorePlan, restorable
 from baftd.daemon.durable.persist import persist_newest
-from baftd.daemon.job.local_job import JobOnNode, wire_token
+from baftd.daemon.job.local_job import JobOnNode
 from baftd.daemon.runtime.context import Context
+from baftd.daemon.runtime.wire_convert import wire_token
 from baftd.daemon.slots.verify import NO_PLACE
 from baftd.display import join_limited
 from baftd.errors import (

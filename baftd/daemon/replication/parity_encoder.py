@@ -12,9 +12,10 @@ from baftd.checkpoint.model.ids import CheckpointId, Token
 from baftd.checkpoint.model.metadata import ShardFacts
 from baftd.checkpoint.redundancy.parity import Chunked, Parity
 from baftd.daemon.durable.allocation import allocate
-from baftd.daemon.job.local_job import JobOnNode, read_token
+from baftd.daemon.job.local_job import JobOnNode
 from baftd.daemon.replication.receiver import ANSWER_AFTER, wanted_shards
 from baftd.daemon.runtime.context import Context, may_go_unheard
+from baftd.daemon.runtime.wire_convert import read_token
 from baftd.daemon.slots.fetch import Transfer, run_to_end
 from baftd.errors import Degraded, NoRoom, ProtocolError, TryAgain
 from baftd.wire.messages.nodes import Encode, Kept

@@ -10,8 +10,8 @@ import msgpack
 from baftd.checkpoint.model.metadata import copied_record
 from baftd.checkpoint.node.commands import StartCopies
 from baftd.checkpoint.redundancy.placement import Seat, grouped
-from baftd.daemon.job.local_job import wire_token
 from baftd.daemon.replication.replicator import LOOK_AGAIN, Protector, ask_until_done
+from baftd.daemon.runtime.wire_convert import wire_token
 from baftd.errors import BaftError, Degraded, TryAgain
 from baftd.wire.messages.nodes import Encode
 

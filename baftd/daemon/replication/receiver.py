@@ -13,8 +13,9 @@ from baftd.checkpoint.model.ids import CheckpointId
 from baftd.checkpoint.model.metadata import ShardFacts, copied_from
 from baftd.checkpoint.serialization.shard import DIGEST_BYTES
 from baftd.daemon.durable.allocation import allocate
-from baftd.daemon.job.local_job import JobOnNode, read_token
+from baftd.daemon.job.local_job import JobOnNode
 from baftd.daemon.runtime.context import Context, may_go_unheard
+from baftd.daemon.runtime.wire_convert import read_token
 from baftd.daemon.slots.fetch import Transfer, run_to_end
 from baftd.daemon.slots.replica_store import LIGHT, ChunkPlace, OwnShard
 from baftd.errors import BaftError, Degraded, Fenced, ProtocolError, TryAgain

@@ -14,8 +14,9 @@ from baftd.checkpoint.model.ids import CheckpointId, Token
 from baftd.checkpoint.model.metadata import copied_record
 from baftd.checkpoint.node.commands import StartCopies
 from baftd.checkpoint.redundancy.placement import Seat, keepers
-from baftd.daemon.job.local_job import JobOnNode, wire_token
+from baftd.daemon.job.local_job import JobOnNode
 from baftd.daemon.runtime.context import Context
+from baftd.daemon.runtime.wire_convert import wire_token
 from baftd.daemon.slots.replica_store import LIGHT
 from baftd.errors import BaftError, Degraded, ProtocolError, Unreachable
 from baftd.wire.messages.nodes import Encode, Keep, KeeperReply, KeeperRequest, Kept, Portion, Rebuild

@@ -22,15 +22,15 @@ import struct
 import threading
 from dataclasses import dataclass
 
-__all__ = ["Priorities", "Thread", "io_class", "make_way"]
+__all__ = ["Priorities", "Thread", "make_way"]
 
 LOWEST = 19
 _LITTLE = 10
 _IOPRIO_WHO_PROCESS = 1
 _CLASS_SHIFT = 13
 _CLASS_NONE, _CLASS_IDLE = 0, 3
-_CALLS = {"x86_64": (251, 252), "aarch64": (30, 31)}
-"""Numbers of ioprio_set and ioprio_get, which the C library does not wrap."""
+_IOPRIO_SET = {"x86_64": 251, "aarch64": 30}
+"""Syscall numbers of ioprio_set, which the C library does not wrap."""
 _SET_ATTRIBUTES = {"x86_64": 314, "aarch64": 274}
 """The same of sched_setattr."""
 _ATTRIBUTES = struct.Struct("=IIQiIQQQ")
@@ -99,20 +99,10 @@ class Priorities:
                 raise
             except OSError:  # in some sandboxes
                 self.refused.add("nice")
-        calls = _CALLS.get(platform.machine())
+        syscall = _IOPRIO_SET.get(platform.machine())
         wanted = (_CLASS_IDLE if lowered else _CLASS_NONE) << _CLASS_SHIFT
-        if calls is None or _libc.syscall(calls[0], _IOPRIO_WHO_PROCESS, thread, wanted) != 0:
+        if syscall is None or _libc.syscall(syscall, _IOPRIO_WHO_PROCESS, thread, wanted) != 0:
             self.refused.add("io")
-
-
-def io_class(thread: int = 0) -> int | None:
-    """Class of input/output of a thread (0: the calling one): 0 none, 1 real-time, 2 best-effort, 3 idle. None: this
-    machine does not tell."""
-    calls = _CALLS.get(platform.machine())
-    if calls is None:
-        return None
-    found = int(_libc.syscall(calls[1], _IOPRIO_WHO_PROCESS, thread or threading.get_native_id()))
-    return None if found < 0 else found >> _CLASS_SHIFT
 
 
 def make_way() -> None:

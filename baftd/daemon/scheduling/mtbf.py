@@ -9,14 +9,11 @@ from __future__ import annotations
 
 import statistics
 from collections import deque
-from typing import TYPE_CHECKING
 
 from baftd.checkpoint.model.metadata import JobView
+from baftd.daemon.scheduling.interface import ScheduledJob
 from baftd.errors import BaftError
 from baftd.pipeline.interval import daly
-
-if TYPE_CHECKING:
-    from baftd.daemon.job.local_job import JobOnNode
 
 __all__ = ["Failures"]
 
@@ -27,7 +24,7 @@ KEPT_WRITES = 9
 class Failures:
     """Of one job on this node. Belongs to the event loop. Times are seconds."""
 
-    def __init__(self, job: JobOnNode) -> None:
+    def __init__(self, job: ScheduledJob) -> None:
         self._job = job
         self._seen: JobView | None = None
         self._trains = False
@@ -38,13 +35,13 @@ class Failures:
     @property
     def count(self) -> int:
         """Epochs that failed."""
-        manifest = self._job.records.manifest
+        manifest = self._job.manifest
         return manifest.failures if manifest is not None else 0
 
     @property
     def between(self) -> float | None:
         """Mean time trained between failures; None: there was none, or nothing was trained."""
-        manifest = self._job.records.manifest
+        manifest = self._job.manifest
         if manifest is None or not manifest.failures or manifest.trained <= 0:
             return None
         return manifest.trained / manifest.failures
@@ -64,8 +61,8 @@ class Failures:
     def trained(self, seconds: float) -> None:
         """The job has gone on for so long."""
         self._trains = True
-        if self._job.records.manifest is not None:
-            self._job.records.manifest.note_trained(seconds)
+        if self._job.manifest is not None:
+            self._job.manifest.note_trained(seconds)
 
     def died(self, epoch: int) -> None:
         """A process of the epoch is gone without having finished or left."""
@@ -95,10 +92,10 @@ class Failures:
 
     def _fail(self, epoch: int, why: str) -> None:
         job = self._job
-        if job.records.manifest is None:
+        if job.manifest is None:
             return  # nothing of the job was ever written: it has not trained
         try:
-            if job.records.manifest.fail(epoch):
-                job.log.info("failure", epoch=epoch, why=why, failures=job.records.manifest.failures)
+            if job.manifest.fail(epoch):
+                job.log.info("failure", epoch=epoch, why=why, failures=job.manifest.failures)
         except (BaftError, OSError) as error:
             job.log.warning("failure_not_written", epoch=epoch, why=str(error))

@@ -17,10 +17,12 @@ import time
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from statistics import median_low
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from baftd.checkpoint.model.ids import Token
 from baftd.checkpoint.model.metadata import CadenceProposal, JobView, is_probe
+from baftd.daemon.runtime.clients import Client
+from baftd.daemon.scheduling.interface import ScheduledJob
 from baftd.daemon.scheduling.mtbf import Failures
 from baftd.daemon.scheduling.sampling import CLOSELY_AGAIN, LOOKED_AT_FIRST, SHARE, Thinning
 from baftd.daemon.scheduling.schedules import schedules_of
@@ -31,10 +33,6 @@ from baftd.pipeline.governor import Decision, Governor, RankSetup, StepRecord
 from baftd.pipeline.interval import Interval
 from baftd.wire import codec
 from baftd.wire.messages import CopyPlan, RankStep, ScheduleSaid, Timings, WireToken
-
-if TYPE_CHECKING:
-    from baftd.daemon.job.local_job import JobOnNode
-    from baftd.daemon.runtime.clients import Client
 
 __all__ = ["JobPacing", "Told"]
 
@@ -106,7 +104,7 @@ class Told(NamedTuple):
 class JobPacing:
     """See the module's docstring. One job; belongs to the event loop."""
 
-    def __init__(self, job: JobOnNode) -> None:
+    def __init__(self, job: ScheduledJob) -> None:
         settings = job.context.settings
         self._job = job
         self._clock = job.context.clock

@@ -7,24 +7,23 @@ import ssl
 import threading
 from collections.abc import Awaitable, Callable, Container
 from concurrent.futures import wait
-from typing import TYPE_CHECKING, TypeVar
+from typing import Protocol, TypeVar
 
 from baftd.checkpoint.model.metadata import Held, ShardFacts
 from baftd.checkpoint.node.commands import ReceiveSlot
 from baftd.checkpoint.serialization.shard import root_digest
 from baftd.daemon.runtime.context import Context
+from baftd.daemon.slots.files import SlotFiles
 from baftd.errors import Degraded, ProtocolError, Unreachable, VerificationFailed
 from baftd.memory.slot_file import IMAGE_OFFSET
 from baftd.peers.fetch import Peer, Take, fetch
 from baftd.peers.missing import Missing
 from baftd.peers.part import Part
 from baftd.peers.tls import context as tls_context
+from baftd.telemetry.spans import Spans
 from baftd.wire.messages.nodes import FetchOffer, FetchRequest
 
-if TYPE_CHECKING:
-    from baftd.daemon.job.local_job import JobOnNode
-
-__all__ = ["Transfer", "encryption", "fetch_chunks", "fetch_shard", "run_to_end"]
+__all__ = ["FetchingJob", "Transfer", "encryption", "fetch_chunks", "fetch_shard", "run_to_end"]
 
 T = TypeVar("T")
 
@@ -34,8 +33,16 @@ TICK = 0.25
 """Seconds after which a thread that waits for it looks whether it shall stop."""
 
 
+class FetchingJob(Protocol):
+    """The job whose slots receive a fetched shard."""
+
+    name: str
+    files: SlotFiles
+    spans: Spans
+
+
 async def fetch_shard(
-    context: Context, job: JobOnNode, order: ReceiveSlot, held: Held, progress: Callable[[int, int], None]
+    context: Context, job: FetchingJob, order: ReceiveSlot, held: Held, progress: Callable[[int, int], None]
 ) -> ShardFacts:
     """Bring `held`, which lies in the memory of another node, into the slot of `order`; its header then says VERIFIED.
 
@@ -56,7 +63,7 @@ async def fetch_shard(
 
 
 async def fetch_chunks(
-    context: Context, job: JobOnNode, order: ReceiveSlot, held: Held, wanted: Container[int]
+    context: Context, job: FetchingJob, order: ReceiveSlot, held: Held, wanted: Container[int]
 ) -> bytes:
     """Bring the chunks `wanted` of `held` into the slot of `order`, of which all else stays as it is. Returns the
     digests of all chunks of `held`. Raises as `fetch_shard`."""

@@ -1,0 +1,157 @@
+"""The ordered queue of one job's messages to the coordinator."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable
+from typing import TypeAlias
+
+from baftd.checkpoint.model.metadata import Ready, Said
+from baftd.checkpoint.node.commands import (
+    NodeInstruction,
+    SendCopyFailed,
+    SendJoin,
+    SendPersistFailed,
+    SendReport,
+    SendRestored,
+    SendSkip,
+)
+from baftd.checkpoint.node.machine import NodeJob
+from baftd.daemon.runtime.context import Context
+from baftd.errors import BaftError, Unreachable
+
+__all__ = ["RESEND_AFTER", "CoordinatorCommand", "CoordinatorOutbox"]
+
+CoordinatorCommand: TypeAlias = SendReport | SendSkip | SendRestored | SendJoin | SendPersistFailed | SendCopyFailed
+
+RESEND_AFTER = 1.0
+"""Seconds before unanswered messages are sent to the coordinator again."""
+
+
+class CoordinatorOutbox:
+    """Sends a job's reports from a single task, so that they keep their order. Use only on the event loop.
+
+    Messages that cannot be delivered are dropped; the state machine emits them again from `resend`.
+    """
+
+    def __init__(self, context: Context, machine: NodeJob, apply: Callable[[Ready[NodeInstruction]], None]) -> None:
+        """Start the sender task. `apply` executes the output of `machine`."""
+        self._context = context
+        self._machine = machine
+        self._apply = apply
+        self._job = machine.job
+        self._log = context.log.bind(job=self._job)
+        self._queue: deque[CoordinatorCommand | asyncio.Future[None]] = deque()
+        self._flushes: set[asyncio.Future[None]] = set()
+        self._wake = asyncio.Event()
+        self._resend_timer: asyncio.TimerHandle | None = None
+        self._closed = False
+        self._sender = context.tasks.start(self._run(), f"reports of {self._job}")
+
+    def put(self, command: CoordinatorCommand) -> None:
+        """Queue a message."""
+        self._queue.append(command)
+        self._wake.set()
+
+    async def flush(self) -> None:
+        """Wait until everything queued so far has been sent or dropped."""
+        if self._closed:
+            return
+        done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._queue.append(done)
+        self._wake.set()
+        self._flushes.add(done)
+        try:
+            await done
+        finally:
+            self._flushes.discard(done)
+
+    def close(self) -> None:
+        """Stop sending and drop what is queued."""
+        self._closed = True
+        self._sender.cancel()
+        self._drop_queued()
+        if self._resend_timer is not None:
+            self._resend_timer.cancel()
+
+    def _drop_queued(self) -> None:
+        """Empty the queue and wake the callers of `flush`."""
+        self._queue.clear()
+        for done in self._flushes:
+            if not done.done():
+                done.set_result(None)
+
+    async def _run(self) -> None:
+        while True:
+            await self._wake.wait()
+            self._wake.clear()
+            while self._queue:
+                try:
+                    await self._send_next()
+                except Unreachable as error:
+                    self._drop_queued()
+                    self._log.warning("coordinator_away", why=str(error))
+                    self._apply(self._machine.away())
+                    self._schedule_resend()
+                except (BaftError, OSError) as error:
+                    self._log.warning("report_not_taken", why=str(error))
+                    self._schedule_resend()
+
+    async def _send_next(self) -> None:
+        """Send the rank reports at the head of the queue as one batch, or else the next message."""
+        coordinator, job = self._context.coordinator, self._job
+        reports: list[Said] = []
+        while self._queue and isinstance(command := self._queue[0], SendReport | SendSkip | SendRestored):
+            reports.append(_rank_report(command))
+            self._queue.popleft()
+        if reports:
+            for answer in await coordinator.report(job, reports):
+                self._apply(self._machine.take_answer(answer))
+            return
+        command = self._queue.popleft()
+        if isinstance(command, asyncio.Future):
+            if not command.done():
+                command.set_result(None)
+        elif isinstance(command, SendJoin):
+            joined = await coordinator.join(job, command.inventory)
+            self._apply(self._machine.joined(joined.view))
+            if not self._machine.is_joined:  # an epoch began meanwhile, and the coordinator has lost it
+                self._schedule_resend()
+        elif isinstance(command, SendPersistFailed):
+            await coordinator.durable_failed(job, command.token, command.step, command.rank, command.reason)
+        elif isinstance(command, SendCopyFailed):
+            await coordinator.copy_failed(job, command.token, command.step, command.rank, command.reason, command.pause)
+
+    def _schedule_resend(self) -> None:
+        if self._resend_timer is None:
+            self._resend_timer = asyncio.get_running_loop().call_later(RESEND_AFTER, self._resend)
+
+    def _resend(self) -> None:
+        self._resend_timer = None
+        if self._closed:
+            return
+        if self._context.coordinator.health().reachable:
+            self._apply(self._machine.resend())
+        else:
+            self._context.tasks.start(self._probe_coordinator(), f"coordinator of {self._job}")
+
+    async def _probe_coordinator(self) -> None:
+        """Check with a read-only request that the coordinator is back, and only then resend.
+
+        Resending is no way to probe: a shard that may have been reported is kept until the report is answered, so the
+        trainers would soon run out of free slots.
+        """
+        try:
+            await self._context.coordinator.jobs()
+        except BaftError:
+            self._schedule_resend()
+        else:
+            if not self._closed:
+                self._apply(self._machine.resend())
+
+
+def _rank_report(command: SendReport | SendSkip | SendRestored) -> Said:
+    if isinstance(command, SendReport):
+        return command.report
+    return command.skipped if isinstance(command, SendSkip) else command.restored

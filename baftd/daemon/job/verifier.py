@@ -1,0 +1,103 @@
+"""Background verification of one job's sealed slots."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from baftd.checkpoint.model.metadata import Ready, ShardFacts
+from baftd.checkpoint.model.slot_state import SlotState
+from baftd.checkpoint.node.commands import Digest, NodeInstruction
+from baftd.checkpoint.node.machine import NodeJob
+from baftd.daemon.job.divergence import DivergenceMonitor
+from baftd.daemon.runtime.context import Context
+from baftd.daemon.runtime.throttle import Work
+from baftd.daemon.slots.files import SlotFiles
+from baftd.errors import BaftError, Degraded, FormatError
+from baftd.telemetry.counters import Counters
+from baftd.telemetry.spans import Spans
+
+__all__ = ["SlotVerifier"]
+
+
+class SlotVerifier:
+    """Digests sealed slots on worker threads and reports to the state machine. Use only on the event loop."""
+
+    def __init__(
+        self,
+        context: Context,
+        machine: NodeJob,
+        apply: Callable[[Ready[NodeInstruction]], None],
+        *,
+        files: SlotFiles,
+        divergence: DivergenceMonitor,
+        counters: Counters,
+        spans: Spans,
+    ) -> None:
+        """Create the verifier. `apply` executes the output of `machine`."""
+        self._context = context
+        self._machine = machine
+        self._apply = apply
+        self._files = files
+        self._divergence = divergence
+        self._counters = counters
+        self._spans = spans
+        self._log = context.log.bind(job=machine.job)
+        self._running: dict[asyncio.Task[None], Work] = {}
+
+    @property
+    def is_busy(self) -> bool:
+        """Return True while a sealed slot is being digested."""
+        return bool(self._running)
+
+    def start(self, command: Digest, *, within: float | None) -> None:
+        """Start digesting a slot, throttled to finish within `within` seconds (None if there is no known deadline)."""
+        work = self._context.workers.work("digest", command.shard.image_length, within=within)
+        name = f"digest of {self._machine.job} rank {command.rank}"
+        task = self._context.tasks.start(self._verify(command, work), name)
+        self._running[task] = work
+        task.add_done_callback(self._running.pop)
+
+    async def flush(self) -> None:
+        """Finish the running digests at full speed.
+
+        Digests that start meanwhile are not awaited, because a live trainer keeps sealing slots.
+        """
+        for work in self._running.values():
+            work.hurry()
+        if self._running:
+            await asyncio.wait(set(self._running))
+
+    def mark_verified(self, rank: int, slot: int, generation: int) -> None:
+        """Write VERIFIED into the slot's header if the state machine considers this generation verified."""
+        table = self._machine.tables.get(rank)
+        entry = table.slots.get(slot) if table is not None else None
+        if entry is None or entry.generation != generation:
+            return
+        if entry.state is not SlotState.VERIFIED or entry.shard is None:
+            return
+        self._counters.add("verified")
+        try:
+            self._files.mark_verified(rank, slot, entry.shard)
+        except (OSError, FormatError) as error:
+            self._log.warning("slot_not_marked", rank=rank, slot=slot, why=str(error))
+
+    async def _verify(self, command: Digest, work: Work) -> None:
+        rank, slot, generation = command.rank, command.slot, command.generation
+
+        def digest() -> ShardFacts:
+            with self._spans.span("digest", rank=rank, step=command.shard.step, bytes=command.shard.image_length):
+                return self._files.verify(rank, slot, self._context.workers.cancel, work)
+
+        try:
+            with work:
+                shard = await self._context.workers.background(digest, paced=work)
+            self._counters.add("late_work", work.late)
+            await self._divergence.screen(slot, shard)
+        except Degraded:
+            return  # the daemon is shutting down; its successor digests the slot
+        except (BaftError, OSError) as error:
+            self._apply(self._machine.digest_failed(rank, slot, generation, str(error)))
+            return
+        self._apply(self._machine.digested(rank, slot, generation, shard))
+        self.mark_verified(rank, slot, generation)

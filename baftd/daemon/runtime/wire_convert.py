@@ -1,0 +1,30 @@
+"""Conversions between the checkpoint model's types and their wire messages."""
+
+from __future__ import annotations
+
+from baftd.checkpoint.model import metadata
+from baftd.checkpoint.model.ids import Token
+from baftd.wire.messages import Cadence, WireToken
+
+__all__ = ["read_token", "wire_cadence", "wire_token"]
+
+
+def wire_token(token: Token) -> WireToken:
+    """Convert a fencing token to its wire form."""
+    return WireToken(token.epoch, token.incarnation)
+
+
+def read_token(token: WireToken) -> Token:
+    """Convert a fencing token from its wire form."""
+    return Token(token.epoch, token.incarnation)
+
+
+def wire_cadence(cadence: metadata.Cadence, token: WireToken) -> Cadence:
+    """Convert a snapshot schedule to the message that announces it."""
+    return Cadence(
+        token=token,
+        from_step=cadence.from_step,
+        every=cadence.every,
+        probe=cadence.probe,
+        earlier=[(one.from_step, one.every, one.probe) for one in cadence.earlier],
+    )
