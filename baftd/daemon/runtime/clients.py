@@ -1,8 +1,8 @@
-"""Training processes of this node: which connection speaks for which rank, and which of them still live.
+"""The table of trainers on this node: which connection belongs to which rank, and which trainers are alive.
 
-A process is known by (job, incarnation, rank). It may come over several connections (reconnects); the newest one
-counts. Its death is seen through a pidfd in the event loop; where the kernel shows no PID (another PID namespace), the
-record lock that the client holds, or else its heartbeats, are looked at on a timer.
+A trainer is identified by (job, attempt ID, rank). It may reconnect; the newest connection wins. Its exit is detected
+through a pidfd in the event loop. If its PID is not visible (another PID namespace), a timer polls the record lock that
+it holds or, failing that, its heartbeats.
 """
 
 from __future__ import annotations
@@ -21,69 +21,72 @@ from baftd.wire.server import Peer
 __all__ = ["LOST_AFTER", "Client", "ClientTable"]
 
 POLL = 1.0
-"""Seconds between two looks at processes that have no pidfd."""
+"""Seconds between liveness checks of processes that have no pidfd."""
 
 LOST_AFTER = 60.0
-"""Seconds of silence after which a process that can be watched in no other way is taken for dead."""
+"""Seconds without a message after which a trainer that cannot be watched otherwise is considered dead."""
 
 
 @dataclass(eq=False)
 class Client:
-    """One training process."""
+    """One trainer process."""
 
     job: str
     incarnation: str
     rank: int
     world: int
     pid: int
-    """As this node sees it; 0 when it lives in a PID namespace we cannot see."""
+    """PID in the daemon's namespace; 0 if the process is not visible from there."""
     pid_start: int
     peer: Peer
     framework: str = ""
     token: Token | None = None
     state: str = "joining"
-    """joining, restoring, training, finished, left, dead"""
+    """One of joining, restoring, training, finished, left, dead."""
     step: int = 0
     proved: bool = False
-    """Its newest snapshot but those that were left out was sealed: the witnesses agreed."""
+    """Whether the last snapshot that the trainer attempted was sealed, which means that it passed the mutation
+    check.
+    """
     visible: bool = True
-    """Whether this node sees the PID: else the process is known by its lock, or by being heard."""
+    """Whether the daemon can see the PID. If not, liveness comes from the trainer's lock or heartbeats."""
     lock_path: str = ""
     process: Liveness | None = field(default=None, repr=False)
     asked: dict[str, int] = field(default_factory=dict)
-    """Message type -> id of a request whose answer comes later."""
+    """Message type -> ID of a request whose reply is deferred."""
     wishes: tuple[bool, bool, bool] = (False, False, False)
-    """How it wants to resume: fresh, takeover, reshard."""
+    """The resume options: fresh, takeover, reshard."""
     since: float = 0.0
-    """When it asked what to resume from."""
+    """Time of the resume request."""
     loads: bool = False
-    """It was told what to resume from."""
+    """Whether the trainer was told which checkpoint to load."""
     loaded: bool = False
-    """It has loaded that."""
+    """Whether the trainer has loaded that checkpoint."""
     told: float = float("-inf")
-    """When it was last told how such a request goes on."""
+    """Time of the last progress message for a pending request."""
     jumped: int = -1
-    """Step that it spoke of last, if that was too far ahead to be believed; else -1. Not of its timings."""
+    """The last reported step if it was implausibly far ahead, else -1. Steps in timings are tracked separately."""
     lied: bool = False
-    """Whether there was such a step."""
+    """Whether the trainer ever reported an implausible step."""
     ending: bool = False
-    """It was told to end, and what it holds is not safe yet."""
+    """Whether the trainer received a termination notice and its state is not safe yet."""
     outdated: tuple[Cadence, float] | None = None
-    """The job's cadence, where the process goes by another, and when that was seen or it was last told. None: it
-    knows."""
+    """If the trainer follows an outdated snapshot schedule: the current one, and when this was noticed or the trainer
+    was last notified. None if it is up to date.
+    """
     refused: bool = False
-    """Its last attempt to resume failed."""
+    """Whether the last resume request failed."""
     stall: Stall | None = None
     """From its latest heartbeat."""
 
     @property
     def key(self) -> tuple[str, str, int]:
-        """(job, incarnation, rank)."""
+        """Return (job, attempt ID, rank)."""
         return (self.job, self.incarnation, self.rank)
 
     @property
     def alive(self) -> bool:
-        """Whether the process was alive when last looked at."""
+        """Return True if the process was alive at the last check."""
         return self.process is not None
 
     def __str__(self) -> str:
@@ -91,9 +94,9 @@ class Client:
 
 
 class ClientTable:
-    """All training processes that have said hello.
+    """All trainers that have sent `Hello`.
 
-    `on_death` is called once for each process found dead. `last_heard` gives the time of a peer's last message.
+    `on_death` is called once for each trainer found dead. `last_heard` returns the time of a peer's last message.
     """
 
     def __init__(
@@ -114,21 +117,22 @@ class ClientTable:
         return iter(list(self._by_key.values()))
 
     def of_peer(self, peer: Peer) -> Client | None:
-        """Who speaks over this connection."""
+        """Return the trainer that uses this connection."""
         return self._by_peer.get(peer)
 
     def of_job(self, job: str) -> list[Client]:
-        """Processes of a job, by rank."""
+        """Return the trainers of a job, sorted by rank."""
         return sorted((c for c in self._by_key.values() if c.job == job), key=lambda c: c.rank)
 
     def find(self, job: str, incarnation: str, rank: int) -> Client | None:
-        """The process of a rank."""
+        """Return the trainer of a rank in an attempt."""
         return self._by_key.get((job, incarnation, rank))
 
     def add(self, client: Client) -> Client:
-        """Take in a process that has said hello; the one already known if it is the same.
+        """Register a trainer and return it. For a reconnect, return the existing entry.
 
-        Raises `RankError` where another live process has the rank.
+        Raises:
+            RankError: Another live process has the same rank, or the process has already exited.
         """
         known = self._by_key.get(client.key)
         if known is not None and (known.pid, known.pid_start) == (client.pid, client.pid_start) and known.alive:
@@ -152,14 +156,14 @@ class ClientTable:
             timeout=LOST_AFTER,
         )
         if client.process is None:
-            raise RankError(f"job {client.job}: {client} is gone already.")
+            raise RankError(f"job {client.job}: {client} has already exited.")
         self._by_key[client.key] = client
         self._by_peer[client.peer] = client
         self._watch(client)
         return client
 
     def remove(self, client: Client) -> None:
-        """Forget a process."""
+        """Remove a trainer from the table."""
         if self._by_key.get(client.key) is client:
             del self._by_key[client.key]
         if self._by_peer.get(client.peer) is client:
@@ -167,8 +171,10 @@ class ClientTable:
         self._unwatch(client)
 
     def dead(self, client: Client) -> None:
-        """Note that a process is gone; tells `on_death` unless it had finished or left. It stays in the table, for
-        `baftd status`, until another start of the job takes its place."""
+        """Record that a trainer has exited, and call `on_death` unless it had finished or left.
+
+        The entry stays in the table for `baftd status` until another attempt replaces it.
+        """
         if not client.alive:
             return
         self._unwatch(client)
@@ -177,7 +183,7 @@ class ClientTable:
             self._on_death(client)
 
     def close(self) -> None:
-        """Stop watching."""
+        """Stop watching all trainers."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -217,7 +223,7 @@ class ClientTable:
             self._timer = asyncio.get_running_loop().call_later(POLL, self._poll)
 
     def still_alive(self, client: Client) -> bool:
-        """Look at the process now."""
+        """Check now whether the process is alive."""
         if client.process is None:
             return False
         if self._clock() - self._last_heard(client.peer) < LOST_AFTER:

@@ -1,4 +1,4 @@
-"""What every part of the daemon is given: settings, sockets, threads, tiers, clock."""
+"""The context that all daemon components share: settings, sockets, threads, tiers and clock."""
 
 from __future__ import annotations
 
@@ -32,25 +32,27 @@ class Asking(Protocol):
     """The control channel to other daemons (`baftd.wire.links.Links`)."""
 
     async def ask(self, node: str, message: NodeRequest, *, timeout: float) -> NodeReply:
-        """The answer of a node's daemon. Raises `Unreachable`, or the error that was answered."""
+        """Send a request to a node's daemon and return the reply. Raises `Unreachable` or the remote error."""
         ...
 
     async def close(self) -> None:
-        """Let go of all connections."""
+        """Close all connections."""
         ...
 
 
 def may_go_unheard(work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-    """Begin something whose result may be asked for by nobody: it was given up, or another one was worth as much. Its
-    error is then no fault of the daemon. (Not even a cancelled question always ends as such: one that comes just as an
-    inner `asyncio.wait_for` is done is lost, in Python 3.11 and before.)"""
+    """Start a task whose result may never be read, and keep asyncio from reporting its exception as unhandled.
+
+    Use this for requests that may be abandoned or made redundant. Cancelling them is not enough: in Python 3.11 and
+    earlier, a cancellation is lost if it arrives just as an inner `asyncio.wait_for` completes.
+    """
     task = asyncio.ensure_future(work)
     task.add_done_callback(lambda done: done.cancelled() or done.exception())
     return task
 
 
 class Tasks:
-    """Background tasks of the daemon: kept alive, named, their failures logged, cancelled at the end."""
+    """Keeps references to the daemon's background tasks, logs their failures and cancels them at shutdown."""
 
     def __init__(self, counters: Counters, log: Logger) -> None:
         self._tasks: set[asyncio.Task[None]] = set()
@@ -58,7 +60,7 @@ class Tasks:
         self._log = log
 
     def start(self, work: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
-        """Run a coroutine; an exception that escapes it is logged and ends nothing else."""
+        """Run a coroutine as a task. An exception that escapes is logged and does not affect other tasks."""
         task = asyncio.get_running_loop().create_task(self._guard(work, name), name=name)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -71,7 +73,7 @@ class Tasks:
             raise
         except BaftError as error:
             self._log.error("task_failed", task=name, why=str(error))
-        except Exception:  # noqa: BLE001 - logged with its traceback and counted; other jobs must go on
+        except Exception:  # noqa: BLE001  # logged with its traceback and counted; other jobs must continue
             self._counters.add("internal_errors")
             self._log.exception("task_failed", task=name)
 
@@ -79,8 +81,11 @@ class Tasks:
         return len(self._tasks)
 
     async def close(self) -> None:
-        """Cancel all and wait for them. A cancellation that comes just as an answer does is lost (`asyncio.wait_for` of
-        Python 3.11 and before), so it is said again."""
+        """Cancel all tasks and wait for them.
+
+        Cancellation is repeated because `asyncio.wait_for` in Python 3.11 and earlier loses one that coincides with a
+        result.
+        """
         running = set(self._tasks)
         while running:
             for task in running:
@@ -90,11 +95,11 @@ class Tasks:
 
 @dataclass
 class Context:
-    """The daemon as its parts see it."""
+    """Resources shared by all components of the daemon."""
 
     settings: Settings
     incarnation: str
-    """Which life of this node's memory."""
+    """Node instance ID. Changes when the node's shared memory is lost."""
     root: ArenaRoot
     server: Server
     coordinator: Coordinator
@@ -107,22 +112,22 @@ class Context:
     tasks: Tasks = field(init=False)
     loop: asyncio.AbstractEventLoop = field(default_factory=asyncio.get_running_loop)
     provisioning: asyncio.Lock = field(default_factory=asyncio.Lock)
-    """Held while slots are made: two ranks must not count the same free memory."""
+    """Held while slots are allocated, so that two ranks do not count the same free memory."""
 
     reclaim: Callable[[str, int], Awaitable[tuple[int, list[str]]]] | None = None
-    """`MemoryReclaimer.reclaim`. Set by housekeeping."""
+    """`MemoryReclaimer.reclaim`. Set by the garbage collector."""
 
     answer: Callable[[str, NodeRequest], Awaitable[NodeReply]] = field(init=False)
-    """How this daemon answers a request of another one, by its node's name. Set by the service."""
+    """Handles a request from the daemon of the named node. Set by the service."""
 
     links: Asking | None = None
-    """None: no other daemon takes part."""
+    """Control channel to other daemons; None on a single node."""
 
     bulk: BulkServer | None = None
-    """Sends shards to other nodes; None: no other daemon takes part."""
+    """Sends shards to other nodes; None on a single node."""
 
     copies_limit: Callable[[int], float] | None = None
-    """Of bytes that are fetched to protect other nodes' shards: see `Limiter`."""
+    """Rate limit on bytes fetched to replicate other nodes' shards. See `Limiter`."""
 
     def __post_init__(self) -> None:
         self.tasks = Tasks(self.counters, self.log)
@@ -130,24 +135,24 @@ class Context:
         self.copies_limit = TokenBucket(rate, rate, self.clock) if rate else None
 
     def yielding(self) -> Yielding:
-        """What paces one transfer of shards that nobody waits for."""
+        """Return a throttle for one background shard transfer."""
         return Yielding(self.workers.priorities, self.clock, self.copies_limit)
 
     async def ask(self, node: str, message: NodeRequest, *, timeout: float) -> NodeReply:
-        """Ask the daemon of a node, also this one. Raises as `Asking.ask`; `timeout` in seconds."""
+        """Send a request to any node's daemon, including this one. Raises as `ControlChannel.ask`."""
         if self.links is not None and node != self.node:
             return await self.links.ask(node, message, timeout=timeout)
         if node != self.node:
-            raise Unreachable(f"this daemon coordinates one node: it cannot ask node {node}.")
+            raise Unreachable(f"cannot reach node {node}: this daemon runs in single-node mode.")
         return await self.answer(node, message)
 
     def loop_call(self, function: Callable[..., object], *args: Any) -> None:
-        """Have the event loop call a function: for worker threads and for the loop itself."""
+        """Schedule a call on the event loop. Safe from worker threads and from the loop itself."""
         self.loop.call_soon_threadsafe(function, *args)
 
     @property
     def slots(self) -> int:
-        """Slots of each rank."""
+        """Return the number of slots per rank."""
         slots = self.settings.slots
         if isinstance(slots, int):
             return slots
@@ -157,5 +162,5 @@ class Context:
 
     @property
     def node(self) -> str:
-        """Name of this node."""
+        """Return the name of this node."""
         return self.settings.node

@@ -1,4 +1,4 @@
-"""What connects this daemon with those of other nodes, made from the settings."""
+"""Construction of the coordinator and its checkpoint policy from the settings."""
 
 from __future__ import annotations
 
@@ -23,16 +23,17 @@ def make_coordinator(
     random_bits: Callable[[], int],
     clock: Callable[[], float],
 ) -> Coordinator:
-    """The coordinator of this node's jobs: Redis where the settings name one, else the daemon itself.
+    """Create the coordinator: Redis if the settings name a server, otherwise in-process.
 
-    `durable`: whether a durable tier is on. Raises `UsageError`."""
+    `durable` is whether a durable tier is configured. Raises `UsageError`.
+    """
     policy = policy_of(settings, durable=durable)
     files = JournalFiles(journal_ops)
     if not settings.redis:
         return InProcessCoordinator(
             settings.state_dir, policy=policy, files=files, random_bits=random_bits, clock=clock
         )
-    from baftd.coordination.redis_coordinator import RedisCoordinator  # the library costs 0.1 s and 10 MB
+    from baftd.coordination.redis_coordinator import RedisCoordinator  # the import costs 0.1 s and 10 MB
     from baftd.coordination.redis_link import Address
 
     return RedisCoordinator(
@@ -46,7 +47,7 @@ def make_coordinator(
 
 
 def policy_of(settings: Settings, *, durable: bool) -> Policy:
-    """What the settings say of a job's checkpoints. `durable`: whether a durable tier is on."""
+    """Build the checkpoint policy from the settings. `durable` is whether a durable tier is configured."""
     every = settings.durable_every
     return Policy(
         interval=settings.first_interval,
@@ -60,7 +61,7 @@ def policy_of(settings: Settings, *, durable: bool) -> Policy:
 
 
 def policy_in_words(settings: Settings) -> str:
-    """The same for people, and for other nodes to compare."""
+    """Format the policy for display. Nodes also compare this string to detect differing settings."""
     every = settings.shown("durable_every") if settings.durable_place else "off"
     words = {"interval": settings.shown("interval"), "durable_every": every}
     words |= {name: settings.shown(name) for name in ("redundancy", "bulk_tls")}

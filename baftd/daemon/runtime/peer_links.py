@@ -1,4 +1,4 @@
-"""The control channel to other daemons as the settings say: where it listens, and with which keys."""
+"""Setup of the control channel to other daemons: its listen address and its keys."""
 
 from __future__ import annotations
 
@@ -27,22 +27,25 @@ _HERE = ("localhost", "127.0.0.1", "::1")
 
 
 class Registry:
-    """Finds nodes by name. While the coordinator is away they are where they were."""
+    """Looks up nodes by name, using the last known addresses while the coordinator is unreachable."""
 
     def __init__(self, nodes: Callable[[], Awaitable[Sequence[NodeLease]]]) -> None:
-        """`nodes`: `Coordinator.nodes`."""
+        """Create the registry. `nodes` is `Coordinator.nodes`."""
         self._nodes = nodes
         self._known: dict[str, NodeFacts] = {}
 
     async def find(self, node: str) -> NodeFacts:
-        """Raises `Unreachable` for a node that is not registered, or not known while the coordinator is away."""
+        """Return a node's metadata. Raises `Unreachable` if the node is neither registered nor cached."""
         try:
             self._known = {lease.facts.name: lease.facts for lease in await self._nodes()}
         except Unreachable:
             if node not in self._known:
                 raise
         if node not in self._known:
-            raise Unreachable(f"node {node} is not registered.", hint="Does its daemon run, with the same `redis`?")
+            raise Unreachable(
+                f"node {node} is not registered.",
+                hint="Check that its daemon is running with the same `redis` setting.",
+            )
         return self._known[node]
 
 
@@ -54,19 +57,20 @@ async def open_links(
     counters: Counters | None = None,
     clock: Callable[[], float] = time.monotonic,
 ) -> Links:
-    """The control channel, listening: its `address` and `key` are what `NodeFacts.control` and `.key` say.
+    """Open the control channel and start listening.
 
-    `nodes`: `Coordinator.nodes`. `answer` and `counters`: those of `Links`; the first request of another daemon may
-    come at once.
+    The `address` and `key` of the result go into `NodeFacts.control` and `NodeFacts.key`. `nodes` is
+    `Coordinator.nodes`; `answer` and `counters` are passed to `Links`. Requests from other daemons may arrive
+    immediately.
 
     Raises:
-        UsageError: the keys are unsafe or damaged, the address cannot be had, or it needs keys and there are none.
-        Unreachable: the host of Redis is not known, so that it cannot be told which address faces it.
+        UsageError: The keys are insecure, corrupt, or missing but required, or the address cannot be bound.
+        Unreachable: The Redis host cannot be resolved, so the local address that routes to it is unknown.
     """
     keys = load_keys(settings.keys)
     if keys is None and (urlsplit(settings.redis).hostname or "localhost") not in _HERE:
-        hint = "For jobs over several hosts run `baftd keygen` on each."
-        get_logger("links").warning("no_keys", why="only daemons of this host can speak to this one", hint=hint)
+        hint = "For multi-host jobs, run `baftd keygen` on each host."
+        get_logger("links").warning("no_keys", why="only daemons on this host can connect", hint=hint)
     links = Links(
         settings.node,
         listen=await where_to_listen(settings.listen, CONTROL_PORT, settings.redis, keys=keys is not None),
@@ -82,11 +86,11 @@ async def open_links(
 
 
 async def where_to_listen(setting: str, port: int, redis: str, *, keys: bool) -> str:
-    """The address, as host:port, that a setting such as `listen` stands for.
+    """Resolve a setting such as `listen` to host:port.
 
-    With keys "auto" is this `port` of the address that faces Redis; without keys, or where Redis runs on this host for
-    itself, it is any port of the loopback address. For a wildcard (0.0.0.0, ::) the address that faces Redis is taken:
-    others must be told one that they can connect to.
+    With keys, "auto" means `port` on the local address that routes to Redis. Without keys, or if Redis is reached over
+    loopback, it means any port on the loopback address. A wildcard (0.0.0.0, ::) also resolves to the address that
+    routes to Redis, because other nodes need an address that they can connect to.
     """
     if setting != "auto":
         host, port = parse_address(setting)
@@ -96,7 +100,7 @@ async def where_to_listen(setting: str, port: int, redis: str, *, keys: bool) ->
 
 
 async def _facing(redis: str) -> str:
-    """The address of this host from which it reaches Redis, as the kernel's routes say. Nothing is sent."""
+    """Return the local address that the kernel would use to reach Redis. No packet is sent."""
     parts = urlsplit(redis)
     if not parts.hostname:
         return "127.0.0.1"  # a Unix socket, or no Redis: all daemons are on this host
@@ -110,6 +114,6 @@ async def _facing(redis: str) -> str:
             return str(probe.getsockname()[0])
     except OSError as error:
         raise Unreachable(
-            f"the address of this host that faces Redis ({parts.hostname}) is not known: {error.strerror}.",
-            hint="Set `listen` and `bulk_listen` to addresses that other nodes reach.",
+            f"cannot determine the local address that routes to Redis ({parts.hostname}): {error.strerror}.",
+            hint="Set `listen` and `bulk_listen` to addresses that other nodes can reach.",
         ) from error

@@ -1,4 +1,4 @@
-"""The in-process coordinator's files, on the journal of the memory room."""
+"""File storage for the in-process coordinator, built on `baftd.memory.journal`."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ __all__ = ["JournalFiles"]
 
 
 class _Log:
-    """`RecordLog` on a `Journal`."""
+    """A `RecordLog` backed by a `Journal`."""
 
     def __init__(self, journal: Journal) -> None:
         self._journal = journal
@@ -36,13 +36,13 @@ class _Log:
 
 
 class JournalFiles:
-    """`StateFiles` on the file system. `ops`: the file operations, so that tests can end the process at any of them."""
+    """`StateFiles` on the file system. Tests inject `ops` to kill the process at any file operation."""
 
     def __init__(self, ops: FileOps | None = None) -> None:
         self._ops = ops or FileOps()
 
     def directories(self, path: Path) -> Sequence[str]:
-        """Names of the directories in `path`."""
+        """Return the sorted names of the directories in `path`."""
         try:
             with os.scandir(path) as entries:
                 return sorted(entry.name for entry in entries if entry.is_dir(follow_symlinks=False))
@@ -50,7 +50,7 @@ class JournalFiles:
             return ()
 
     def make_directory(self, path: Path) -> None:
-        """Make a directory and the missing ones above it, for this user only."""
+        """Create a directory and its missing parents, accessible only to this user."""
         missing = [p for p in (path, *path.parents) if not p.exists()]
         for directory in reversed(missing):
             with contextlib.suppress(FileExistsError):
@@ -58,12 +58,12 @@ class JournalFiles:
             self._ops.sync_directory(str(directory.parent))
 
     def open_log(self, path: Path) -> OpenedLog:
-        """Open, or make, a journal that is synced."""
+        """Open or create a journal that is synced to disk."""
         journal, found = Journal.open(path, fsync=True, ops=self._ops)
         return OpenedLog(_Log(journal), found.all_records, found.problem)
 
     def read(self, path: Path) -> bytes | None:
-        """Content of a small file."""
+        """Return the contents of a small file, or None if it does not exist."""
         try:
             fd = self._ops.open(str(path), os.O_RDONLY)
         except FileNotFoundError:
@@ -74,7 +74,7 @@ class JournalFiles:
             self._ops.close(fd)
 
     def replace(self, path: Path, data: bytes) -> None:
-        """Temporary file, fsync, rename, fsync of the directory."""
+        """Replace a file atomically: write a temporary file, fsync, rename, and fsync the directory."""
         temporary = f"{path}.new"
         fd = self._ops.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
         try:

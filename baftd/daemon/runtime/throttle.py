@@ -1,11 +1,12 @@
-"""Background work: so many bytes until a deadline, spread over a part of the time that there is for them.
+"""Throttling of background work, which spreads its bytes over part of the time until its deadline.
 
-A digest or a durable write at full speed takes memory bandwidth and cores from training for a moment; spread, it takes
-little at any time. Whoever does the work asks before each part of it (`Work.__call__`), in its own thread: it is held
-back until the part is due, and runs at low priority. When what is left may not be done by the deadline at the speed
-seen so far, or somebody waits for the result (`Work.hurry`), it is held back no more and gets the daemon's own
-priority. Where other processes keep every core busy a thread of low priority may not come to ask at all: so who hurries
-the work raises its threads as well, and the event loop looks whether the deadline has passed (`Work.look`).
+A digest or durable write at full speed briefly takes memory bandwidth and cores from training; spread out, it takes
+little at any moment. The worker thread calls `ThrottledWork` before each part, sleeps until the part is due, and runs
+at low priority. Throttling ends, and the thread gets the daemon's own priority, when the deadline is at risk at the
+observed speed or when a caller waits for the result (`ThrottledWork.expedite`).
+
+If other processes keep all cores busy, a low-priority thread may not run at all. So `expedite` raises the worker
+threads itself, and the event loop checks the deadline (`ThrottledWork.check_deadline`).
 """
 
 from __future__ import annotations
@@ -19,29 +20,29 @@ from baftd.daemon.runtime.priority import Priorities, Thread
 __all__ = ["AT_ONCE", "MOST_SPREAD", "Spread", "Work", "Yielding"]
 
 SPREAD = 0.5
-"""Part of the time until the deadline over which the bytes are spread."""
+"""Fraction of the time until the deadline over which the bytes are spread."""
 MOST_SPREAD = 60.0
-"""Seconds; a shard that is written for longer is kept from being superseded for longer."""
+"""Upper limit on the spreading time, because a shard's slot cannot be reused while it is being written."""
 LATE = 1.5
-"""Work is raised when what is left takes, at the speed seen so far, this many times less than what is left of the time
-and no more."""
+"""Work is expedited when its estimated remaining time, multiplied by this factor, exceeds the time left."""
 NEWER = 0.3
-"""Weight of the part done last in what a byte takes."""
+"""Weight of the latest part in the moving average of the time per byte."""
 STARVED = 32e6
-"""Bytes a second; a transfer that is slower than that yields no more."""
+"""Bytes per second below which a transfer counts as starved and stops yielding the CPU."""
 LOOK_EVERY = 5.0
-"""Seconds between two looks at how fast it is."""
+"""Seconds between measurements of a transfer's rate."""
 AT_ONCE = 4 << 20
-"""Bytes for which it is not worth to yield when they are sent or written: a millisecond of a core. Small state travels
-with every step."""
+"""Transfers and writes up to this size are not throttled. They cost about a millisecond of CPU, and auxiliary state of
+this size is sent at every step.
+"""
 PART = 4 << 20
-"""Bytes that go through without asking again: what is asked for in smaller pieces waits for that much at once."""
+"""Smaller requests are accumulated to this many bytes before the throttle waits for them."""
 
 
 class Spread:
-    """A token bucket that fills evenly from the beginning: when each part of `total` bytes is due. No clock of its own.
+    """Computes when each part of `total` bytes is due, at a constant rate from the start. The caller supplies the time.
 
-    `within`: seconds from `now` to the deadline; None: there is none, and nothing is held back.
+    `within` is the number of seconds from `now` to the deadline. With None there is no deadline and no throttling.
     """
 
     def __init__(self, total: int, within: float | None, now: float) -> None:
@@ -53,10 +54,10 @@ class Spread:
         self._part = 0
         self._at = now
         self._cost: float | None = None
-        """Seconds a byte, the newer parts counting more."""
+        """Moving average of the seconds per byte."""
 
     def book(self, nbytes: int, now: float) -> float:
-        """Book a part; seconds to wait before it, 0 where it is due."""
+        """Reserve the next part and return the seconds to wait before it (0 if it is due)."""
         self._cost = self._cost_at(now)
         due = self._begun + self._seconds * min(1.0, self._booked / self._total)
         wait = max(0.0, due - now)
@@ -65,25 +66,25 @@ class Spread:
         return wait
 
     def over(self, now: float) -> bool:
-        """Whether the deadline has passed."""
+        """Return True if the deadline has passed."""
         return self._within is not None and now - self._begun > self._within
 
     def unwaited(self, seconds: float) -> None:
-        """The last wait was cut short by that much."""
+        """Record that the last wait ended `seconds` early."""
         self._at -= seconds
 
     def late(self, now: float) -> bool:
-        """Whether what is left may not be done by the deadline, at the speed seen of late."""
+        """Return True if the remaining bytes may miss the deadline at the recent speed."""
         if self._within is None:
             return False
         left = self._begun + self._within - now
         cost = self._cost_at(now)
         if cost is None:
-            return left < (1 - SPREAD) * self._within  # it has not even begun
+            return left < (1 - SPREAD) * self._within  # the work has not started
         return cost * max(0, self._total - self._booked) * LATE > left
 
     def _cost_at(self, now: float) -> float | None:
-        """Seconds a byte when the part that was booked last is done `now`."""
+        """Return the seconds per byte, assuming that the last reserved part finishes at `now`."""
         if self._part <= 0:
             return self._cost
         cost = max(0.0, now - self._at) / self._part
@@ -91,9 +92,10 @@ class Spread:
 
 
 class Work:
-    """One piece of background work. Called, in the thread that does it, with the bytes of each part before that part.
+    """One throttled background task. The worker thread calls it with the size of each part before processing that part.
 
-    It is a `baftd.storage.base.interface.Limiter`: what it returns is what `limit` (a hard one) wants waited. Thread-safe.
+    Implements `baftd.storage.base.interface.Limiter`: a call returns the wait that the hard `limit` requires.
+    Thread-safe.
     """
 
     def __init__(
@@ -107,7 +109,9 @@ class Work:
         limit: Callable[[int], float] | None = None,
         over: Callable[[Work], None] = lambda work: None,
     ) -> None:
-        """`total`: bytes; `within`: seconds to the deadline, None: there is none; `over` is called at the end."""
+        """Create the task. `total` is in bytes, `within` in seconds to the deadline (or None); `on_done` runs on
+        exit.
+        """
         self.what = what
         self.total = total
         self._spread = Spread(total, within, clock())
@@ -119,9 +123,9 @@ class Work:
         self._hurried = threading.Event()
         self._pending = 0
         self.held_back = 0.0
-        """Seconds for which threads were held back."""
+        """Total seconds that threads slept in the throttle."""
         self.late = False
-        """It was raised because the deadline came near."""
+        """Whether the work was expedited because its deadline was at risk."""
         self._moved: float | None = None
         self._passed = 0
         self._threads: set[Thread] = set()
@@ -132,39 +136,41 @@ class Work:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self._threads.clear()  # they do something else by now
+        self._threads.clear()  # the threads have moved on to other work
         self._hurried.set()
         self._over(self)
 
     @property
     def raised(self) -> bool:
-        """Whether it runs at the daemon's own priority, held back by nothing but `limit`."""
+        """Return True if the work runs at the daemon's own priority, restricted only by `limit`."""
         return self._hurried.is_set()
 
     def hurry(self) -> None:
-        """Somebody waits for it, or it is to end: threads that are held back, or find no core, go on at once."""
+        """Stop throttling, and wake and raise the worker threads. Call when the result is awaited or on
+        cancellation.
+        """
         self._hurried.set()
         self._lift()
 
     def look(self) -> None:
-        """Hurry if the deadline has passed. For others than the threads that do the work: those may find no core."""
+        """Expedite the work if its deadline has passed. Call from outside the workers, which may be starved of CPU."""
         if not self.raised and self._spread.over(self._clock()):
             self.late = True
             self._hurried.set()
         if self.raised:
-            self._lift()  # also one that was being lowered just as the work was hurried
+            self._lift()  # includes a thread that was being lowered just as the work was expedited
 
     def _lift(self) -> None:
         for thread in tuple(self._threads):
             self._priorities.lift(thread)
 
     def begin(self) -> None:
-        """The calling thread has taken it up."""
+        """Record that the calling thread has started the work."""
         self._moved = self._clock()
         self._settle()
 
     def _settle(self) -> None:
-        """Give the calling thread its priority."""
+        """Set the calling thread's priority to match the state of the work."""
         self._threads.add(self._priorities.mine)
         if self.raised:
             self._priorities.lift()
@@ -173,13 +179,13 @@ class Work:
 
     @property
     def silent(self) -> float:
-        """Seconds for which its thread has not come to the next part, though nothing holds it back."""
+        """Return the seconds for which the worker has made no progress, not counting throttling."""
         return max(0.0, self._clock() - self._moved) if self._moved is not None else 0.0
 
     def __call__(self, nbytes: int) -> float:
-        """Wait until `nbytes` more may be done; seconds that the hard limit wants waited beside that."""
+        """Block until `nbytes` more are due, and return the additional seconds that the hard limit requires."""
         self._passed += nbytes
-        if self._passed >= PART:  # the clock is not asked for every piece
+        if self._passed >= PART:  # avoid reading the clock for every small piece
             self._passed, self._moved = 0, self._clock()
         if not self.raised:
             self._hold_back(nbytes)
@@ -212,9 +218,12 @@ class Work:
 
 
 class Yielding:
-    """For a transfer that nobody waits for. Called, in the thread that moves them, with the bytes of each piece before
-    it; returns the seconds that `limit` wants waited. The thread yields after the first `AT_ONCE` bytes, unless that
-    starves the transfer: other nodes keep slots for it. Thread-safe."""
+    """Throttles a background transfer. Thread-safe.
+
+    The transferring thread calls it with the size of each piece before moving that piece. After the first
+    `UNTHROTTLED_BYTES` the thread runs at low priority, unless that starves the transfer, since other nodes hold slots
+    for it.
+    """
 
     def __init__(
         self, priorities: Priorities, clock: Callable[[], float], limit: Callable[[int], float] | None = None
@@ -229,7 +238,7 @@ class Yielding:
         self.starved = False
 
     def __call__(self, nbytes: int) -> float:
-        """Give the calling thread its priority."""
+        """Set the calling thread's priority and return the seconds that `limit` requires it to wait."""
         wait = self._limit(nbytes) if self._limit is not None else 0.0
         with self._lock:
             now = self._clock()
@@ -237,7 +246,7 @@ class Yielding:
             if now - since >= LOOK_EVERY:
                 self.starved = self._moved < STARVED * (now - since)
                 since, self._moved = now, 0
-            self._since = since + wait  # time in which nothing was to move
+            self._since = since + wait  # exclude the rate limit's wait from the measurement
             self._moved += nbytes
             self._total += nbytes
         if self.starved or self._total <= AT_ONCE:

@@ -1,9 +1,9 @@
-"""Threads for work that blocks: few, named, and of low priority where nobody waits for the result.
+"""Small, named thread pools for blocking work.
 
-The event loop never touches bulk bytes. *Urgent* work (laying out slots, restoring) has somebody waiting for it and
-runs at the daemon's own priority; *background* work (digests, durable writes, touching the pages of further slots)
-competes with training for cores, memory and disk: it yields to it (`priority.py`) and is spread over the time that
-there is for it (`background.py`). This is the one place that gives threads their priority.
+The event loop never touches bulk data. *Urgent* work (allocating slots, restoring) has a caller waiting and runs at the
+daemon's own priority. *Background* work (digests, durable writes, prefaulting additional slots) competes with training
+for cores, memory and disk, so it runs at low priority (`priority.py`) and is spread over the time available
+(`throttle.py`). Thread priorities are assigned only here.
 """
 
 from __future__ import annotations
@@ -25,17 +25,17 @@ __all__ = ["SILENCE", "Workers"]
 T = TypeVar("T")
 
 SILENCE = 12.0
-"""Seconds after which a durable directory that does not answer is taken for one that cannot be read."""
+"""Seconds without a response after which the durable directory is considered unreadable."""
 LOOK = 0.25
-"""Seconds between two looks whether work that yields is late."""
+"""Seconds between deadline checks of throttled work."""
 END_WITHIN = 5.0
-"""Seconds for threads to come to their end once the daemon ends; long work looks at `cancel` far more often."""
+"""Seconds that threads get to finish at shutdown. Long-running work polls `cancel` far more often."""
 
 
 class Workers:
-    """Bounded pools of worker threads, made when first used.
+    """Bounded pools of worker threads, started on first use.
 
-    `cancel` is set when the daemon stops: long work looks at it between chunks.
+    `cancel` is set when the daemon stops. Long-running work polls it between chunks.
     """
 
     def __init__(
@@ -49,8 +49,17 @@ class Workers:
         silence: float | None = SILENCE,
         end_within: float = END_WITHIN,
     ) -> None:
-        """How many threads of each kind at most. `limit`: of durable writes, see `Limiter`; never exceeded. `silence`,
-        `end_within`: seconds, see `asking` and `close`; `silence` None: the tier has deadlines of its own."""
+        """Create the pools.
+
+        Args:
+            urgent: Maximum threads in each of the urgent, storage query and prefault pools.
+            background: Maximum threads in each of the digest and replication pools.
+            durable: Maximum threads for durable writes.
+            clock: Monotonic clock, in seconds.
+            limit: Hard rate limit on durable writes. See `Limiter`.
+            storage_timeout: Seconds; see `query_storage`. None if the tier enforces its own timeouts.
+            shutdown_timeout: Seconds; see `close`.
+        """
         self.cancel = threading.Event()
         self.priorities = Priorities()
         self._clock = clock
@@ -58,19 +67,19 @@ class Workers:
         self._silence = silence
         self._end_within = end_within
         self._asked: dict[object, float] = {}
-        """When each question was asked that has no answer yet."""
+        """Start time of each unanswered storage query."""
         self._heard = 0.0
         self._under_way: set[futures.Future[Any]] = set()
         self._works: set[Work] = set()
         self._lock = threading.Lock()
         lower = self.priorities.lower
         self._urgent = ThreadPoolExecutor(urgent, thread_name_prefix="baftd-urgent")
-        # Of the durable tier: a file system that hangs keeps the thread, and others are waited for.
+        # Storage queries have their own pool: a hung file system blocks threads that urgent work would need.
         self._asking = ThreadPoolExecutor(urgent, thread_name_prefix="baftd-ask")
         self._background = ThreadPoolExecutor(background, thread_name_prefix="baftd-digest", initializer=lower)
-        # Each of its own: a durable write may take minutes, and a digest must not wait for it.
+        # A durable write can take minutes, and digests must not queue behind it.
         self._durable = ThreadPoolExecutor(durable, thread_name_prefix="baftd-durable", initializer=lower)
-        # Of shards of other nodes: the own ones must not wait for them to be digested.
+        # Digests of local shards must not queue behind replication of other nodes' shards.
         self._copying = ThreadPoolExecutor(background, thread_name_prefix="baftd-copy")
         self._touching = ThreadPoolExecutor(urgent, thread_name_prefix="baftd-touch", initializer=lower)
 
@@ -79,61 +88,67 @@ class Workers:
         return await self._in(self._urgent, work, *args)
 
     def heard(self) -> None:
-        """The durable directory has answered something. From any thread."""
+        """Record that the durable directory has responded. Thread-safe."""
         self._heard = self._clock()
 
     async def asking(self, work: Callable[..., T], *args: Any) -> T:
-        """Run `work(*args)`, a small question to the durable tier, at the daemon's priority.
+        """Run `work(*args)`, a small query to the durable tier, at the daemon's priority.
 
-        Raises `Degraded` if nothing is `heard` for too long; while a question is open for so long, at once: no signal
-        frees a thread that waits for a file system, and there must be some left when that is back."""
+        Raises `Degraded` if the tier does not respond within the storage timeout, and immediately if an earlier query
+        is already overdue. No signal can free a thread that is blocked on a file system, and some threads must be left
+        when it recovers.
+        """
         if self._silence is None:
             return await self.urgent(work, *args)
         now = self._clock()
-        if self._asked and (silent := now - max(self._heard, min(self._asked.values()))) > self._silence:
-            raise self._silent(silent)
-        question = object()
-        self._asked[question] = now
+        if self._asked and (elapsed := now - max(self._heard, min(self._asked.values()))) > self._silence:
+            raise self._silent(elapsed)
+        query = object()
+        self._asked[query] = now
 
-        def answered(late: asyncio.Future[T]) -> None:
-            self._asked.pop(question, None)
+        def on_done(late: asyncio.Future[T]) -> None:
+            self._asked.pop(query, None)
             if not late.cancelled():
-                late.exception()  # nobody may be left who takes it
+                late.exception()  # mark it as retrieved: the caller may have timed out
 
         answer = asyncio.ensure_future(self._in(self._asking, work, *args))
-        answer.add_done_callback(answered)
+        answer.add_done_callback(on_done)
         while not answer.done():
-            silent = self._clock() - max(now, self._heard)
-            if silent >= self._silence:
-                raise self._silent(silent)
-            await asyncio.wait({answer}, timeout=self._silence - silent)
+            elapsed = self._clock() - max(now, self._heard)
+            if elapsed >= self._silence:
+                raise self._silent(elapsed)
+            await asyncio.wait({answer}, timeout=self._silence - elapsed)
         return answer.result()
 
     @staticmethod
     def _silent(seconds: float) -> Degraded:
         return Degraded(
-            f"the durable directory has not answered for {seconds:.0f} s.",
-            hint="See whether its file system is there: `baftd doctor` tries it.",
+            f"the durable directory has not responded for {seconds:.0f} s.",
+            hint="Check that its file system is available; `baftd doctor` tests it.",
         )
 
     async def background(self, work: Callable[..., T], *args: Any, paced: Work | None = None) -> T:
-        """Run `work(*args)` in a thread that yields; `paced`: as that says."""
+        """Run `work(*args)` in a low-priority thread. If given, `throttle` controls the priority."""
         return await self._lowered(self._background, work, *args, paced=paced)
 
     async def durable(self, work: Callable[..., T], *args: Any, paced: Work | None = None) -> T:
-        """Run `work(*args)`, which writes to the durable tier, in a thread that yields; `paced`: as that says."""
+        """Run `work(*args)`, a durable write, in a low-priority thread. If given, `throttle` controls the priority."""
         return await self._lowered(self._durable, work, *args, paced=paced)
 
     async def naming(self, work: Callable[..., T], *args: Any) -> T:
-        """Run `work(*args)`, which names a checkpoint of the durable tier complete. It is little, and others wait."""
+        """Run `work(*args)`, which finalizes a durable checkpoint, at the daemon's priority. It is short and
+        awaited.
+        """
         return await self._run(self._durable, self.priorities.lift, work, *args)
 
     async def copying(self, work: Callable[..., T], *args: Any) -> T:
-        """Run `work(*args)`, which takes in copies of other nodes' shards, and yields by itself (`Yielding`)."""
+        """Run `work(*args)`, which receives peer replicas and sets its own priority through `TransferThrottle`."""
         return await self._run(self._copying, self.priorities.lift, work, *args)
 
     async def touching(self, work: Callable[..., T], *args: Any, paced: Work | None = None) -> T:
-        """Run `work(*args)`, which touches pages for the first time, in a thread that yields; `paced`: as that says."""
+        """Run `work(*args)`, which prefaults pages, in a low-priority thread. If given, `throttle` controls the
+        priority.
+        """
         return await self._lowered(self._touching, work, *args, paced=paced)
 
     async def _lowered(
@@ -141,11 +156,11 @@ class Workers:
     ) -> T:
         if paced is None:
             return await self._run(pool, self.priorities.lower, work, *args)
-        looking = asyncio.ensure_future(self._look_after(paced))
+        watcher = asyncio.ensure_future(self._look_after(paced))
         try:
             return await self._run(pool, paced.begin, work, *args)
         finally:
-            looking.cancel()
+            watcher.cancel()
 
     @staticmethod
     async def _look_after(work: Work) -> None:
@@ -157,7 +172,7 @@ class Workers:
         self, pool: ThreadPoolExecutor, prepare: Callable[[], None], work: Callable[..., T], *args: Any
     ) -> T:
         def begin() -> T:
-            prepare()  # what the thread did before may have changed its priority
+            prepare()  # earlier work may have changed this thread's priority
             return work(*args)
 
         return await self._in(pool, begin)
@@ -168,19 +183,19 @@ class Workers:
         future.add_done_callback(self._under_way.discard)
         return await asyncio.wrap_future(future)
 
-    # ------------------------------------------------------------------ what is under way
+    # ------------------------------------------------------------------ active work
 
     def work(self, what: str, total: int, *, within: float | None = None) -> Work:
-        """A piece of background work to be paced; use it in a `with`. `within`: seconds until it is needed."""
+        """Create a throttled task, to be used as a context manager. `within` is the deadline in seconds from now."""
         limit = self._limit if what == "durable" else None
-        made = Work(
+        work = Work(
             what, total, within=within, priorities=self.priorities, clock=self._clock, limit=limit, over=self._over
         )
         with self._lock:
-            self._works.add(made)
+            self._works.add(work)
         if self.cancel.is_set():
-            made.hurry()
-        return made
+            work.hurry()
+        return work
 
     def _over(self, work: Work) -> None:
         with self._lock:
@@ -188,19 +203,22 @@ class Workers:
 
     @property
     def works(self) -> list[Work]:
-        """What is under way."""
+        """Return the throttled tasks in progress."""
         with self._lock:
             return list(self._works)
 
     def stop(self) -> None:
-        """Set `cancel`, and let those go on that are held back: they end."""
+        """Set `cancel` and wake throttled threads so that they exit."""
         self.cancel.set()
         for work in self.works:
             work.hurry()
 
     def close(self) -> bool:
-        """Stop, drop what has not begun, wait for what has. False: some of it hangs, as a file system does whose server
-        is gone, and only the end of the process ends it."""
+        """Stop, drop queued work and wait for running work.
+
+        Return False if some work hangs, for example on a file system whose server is gone. Only exiting the process
+        ends it.
+        """
         self.stop()
         pools = (self._urgent, self._asking, self._background, self._durable, self._copying, self._touching)
         for pool in pools:

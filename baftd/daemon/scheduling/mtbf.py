@@ -1,8 +1,8 @@
-"""How often a job ends without finishing, and how long it trains: what Young's and Daly's interval stands on.
+"""Failure and training time statistics of a job, the inputs of the Young/Daly checkpoint interval.
 
-A failure is an epoch whose processes ended without finishing the job: one of them died, or a newer start took over from
-one that had begun to train. It counts once, however many ranks die, and is kept in the node's manifest, as is the time
-trained (that one is written with the next change of the manifest: a killed daemon loses some of it).
+A failure is an epoch that ended without finishing the job: a trainer died, or a newer attempt took over from one that
+had started training. It counts once, however many ranks die. The count and the training time are stored in the node's
+manifest. The time is written only with the next manifest change, so a killed daemon loses some of it.
 """
 
 from __future__ import annotations
@@ -18,29 +18,29 @@ from baftd.pipeline.interval import daly
 __all__ = ["Failures"]
 
 KEPT_WRITES = 9
-"""Durable writes whose median is the cost of one."""
+"""Number of recent durable writes whose median estimates the cost of a write."""
 
 
 class Failures:
-    """Of one job on this node. Belongs to the event loop. Times are seconds."""
+    """Failure statistics of one job on this node. Times are in seconds. Use only on the event loop."""
 
     def __init__(self, job: ScheduledJob) -> None:
         self._job = job
         self._seen: JobView | None = None
         self._trains = False
-        """Ranks of the running epoch have passed steps here."""
+        """Whether ranks of the current epoch have completed steps on this node."""
         self._writing: dict[int, float] = {}
         self._writes: deque[float] = deque(maxlen=KEPT_WRITES)
 
     @property
     def count(self) -> int:
-        """Epochs that failed."""
+        """Return the number of failed epochs."""
         manifest = self._job.manifest
         return manifest.failures if manifest is not None else 0
 
     @property
     def between(self) -> float | None:
-        """Mean time trained between failures; None: there was none, or nothing was trained."""
+        """Return the mean training time between failures, or None without failures or training time."""
         manifest = self._job.manifest
         if manifest is None or not manifest.failures or manifest.trained <= 0:
             return None
@@ -48,44 +48,44 @@ class Failures:
 
     @property
     def write_seconds(self) -> float | None:
-        """What it takes to make a step durable, from the decision to the manifest; None: not seen yet."""
+        """Return the median time from scheduling a durable write to its manifest, or None before the first write."""
         return statistics.median(self._writes) if self._writes else None
 
     def young_daly(self) -> float | None:
-        """Seconds between durable checkpoints that lose least by the failures seen (`pipeline.interval.daly`)."""
-        between, write = self.between, self.write_seconds
-        return None if between is None or not write else daly(write, between)
+        """Return the durable checkpoint interval that minimizes the expected loss (`pipeline.interval.daly`)."""
+        mtbf, write = self.between, self.write_seconds
+        return None if mtbf is None or not write else daly(write, mtbf)
 
     # ------------------------------------------------------------------ events
 
     def trained(self, seconds: float) -> None:
-        """The job has gone on for so long."""
+        """Add `seconds` of training time."""
         self._trains = True
         if self._job.manifest is not None:
             self._job.manifest.note_trained(seconds)
 
     def died(self, epoch: int) -> None:
-        """A process of the epoch is gone without having finished or left."""
+        """Record that a trainer of `epoch` exited without finishing or leaving."""
         if epoch == self._job.core.history.epoch:
-            self._fail(epoch, "a process of it ended")
+            self._fail(epoch, "a trainer exited")
 
     def viewed(self, view: JobView, now: float) -> None:
-        """The coordinator has published a view."""
+        """Process a view published by the coordinator."""
         before, self._seen = self._seen, view
         for step in view.persist:
             self._writing.setdefault(step, now)
         for step in [step for step in self._writing if step not in view.persist]:
             if view.durable is None or view.durable.step != step:
-                del self._writing[step]  # given up
+                del self._writing[step]  # the write was aborted
         if before is None or before.token is None or before.token == view.token:
             return
         if not before.finished and (before.begun or self._trains):
-            self._fail(before.token.epoch, "a newer start took over")
+            self._fail(before.token.epoch, "a newer attempt took over")
         self._trains = False
         self._writing.clear()
 
     def durable(self, step: int, now: float) -> None:
-        """The step is durable."""
+        """Record that `step` became durable."""
         began = self._writing.pop(step, None)
         if began is not None:
             self._writes.append(now - began)
@@ -93,7 +93,7 @@ class Failures:
     def _fail(self, epoch: int, why: str) -> None:
         job = self._job
         if job.manifest is None:
-            return  # nothing of the job was ever written: it has not trained
+            return  # the job has no manifest, so it has never trained
         try:
             if job.manifest.fail(epoch):
                 job.log.info("failure", epoch=epoch, why=why, failures=job.manifest.failures)

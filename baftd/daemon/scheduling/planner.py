@@ -1,13 +1,13 @@
-"""The planning loop of a job on this node: timings of its ranks in, copy plans and an interval out.
+"""The planning loop of a job on this node: turns rank timings into copy plans and a snapshot interval.
 
-The policy is `baftd.pipeline.governor`, which knows no clock; here is what feeds it and carries out what it decides:
+The policy lives in `baftd.pipeline.governor`, which has no clock. This module feeds it and executes its decisions:
 
-    Declare, Timings  ->  bounds checked, events thinned out  ->  Governor.add     at every step of every rank
-    a timer           ->  Governor.decide                     ->  CopyPlan to ranks, proposal to the coordinator
+    Declare, Timings  ->  validate, sample events  ->  Governor.add     at every step of every rank
+    a timer           ->  Governor.decide          ->  CopyPlan to ranks, proposal to the coordinator
 
-What a rank says of itself is bounded before it counts, and changes nothing but the plans of its own job. Scalars count
-at every step. Events are looked at closely while a job begins and where plans do not hold, later as often as a fixed
-part of a core allows, at the same steps of all ranks: a daemon that thinks is taken from training, too.
+Reported values are range-checked first and affect only the plans of their own job. Scalars are used at every step.
+Events are sampled densely at the start of a job and when plans are missed, and otherwise within a fixed CPU budget,
+because the daemon competes with training for CPU. All ranks are sampled at the same steps.
 """
 
 from __future__ import annotations
@@ -37,48 +37,49 @@ from baftd.wire.messages import CopyPlan, RankStep, ScheduleSaid, Timings, WireT
 __all__ = ["JobPacing", "Told"]
 
 DECIDE_EVERY = 1.0
-"""Seconds between two decisions; a tenth of it for the first steps of a job, more where deciding takes longer than
-`SHARE` of it."""
+"""Seconds between decisions. A tenth of this during a job's first steps, and longer if deciding exceeds
+`CPU_BUDGET`.
+"""
 MOST_STEPS_AHEAD = 1 << 20
-"""By which a rank's step may be beyond the newest one known of the job."""
+"""How far a reported step may be ahead of the job's latest known step."""
 JUMP = 256
-"""By which it may be at once: ranks of a job go step by step, and few timings are lost. A rank that is further ahead is
-believed from its second such step on, and alone it says nothing of where the job is."""
+"""How far a step may be ahead without confirmation. Ranks advance step by step, and few timings are lost. A larger jump
+is accepted from the second such step on, and one such rank alone does not move the job's step.
+"""
 SILENT = 60.0
-"""Seconds after which a rank that tells nothing says nothing of it either."""
+"""Seconds without timings after which a rank no longer counts toward the job's step."""
 LONGEST_PERIOD = 7 * 86400 * 10**9
-"""ns of one step."""
+"""Upper limit on the duration of one step."""
 RESEND_PLAN = 4
-"""Steps after which a plan that a rank does not follow is sent again."""
+"""Steps after which a plan that the rank does not follow is sent again."""
 MOST_COUNTED = 1 << 32
-"""Windows, or events, of one step."""
+"""Upper limit on the windows or events of one step."""
 MOST_GENERATION = 1 << 48
 
 
 @dataclass
 class _Rank:
-    """What is remembered of a rank beside its profile."""
+    """Planner state of one rank, in addition to its profile in the governor."""
 
     setup: RankSetup
     said: ScheduleSaid | None
     largest: int
-    """Bytes of the largest snapshot that it has declared."""
+    """Size of the largest snapshot that the rank has registered."""
     newest: int = -1
-    """Of its steps."""
     heard: float = 0.0
-    """When it told of that."""
+    """Time at which `latest_step` was reported."""
     jumped: int = -1
-    """Step that it told of last, if that was too far ahead to count; else -1."""
+    """The last reported step if it was too far ahead to accept, else -1."""
     refused: bool = False
-    """Whether its last plan could not be sent: said once, not with every decision."""
+    """Whether the last plan could not be encoded. Used to warn only once."""
     generation: int = 0
     plan: CopyPlan | None = None
     sent_at: int = -1
-    """Newest step of the rank when its plan was sent."""
+    """The rank's latest step when its plan was sent."""
 
 
 class _Proposal(NamedTuple):
-    """What the coordinator has been told, and to which life of it."""
+    """An interval proposal, and the coordinator instance (`store`) that received it."""
 
     store: str
     token: Token
@@ -89,20 +90,20 @@ class _Proposal(NamedTuple):
 
 
 class Told(NamedTuple):
-    """What the ranks of one start have told, and what was decided for them."""
+    """The timings that the ranks of one attempt reported, and the decisions made for them."""
 
     epoch: int
     setups: Mapping[int, RankSetup]
     governor: Governor
     traces: TraceStore
     newest: int
-    """See `JobPacing.newest`."""
+    """See `SnapshotPlanner.latest_step`."""
     view: JobView | None
-    """The coordinator's last word in that start."""
+    """The last job state received from the coordinator during that attempt."""
 
 
 class JobPacing:
-    """See the module's docstring. One job; belongs to the event loop."""
+    """Plans snapshot copies and proposes the snapshot interval for one job. Use only on the event loop."""
 
     def __init__(self, job: ScheduledJob) -> None:
         settings = job.context.settings
@@ -112,7 +113,7 @@ class JobPacing:
         interval = settings.interval
         self._fixed = Interval() if interval is None else Interval(interval.steps, interval.seconds)
         self._probe = settings.overhead_probe if interval is None else 0
-        # Who says how often wants every one of these snapshots, whatever a fence waits for it.
+        # With an explicit interval the user wants every snapshot, however long the staging barrier blocks.
         self._fence_budget = settings.overhead_budget if interval is None else 0.0
         self.traces = TraceStore()
         self.failures = Failures(job)
@@ -121,22 +122,24 @@ class JobPacing:
         self._token: Token | None = None
         self._thinning = Thinning()
         self._newest = -1
-        """See `newest`."""
+        """See `latest_step`."""
         self._view: JobView | None = None
         self._earlier: Told | None = None
-        """Of the last start whose ranks declared, until ranks of a newer one do: after a crash one wants to see it."""
+        """The previous attempt's timings, kept for inspection after a crash until a rank of a newer attempt
+        registers.
+        """
         self._proposed: _Proposal | None = None
         self._proposing = False
         self._unlearnt = self._learning = False
         self._deciding = 0.0
-        """Seconds of a core that the last decision took."""
+        """CPU time of the last decision."""
         self._timer: asyncio.TimerHandle | None = None
         self._closed = False
 
     def _new_governor(self) -> Governor:
         return Governor(self._fixed, self._budget, self._probe)
 
-    # ------------------------------------------------------------------ what ranks are
+    # ------------------------------------------------------------------ rank registration
 
     def declared(
         self,
@@ -148,10 +151,16 @@ class JobPacing:
         held_bytes: int = 0,
         said: ScheduleSaid | None = None,
     ) -> None:
-        """A rank has declared what it saves: `nbytes` copied in windows, `most` in all, and `held_bytes` if nothing
-        were divided (0: nothing is).
+        """Register what a rank saves, and schedule a first plan from the windows that its pipeline schedule predicts.
 
-        A plan for it is made at once, as far as its schedule foretells its windows."""
+        Args:
+            rank: The rank.
+            token: Fencing token of the rank's attempt.
+            nbytes: Bytes copied during windows.
+            max_bytes: Upper bound on the size of the whole snapshot.
+            held_bytes: Bytes that the rank would copy without deduplication; 0 if nothing is deduplicated.
+            reported: The rank's pipeline schedule, if it has one.
+        """
         self._begin(token)
         self._earlier = None
         known = self._ranks.get(rank)
@@ -174,26 +183,26 @@ class JobPacing:
             if not self._learning:
                 self._learning = True
                 self._job.context.tasks.start(self._learn_schedules(), f"schedules of {self._job.name}")
-        self._decide_after(0.0)  # not here: nothing of planning may hinder a declaration
+        self._decide_after(0.0)  # deferred, so that planning cannot delay or fail a registration
 
     async def _learn_schedules(self) -> None:
-        """Put the pipelines' schedules together from what all ranks have said so far."""
+        """Build the pipeline schedules from what the ranks have reported so far."""
         try:
             while self._unlearnt and not self._closed:
                 self._unlearnt = False
-                token, said = self._token, self._said()
-                found = await self._job.context.workers.urgent(schedules_of, said)
+                token, reported = self._token, self._said()
+                found = await self._job.context.workers.urgent(schedules_of, reported)
                 if self._closed or token != self._token:
                     continue
                 for rank, (schedule, problem) in found.items():
-                    one = self._ranks.get(rank)
-                    if one is None or one.said != said[rank]:
+                    state = self._ranks.get(rank)
+                    if state is None or state.said != reported[rank]:
                         continue
                     if problem:
                         self._job.log.warning("schedule_not_known", rank=rank, why=problem)
-                    if schedule != one.setup.schedule:
-                        one.setup = replace(one.setup, schedule=schedule)
-                        self.governor.declare(one.setup)
+                    if schedule != state.setup.schedule:
+                        state.setup = replace(state.setup, schedule=schedule)
+                        self.governor.declare(state.setup)
                 self._decide_after(0.0)
         finally:
             self._learning = False
@@ -202,7 +211,7 @@ class JobPacing:
         return {rank: one.said for rank, one in self._ranks.items() if one.said is not None}
 
     def _begin(self, token: Token) -> None:
-        """Put away what belonged to another start: its ranks, their steps and plans."""
+        """If `token` belongs to another attempt, archive the current timings and reset ranks, steps and plans."""
         if token == self._token:
             return
         self._earlier = self.told
@@ -217,13 +226,13 @@ class JobPacing:
             self._tell_governor(self._view)
 
     def setup(self, rank: int) -> RankSetup | None:
-        """What a rank has declared; None: nothing in this start of the job."""
+        """Return what a rank registered in this attempt, or None."""
         known = self._ranks.get(rank)
         return known.setup if known is not None else None
 
     @property
     def told(self) -> Told | None:
-        """What is known of the newest start whose ranks have declared here; they may be gone. None: none has."""
+        """Return the timings of the latest attempt that registered ranks here, even if they have exited, or None."""
         if not self._ranks or self._token is None:
             return self._earlier
         setups = {rank: one.setup for rank, one in sorted(self._ranks.items())}
@@ -231,39 +240,39 @@ class JobPacing:
 
     @property
     def decision(self) -> Decision | None:
-        """What holds; None: nothing was decided yet."""
+        """Return the current decision, or None before the first."""
         return self.governor.decision
 
     @property
     def ranks(self) -> list[int]:
-        """Ranks of this node that have declared."""
+        """Return the registered ranks of this node."""
         return sorted(self._ranks)
 
     def capacities(self, ranks: Iterable[int]) -> dict[int, int] | None:
-        """Bytes that each of these ranks can copy in the windows of a step; None: of one of them it is not known."""
+        """Return the bytes that each rank can copy in one step's windows, or None if any of them is unknown."""
         found: dict[int, int] = {}
         for rank in ranks:
-            can = self.governor.capacity(rank) if rank in self._ranks else None
-            if can is None:
+            capacity = self.governor.capacity(rank) if rank in self._ranks else None
+            if capacity is None:
                 return None
-            found[rank] = can
+            found[rank] = capacity
         return found
 
     @property
     def newest(self) -> int:
-        """Newest step of this node's ranks, as they told; -1: none has.
+        """Return the latest step that this node's ranks reported, or -1.
 
-        The job is where its ranks are: one that is far ahead of half of them, because it lies or counts otherwise, must
-        not move it away from all others."""
+        A rank far ahead of the median, because it is faulty or counts steps differently, is ignored.
+        """
         return self._newest
 
     def _agreed(self, now: float) -> int:
-        told = [one.newest for one in self._ranks.values() if one.newest >= 0 and now - one.heard <= SILENT]
-        most = median_low(told) + JUMP
-        return max(step for step in told if step <= most)
+        steps = [one.newest for one in self._ranks.values() if one.newest >= 0 and now - one.heard <= SILENT]
+        limit = median_low(steps) + JUMP
+        return max(step for step in steps if step <= limit)
 
     def greeted(self, client: Client) -> None:
-        """A rank has come back over another connection: what was sent over the old one may be lost."""
+        """Resend a rank's plan after a reconnect, since messages on the old connection may be lost."""
         known = self._ranks.get(client.rank)
         if known is not None and known.plan is not None and client.token == self._token:
             self._job.context.server.send(client.peer, known.plan)
@@ -271,24 +280,24 @@ class JobPacing:
     # ------------------------------------------------------------------ every step
 
     def timings(self, client: Client, token: Token, message: Timings) -> None:
-        """What a rank did in a step. Raises FormatError for what cannot be; then nothing has changed."""
+        """Record a rank's timings for one step. Raises `FormatError`, without recording them, if they are invalid."""
         rank = self._ranks.get(client.rank)
         if rank is None or token != self._token:
-            return  # it has declared nothing since the daemon began: nothing can be planned for it
+            return  # the rank has not registered with this daemon process, so it cannot be planned for
         job, step = self._job, message.step
         if step <= rank.newest:
-            return  # said again
+            return  # duplicate
         self._check(rank, message)
         now = self._clock()
-        looked_at = self._thinning.wants(step, message.copied, now)
-        began = time.thread_time() if looked_at else 0.0
+        sampled = self._thinning.wants(step, message.copied, now)
+        began = time.thread_time() if sampled else 0.0
         self.governor.add(
             StepRecord(
                 rank=client.rank,
                 step=step,
                 begun=message.begun,
                 period=message.period,
-                events=message.events if looked_at else b"",
+                events=message.events if sampled else b"",
                 plan=message.plan,
                 copied=message.copied,
                 in_windows=message.in_windows,
@@ -302,9 +311,9 @@ class JobPacing:
         )
         rank.newest, rank.heard = step, now
         before, self._newest = self._newest, self._agreed(now)
-        if looked_at:
+        if sampled:
             self._thinning.took(message.copied, time.thread_time() - began)
-        if message.at_fence:  # a short window whose share was copied in a later one is no news
+        if message.at_fence:  # only the barrier matters: bytes that slipped to a later window are harmless
             self._thinning.closely(1)
         self.traces.add(
             RankStep(
@@ -331,29 +340,36 @@ class JobPacing:
             self._decide_after(DECIDE_EVERY / 10 if early else max(DECIDE_EVERY, self._deciding / SHARE))
 
     def _check(self, rank: _Rank, message: Timings) -> None:
-        """Raise FormatError for numbers that cannot be, and for a step that nothing confirms yet."""
-        say = f"rank {message.rank}, step {message.step}: "
+        """Raise `FormatError` for out-of-range values and for an unconfirmed step jump."""
+        prefix = f"rank {message.rank}, step {message.step}: "
         if len(message.events) % EVENT_BYTES:
-            raise FormatError(f"{say}{len(message.events)} bytes of events are no multiple of {EVENT_BYTES}.")
+            raise FormatError(
+                f"{prefix}invalid events: expected a multiple of {EVENT_BYTES} bytes, got {len(message.events)}."
+            )
         known = max(rank.newest, self._newest, self._job.core.history.highest_step)
         if message.step > known + MOST_STEPS_AHEAD:
-            raise FormatError(f"{say}the job was at step {known} last.")
+            raise FormatError(f"{prefix}implausible step: the job's latest known step is {known}.")
         if not 0 < message.period <= LONGEST_PERIOD:
-            raise FormatError(f"{say}a period of {message.period} ns.")
+            raise FormatError(f"{prefix}invalid step period of {message.period} ns.")
         held = max(message.fence_ns, message.held_ns)
-        if held > LONGEST_PERIOD:  # longer than the period it may be: a boundary that lays out anew ends it
-            raise FormatError(f"{say}held for {held} ns.")
+        if held > LONGEST_PERIOD:  # may exceed the period, which ends at a step boundary that reallocates slots
+            raise FormatError(f"{prefix}invalid stall time of {held} ns.")
         copied = message.in_windows + message.outside + message.at_fence
         if copied > rank.largest:
-            raise FormatError(f"{say}{copied} bytes copied of a snapshot of {rank.largest}.")
+            raise FormatError(f"{prefix}{copied} bytes copied, but the snapshot has at most {rank.largest}.")
         if message.plan > MOST_GENERATION:
-            raise FormatError(f"{say}a copy plan of generation {message.plan}.")
+            raise FormatError(f"{prefix}invalid copy plan generation {message.plan}.")
         if max(message.lost, message.overruns) > MOST_COUNTED:
-            raise FormatError(f"{say}{message.lost} events lost, {message.overruns} windows overrun.")
+            raise FormatError(
+                f"{prefix}invalid counts: {message.lost} events lost, {message.overruns} windows overrun."
+            )
         before, rank.jumped = rank.jumped, -1
         if message.step > known + JUMP and not 0 <= before < message.step <= before + JUMP:
             rank.jumped = message.step
-            raise FormatError(f"{say}the job was at step {known} last; it counts once a next step confirms it.")
+            raise FormatError(
+                f"{prefix}implausible step: the job's latest known step is {known}; it is accepted once a following "
+                "step confirms it."
+            )
 
     def _count(self, message: Timings) -> None:
         add = self._job.counters.add
@@ -372,8 +388,9 @@ class JobPacing:
             add("bytes_at_fence", message.at_fence)
 
     def _count_left_out(self, step: int) -> None:
-        """The job has passed a step without a snapshot: by the cadence, or because something went wrong (that is
-        counted and logged as a skip)."""
+        """Count a step that had no snapshot because of the schedule. Failed snapshots are counted as skips
+        elsewhere.
+        """
         view = self._view
         if view is None:
             return
@@ -384,9 +401,9 @@ class JobPacing:
             self._job.counters.add("probes")
 
     def _follow(self, client: Client, rank: _Rank, plan: int) -> None:
-        """The rank has another plan in force than the one that it was sent."""
+        """Handle a rank that follows a plan generation other than the one last sent to it."""
         if plan > rank.generation:
-            # It was sent by this daemon's predecessor: ours must be newer to count.
+            # A previous daemon process sent that plan. The rank accepts ours only with a higher generation.
             self._send(client.rank, rank, plan + 1)
         elif rank.newest >= rank.sent_at + RESEND_PLAN:
             self._send(client.rank, rank, rank.generation)
@@ -404,7 +421,7 @@ class JobPacing:
             self._decide()
 
     def _decide(self) -> None:
-        """Ask the governor, send what is new."""
+        """Run the governor and send the plans that changed."""
         self.look()
         began = time.thread_time()
         decision = self.governor.decide()
@@ -424,7 +441,7 @@ class JobPacing:
         plan, rank = decision.plans.get(number), self._ranks.get(number)
         if plan is None or rank is None or self._token is None:
             return
-        made = CopyPlan(
+        message = CopyPlan(
             token=WireToken(self._token.epoch, self._token.incarnation),
             rank=number,
             generation=rank.generation + 1,
@@ -437,20 +454,20 @@ class JobPacing:
             why=(plan.why or decision.why)[:4000],
         )
         try:
-            # As the rank will read it, before it takes the place of a plan that can be sent at any time.
-            codec.decode_reply([codec.encode(made)])
+            # Check that the rank can decode the new plan before it replaces one that is known to be valid.
+            codec.decode_reply([codec.encode(message)])
         except (BaftError, OverflowError) as error:
             self._job.counters.add("plans_refused")
-            say = self._job.log.debug if rank.refused else self._job.log.warning
-            say("plan_refused", rank=number, why=str(error), note="the rank goes by the plan before, if it has one")
+            log = self._job.log.debug if rank.refused else self._job.log.warning
+            log("plan_refused", rank=number, why=str(error), note="the rank keeps its previous plan, if any")
             rank.refused = True
             return
-        rank.plan, rank.refused = made, False
+        rank.plan, rank.refused = message, False
         self._job.counters.add("copy_plans")
-        self._send(number, rank, made.generation)
+        self._send(number, rank, message.generation)
 
     def _send(self, number: int, rank: _Rank, generation: int) -> None:
-        """Send the rank's plan under a generation, and remember it for one that is away."""
+        """Send the rank's plan under `generation`, and keep it for resending after a reconnect."""
         if rank.plan is None:
             return
         rank.generation = rank.plan.generation = generation
@@ -462,17 +479,17 @@ class JobPacing:
     # ------------------------------------------------------------------ the interval
 
     def _propose(self) -> None:
-        """Tell the coordinator what this node needs, where it has not been told."""
+        """Propose this node's snapshot interval to the coordinator if it has changed."""
         wanted, view = self.governor.decision, self._view
         if wanted is None or view is None or self._token is None or self._token != view.token or self._proposing:
             return
         if self._fixed.steps or not wanted.step_seconds:
-            return  # the user's word holds; or nothing was measured, and what held before goes on
+            return  # the user fixed the interval, or nothing was measured yet
         proposal = _Proposal(view.store, self._token, wanted.interval, wanted.probe, wanted.slowest, wanted.rung)
         if proposal == self._proposed:
             return
         self._proposing = True
-        said = CadenceProposal(
+        message = CadenceProposal(
             node=self._job.context.node,
             every=wanted.interval,
             probe=wanted.probe,
@@ -482,24 +499,24 @@ class JobPacing:
             step_seconds=wanted.step_seconds,
         )
         name = f"interval of {self._job.name}"
-        self._job.context.tasks.start(self._say_interval(said, self._token, proposal), name)
+        self._job.context.tasks.start(self._say_interval(message, self._token, proposal), name)
 
     async def _say_interval(self, said: CadenceProposal, token: Token, proposal: _Proposal) -> None:
         try:
             await self._job.context.coordinator.propose(self._job.name, token, said)
             self._proposed = proposal
-        except BaftError as error:  # away, or a newer start: it is said again with the next decision
+        except BaftError as error:  # unreachable, or a newer attempt; retried with the next decision
             self._job.log.debug("interval_not_said", why=str(error))
         finally:
             self._proposing = False
 
     def look(self) -> None:
-        """Take what the coordinator has published of the job."""
+        """Process the job state that the coordinator last published."""
         view, before = self._job.view, self._view
         if view is None or view is before:
             return
         if view.token is not None and self._token is not None:
-            self._begin(view.token)  # before the view counts: what is put away keeps its own
+            self._begin(view.token)  # first, so that the archived attempt keeps its own view
         self._view = view
         self.failures.viewed(view, self._clock())
         if before is None or before.cadence != view.cadence:
@@ -510,11 +527,11 @@ class JobPacing:
         longer = cadence.every > before.cadence.every
         if cadence.every != before.cadence.every:
             self._job.counters.add("intervals_lengthened" if longer else "intervals_shortened")
-        say = self._job.log.warning if longer else self._job.log.info
-        say(
+        log = self._job.log.warning if longer else self._job.log.info
+        log(
             "interval", every=cadence.every, before=before.cadence.every, probe=cadence.probe,
             from_step=cadence.from_step, node=by.node if by is not None else None,
-            slowest=by.rank if by is not None else None, why=by.why if by is not None else "as the settings say",
+            slowest=by.rank if by is not None else None, why=by.why if by is not None else "from the settings",
         )  # fmt: skip
 
     def _tell_governor(self, view: JobView) -> None:
@@ -523,18 +540,18 @@ class JobPacing:
 
     @property
     def view(self) -> JobView | None:
-        """The coordinator's last word."""
+        """Return the latest job state received from the coordinator."""
         return self._view
 
-    # ------------------------------------------------------------------ the end
+    # ------------------------------------------------------------------ failure and shutdown
 
     def lost(self, client: Client) -> None:
-        """A process of the job has died."""
+        """Record the death of a trainer."""
         if client.token is not None and client.token == self._token:
             self.failures.died(client.token.epoch)
 
     def close(self) -> None:
-        """No timer is left."""
+        """Stop planning and cancel the timer."""
         self._closed = True
         if self._timer is not None:
             self._timer.cancel()

@@ -8,14 +8,11 @@ from collections import deque
 __all__ = ["Pace"]
 
 QUIET_AFTER = 60.0
-"""A process that passed no boundary for max(this, three median steps) does not count as advancing."""
+"""A job is stalled after max(this many seconds, three median steps) without a step boundary."""
 
 
 class Pace:
-    """When a job's processes passed boundaries: tells one that trains from one that hangs.
-
-    Times are monotonic seconds. `touch` counts as a sign of life without being a boundary (the end of a restore).
-    """
+    """Records when a job's trainers passed step boundaries. Times are monotonic seconds."""
 
     def __init__(self) -> None:
         self._last: float | None = None
@@ -23,7 +20,7 @@ class Pace:
         self._intervals: deque[float] = deque(maxlen=31)
 
     def boundary(self, step: int, now: float) -> None:
-        """Note that some rank passed the boundary of `step`; only a new highest step counts."""
+        """Record that a rank passed the boundary of `step`. Only a new highest step counts."""
         if step <= self._step:
             return
         if self._last is not None and self._step >= 0:
@@ -32,23 +29,23 @@ class Pace:
         self._last = now
 
     def touch(self, now: float) -> None:
-        """Note a sign of life that is no boundary."""
+        """Record activity other than a step boundary, such as the end of a restore."""
         self._last = now
 
     @property
     def median_step(self) -> float:
-        """Median seconds a step; 0 before two boundaries."""
+        """Return the median seconds per step, or 0 before the second boundary."""
         return statistics.median(self._intervals) if self._intervals else 0.0
 
     def advances(self, now: float) -> bool:
-        """Whether a boundary was passed within max(60 s, three median steps)."""
+        """Return True if there was activity within `stall_timeout`."""
         return self._last is not None and now - self._last <= self.quiet_after
 
     @property
     def quiet_after(self) -> float:
-        """Seconds after which silence counts as not advancing."""
+        """Return the seconds without activity after which the job counts as stalled."""
         return max(QUIET_AFTER, 3 * self.median_step)
 
     def age(self, now: float) -> float:
-        """Seconds since the last boundary or sign of life; infinite before the first."""
+        """Return the seconds since the last activity, or infinity if there was none."""
         return float("inf") if self._last is None else now - self._last

@@ -1,4 +1,4 @@
-"""Of which steps the events are looked at: to unpack all of them would take a core from the training of a fast job."""
+"""Sampling of the steps whose events are analyzed. Unpacking all of them would cost a fast job a whole core."""
 
 from __future__ import annotations
 
@@ -8,19 +8,20 @@ from dataclasses import dataclass, field
 __all__ = ["CLOSELY_AGAIN", "LOOKED_AT_FIRST", "SHARE", "Thinning"]
 
 LOOKED_AT_FIRST = 8
-"""Steps of a job whose events are all looked at."""
+"""Number of initial steps that are all sampled."""
 CLOSELY, CLOSELY_AGAIN = 64, 16
-"""Steps whose events are looked at as often as `APART` allows: of a job that begins, and after a plan was replaced. One
-more for each step whose windows or fence were not as planned."""
+"""Number of steps sampled as often as `MIN_SAMPLE_INTERVAL` allows, at the start of a job and after a plan change. Each
+step that misses its plan adds one.
+"""
 APART = 0.25
-"""Seconds from one such step to the next: of those with a snapshot, and of those without."""
+"""Minimum seconds between sampled steps, applied separately to steps with and without a snapshot."""
 SHARE = 0.00125
-"""Part of a core that looking at further events may take: of steps with a snapshot, and as much of those without."""
+"""Fraction of a core available for further sampling, applied separately to steps with and without a snapshot."""
 
 
 @dataclass
 class Thinning:
-    """Which steps' events are looked at: the same of all ranks, and those with a snapshot apart from those without."""
+    """Selects the same steps for all ranks, and samples steps with and without a snapshot independently."""
 
     chosen: OrderedDict[int, bool] = field(default_factory=OrderedDict)
     steps: int = 0
@@ -29,13 +30,13 @@ class Thinning:
     paid: dict[bool, float] = field(default_factory=lambda: {False: 0.0, True: 0.0})
 
     def wants(self, step: int, copied: bool, now: float) -> bool:
-        """Whether the events of a step count."""
+        """Return True if the events of `step` should be analyzed."""
         known = self.chosen.get(step)
         if known is not None:
             return known
         self.steps += 1
-        closely = self.close > 0 and now >= self.due[copied]
-        wanted = self.steps <= LOOKED_AT_FIRST or closely or now >= max(self.due[copied], self.paid[copied])
+        dense = self.close > 0 and now >= self.due[copied]
+        wanted = self.steps <= LOOKED_AT_FIRST or dense or now >= max(self.due[copied], self.paid[copied])
         if wanted:
             self.due[copied] = self.paid[copied] = now + APART
             self.close = max(0, self.close - 1)
@@ -45,9 +46,9 @@ class Thinning:
         return wanted
 
     def took(self, copied: bool, seconds: float) -> None:
-        """Looking at one rank's events took so much of a core."""
+        """Charge the CPU time spent on one rank's events to the budget."""
         self.paid[copied] += seconds / SHARE
 
     def closely(self, steps: int) -> None:
-        """Look at further steps as often as it goes."""
+        """Sample the next `steps` steps at the maximum rate."""
         self.close = max(self.close, min(CLOSELY_AGAIN, self.close + steps))

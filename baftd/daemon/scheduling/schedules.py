@@ -1,7 +1,8 @@
-"""The pipeline schedule of a job's ranks, from what each of them has said when it declared.
+"""Reconstruction of a job's pipeline schedule from what each rank reports when it registers.
 
-A rank knows its own operations only. Where all places of its pipeline are known here, the schedule is what they said;
-else it is the one of that name. Ranks that train copies of one pipeline (data parallel) stand at the same places.
+A rank knows only its own operations. If all ranks of its pipeline are on this node, the schedule is assembled from
+their reports; otherwise it is built from the schedule's name. Data-parallel replicas of a pipeline have the same
+pipeline ranks.
 """
 
 from __future__ import annotations
@@ -19,31 +20,32 @@ from baftd.wire.messages import ScheduleSaid
 __all__ = ["schedule_record", "schedule_said", "schedules_of"]
 
 MOST = 1 << 20
-"""Operations of all ranks of a schedule that is looked at. (64 stages and 1,024 micro-batches have 131,072.)"""
+"""Upper limit on the operations of all ranks of a schedule. 64 stages with 1,024 micro-batches have 131,072."""
 
 
 def schedules_of(said: Mapping[int, ScheduleSaid]) -> dict[int, tuple[Schedule | None, str]]:
-    """By rank: (the schedule of the pipeline that it belongs to, why there is none). `said`: of this node's ranks.
+    """Return (schedule, "") or (None, reason) for each rank in `reported`, which holds this node's ranks.
 
-    Never raises: what ranks say may be anything. May take a second for the largest; meant for a worker thread."""
-    made: dict[_Family, tuple[Schedule | None, str]] = {}
+    Invalid reports never raise. The largest schedules take about a second, so call this from a worker thread.
+    """
+    built: dict[_Family, tuple[Schedule | None, str]] = {}
     found = {}
     for rank, own in said.items():
-        family = _family(own)
-        if family not in made:
+        shape = _family(own)
+        if shape not in built:
             try:
-                made[family] = _schedule(family, said), ""
+                built[shape] = _schedule(shape, said), ""
             except BaftError as error:
-                made[family] = None, str(error)
-        schedule, problem = made[family]
+                built[shape] = None, str(error)
+        schedule, problem = built[shape]
         if schedule is not None and own.place >= own.ranks:
-            schedule, problem = None, f"place {own.place} of a pipeline of {own.ranks} ranks is none."
+            schedule, problem = None, f"invalid pipeline rank: expected less than {own.ranks}, got {own.place}."
         found[rank] = schedule, problem
     return found
 
 
 class _Family(NamedTuple):
-    """What ranks of one pipeline, and of its copies, say alike."""
+    """The values shared by all ranks of a pipeline and of its data-parallel replicas."""
 
     name: str
     ranks: int
@@ -58,23 +60,29 @@ def _family(said: ScheduleSaid) -> _Family:
 
 def _schedule(family: _Family, said: Mapping[int, ScheduleSaid]) -> Schedule:
     if not 0 < family.ranks <= family.stages:
-        raise UsageError(f"a pipeline of {family.ranks} ranks and {family.stages} stages is none.")
+        raise UsageError(
+            f"invalid pipeline: expected 1 <= ranks <= stages, got {family.ranks} ranks and {family.stages} stages."
+        )
     if family.stages * max(1, family.micro) * max(1, family.pieces) * 3 > MOST:
-        raise UsageError(f"{family.stages} stages and {family.micro} micro-batches are too many to be looked at.")
-    places = {one.place: one for _, one in sorted(said.items(), reverse=True) if _family(one) == family and one.order}
-    if any(place not in places for place in range(family.ranks)):
+        raise UsageError(f"pipeline too large to analyze: {family.stages} stages and {family.micro} micro-batches.")
+    by_pipeline_rank = {
+        one.place: one for _, one in sorted(said.items(), reverse=True) if _family(one) == family and one.order
+    }
+    if any(place not in by_pipeline_rank for place in range(family.ranks)):
         return _named(family)
     stage_rank = [-1] * family.stages
     for place in range(family.ranks):
-        for stage in places[place].own:
+        for stage in by_pipeline_rank[place].own:
             if stage >= family.stages or stage_rank[stage] != -1:
-                raise UsageError(f"stage {stage} is claimed by place {place}, and does not exist or is another's.")
+                raise UsageError(
+                    f"pipeline rank {place} claims stage {stage}, which does not exist or belongs to another rank."
+                )
             stage_rank[stage] = place
     if -1 in stage_rank:
-        raise UsageError(f"stage {stage_rank.index(-1)} of {family.stages} is no rank's.")
-    orders = [unpack_order(places[place].order) for place in range(family.ranks)]
+        raise UsageError(f"no rank claims stage {stage_rank.index(-1)} of {family.stages}.")
+    orders = [unpack_order(by_pipeline_rank[place].order) for place in range(family.ranks)]
     if sum(map(len, orders)) > MOST:
-        raise UsageError(f"{sum(map(len, orders))} operations are too many to be looked at.")
+        raise UsageError(f"pipeline too large to analyze: {sum(map(len, orders))} operations.")
     try:
         sends = _named(family).sends
     except UsageError:
@@ -83,20 +91,21 @@ def _schedule(family: _Family, said: Mapping[int, ScheduleSaid]) -> Schedule:
 
 
 def _named(family: _Family) -> Schedule:
-    """By its name alone. Raises UsageError for one that is not known."""
+    """Build a schedule from its name alone. Raises `UsageError` for an unknown name."""
     if family.stages % family.ranks:
         raise UsageError(
-            f"{family.stages} stages do not lie evenly on {family.ranks} ranks, and not all ranks are here."
+            f"{family.stages} stages do not divide evenly among {family.ranks} ranks, and not all ranks are on this "
+            "node."
         )
     return build(family.name, family.ranks, family.micro, family.stages // family.ranks, family.pieces)
 
 
 KEPT_ORDER = 1 << 18
-"""Bytes of an order that are kept in the journal; of a longer one only the name counts after a restart."""
+"""A longer operation order is not journaled; after a daemon restart, only the schedule's name is used."""
 
 
 def schedule_record(said: ScheduleSaid | None) -> Record | None:
-    """What the journal keeps of it."""
+    """Convert a reported schedule to a journal record."""
     if said is None:
         return None
     return {
@@ -113,11 +122,11 @@ def schedule_record(said: ScheduleSaid | None) -> Record | None:
 
 
 def schedule_said(record: object) -> ScheduleSaid | None:
-    """The reverse of `schedule_record`. Raises FormatError."""
+    """Convert a journal record to a reported schedule. Raises `FormatError`."""
     if record is None:
         return None
     if not isinstance(record, dict):
-        raise FormatError(f"{type(record).__name__} is no record of a schedule")
+        raise FormatError(f"invalid schedule record: expected a dict, got {type(record).__name__}")
     try:
         return ScheduleSaid(
             name=str(record["name"]),
@@ -131,4 +140,4 @@ def schedule_said(record: object) -> ScheduleSaid | None:
             idle=float(record.get("idle", 0)),
         )
     except (KeyError, TypeError, ValueError) as error:
-        raise FormatError(f"a record of a schedule does not have the fields of one: {error!r}") from error
+        raise FormatError(f"invalid schedule record: missing or malformed field: {error!r}") from error

@@ -1,4 +1,4 @@
-"""What the training processes of a job report about their speed and failures, for `baftd status` and the log."""
+"""Snapshot statistics and failures that a job's trainers report, for `baftd status` and the log."""
 
 from __future__ import annotations
 
@@ -25,21 +25,21 @@ class DurableFailure:
 
 @dataclass
 class Training:
-    """Of one job on one node."""
+    """Statistics of one job on one node."""
 
     held_ms: deque[float] = field(default_factory=lambda: deque(maxlen=64))
     last_skip: str = ""
     reasons: dict[int, str] = field(default_factory=dict)
     sealing: dict[int, int] = field(default_factory=dict)
-    """Steps that are not committed yet -> when the first rank of this node sealed them, ns of CLOCK_MONOTONIC."""
+    """Uncommitted step -> time of its first seal on this node, in CLOCK_MONOTONIC nanoseconds."""
     aborted: tuple[CheckpointId, str] | None = None
     """The newest checkpoint that can no longer be committed, and the reason."""
     durable_failures: deque[DurableFailure] = field(default_factory=lambda: deque(maxlen=2))
     failed_start: tuple[Token | None, BaftError] | None = None
-    """The job's token when a start last failed, and the error. Cleared by the next commit."""
+    """The job's token when an attempt last failed to start, and the error. Cleared by the next commit."""
 
     def unrestorable(self, token: Token | None) -> str:
-        """Return the error of the last start if it found nothing to restore and `token` is still the job's."""
+        """Return the last attempt's error if it found nothing to restore and `token` is still the job's."""
         if self.failed_start is None or self.failed_start[0] != token:
             return ""
         error = self.failed_start[1]
@@ -51,21 +51,21 @@ class Training:
             self.durable_failures.append(DurableFailure(checkpoint, str(error), isinstance(error, Fenced), now))
 
     def sealed(self, step: int) -> None:
-        """A rank has sealed its snapshot of a step."""
+        """Record that a rank sealed its snapshot of `step`."""
         if step not in self.sealing:
             self.sealing[step] = time.monotonic_ns()
             for old in sorted(self.sealing)[:-64]:
                 del self.sealing[old]
 
     def committed(self, step: int) -> int | None:
-        """The step is committed: when its first seal was; None: it is not known."""
+        """Record the commit of `step` and return the time of its first seal, if known."""
         self.failed_start = None
         began = self.sealing.get(step)
         self.sealing = {later: when for later, when in self.sealing.items() if later > step}
         return began
 
     def skipped(self, rank: int, step: int, reason: str) -> bool:
-        """Note a skip; whether the rank's last one had the same reason."""
+        """Record a skipped snapshot. Return True if the rank's previous skip had the same reason."""
         self.last_skip = f"rank {rank}, step {step}: {reason}"
         kind = re.sub(r"[0-9]+", "#", reason)
         repeated = self.reasons.get(rank) == kind

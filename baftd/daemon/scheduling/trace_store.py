@@ -1,7 +1,7 @@
-"""The newest steps of every rank of this node, as the ranks told them: for `baftd trace`.
+"""The most recent step timings of each rank on this node, for `baftd trace`.
 
-Kept as they came (`events` is not unpacked), within two bounds: a number of steps and a number of bytes for each rank.
-What is older is gone; `TraceReply.kept` says which steps were there.
+Steps are stored as received (`events` stays packed), with per-rank limits on steps and bytes. Older steps are dropped;
+`TraceReply.kept` gives the range that is available.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ from baftd.wire.messages import DaemonSpan, RankStep, TraceReply, TraceRequest
 __all__ = ["KEPT_BYTES", "KEPT_STEPS", "TraceStore"]
 
 KEPT_STEPS = 256
-"""Of each rank."""
+"""Steps stored per rank."""
 KEPT_BYTES = 32 << 20
-"""Of events of all ranks of a job on this node; each rank has its part."""
+"""Event bytes stored per job on this node, divided equally among its ranks."""
 REPLY_BYTES = 64 << 20
-"""Most bytes of events in one answer: a message may have 96 MiB."""
+"""Maximum event bytes in one reply. A message is limited to 96 MiB."""
 
 
 class _Ring:
@@ -39,36 +39,35 @@ class _Ring:
 
 
 class TraceStore:
-    """The steps of one job. Belongs to the event loop."""
+    """The recent steps of one job. Use only on the event loop."""
 
     def __init__(self) -> None:
         self._ranks: dict[int, _Ring] = {}
 
     def add(self, step: RankStep) -> None:
-        """Keep one step; the rank's older ones give way."""
+        """Store one step, evicting the rank's oldest steps if necessary."""
         ring = self._ranks.get(step.rank)
         if ring is None:
             ring = self._ranks[step.rank] = _Ring()
         ring.add(step, KEPT_BYTES // len(self._ranks))
 
     def forget(self, ranks: Iterable[int] | None = None) -> None:
-        """Drop what is kept of `ranks`; None: of all. A new start of the job counts its steps anew."""
+        """Drop the steps of `ranks` (default: all). A new attempt may repeat step numbers."""
         for rank in list(self._ranks) if ranks is None else ranks:
             self._ranks.pop(rank, None)
 
     @property
     def nbytes(self) -> int:
-        """Of the events kept."""
+        """Return the size of the stored events."""
         return sum(ring.nbytes for ring in self._ranks.values())
 
     def kept(self) -> tuple[int, int]:
-        """First and last step of which anything is kept; (0, 0): nothing is."""
+        """Return the first and last stored step, or (0, 0) if there is none."""
         rings = [ring.steps for ring in self._ranks.values() if ring.steps]
         return (min(steps[0].step for steps in rings), max(steps[-1].step for steps in rings)) if rings else (0, 0)
 
     def reply(self, message: TraceRequest, node: str, epoch: int, spans: Spans) -> TraceReply:
-        """The answer to a request: the newest steps of those asked for that fit into a message, and what the daemon did
-        in the meantime."""
+        """Build a reply with the newest requested steps that fit in a message, and the daemon's spans during them."""
         chosen = sorted(
             (
                 step
@@ -78,10 +77,10 @@ class TraceStore:
             ),
             key=lambda step: (-step.step, step.rank),
         )
-        room, found = REPLY_BYTES, []
+        remaining, found = REPLY_BYTES, []
         for step in chosen:
-            room -= len(step.events) + 64
-            if room < 0:
+            remaining -= len(step.events) + 64
+            if remaining < 0:
                 break
             found.append(step)
         found.sort(key=lambda step: (step.step, step.rank))

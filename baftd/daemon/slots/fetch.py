@@ -1,4 +1,4 @@
-"""Shards that lie on other nodes: their bytes into a file here, verified."""
+"""Fetching and verifying shards from other nodes' memory."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ T = TypeVar("T")
 ASK_WITHIN = 15.0
 """Seconds for the other daemon to answer a `FetchRequest`."""
 TICK = 0.25
-"""Seconds after which a thread that waits for it looks whether it shall stop."""
+"""Seconds between cancellation checks while a thread waits for that answer."""
 
 
 class FetchingJob(Protocol):
@@ -44,10 +44,10 @@ class FetchingJob(Protocol):
 async def fetch_shard(
     context: Context, job: FetchingJob, order: ReceiveSlot, held: Held, progress: Callable[[int, int], None]
 ) -> ShardFacts:
-    """Bring `held`, which lies in the memory of another node, into the slot of `order`; its header then says VERIFIED.
+    """Fetch `shard_copy` from another node's memory into the slot of `command`, and mark the slot VERIFIED.
 
-    `progress` is told (rank, bytes that are there), by worker threads. When this returns or raises, nobody writes to
-    the slot any more; the caller says `received` or `receive_failed`. Raises as `Transfer`.
+    Worker threads call `progress` with (rank, bytes received). Once this returns or raises, no thread writes to the
+    slot, and the caller must report `received` or `receive_failed`. Raises as `ShardTransfer`.
     """
     shard, rank = held.shard, order.rank
     transfer = Transfer(context, job.name, held.source.node, shard)
@@ -65,8 +65,10 @@ async def fetch_shard(
 async def fetch_chunks(
     context: Context, job: FetchingJob, order: ReceiveSlot, held: Held, wanted: Container[int]
 ) -> bytes:
-    """Bring the chunks `wanted` of `held` into the slot of `order`, of which all else stays as it is. Returns the
-    digests of all chunks of `held`. Raises as `fetch_shard`."""
+    """Fetch only the `wanted` chunks into the slot of `command`, leaving the rest of the slot unchanged.
+
+    Return the digests of all chunks of the source shard. Raises as `fetch_shard`.
+    """
     transfer = Transfer(context, job.name, held.source.node, held.shard)
 
     def run() -> bytes:
@@ -78,8 +80,10 @@ async def fetch_chunks(
 
 
 async def run_to_end(pool: Callable[[Callable[[], T]], Awaitable[T]], run: Callable[[], T], stop: threading.Event) -> T:
-    """`run()` in a thread of `pool`. Who is cancelled meanwhile sets `stop` and waits for the thread: it writes to
-    memory that might else be granted to somebody."""
+    """Call `run` in a thread of `pool`. On cancellation, set `stop` and wait for the thread to finish.
+
+    The thread must not outlive this call, because it writes to memory that could then be granted to a trainer.
+    """
     task = asyncio.ensure_future(pool(run))
     try:
         return await asyncio.shield(task)
@@ -87,34 +91,35 @@ async def run_to_end(pool: Callable[[Callable[[], T]], Awaitable[T]], run: Calla
         stop.set()
         await asyncio.wait({task})
         if not task.cancelled():
-            task.exception()  # what it is does not matter any more
+            task.exception()  # mark it as retrieved
         raise
 
 
 def encryption(context: Context, node: str, certificate: bytes) -> ssl.SSLContext | None:
-    """What takes connections to the daemon of `node`, which has said this certificate, and to no other. None: nothing
-    is encrypted. Raises `ProtocolError`."""
+    """Return a TLS context that accepts only `certificate`, or None if encryption is off. Raises `ProtocolError`."""
     bulk = context.bulk
     if bulk is None or bulk.certificate is None:
         return None
     try:
         return tls_context(bulk.certificate, [certificate], server=False)
     except ssl.SSLError as error:
-        why = f"the certificate that node {node} says is none: {error.reason}."
-        raise ProtocolError(why, field="certificate") from error
+        message = f"node {node} sent an invalid certificate: {error.reason}."
+        raise ProtocolError(message, field="certificate") from error
 
 
 class Transfer:
-    """One shard on its way from `node`. `ask` and `bring` block, in a worker thread. The other node is asked from
-    there, so that no ticket has to wait until a thread is free.
+    """The transfer of one shard from `node`.
 
-    Both raise `Unreachable` (the other node is gone, silent or slow), `Degraded` (it has the shard no more; `stop` was
-    set; this daemon ends), `VerificationFailed` (what it sends is not that shard): each names the node, its address,
-    rank and step.
+    `request_offer` and `receive` block and run in a worker thread. The offer is requested from that thread so that its
+    ticket does not age while waiting for a free thread.
+
+    Both raise `Unreachable` (the other node is down, unresponsive or slow), `Degraded` (it no longer has the shard,
+    `stop` was set, or this daemon is shutting down) and `VerificationFailed` (it sent other data). The errors name the
+    node, its address, the rank and the step.
     """
 
     def __init__(self, context: Context, job: str, node: str, shard: ShardFacts, *, yields: bool = False) -> None:
-        """`yields`: nobody waits for it, so the other node sends at the lowest priority."""
+        """Create the transfer. With `background`, the other node sends at the lowest priority."""
         self.stop = threading.Event()
         self._context = context
         self._job = job
@@ -126,7 +131,7 @@ class Transfer:
         return self.stop.is_set() or self._context.workers.cancel.is_set()
 
     def ask(self) -> FetchOffer:
-        """Have the other node pin the shard. What it says of it must be what was asked for."""
+        """Ask the other node to hold the shard for this transfer, and check that its offer matches the shard."""
         context, shard, node = self._context, self._shard, self._node
         request = FetchRequest(
             node=context.node,
@@ -138,31 +143,33 @@ class Transfer:
             yields=self._yields,
             certificate=context.bulk.public if context.bulk is not None else b"",
         )
-        asked = asyncio.run_coroutine_threadsafe(context.ask(node, request, timeout=ASK_WITHIN), context.loop)
-        while not wait({asked}, timeout=TICK).done:
-            if self._stopped():  # the loop may wait for this very thread
-                asked.cancel()
+        future = asyncio.run_coroutine_threadsafe(context.ask(node, request, timeout=ASK_WITHIN), context.loop)
+        while not wait({future}, timeout=TICK).done:
+            if self._stopped():  # the event loop may be waiting for this thread
+                future.cancel()
                 raise Degraded(
-                    f"asking node {node} for the shard of rank {shard.rank}, step {shard.step}, was stopped."
+                    f"the request to node {node} for the shard of rank {shard.rank}, step {shard.step}, was cancelled."
                 )
-        offer = asked.result()
+        offer = future.result()
         if not isinstance(offer, FetchOffer):
-            raise ProtocolError(f"node {node} answered a FetchRequest with {type(offer).__name__}.", field="type")
+            raise ProtocolError(
+                f"unexpected reply to a FetchRequest from node {node}: {type(offer).__name__}.", field="type"
+            )
         if bool(offer.certificate) != bool(request.certificate):
             one, other = (context.node, node) if request.certificate else (node, context.node)
             raise Degraded(
-                f"node {one} encrypts the bytes of shards and node {other} does not.",
-                hint="Set bulk_tls alike on all nodes.",
+                f"node {one} encrypts shard transfers and node {other} does not.",
+                hint="Set bulk_tls to the same value on all nodes.",
             )
         length = sum(offer.lengths)
         if length != shard.image_length or root_digest(offer.digests, length) != shard.root_digest:
             raise VerificationFailed(
-                f"node {node} offers other bytes than those of rank {shard.rank}, step {shard.step}."
+                f"node {node} offered data that does not match the shard of rank {shard.rank}, step {shard.step}."
             )
         return offer
 
     def decline(self, offer: FetchOffer) -> None:
-        """Nothing of it is wanted: the other node need not keep the shard for it until the ticket has run out."""
+        """Fetch nothing, so that the other node can release the shard before the ticket expires."""
         self.bring(offer, lambda chunk, at: None, here=range(len(offer.lengths)))
 
     def bring(
@@ -174,17 +181,19 @@ class Transfer:
         progress: Callable[[int], None] = lambda done: None,
         limiter: Callable[[int], float] | None = None,
     ) -> Missing:
-        """Its bytes into `target`, but for the chunks whose numbers are in `here`. One that breaks goes on where it
-        stopped, under a new ticket, for as long as each attempt brings something. What has come."""
+        """Receive the shard into `target`, skipping the chunk numbers in `present`, and return the transfer's state.
+
+        An interrupted transfer resumes under a new ticket, as long as each try makes progress.
+        """
         shard = self._shard
-        what = f"the shard of rank {shard.rank}, step {shard.step}, of {self._job}"
+        description = f"the shard of rank {shard.rank}, step {shard.step}, of {self._job}"
         missing = Missing(offer.lengths, offer.digests, here)
         while True:
             before = missing.done
             tls = encryption(self._context, self._node, offer.certificate)
             try:
                 fetch(
-                    Peer(self._node, offer.address, offer.ticket, what, tls),
+                    Peer(self._node, offer.address, offer.ticket, description, tls),
                     missing,
                     target,
                     cancel=self._stopped,
@@ -194,8 +203,8 @@ class Transfer:
             except Unreachable as error:
                 if missing.done == before:
                     raise
-                said = {"job": self._job, "done": missing.done, "of": missing.wanted, "why": str(error)}
-                self._context.log.warning("fetch_goes_on", rank=shard.rank, **said)
+                fields = {"job": self._job, "done": missing.done, "of": missing.wanted, "why": str(error)}
+                self._context.log.warning("fetch_goes_on", rank=shard.rank, **fields)
                 offer = self.ask()
             else:
                 return missing

@@ -1,4 +1,4 @@
-"""The slot files of one job on this node: open descriptors, what their headers say, how their images are laid out."""
+"""The slot files of one job on this node: open descriptors, headers and shard layouts."""
 
 from __future__ import annotations
 
@@ -22,20 +22,23 @@ __all__ = ["SlotFiles"]
 
 
 class SlotFiles:
-    """Belongs to the event loop; `verify`, `create`, `take_fetched`, `known_layout` and `prefault` block and run in
-    worker threads."""
+    """Opens, reads and updates a job's slot files.
+
+    Use on the event loop, except for `verify`, `create`, `finish_fetch`, `known_layout` and `prefault`, which block and
+    run in worker threads.
+    """
 
     def __init__(self, arena: JobArena) -> None:
         self.arena = arena
         self.layouts: dict[bytes, ImageMap] = {}
-        """Tree digest -> layout, of those seen since the daemon started."""
+        """Tree digest -> layout, for the layouts seen since the daemon started."""
         self._files: dict[tuple[int, int], SlotFile] = {}
         self._lock = threading.Lock()
 
     # ------------------------------------------------------------------ files
 
     def get(self, rank: int, slot: int) -> SlotFile:
-        """The open file of a slot. Raises `FormatError`, `OSError`."""
+        """Return the open file of a slot. Raises `FormatError`, `OSError`."""
         with self._lock:
             file = self._files.get((rank, slot))
             if file is None:
@@ -43,7 +46,7 @@ class SlotFiles:
             return file
 
     def find(self, rank: int) -> dict[int, int]:
-        """Slots of a rank that exist, can be opened and are as long as they were made: index -> capacity in bytes."""
+        """Return index -> capacity in bytes for the rank's slots that can be opened and are not truncated."""
         found: dict[int, int] = {}
         for ref in self.arena.slots():
             if ref.rank == rank:
@@ -56,17 +59,17 @@ class SlotFiles:
         return found
 
     def create(self, rank: int, slot: int, capacity: int, numa_node: int = -1) -> None:
-        """Make a slot file and reserve its memory. Blocks. Raises `NoRoom`."""
+        """Create a slot file and reserve its memory. Blocks. Raises `NoRoom`."""
         file = self.arena.create_slot(rank, slot, capacity, numa_node=numa_node)
         with self._lock:
             self._files[rank, slot] = file
 
     def next_index(self, rank: int) -> int:
-        """An index that no slot file of the rank has."""
+        """Return an unused slot index for the rank."""
         return max((ref.index + 1 for ref in self.arena.slots() if ref.rank == rank), default=0)
 
     def remove(self, rank: int, slot: int) -> None:
-        """Unlink a slot. A process that maps it keeps its memory until it lets go."""
+        """Unlink a slot. Its memory is freed once no process maps it."""
         with self._lock:
             file = self._files.pop((rank, slot), None)
         if file is not None:
@@ -74,18 +77,18 @@ class SlotFiles:
         self.arena.remove_slot(rank, slot)
 
     def forget(self, rank: int, slot: int) -> None:
-        """Close a slot; the file stays."""
+        """Close a slot without deleting its file."""
         with self._lock:
             file = self._files.pop((rank, slot), None)
         if file is not None:
             file.close()
 
     def usage(self) -> int:
-        """Memory that the slots occupy."""
+        """Return the bytes of memory that the slots occupy."""
         return sum(ref.bytes for ref in self.arena.slots())
 
     def close(self) -> None:
-        """Close all descriptors; the files stay."""
+        """Close all descriptors without deleting the files."""
         with self._lock:
             files, self._files = list(self._files.values()), {}
         for file in files:
@@ -94,7 +97,7 @@ class SlotFiles:
     # ------------------------------------------------------------------ headers
 
     def header(self, rank: int, slot: int, *, proved: bool = False) -> HeaderFacts | None:
-        """What the header says; None if it cannot be read. `proved`: see `headers`."""
+        """Return a slot's header, or None if it is unreadable. See `headers` for `mutation_checked`."""
         try:
             file = self.get(rank, slot)
             header = file.read_header()
@@ -125,8 +128,11 @@ class SlotFiles:
     def headers(
         self, only: Collection[tuple[int, int]] | None = None, *, proved: bool = False
     ) -> dict[tuple[int, int], HeaderFacts | None]:
-        """Headers of all slot files, or of some. `proved`: their writer, which is dead, has sealed the snapshot before
-        the one that it was filling, so that its tensors are known to change behind its fences only."""
+        """Return the headers of all slot files, or of those in `only`.
+
+        `mutation_checked` means that the dead writer had sealed the snapshot before the one it was filling, so its
+        tensors are known to change only after the staging barrier.
+        """
         if only is None:
             only = [(ref.rank, ref.index) for ref in self.arena.slots()]
         return {(rank, slot): self.header(rank, slot, proved=proved) for rank, slot in only}
@@ -149,50 +155,53 @@ class SlotFiles:
     # ------------------------------------------------------------------ content
 
     def sealed(self, rank: int, slot: int, generation: int, digests: bytes) -> tuple[ShardFacts, bool]:
-        """What a slot that was just sealed holds, and whether it is digested: digests computed by the copy engine
-        are compared with the header's root digest, and no byte is read again.
+        """Return the metadata of a newly sealed slot, and whether it is already digested.
 
-        Raises `FormatError` or `VerificationFailed` naming the slot.
+        If the copy engine supplied `digests`, they are checked against the header's root digest without rereading the
+        data. Raises `FormatError` or `VerificationFailed` with the slot's path.
         """
         file = self.get(rank, slot)
         header = file.read_header()
         if header is None or header.state not in (SlotState.SEALED, SlotState.VERIFIED):
-            raise FormatError(f"{file.path}: the slot is not sealed, though the client says so.")
+            raise FormatError(f"{file.path}: the trainer reported the slot as sealed, but its header is not.")
         if header.generation != generation:
-            raise FormatError(f"{file.path}: the header has generation {header.generation}, not {generation}.")
+            raise FormatError(f"{file.path}: expected generation {generation} in the header, got {header.generation}.")
         if header.job != self.arena.job or header.rank != rank:
-            raise FormatError(f"{file.path}: the header is that of rank {header.rank} of job {header.job}.")
+            raise FormatError(f"{file.path}: the header belongs to rank {header.rank} of job {header.job}.")
         layout = self.layouts.get(header.tree_digest)
         if layout is None:
             _, layout = read_sealed(file)
             self.layouts[header.tree_digest] = layout
         if header.image_length != layout.image_length(header.small_length) or header.image_length > file.capacity:
-            raise FormatError(f"{file.path}: an image of {header.image_length} bytes does not fit its layout.")
+            raise FormatError(f"{file.path}: a shard of {header.image_length} bytes does not fit its layout.")
         if not digests:
             return self._claimed(header), False
         chunks = layout.chunks(header.small_length)
         if len(digests) != DIGEST_BYTES * len(chunks):
-            raise VerificationFailed(f"{file.path}: {len(digests)} bytes of digests for {len(chunks)} chunks.")
+            raise VerificationFailed(f"{file.path}: got {len(digests)} bytes of digests for {len(chunks)} chunks.")
         root = root_digest(digests, header.image_length)
         if root != header.root_digest:
-            raise VerificationFailed(f"{file.path}: the digests sent and the header's root digest disagree.")
+            raise VerificationFailed(f"{file.path}: the reported chunk digests do not match the header's root digest.")
         return facts_of(header, layout, root, digests), True
 
     def verify(
         self, rank: int, slot: int, cancel: threading.Event, pace: Callable[[int], object] | None = None
     ) -> ShardFacts:
-        """Read every byte of a sealed slot, at a pace, and compare. Blocks.
+        """Read a sealed slot in full and check it against its header. Blocks; `pace` can throttle the reads.
 
-        Raises `FormatError`, `VerificationFailed`, `Degraded` when cancelled."""
-        seen = verify_slot(self.get(rank, slot), cancel=cancel, pace=pace)
-        if seen.facts.rank != rank or seen.header.job != self.arena.job:
-            raise FormatError(f"{self.arena.slot_path(rank, slot)}: it is a slot of {seen.header.job}.")
-        self.layouts.setdefault(seen.facts.tree_digest, seen.image)
-        return seen.facts
+        Raises `FormatError`, `VerificationFailed`, or `Degraded` if cancelled.
+        """
+        verified = verify_slot(self.get(rank, slot), cancel=cancel, pace=pace)
+        if verified.facts.rank != rank or verified.header.job != self.arena.job:
+            raise FormatError(f"{self.arena.slot_path(rank, slot)}: the slot belongs to job {verified.header.job}.")
+        self.layouts.setdefault(verified.facts.tree_digest, verified.image)
+        return verified.facts
 
     def take_fetched(self, slot: int, generation: int, claimed: ShardFacts, digests: bytes) -> ShardFacts:
-        """The image of `claimed` was just written into a slot that was free, and its chunks have these digests: mark it
-        VERIFIED. Blocks. Raises `FormatError` or `VerificationFailed` where it is not the shard that was asked for."""
+        """Mark a slot VERIFIED after the shard `expected` was fetched into it with the chunk digests `digests`.
+
+        Blocks. Raises `FormatError` or `VerificationFailed` if the slot holds a different shard.
+        """
         file = self.get(claimed.rank, slot)
         image, shard = shard_of_fetch(file, claimed, digests)
         file.write_header(
@@ -215,28 +224,28 @@ class SlotFiles:
         return shard
 
     def layout_of(self, rank: int, slot: int, tree: bytes) -> ImageMap:
-        """The layout of a slot's image. Raises `FormatError` when the slot holds another one."""
+        """Return the layout of the shard in a slot. Raises `FormatError` if it does not match `tree`."""
         layout = self.layouts.get(tree)
         if layout is None:
             _, image = read_sealed(self.get(rank, slot))
             if image.tree_digest != tree:
-                raise FormatError(f"{self.arena.slot_path(rank, slot)}: the slot holds another layout.")
+                raise FormatError(f"{self.arena.slot_path(rank, slot)}: the slot holds a different layout.")
             layout = self.layouts[tree] = image
         return layout
 
     def known_layout(self, rank: int, tree: bytes) -> ImageMap | None:
-        """A layout that was declared or seen since the daemon started, or lies in a sealed slot of the rank. Blocks."""
+        """Return a layout from the cache or from any sealed slot of the rank, or None. Blocks."""
         for ref in self.arena.slots() if tree not in self.layouts else ():
             if ref.rank == rank:
                 try:
                     _, image = read_sealed(self.get(rank, ref.index))
-                except (FormatError, OSError):  # free, being filled, or damaged: another may do
+                except (FormatError, OSError):  # free, being filled or corrupt: try the next
                     continue
                 self.layouts.setdefault(image.tree_digest, image)
         return self.layouts.get(tree)
 
     def image(self, rank: int, slot: int, shard: ShardFacts) -> SlotImage:
-        """Where the image of a verified slot lies, for a restore."""
+        """Return the location of a verified slot's shard, for a restore."""
         return SlotImage(
             path=self.arena.slot_path(rank, slot),
             offset=IMAGE_OFFSET,
@@ -246,7 +255,7 @@ class SlotFiles:
         )
 
     def _claimed(self, header: SlotHeader) -> ShardFacts:
-        """The header's claims, undigested. A free slot has none."""
+        """Return the unverified shard metadata in a header. Not meaningful for a free slot."""
         return ShardFacts(
             token=header.token,
             rank=header.rank,

@@ -1,4 +1,4 @@
-"""Parity that this node keeps for one job: which there is, where the next one goes, when it goes."""
+"""The parity blocks that this node stores for one job: lookup, buffer allocation and cleanup."""
 
 from __future__ import annotations
 
@@ -23,27 +23,27 @@ from baftd.settings import Settings
 __all__ = ["PORTION", "KeptParity", "Scratch"]
 
 ROUND = 1 << 20
-"""Places are made in multiples of so many bytes: small states have another length at each step."""
+"""Buffer sizes are rounded up to this many bytes, because the auxiliary state changes size at every step."""
 PORTION = 32 << 20
-"""Bytes that are rebuilt at once, if one chunk is not longer."""
+"""Bytes reconstructed at a time, unless a single chunk is larger."""
 TURNS = 4
-"""Parts of lost shards that are fetched at once."""
+"""Number of parts of lost shards that are fetched concurrently."""
 
 
 class Scratch:
-    """Memory for a portion of a lost shard. `fd` is open until `close`."""
+    """Memory for one batch of a lost shard. `fd` stays open until `close`."""
 
     def __init__(self, fd: int, room: int) -> None:
         self.fd = fd
         self.fold = Fold(fd, room)
 
     def close(self) -> None:
-        """Free it."""
+        """Free the memory."""
         os.close(self.fd)
 
 
 class KeptParity:
-    """Belongs to the event loop, but for methods that block."""
+    """Stores one job's parity blocks. Use on the event loop, except for the methods marked as blocking."""
 
     def __init__(self, core: NodeJob, arena: JobArena, settings: Settings) -> None:
         self._files = ParityFiles(arena)
@@ -56,28 +56,33 @@ class KeptParity:
         self._scratch: deque[Scratch] = deque()
         self._closed = False
         self.turns = asyncio.Semaphore(TURNS)
-        """For who fetches parts of lost shards: what waits elsewhere to be fetched does not wait for long."""
+        """Limits concurrent fetches of lost shards' parts, so that parts prepared on other nodes do not wait long."""
 
     def made(self, checkpoint: CheckpointId, start: int) -> Parity | None:
-        """The parity of that checkpoint which the start of that epoch had made. There is one at most: see
-        `Encoder.encode`."""
+        """Return the parity of `checkpoint` that the attempt with this epoch encoded.
+
+        There is at most one; see `ParityEncoder.encode`.
+        """
         wanted = (checkpoint, start)
         return next((one for one in self._kept.values() if (one.checkpoint, one.start) == wanted), None)
 
     def find(
         self, group: tuple[str, ...], checkpoint: CheckpointId, start: int, rank: int, root: bytes
     ) -> tuple[int, Parity] | None:
-        """Place and parity that protect that very shard."""
-        for place, parity in self._kept.items():
+        """Return the buffer index and the parity block that cover the shard with digest `root`."""
+        for index, parity in self._kept.items():
             same = (parity.group, parity.checkpoint, parity.start) == (group, checkpoint, start)
             found = parity.find(rank) if same else None
             if found is not None and found[1].shard.root_digest == root:
-                return place, parity
+                return index, parity
         return None
 
     def inventory(self) -> tuple[Held, ...]:
-        """All shards that are protected here. Each is a source only with what the rest of the group has:
-        `baftd.checkpoint.recovery.parity_sources` finds out."""
+        """Return all shards covered by parity on this node.
+
+        Each is recoverable only with data from the rest of its group, which `baftd.checkpoint.recovery.parity_sources`
+        checks.
+        """
         return tuple(
             Held(one.shard, Source("peer", parity.keeper, parity.place(node)))
             for _, parity in sorted(self._kept.items())
@@ -85,79 +90,87 @@ class KeptParity:
             for one in shards
         )
 
-    # ------------------------------------------------------------------ making one
+    # ------------------------------------------------------------------ encoding
 
     def begin(self) -> int:
-        """The place where the next parity goes: never the one with what counts of the newest checkpoint that is safe.
-        What lies there counts for nothing from now on. Raises `Degraded` while another one is made."""
+        """Reserve a buffer for the next parity block, invalidating its contents, and return its index.
+
+        The buffer that holds the valid parity of the newest replicated checkpoint is never chosen. Raises `Degraded`
+        while another block is being encoded.
+        """
         busy = () if self._filling is None else (self._filling,)
         safe = self._core.newest_copied
-        place = place_for(counting(self._kept, safe), busy, safe, self._core.history)
-        if place is None:
-            raise Degraded("other parity is still being made.")
-        self._filling = place
-        self._kept.pop(place, None)
-        if self._read[place]:  # that goes on; the next parity gets other memory
-            self._folds.pop(place, None)
-        return place
+        index = place_for(counting(self._kept, safe), busy, safe, self._core.history)
+        if index is None:
+            raise Degraded("another parity block is still being encoded.")
+        self._filling = index
+        self._kept.pop(index, None)
+        if self._read[index]:  # readers keep the old memory; the new block gets its own
+            self._folds.pop(index, None)
+        return index
 
     def fold(self, place: int, length: int) -> Fold:
-        """The memory of a place that was begun, for `length` bytes. Blocks. Raises `NoRoom`, OSError."""
+        """Return a zeroed XOR accumulator of `length` bytes in a reserved buffer. Blocks. Raises `NoRoom`,
+        `OSError`.
+        """
         self._files.begin(place)
-        room = -(-max(1, length) // ROUND) * ROUND
-        fold = self._folds.pop(place, None)
-        if fold is None or not length <= fold.room <= 2 * room:
-            del fold
-            fd = self._files.make(place, room)
+        capacity = -(-max(1, length) // ROUND) * ROUND
+        accumulator = self._folds.pop(place, None)
+        if accumulator is None or not length <= accumulator.room <= 2 * capacity:
+            del accumulator
+            fd = self._files.make(place, capacity)
             try:
-                self._check_room(room)
-                fold = Fold(fd, room)
+                self._check_room(capacity)
+                accumulator = Fold(fd, capacity)
             finally:
                 os.close(fd)
-        fold.clear()
-        self._folds[place] = fold
-        return fold
+        accumulator.clear()
+        self._folds[place] = accumulator
+        return accumulator
 
     def finish(self, place: int, parity: Parity) -> None:
-        """All of it is there. Blocks. Raises OSError."""
+        """Mark the parity file as complete. Blocks. Raises `OSError`."""
         self._files.finish(place, parity)
 
     def end(self, place: int, parity: Parity | None) -> None:
-        """The parity is complete, or (None) will not be: then its memory is kept for the next one."""
+        """End the reservation. `parity` is None if encoding failed; the memory is then kept for the next block."""
         self._filling = None
         if parity is not None:
             self._kept[place] = parity
 
     def look(self) -> None:
-        """The job trains: free what a restore took, and the parity of a group that has gone on without this node."""
+        """Free scratch memory from a restore, and parity that the group has superseded without this node.
+
+        Call while the job is training.
+        """
         self._free_scratch()
         view = self._core.last_view
         if view is None or view.peer is None or self._filling is not None:
             return
         if all(parity.checkpoint < view.peer for parity in self._kept.values()):
-            for place in range(PLACES):
-                self._kept.pop(place, None)
-                self._folds.pop(place, None)
-                self._files.remove(place)
+            for index in range(PLACES):
+                self._kept.pop(index, None)
+                self._folds.pop(index, None)
+                self._files.remove(index)
 
     def drop(self, checkpoint: CheckpointId) -> None:
         """Discard the parity of a checkpoint."""
-        for place in [place for place, parity in self._kept.items() if parity.checkpoint == checkpoint]:
-            del self._kept[place]
-            self._folds.pop(place, None)
-            self._files.remove(place)
+        for index in [index for index, parity in self._kept.items() if parity.checkpoint == checkpoint]:
+            del self._kept[index]
+            self._folds.pop(index, None)
+            self._files.remove(index)
 
     def _check_room(self, need: int) -> None:
         preflight.check(self._settings.shm_dir, own=0, others=need, reserve=self._settings.memory_reserve)
 
-    # ------------------------------------------------------------------ reading one
+    # ------------------------------------------------------------------ decoding
 
     def read(self, place: int, parity: Parity) -> memoryview:
-        """What lies in a place. It stays as it is until `was_read`. Raises OSError."""
-        fold = self._folds.get(place)
-        if fold is not None:
-            view = fold.view(0, parity.length)
-        else:  # made before the daemon started
+        """Return a buffer's contents, which stay unchanged until `release_view`. Raises `OSError`."""
+        accumulator = self._folds.get(place)
+        if accumulator is not None:
+            view = accumulator.view(0, parity.length)
+        else:  # encoded by a previous daemon process
             fd = self._files.open(place)
             try:
                 view = memoryview(mmap.mmap(fd, parity.length, prot=mmap.PROT_READ))
@@ -167,11 +180,11 @@ class KeptParity:
         return view
 
     def was_read(self, place: int) -> None:
-        """That has ended."""
+        """Release a view returned by `acquire_view`."""
         self._read[place] -= 1
 
     def scratch(self) -> Scratch:
-        """Memory for a portion. Blocks. Raises `NoRoom`, OSError."""
+        """Return scratch memory for one batch. Blocks. Raises `NoRoom`, `OSError`."""
         try:
             return self._scratch.pop()
         except IndexError:
@@ -184,18 +197,18 @@ class KeptParity:
                 raise
 
     def give_back(self, scratch: Scratch) -> None:
-        """It can be used again."""
+        """Return scratch memory to the pool."""
         if self._closed:
             scratch.close()
         else:
             self._scratch.append(scratch)
 
     def close(self) -> None:
-        """Nothing more is rebuilt: free what that took. Places stay."""
+        """Free the scratch memory. Parity files are kept."""
         self._closed = True
         self._free_scratch()
 
     def _free_scratch(self) -> None:
-        with contextlib.suppress(IndexError):  # threads take some, too
+        with contextlib.suppress(IndexError):  # worker threads pop concurrently
             while True:
                 self._scratch.pop().close()

@@ -1,7 +1,7 @@
-"""The bytes of a snapshot that its training process left half done: what is there, and putting the rest beside it.
+"""Completion of a snapshot that a dead trainer left partially written.
 
-Everything here blocks, and runs in worker threads. The process is dead, so nobody else writes to the slot. A daemon
-that is killed meanwhile leaves it FILLING, and whoever looks at it next compares the mark again.
+All functions block and run in worker threads. The trainer is dead, so the slot has no other writer. If the daemon is
+killed meanwhile, the slot stays FILLING, and the next daemon checks the boundary digest again.
 """
 
 from __future__ import annotations
@@ -26,35 +26,35 @@ __all__ = ["Begun", "complete_from", "complete_here", "complete_with", "read_beg
 
 @dataclass(frozen=True)
 class Begun:
-    """A slot with all that its rank alone had of a step."""
+    """A slot that contains at least the state that only its rank had at a step."""
 
     slot: SlotFile
     header: SlotHeader
     image: ParsedImage
     chunks: tuple[Chunk, ...]
     there: tuple[int, ...]
-    """Numbers of the chunks that were written at the boundary."""
+    """Numbers of the chunks that were written at the step boundary."""
     digests: bytearray
-    """Of all chunks; those of stable tensors are zero so far."""
+    """Digests of all chunks. Those of stable tensors start as zeros."""
 
     @property
     def stable_bytes(self) -> int:
-        """Of the tensors that were to follow."""
+        """Return the size of the stable tensors, which are copied after the step boundary."""
         return sum(place.nbytes for place in self.image.placements if place.entry.kind == "stable")
 
     @property
     def missing(self) -> tuple[int, ...]:
-        """Numbers of the chunks that were to follow."""
+        """Return the numbers of the chunks that are copied after the step boundary."""
         return tuple(sorted(set(range(len(self.chunks))) - set(self.there)))
 
     def put_digests(self, numbers: tuple[int, ...], found: bytes) -> None:
-        """Note digests of some chunks, 16 bytes each."""
-        for place, number in enumerate(numbers):
-            one = found[DIGEST_BYTES * place : DIGEST_BYTES * (place + 1)]
-            self.digests[DIGEST_BYTES * number : DIGEST_BYTES * (number + 1)] = one
+        """Store the digests of the given chunks, 16 bytes each."""
+        for position, number in enumerate(numbers):
+            digest = found[DIGEST_BYTES * position : DIGEST_BYTES * (position + 1)]
+            self.digests[DIGEST_BYTES * number : DIGEST_BYTES * (number + 1)] = digest
 
     def verified(self) -> ShardFacts:
-        """All digests are there: mark the slot VERIFIED."""
+        """Mark the slot VERIFIED. All digests must be set."""
         root = root_digest(self.digests, self.image.length)
         header = self.header.with_state(SlotState.VERIFIED, root_digest=root)
         self.slot.write_header(header)
@@ -62,46 +62,51 @@ class Begun:
 
 
 def read_begun(slot: SlotFile) -> Begun:
-    """What a training process had written at the boundary, compared with the mark that it left.
+    """Read what the trainer wrote at the step boundary and check it against the boundary digest in the header.
 
-    Raises `FormatError` or `VerificationFailed`, naming the slot."""
+    Raises `FormatError` or `VerificationFailed` with the slot's path.
+    """
     header, image = read_sealed(slot, (SlotState.FILLING,))
     chunks = image.all_chunks()
-    there = tuple(boundary_chunks(image, image.small_length))
-    begun = Begun(slot, header, image, chunks, there, bytearray(DIGEST_BYTES * len(chunks)))
-    begun.put_digests(there, slot.digest_chunks([chunks[number] for number in there]))
-    if boundary_digest(begun.digests, image.length) != header.root_digest:
-        raise VerificationFailed(f"{slot.path}: what was copied at the boundary of step {header.step} is not there.")
-    return begun
+    present = tuple(boundary_chunks(image, image.small_length))
+    partial = Begun(slot, header, image, chunks, present, bytearray(DIGEST_BYTES * len(chunks)))
+    partial.put_digests(present, slot.digest_chunks([chunks[number] for number in present]))
+    if boundary_digest(partial.digests, image.length) != header.root_digest:
+        raise VerificationFailed(
+            f"{slot.path}: the data copied at the boundary of step {header.step} does not match its digest."
+        )
+    return partial
 
 
 def complete_here(begun: Begun) -> ShardFacts:
-    """Its copy was over: only digests are missing. Raises `FormatError`."""
+    """Compute the missing digests of a snapshot whose copy had finished. Raises `FormatError`."""
     rest = begun.missing
     begun.put_digests(rest, begun.slot.digest_chunks([begun.chunks[number] for number in rest]))
     return begun.verified()
 
 
 def complete_from(begun: Begun, plan: RescuePlan, replicas: Mapping[int, tuple[SlotFile, bytes]]) -> ShardFacts:
-    """Take the stable tensors out of other ranks' slots (file and digests by rank); each chunk must be what its digest
-    says. Raises `VerificationFailed`, `FormatError`, `OSError`."""
+    """Copy the stable tensors from other ranks' slots, verifying each chunk.
+
+    `replicas` maps each rank to its slot file and chunk digests. Raises `VerificationFailed`, `FormatError`, `OSError`.
+    """
     view = memoryview(bytearray(CHUNK))
-    for one in plan.taken:
-        file, known = replicas[one.rank]
-        expected = digests_of(known, one.there)
-        for number, done in enumerate(range(0, one.here.nbytes, CHUNK)):
-            part = view[: min(CHUNK, one.here.nbytes - done)]
-            file.pread_into(part, one.there.offset + done)
+    for source in plan.taken:
+        file, known = replicas[source.rank]
+        expected = digests_of(known, source.there)
+        for number, done in enumerate(range(0, source.here.nbytes, CHUNK)):
+            part = view[: min(CHUNK, source.here.nbytes - done)]
+            file.pread_into(part, source.there.offset + done)
             if xxhash.xxh3_128_digest(part) != expected[DIGEST_BYTES * number : DIGEST_BYTES * (number + 1)]:
-                raise VerificationFailed(f"{file.path}: {one.there.entry.name!r} is not what its digest says.")
-            begun.slot.pwrite(part, one.here.offset + done)
-        first = one.here.first_chunk
-        begun.put_digests(tuple(range(first, first + one.here.chunk_count)), expected)
+                raise VerificationFailed(f"{file.path}: {source.there.entry.name!r} does not match its digest.")
+            begun.slot.pwrite(part, source.here.offset + done)
+        first = source.here.first_chunk
+        begun.put_digests(tuple(range(first, first + source.here.chunk_count)), expected)
     return begun.verified()
 
 
 def complete_with(begun: Begun, digests: bytes) -> ShardFacts:
-    """The stable tensors were brought from a replica with the same layout; `digests`: of the replica's chunks."""
+    """Finish a snapshot whose stable tensors were fetched from a replica with the same layout and these `digests`."""
     rest = begun.missing
     begun.put_digests(rest, b"".join(digests[DIGEST_BYTES * number : DIGEST_BYTES * (number + 1)] for number in rest))
     return begun.verified()

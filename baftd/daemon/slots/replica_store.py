@@ -1,8 +1,7 @@
-"""Copies of other nodes' shards that this node keeps, for one job: which there are, where the next one goes, when they
-go.
+"""The replicas of other nodes' shards that this node stores for one job: lookup, buffer allocation and cleanup.
 
-A copy holds only those chunks that no slot of this node has at the same step. So it rests on those slots, which are
-kept for as long as the step is the newest with copies, or is being copied (`SlotTable.reason`).
+A replica stores only the chunks that no local slot has at the same step, so it depends on those slots. They are
+retained while the step is being replicated or is the newest replicated one (`SlotTable.reason`).
 """
 
 from __future__ import annotations
@@ -27,13 +26,13 @@ from baftd.peers.part import Part
 __all__ = ["LIGHT", "ChunkPlace", "KeptCopies", "OwnShard", "digests_of"]
 
 LIGHT = 8 << 20
-"""Bytes of a shard, at most, that a light copy takes: some milliseconds of a core. See `commit_copies`."""
+"""Maximum bytes per shard in an auxiliary-state replica, which costs a few milliseconds of CPU."""
 SAMPLED = 64
-"""Chunks by which nodes find out who holds the same tensors."""
+"""Number of chunk digests that nodes exchange to find out which of them hold the same tensors."""
 
 
 def digests_of(shard: ShardFacts) -> Iterator[bytes]:
-    """Of its chunks, in order."""
+    """Iterate over a shard's chunk digests in order."""
     return (shard.digests[at : at + DIGEST_BYTES] for at in range(0, len(shard.digests), DIGEST_BYTES))
 
 
@@ -47,7 +46,7 @@ class OwnShard:
 
 @dataclass(frozen=True)
 class ChunkPlace:
-    """Where a chunk lies in a slot: `offset` from the image's first byte."""
+    """The location of a chunk in a slot. `offset` is relative to the start of the serialized shard."""
 
     rank: int
     slot: int
@@ -55,7 +54,7 @@ class ChunkPlace:
 
 
 class KeptCopies:
-    """Belongs to the event loop, but for `chunks`, `sample` and `parts`, which may block."""
+    """Stores one job's peer replicas. Use on the event loop, except for `chunks`, `sample` and `parts`, which block."""
 
     def __init__(self, core: NodeJob, arena: JobArena, slots: SlotFiles) -> None:
         self.files = CopyFiles(arena)
@@ -65,10 +64,10 @@ class KeptCopies:
         self._filling: set[tuple[int, int]] = set()
         self._lent: Counter[tuple[int, int]] = Counter()
         self._known: tuple[frozenset[bytes], frozenset[bytes]] = (frozenset(), frozenset())
-        """Of some shards: their own digests, and those of all their chunks."""
+        """The root digests of the shards last examined, and the digests of all their chunks."""
 
     def __iter__(self) -> Iterator[Copy]:
-        """Those that are whole: the slots that they rest on are there."""
+        """Iterate over the complete replicas, those whose local slots still exist."""
         return (copy for copy in self._copies.values() if self._is_whole(copy))
 
     def _is_whole(self, copy: Copy) -> bool:
@@ -76,11 +75,11 @@ class KeptCopies:
 
     @property
     def nbytes(self) -> int:
-        """Bytes of memory that they take: chunks that slots hold too are not counted."""
+        """Return the bytes that the replicas occupy, excluding chunks shared with local slots."""
         return sum(sum(copy.lengths[first:end]) for copy in self for first, end in copy.kept)
 
     def find(self, rank: int, checkpoint: CheckpointId, root: bytes, *, light: bool = True) -> Copy | None:
-        """The copy of that very shard. light: one of its small state alone will do, beside the tensors here."""
+        """Return the replica of the shard with digest `root`. With `aux`, an auxiliary-state replica also matches."""
         for copy in self:
             shard = copy.shard
             same = (shard.rank, shard.checkpoint, shard.root_digest) == (rank, checkpoint, root)
@@ -89,30 +88,33 @@ class KeptCopies:
         return None
 
     def inventory(self, node: str) -> tuple[Held, ...]:
-        """All copies that are whole, as sources for a restore."""
+        """Return all complete replicas as restore sources."""
         return tuple(
             Held(copy.shard, Source("peer", node, {"copy": copy.place}))
             for copy in sorted(self, key=lambda one: (one.shard.rank, one.place))
         )
 
-    # ------------------------------------------------------------------ taking one in
+    # ------------------------------------------------------------------ receiving
 
     def begin(self, shard: ShardFacts, *, light: bool = False) -> tuple[int, Copy | None]:
-        """The place where the next copy of this rank goes: see `place_for`. What lay there counts for nothing any more;
-        it is returned if nobody reads it. light: of its small state. Raises `Degraded` while there is no place."""
-        rank, core = shard.rank, self._core
-        places = LIGHT_PLACES if light else range(PLACES)
-        held = {place: found for place, found in self._held(rank).items() if place in places}
-        busy = [place for place in self._busy(rank) if place in places]
-        place = place_for(held, busy, None if light else core.newest_copied, core.history, places)
-        if place is None:
-            raise Degraded(f"another copy of rank {rank} is still coming in.")
-        self._filling.add((rank, place))
-        old = self._copies.pop((rank, place), None)
-        return place, old if not self._lent[rank, place] else None
+        """Reserve a buffer for the next replica of this rank (see `place_for`), invalidating its contents.
+
+        Return the buffer's index, and the replica that it held if that has no readers. `aux` selects the
+        auxiliary-state buffers. Raises `Degraded` if no buffer is available.
+        """
+        rank, machine = shard.rank, self._core
+        buffers = LIGHT_PLACES if light else range(PLACES)
+        held = {index: found for index, found in self._held(rank).items() if index in buffers}
+        busy = [index for index in self._busy(rank) if index in buffers]
+        index = place_for(held, busy, None if light else machine.newest_copied, machine.history, buffers)
+        if index is None:
+            raise Degraded(f"another replica of rank {rank} is still being received.")
+        self._filling.add((rank, index))
+        old = self._copies.pop((rank, index), None)
+        return index, old if not self._lent[rank, index] else None
 
     def end(self, rank: int, place: int, copy: Copy | None) -> None:
-        """The copy is complete, or (None) will not be."""
+        """End the reservation. `copy` is the finished replica, or None if the transfer failed."""
         self._filling.discard((rank, place))
         if copy is not None:
             self._copies[rank, place] = copy
@@ -120,45 +122,48 @@ class KeptCopies:
             self.files.remove(rank, place)
 
     def look(self) -> None:
-        """Free the copies of ranks whose newest ones lie on other nodes by now, and those of small state of steps whose
-        tensors have gone."""
+        """Free replicas of ranks that now replicate to other nodes, and auxiliary-state replicas whose tensors are
+        gone.
+        """
         view = self._core.last_view
-        for (_, place), copy in list(self._copies.items()):
-            if place in LIGHT_PLACES and not self._is_whole(copy):
+        for (_, index), copy in list(self._copies.items()):
+            if index in LIGHT_PLACES and not self._is_whole(copy):
                 self.drop(copy)
         for rank in {rank for rank, _ in self._copies}:
             if view is None or self._busy(rank) or not are_left(self._held(rank).values(), view.peer):
                 continue
-            for place in (*range(PLACES), *LIGHT_PLACES):
-                self._copies.pop((rank, place), None)
-                self.files.remove(rank, place)
+            for index in (*range(PLACES), *LIGHT_PLACES):
+                self._copies.pop((rank, index), None)
+                self.files.remove(rank, index)
 
     def drop(self, copy: Copy) -> bool:
-        """Remove a copy that is damaged. False: another one is in its place by now."""
-        rank, place = copy.shard.rank, copy.place
-        if self._copies.get((rank, place)) is not copy:
+        """Remove a corrupt replica. Return False if it has already been replaced."""
+        rank, index = copy.shard.rank, copy.place
+        if self._copies.get((rank, index)) is not copy:
             return False
-        del self._copies[rank, place]
-        self.files.remove(rank, place)
+        del self._copies[rank, index]
+        self.files.remove(rank, index)
         return True
 
     def _held(self, rank: int) -> dict[int, CheckpointId]:
-        """Place -> what lies there, of that rank."""
-        return {place: copy.shard.checkpoint for (owner, place), copy in self._copies.items() if owner == rank}
+        """Return buffer index -> checkpoint for a rank's replicas."""
+        return {index: copy.shard.checkpoint for (owner, index), copy in self._copies.items() if owner == rank}
 
     def _busy(self, rank: int) -> list[int]:
-        return [place for owner, place in self._filling if owner == rank]
+        return [index for owner, index in self._filling if owner == rank]
 
-    # ------------------------------------------------------------------ chunks that lie in slots
+    # ------------------------------------------------------------------ chunks in local slots
 
     def own(self, checkpoint: CheckpointId) -> list[OwnShard]:
-        """The verified shards of a step in this node's slots."""
+        """Return the verified shards of a checkpoint in this node's slots."""
         held = [self._core.holding(rank, checkpoint) for rank in self._core.tables]
         return [OwnShard(slot.shard, slot.index) for slot in held if slot is not None and slot.shard is not None]
 
     def alike(self, checkpoint: CheckpointId, chunks: Sequence[bytes]) -> int:
-        """How many chunks with these digests lie in this node's slots at that step. All nodes ask for it, of each step
-        that is copied."""
+        """Count the digests in `chunks` that occur in local slots of `checkpoint`.
+
+        The result is cached, because every node asks for every replicated step.
+        """
         shards = [one.shard for one in self.own(checkpoint)]
         roots = frozenset(shard.root_digest for shard in shards)
         if self._known[0] != roots:
@@ -166,8 +171,10 @@ class KeptCopies:
         return sum(digest in self._known[1] for digest in chunks)
 
     def chunks(self, own: Sequence[OwnShard], *, tensors: bool = False) -> dict[tuple[bytes, int], ChunkPlace]:
-        """(digest, length) of each chunk of these shards, or of their `tensors` only, and where it lies. Raises
-        `FormatError`, `OSError`."""
+        """Map (digest, length) to the location of each chunk of these shards, or of their tensors only.
+
+        Raises `FormatError`, `OSError`.
+        """
         found: dict[tuple[bytes, int], ChunkPlace] = {}
         for one in own:
             shard = one.shard
@@ -180,38 +187,43 @@ class KeptCopies:
         return found
 
     def sample(self, own: Sequence[OwnShard]) -> list[bytes]:
-        """Digests of some of the largest chunks of tensors in these shards, spread over all of them: by these other
-        nodes can tell how much of the shards they hold themselves. Blocks. Raises `FormatError`, `OSError`."""
+        """Return an evenly spaced sample of the digests of the largest tensor chunks in these shards.
+
+        Other nodes use it to estimate how much of the data they already hold. Blocks. Raises `FormatError`, `OSError`.
+        """
         chunks = list(self.chunks(own, tensors=True))
         largest = max((length for _, length in chunks), default=0)
         large = [digest for digest, length in chunks if 2 * length >= largest]
         return large[:: -(-len(large) // SAMPLED) or 1]
 
-    # ------------------------------------------------------------------ sending one
+    # ------------------------------------------------------------------ sending
 
     def lend(self, copy: Copy) -> None:
-        """Somebody reads the copy's file."""
+        """Record that the replica's file is being read."""
         self._lent[copy.shard.rank, copy.place] += 1
 
     def returned(self, copy: Copy) -> None:
-        """That has ended."""
+        """Record that a read has ended."""
         self._lent[copy.shard.rank, copy.place] -= 1
 
     def parts(self, copy: Copy, fd: int, known: Mapping[tuple[bytes, int], ChunkPlace]) -> list[Part]:
-        """The image of a copy, out of its file `fd` and this node's slots. Raises `Degraded` if a part of it is
-        gone."""
+        """Return the byte ranges, in the replica's file `fd` and in local slots, that make up its serialized shard.
+
+        Raises `Degraded` if a chunk is no longer available.
+        """
         kept = {number for first, end in copy.kept for number in range(first, end)}
         parts: list[Part] = []
         for number, (offset, length) in enumerate(zip(accumulate(copy.lengths, initial=0), copy.lengths, strict=False)):
             if number in kept:
                 part = Part(fd, offset, length)
             else:
-                place = known.get((copy.shard.digests[DIGEST_BYTES * number : DIGEST_BYTES * (number + 1)], length))
-                if place is None:
+                location = known.get((copy.shard.digests[DIGEST_BYTES * number : DIGEST_BYTES * (number + 1)], length))
+                if location is None:
                     raise Degraded(
-                        f"the copy of rank {copy.shard.rank}, step {copy.shard.step}, rests on slots that are gone."
+                        f"the replica of rank {copy.shard.rank}, step {copy.shard.step}, depends on slots that no "
+                        "longer exist."
                     )
-                part = Part(self._slots.get(place.rank, place.slot).fd, IMAGE_OFFSET + place.offset, length)
+                part = Part(self._slots.get(location.rank, location.slot).fd, IMAGE_OFFSET + location.offset, length)
             last = parts[-1] if parts else None
             if last is not None and last.fd == part.fd and last.offset + last.length == part.offset:
                 parts[-1] = replace(last, length=last.length + length)

@@ -1,8 +1,8 @@
-"""What a slot really holds: header, image and digests read from the file and compared with each other.
+"""Verification of a slot: checks that its header, serialized shard and digests agree.
 
-Slots are written by training processes, so nothing in them is trusted: every length is checked against the file, and
-bytes are read with `preadv` (a file cut short is an error here, not a SIGBUS). The functions block and run in worker
-threads; the daemon never maps a slot.
+Trainers write the slots, so their contents are not trusted. Every length is checked against the file, and data is read
+with `preadv`, so that a truncated file causes an error instead of SIGBUS. The daemon never maps a slot. The functions
+block and run in worker threads.
 """
 
 from __future__ import annotations
@@ -36,12 +36,12 @@ __all__ = [
 ]
 
 NO_PLACE = "0" * 32
-"""The incarnation of what is no node's memory."""
+"""The node instance ID of a source that is not in any node's memory."""
 
 
 @dataclass(frozen=True)
 class Seen:
-    """A slot whose header, image header and (after `verify_slot`) bytes agree."""
+    """A slot whose header, shard header and data agree."""
 
     header: SlotHeader
     image: ParsedImage
@@ -49,19 +49,19 @@ class Seen:
 
 
 def read_image_header(slot: SlotFile) -> ParsedImage:
-    """Parse the image's own header. Raises `FormatError`."""
+    """Parse the header of the serialized shard in a slot. Raises `FormatError`."""
     length = header_length(slot.pread(0, 8))
     if length > slot.capacity:
-        raise FormatError(f"{slot.path}: the image header claims {length} bytes of a slot of {slot.capacity}.")
+        raise FormatError(f"{slot.path}: the shard header claims {length} bytes, but the slot has {slot.capacity}.")
     return parse_image_header(slot.pread(0, length))
 
 
 def read_sealed(
     slot: SlotFile, states: Collection[SlotState] = (SlotState.SEALED, SlotState.VERIFIED)
 ) -> tuple[SlotHeader, ParsedImage]:
-    """Header and image header of a sealed slot (of one in another of `states`), compared with each other.
+    """Return the slot header and the shard header, after checking that they agree and the slot is in one of `states`.
 
-    Raises `FormatError` naming the slot and what disagrees.
+    Raises `FormatError` with the slot's path and the mismatch.
     """
     header = slot.read_header()
     if header is None or header.state not in states:
@@ -79,11 +79,13 @@ def read_sealed(
         "image_length": (header.image_length, image.length),
         "tree_digest": (header.tree_digest, image.tree_digest),
     }
-    for name, (said, found) in pairs.items():
-        if said != found:
-            raise FormatError(f"{slot.path}: slot header and image header disagree about {name}: {said!r}, {found!r}.")
+    for name, (in_slot, in_shard) in pairs.items():
+        if in_slot != in_shard:
+            raise FormatError(
+                f"{slot.path}: slot header and shard header disagree about {name}: {in_slot!r}, {in_shard!r}."
+            )
     if image.length > slot.capacity:
-        raise FormatError(f"{slot.path}: the image claims {image.length} bytes of a slot of {slot.capacity}.")
+        raise FormatError(f"{slot.path}: the shard claims {image.length} bytes, but the slot has {slot.capacity}.")
     return header, image
 
 
@@ -94,37 +96,38 @@ def verify_slot(
     cancel: threading.Event | None = None,
     pace: Callable[[int], object] | None = None,
 ) -> Seen:
-    """Check that a sealed slot holds what its header says.
+    """Check that the contents of a sealed slot match its header.
 
-    `digests`: 16 bytes a chunk, as computed by the copy engine while the bytes were hot; then they are compared with
-    the header's root digest and no byte is read again. Empty: every chunk is read and digested here; before each of
-    them `pace` is called with its bytes, and may hold the thread back.
+    If `digests` is given (16 bytes per chunk, computed by the copy engine while the data was in cache), it is checked
+    against the header's root digest without rereading the data. Otherwise every chunk is read and digested, and `pace`
+    is called with each chunk's size first and may block.
 
-    Raises `FormatError` (headers) or `VerificationFailed` (bytes), naming the slot; `Degraded` when cancelled.
+    Raises `FormatError` for bad headers, `VerificationFailed` for bad data, and `Degraded` if cancelled.
     """
     header, image = read_sealed(slot)
     chunks = image.all_chunks()
     if not digests:
         digests = slot.digest_chunks(chunks, None if cancel is None else cancel.is_set, pace)
         if len(digests) != DIGEST_BYTES * len(chunks):
-            raise Degraded(f"{slot.path}: digesting was stopped because the daemon ends.")
+            raise Degraded(f"{slot.path}: verification was cancelled because the daemon is shutting down.")
     elif len(digests) != DIGEST_BYTES * len(chunks):
         raise VerificationFailed(
-            f"{slot.path}: {len(digests)} bytes of digests for {len(chunks)} chunks of {DIGEST_BYTES}."
+            f"{slot.path}: expected {DIGEST_BYTES} bytes of digest for each of {len(chunks)} chunks, got "
+            f"{len(digests)} bytes."
         )
     root = root_digest(digests, image.length)
     if header.root_digest not in (root, NO_DIGEST):
         raise VerificationFailed(
-            f"{slot.path} (step {header.step}, epoch {header.token.epoch}): the bytes have digest {root.hex()}, "
-            f"the header says {header.root_digest.hex()}."
+            f"{slot.path} (step {header.step}, epoch {header.token.epoch}): digest mismatch: the header has "
+            f"{header.root_digest.hex()}, the data has {root.hex()}."
         )
     if header.root_digest == NO_DIGEST and header.state is SlotState.VERIFIED:
-        raise VerificationFailed(f"{slot.path}: the slot says it is verified but records no digest.")
+        raise VerificationFailed(f"{slot.path}: the slot is marked as verified but has no digest.")
     return Seen(header, image, facts_of(header, image, root, digests))
 
 
 def facts_of(header: SlotHeader, image: ImageMap, root: bytes, digests: bytes) -> ShardFacts:
-    """What the cores need to know of a shard."""
+    """Build the shard metadata that the state machines use."""
     return ShardFacts(
         token=header.token,
         rank=header.rank,
@@ -143,26 +146,26 @@ def facts_of(header: SlotHeader, image: ImageMap, root: bytes, digests: bytes) -
 
 @dataclass(frozen=True)
 class ReplicaGroup:
-    """Stable ranges that other ranks may hold too: what they are, and which chunks hold them."""
+    """Stable tensor ranges that other ranks may also hold: their identity and their chunks."""
 
     key: bytes
     chunks: tuple[tuple[int, int], ...]
-    """(first byte, byte behind the last) of each entry's part of the chunk digests."""
+    """(start, end) byte offsets of each entry's digests within the chunk digests."""
 
 
 def replica_groups(placements: tuple[Placement, ...]) -> tuple[ReplicaGroup, ...]:
-    """The stable ranges of a layout, in two groups: whole tensors, and parts of tensors.
+    """Split the stable ranges of a layout into two groups: full tensors and tensor shards.
 
-    Two ranks with the same key hold the same ranges, so their digests must agree (invariant 3). Whole tensors are a
-    group of their own because ranks often replicate those and divide others (sharded optimizers).
+    Two ranks with the same key hold the same ranges, so their digests must agree before the step commits. Full tensors
+    form their own group because ranks often replicate those while sharding others, as sharded optimizers do.
     """
     groups: dict[bool, list[Placement]] = {True: [], False: []}
     for placement in placements:
         entry = placement.entry
         if entry.kind != "stable" or entry.global_shape is None or entry.ranges is None:
             continue
-        whole = all(span == (0, size) for span, size in zip(entry.ranges, entry.global_shape, strict=False))
-        groups[whole].append(placement)
+        is_full = all(span == (0, size) for span, size in zip(entry.ranges, entry.global_shape, strict=False))
+        groups[is_full].append(placement)
     found: list[ReplicaGroup] = []
     for group in groups.values():
         if not group:
@@ -183,9 +186,9 @@ _groups: dict[bytes, tuple[ReplicaGroup, ...]] = {}
 
 
 def replicas_of(image: ImageMap, tree: bytes, digests: bytes) -> tuple[tuple[bytes, bytes], ...]:
-    """(key, digest) of each group of stable ranges. `tree`: the layout's digest."""
+    """Return (key, digest) for each group of stable ranges. `tree` is the digest of the layout."""
     groups = _groups.get(tree)
-    if groups is None:  # at every seal they would cost more than all the rest
+    if groups is None:  # cached: computing the groups would dominate the cost of a seal
         if len(_groups) >= _KEPT_LAYOUTS:
             _groups.clear()
         groups = _groups[tree] = replica_groups(image.placements)
@@ -196,18 +199,22 @@ def replicas_of(image: ImageMap, tree: bytes, digests: bytes) -> tuple[tuple[byt
 
 
 def shard_of_fetch(slot: SlotFile, claimed: ShardFacts, digests: bytes) -> tuple[ParsedImage, ShardFacts]:
-    """What a shard that was just fetched into a slot is. `digests`: of the bytes written there, verified on the way.
+    """Return the header and metadata of a newly fetched shard. `digests` were verified during the transfer.
 
-    Raises `FormatError` or `VerificationFailed` where the image is not the shard that was asked for.
+    Raises `FormatError` or `VerificationFailed` if it is not the `expected` shard.
     """
     image = read_image_header(slot)
-    said = (image.token, image.rank, image.step, image.length, image.tree_digest)
-    asked = (claimed.token, claimed.rank, claimed.step, claimed.image_length, claimed.tree_digest)
-    if said != asked:
-        raise FormatError(f"the fetched shard is of {said[:4]}, not of {asked[:4]} (token, rank, step, bytes).")
+    actual = (image.token, image.rank, image.step, image.length, image.tree_digest)
+    wanted = (claimed.token, claimed.rank, claimed.step, claimed.image_length, claimed.tree_digest)
+    if actual != wanted:
+        raise FormatError(
+            f"fetched the wrong shard: expected (token, rank, step, bytes) {wanted[:4]}, got {actual[:4]}."
+        )
     root = root_digest(digests, image.length)
     if root != claimed.root_digest:
-        raise VerificationFailed(f"the fetched shard has digest {root.hex()}, not {claimed.root_digest.hex()}.")
+        raise VerificationFailed(
+            f"digest mismatch in the fetched shard: expected {claimed.root_digest.hex()}, got {root.hex()}."
+        )
     shard = ShardFacts(
         token=image.token,
         rank=image.rank,
