@@ -1,4 +1,4 @@
-"""Removing what nobody wants: slots of jobs that are over, leftovers in the durable directory."""
+"""Garbage collection of the slots of finished and expired jobs, and of leftovers in the durable tier."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from baftd.wire.server import Peer
 __all__ = ["Housekeeping"]
 
 SWEEP_EVERY = 600.0
-"""Seconds between two looks for slots that are past `memory_retention`."""
+"""Seconds between checks for slots that are past `memory_retention`."""
 EXPIRY_GRACE = 3600.0
 """Seconds for which persisting an expired job's checkpoint is retried before the checkpoint is discarded."""
 GC_PERSIST_TIMEOUT = 90.0
@@ -28,7 +28,7 @@ GC_PERSIST_TIMEOUT = 90.0
 
 
 class Housekeeping:
-    """`release` frees the memory of a job that the daemon has open."""
+    """Runs periodic sweeps and handles `baftd gc`. `release` frees the memory of an open job."""
 
     def __init__(
         self,
@@ -51,7 +51,7 @@ class Housekeeping:
         self._again()
 
     def close(self) -> None:
-        """Sweep no more."""
+        """Stop the periodic sweeps."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -67,7 +67,7 @@ class Housekeeping:
             self._timer = asyncio.get_running_loop().call_later(SWEEP_EVERY, self._again)
 
     def claim(self, name: str) -> Claim:
-        """What the daemon knows of a job that has files in the arena."""
+        """Return the state of a job that has files in the arena."""
         job = self._jobs.get(name)
         if job is None:
             return Claim.FINISHED if name in self._finished else Claim.UNKNOWN
@@ -81,7 +81,7 @@ class Housekeeping:
         for name in self._context.root.jobs():
             if name in self._jobs:
                 continue
-            with contextlib.suppress(Unreachable):  # it is kept: nobody can say that it has finished
+            with contextlib.suppress(Unreachable):  # keep the job if it is not known to have finished
                 if (await coordinator.view(name)).finished:
                     self._finished.add(name)
         for swept in self._candidates():
@@ -118,7 +118,7 @@ class Housekeeping:
         root, reclaimer = self._context.root, self._reclaimer
         found = {swept.job: swept.reason for swept in self._candidates() if message.job in (None, swept.job)}
         if message.job is not None and message.job in root.jobs():
-            found.setdefault(message.job, f"{self.claim(message.job).value}; asked for by name")
+            found.setdefault(message.job, f"{self.claim(message.job).value}; requested by name")
         deadline = None if message.dry_run or message.force else self._context.clock() + GC_PERSIST_TIMEOUT
         lines: list[str] = []
         total = 0
@@ -148,7 +148,7 @@ class Housekeeping:
         self._context.server.send(peer, reply)
 
     async def _sweep_durable(self, message: GcRequest) -> tuple[list[str], int, str]:
-        """What was removed, its bytes, and why not all could be looked at."""
+        """Sweep the durable tier. Return the report lines, the bytes freed, and the error that stopped it, if any."""
         tier, workers = self._context.tier, self._context.workers
         if tier is None:
             return [], 0, ""

@@ -1,7 +1,7 @@
-"""Taking jobs that a daemon has coordinated by itself into Redis, with their whole history.
+"""Migration of jobs, with their full history, from the in-process coordinator to Redis (`baftd adopt`).
 
-Redis has the history first; only then the job's `coordinator.json` names Redis. Whatever ends this in between, it can
-be done again.
+The history is written to Redis first, and only then does the job's `coordinator.json` point to Redis. An interrupted
+migration can be repeated.
 """
 
 from __future__ import annotations
@@ -29,22 +29,22 @@ __all__ = ["Adopted", "adopt"]
 
 @dataclass(frozen=True)
 class Adopted:
-    """What has become of one job."""
+    """The outcome of migrating one job."""
 
     job: str
     epoch: int = 0
     highest_step: int = 0
     error: BaftError | None = None
-    """Why it stays as it was."""
+    """The error that left the job unchanged, if any."""
 
 
 async def adopt(settings: Settings, only: str | None, *, ops: FileOps | None = None) -> AsyncIterator[Adopted]:
-    """Take over the jobs of this state directory, or `only` one, that Redis does not have yet.
+    """Migrate the state directory's jobs that are not in Redis yet, or just the job `only`.
 
-    No daemon may run on the state directory. Raises `Unreachable`; what is wrong with one job does not stop the others.
+    No daemon may be running on the state directory. An error in one job does not stop the others. Raises `Unreachable`.
     """
     files = JournalFiles(ops)
-    alone, redis = (Owner(settings.state_dir, files, kind) for kind in ("in-process", "redis"))
+    in_process, redis = (Owner(settings.state_dir, files, kind) for kind in ("in-process", "redis"))
     address = Address.read(settings.redis, settings.redis_password_file, settings.redis_ca)
     coordinator = RedisCoordinator(
         address,
@@ -55,7 +55,7 @@ async def adopt(settings: Settings, only: str | None, *, ops: FileOps | None = N
     )
     try:
         for job in files.directories(settings.state_dir):
-            if not _is_job(job) or only not in (None, job) or not alone.has(job):
+            if not _is_job(job) or only not in (None, job) or not in_process.has(job):
                 continue
             try:
                 records = await _stored(settings, files, job)
@@ -63,7 +63,7 @@ async def adopt(settings: Settings, only: str | None, *, ops: FileOps | None = N
                 store = (await coordinator.view(job)).store
                 if store:
                     redis.claim(job, settings.node, store)
-                else:  # it has no history: nobody has it
+                else:  # the job has no history, so it needs no owner
                     files.remove(settings.state_dir / job / FILE)
                 history = await coordinator.history(job)
             except Unreachable:
@@ -71,8 +71,8 @@ async def adopt(settings: Settings, only: str | None, *, ops: FileOps | None = N
             except BaftError as error:
                 yield Adopted(job, error=error)
             except OSError as error:
-                why = f"job {job}: {error.filename or settings.state_dir}: {error.strerror}; it is as it was."
-                yield Adopted(job, error=BaftError(why, hint="Run `baftd adopt` again."))
+                message = f"job {job}: {error.filename or settings.state_dir}: {error.strerror}; the job is unchanged."
+                yield Adopted(job, error=BaftError(message, hint="Run `baftd adopt` again."))
             else:
                 yield Adopted(job, history.epoch, history.highest_step)
     finally:
@@ -80,7 +80,7 @@ async def adopt(settings: Settings, only: str | None, *, ops: FileOps | None = N
 
 
 async def _stored(settings: Settings, files: JournalFiles, job: str) -> tuple[Record, ...]:
-    """Everything that the daemon has written down of a job."""
+    """Return all records that the in-process coordinator has stored for a job."""
     coordinator = InProcessCoordinator(
         settings.state_dir,
         policy=policy_of(settings, durable=bool(settings.durable_place)),
@@ -88,7 +88,7 @@ async def _stored(settings: Settings, files: JournalFiles, job: str) -> tuple[Re
         random_bits=lambda: secrets.randbits(64),
         clock=time.monotonic,
     )
-    await coordinator.start(NodeFacts(settings.node, ""), lambda job, news: None, only=job)
+    await coordinator.start(NodeFacts(settings.node, ""), lambda job, event: None, only=job)
     try:
         return await coordinator.records(job)
     finally:

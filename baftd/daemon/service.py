@@ -1,8 +1,8 @@
-"""The daemon: one process a node. Owns the sockets, the loop, the timers, and the order in which things begin and end.
+"""The daemon, one process per node. Owns the sockets, the event loop, the timers, and the startup and shutdown order.
 
-Start: lock and socket first (so that there is one daemon), then the arena, the node's identity, the coordinator, the
-jobs that have slots here, the sweep, and only then the first message is read. End: running durable writes are
-awaited, slots stay.
+Startup takes the lock and the socket first, so that only one daemon runs. It then sets up the arena, the node identity
+and the coordinator, sweeps leftovers, reopens the jobs that have slots here, and only then reads the first message.
+Shutdown waits for running durable writes and keeps the slots.
 """
 
 from __future__ import annotations
@@ -101,18 +101,20 @@ _QUESTIONS = StatusRequest | ListRequest | LayoutRequest | VerifyRequest | Bubbl
 
 @dataclass
 class Seams:
-    """What tests replace: file operations that fail or end the process at a chosen point, the clock."""
+    """Dependencies that tests replace: the clock, and file operations that fail or kill the process at a chosen
+    point.
+    """
 
     journal_ops: FileOps = field(default_factory=FileOps)
-    """Of journals beside slots and of the state directory."""
+    """For the journals in shared memory and for the state directory."""
     storage_ops: StorageOps = field(default_factory=OsFiles)
-    """Of the durable directory."""
+    """For the durable directory."""
     clock: Callable[[], float] = time.monotonic
     random_bits: Callable[[], int] = lambda: secrets.randbits(64)
 
 
 class Service:
-    """One daemon. `serve` runs it until it is asked to stop."""
+    """The daemon. `serve` runs it until it is asked to stop."""
 
     def __init__(self, settings: Settings, seams: Seams | None = None) -> None:
         self.settings = settings
@@ -125,21 +127,21 @@ class Service:
         self._log = get_logger("daemon")
         self._stop = asyncio.Event()
         self._forced = asyncio.Event()
-        """Running durable writes are given up."""
+        """Set to abort running durable writes."""
         self.hangs = False
-        """Whether `serve` has left threads behind that only the end of the process ends."""
+        """Whether `serve` left threads behind that only exiting the process can end."""
         self._taken_up = asyncio.Event()
-        """What lay here when the daemon began is known."""
+        """Set once the jobs found at startup have been reopened."""
         self._listening = False
-        """Between two messages."""
+        """True while waiting for the next message."""
         self._tick: asyncio.TimerHandle | None = None
         self._leaving: asyncio.Task[None] | None = None
-        """Waits for training processes that are told to end with this daemon."""
+        """The task that waits for trainers that are terminated together with the daemon."""
         self._told_at = 0.0
-        """When SIGTERM came."""
+        """Time of the first SIGTERM."""
 
     async def serve(self) -> None:
-        """Run until SIGTERM, SIGINT or a `StopRequest`. Raises `TryAgain` when another daemon runs, `UsageError`."""
+        """Run until SIGTERM, SIGINT or a `StopRequest`. Raises `UsageError`, or `TryAgain` if another daemon runs."""
         settings = self.settings
         server = Server(settings.socket, allow_uids=settings.clients, clock=self.seams.clock)
         server.bind()
@@ -149,10 +151,10 @@ class Service:
         finally:
             await self._end(server)
 
-    # ------------------------------------------------------------------ begin and end
+    # ------------------------------------------------------------------ startup and shutdown
 
     async def _begin(self, server: Server) -> None:
-        settings, seams = self.settings, self.seams
+        settings, hooks = self.settings, self.seams
         asyncio.get_running_loop().set_exception_handler(self._escaped)
         root = ArenaRoot(settings.shm_dir)
         try:
@@ -160,39 +162,39 @@ class Service:
             root.create(settings.clients)
         except OSError as error:
             hint = "Set state_dir and shm_dir to directories that this user may write to."
-            if not settings.shm_dir.is_dir():  # made on the wrong file system it would hold slots on a disk
-                hint = f"shm_dir must be there, on a tmpfs: mkdir -p {settings.shm_dir}"
-            raise UsageError(f"{error.filename} cannot be made: {error.strerror}.", hint=hint) from error
-        incarnation, fresh = node_identity(
-            settings.state_dir, settings.node, root, seams.random_bits, ops=seams.journal_ops
+            if not settings.shm_dir.is_dir():  # never create it: on the wrong file system, slots would end up on disk
+                hint = f"shm_dir must exist and be on a tmpfs: mkdir -p {settings.shm_dir}"
+            raise UsageError(f"cannot create {error.filename}: {error.strerror}.", hint=hint) from error
+        instance_id, fresh = node_identity(
+            settings.state_dir, settings.node, root, hooks.random_bits, ops=hooks.journal_ops
         )
         rate = settings.durable_rate
         workers = Workers(
-            clock=seams.clock,
-            limit=TokenBucket(rate, rate, seams.clock) if rate else None,
+            clock=hooks.clock,
+            limit=TokenBucket(rate, rate, hooks.clock) if rate else None,
             silence=None if settings.durable_url else SILENCE,
         )
-        files = telling(seams.storage_ops, workers.heard)
-        tier = open_tier(settings, cluster=bool(settings.redis), file_ops=files, clock=seams.clock)
+        files = telling(hooks.storage_ops, workers.heard)
+        tier = open_tier(settings, cluster=bool(settings.redis), file_ops=files, clock=hooks.clock)
         coordinator = make_coordinator(
             settings,
             durable=tier is not None,
-            journal_ops=seams.journal_ops,
-            random_bits=seams.random_bits,
-            clock=seams.clock,
+            journal_ops=hooks.journal_ops,
+            random_bits=hooks.random_bits,
+            clock=hooks.clock,
         )
         context = self.context = Context(
             settings=settings,
-            incarnation=incarnation,
+            incarnation=instance_id,
             root=root,
             server=server,
             coordinator=coordinator,
             workers=workers,
-            clock=seams.clock,
+            clock=hooks.clock,
             tier=tier,
-            journal_ops=seams.journal_ops,
+            journal_ops=hooks.journal_ops,
         )
-        self.clients = ClientTable(self._client_died, clock=seams.clock, last_heard=server.last_heard)
+        self.clients = ClientTable(self._client_died, clock=hooks.clock, last_heard=server.last_heard)
         self.waiters = Waiters(server)
         self.durable = DurableWriter(context, tier, self.waiters) if tier is not None else None
         self.restorer = Restorer(context)
@@ -212,26 +214,26 @@ class Service:
             context, self.clients, self.jobs, self.protectors, self.durable, self.restorer, self.started
         )
         self.operator = Operator(context, self.restorer, self.job, self.inspector.known)
-        facts = NodeFacts(
+        metadata = NodeFacts(
             settings.node,
-            incarnation,
+            instance_id,
             domain=settings.domain,
             store=await self._identity(tier),
             version=__version__,
             policy=policy_in_words(settings),
         )
         if settings.redis:
-            facts = await self._reach_others(facts)
+            metadata = await self._reach_others(metadata)
         await coordinator.start(
-            facts,
+            metadata,
             Decisions(context, self.jobs, self.waiters, self.durable, self.release, self._tick_within),
         )
         if tier is not None and settings.durable_url:
-            # An object appears whole or not at all: nothing there has to be mended first, and the store may be away.
+            # Objects are written atomically, so nothing needs repair first, and the store may be unreachable.
             context.tasks.start(self._sweep_durable(tier), "sweep of the durable tier")
         elif tier is not None:
             await self._sweep_durable(tier)
-        await self.housekeeping.sweep()  # before jobs are taken up, which writes to their files
+        await self.housekeeping.sweep()  # before jobs are reopened, which modifies their files
         for name in root.jobs():
             try:
                 await self.job(name)
@@ -239,21 +241,22 @@ class Service:
                 self._log.error("job_not_taken_up", job=name, why=str(error))
         self._taken_up.set()
         self._log.info(
-            "started", node=settings.node, incarnation=incarnation, new_memory=fresh, socket=settings.socket,
+            "started", node=settings.node, incarnation=instance_id, new_memory=fresh, socket=settings.socket,
             shm=settings.shm_dir, durable=settings.durable_place or None, jobs=sorted(self.jobs),
         )  # fmt: skip
         loop = asyncio.get_running_loop()
-        with contextlib.suppress(NotImplementedError, RuntimeError):  # not in the main thread: a test's service
+        with contextlib.suppress(NotImplementedError, RuntimeError):  # tests run the service outside the main thread
             loop.add_signal_handler(signal.SIGTERM, self._told)
-            loop.add_signal_handler(signal.SIGINT, lambda: self.stop(force=self._stop.is_set()))  # Ctrl-C, and again
+            # a second Ctrl-C forces
+            loop.add_signal_handler(signal.SIGINT, lambda: self.stop(force=self._stop.is_set()))
         self._schedule_tick()
         self.housekeeping.start()
         if self.durable is not None:
             self.crashed = Crashed(context, self.clients, self.durable)
-            context.tasks.start(self.crashed.watch(self.jobs.values()), "jobs that have crashed")
+            context.tasks.start(self.crashed.watch(self.jobs.values()), "crash flusher")
 
     async def _reach_others(self, facts: NodeFacts) -> NodeFacts:
-        """Open the channels to other daemons; the facts, with where they are."""
+        """Open the control and bulk channels, and return `metadata` with their addresses and the public key."""
         context = self.context
         context.links = links = await open_links(
             self.settings,
@@ -268,27 +271,27 @@ class Service:
         return replace(facts, control=links.address, key=links.key, bulk=bulk.address)
 
     async def _answer(self, node: str, message: NodeRequest) -> NodeReply:
-        """Answer another daemon: before the jobs are taken up it would hear that nothing of them is here."""
+        """Answer another daemon, after the jobs are reopened. Before that they would be reported as absent."""
         await self._taken_up.wait()
         return await self.context.answer(node, message)
 
     def _escaped(self, loop: asyncio.AbstractEventLoop, what: dict[str, Any]) -> None:
-        """An exception that no task and no handler took: logged and counted, the loop goes on."""
+        """Log and count an exception that no task or handler caught. The loop keeps running."""
         error = what.get("exception")
         if hasattr(self, "context"):
             self.context.counters.add("internal_errors")
         self._log.error("escaped", what=what.get("message"), error=repr(error))
 
     async def _identity(self, tier: Tier | None) -> str:
-        """Which durable directory this node has; empty: none, or one that it shares with nobody."""
+        """Return the ID of this node's durable directory, or "" if there is none or it is unreadable."""
         try:
             return await self.context.workers.asking(tier.identity) if tier is not None else ""
-        except (BaftError, OSError) as error:  # each durable write looks again
+        except (BaftError, OSError) as error:  # every durable write checks again
             self._log.warning("durable_unreadable", path=self.settings.durable_place, why=str(error))
             return ""
 
     async def _sweep_durable(self, tier: Tier) -> None:
-        """Finish what a daemon that was killed left half done, before anything there is believed."""
+        """Clean up what a killed daemon left unfinished, before the tier's contents are used."""
         try:
             for name in await self.context.workers.asking(tier.jobs):
                 swept = await self.context.workers.asking(tier.sweep, name)
@@ -310,7 +313,7 @@ class Service:
             for job in self.jobs.values():
                 self._close(job)
                 if not job.arena.slots() and not job.arena.keeps_others():
-                    job.arena.remove()  # nothing but an empty journal
+                    job.arena.remove()  # only an empty journal is left
             await self.context.coordinator.close()
             if self.context.links is not None:
                 await self.context.links.close()
@@ -318,32 +321,35 @@ class Service:
                 await asyncio.to_thread(self.context.bulk.close)
             if not self.context.workers.close():
                 self.hangs = True
-                self._log.warning("threads_hang", why="a file system does not answer; the process ends without them")
+                self._log.warning("threads_hang", why="a file system is not responding; exiting without these threads")
             self.context.root.remove_if_empty()
         await server.close()
         self._log.info("stopped")
 
     async def _drain(self, durable: DurableWriter) -> None:
-        """Let running durable writes come to their end. Who asks how far that is has an answer, and may end it."""
-        taking = asyncio.ensure_future(self._take_last())
-        ends = {asyncio.ensure_future(one) for one in (durable.drained(self.jobs.values()), self._forced.wait())}
+        """Wait for running durable writes, while still answering status queries and forced stops."""
+        receiving = asyncio.ensure_future(self._take_last())
+        conditions = {asyncio.ensure_future(one) for one in (durable.drained(self.jobs.values()), self._forced.wait())}
         try:
-            await asyncio.wait(ends, timeout=DRAIN_TIMEOUT, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait(conditions, timeout=DRAIN_TIMEOUT, return_when=asyncio.FIRST_COMPLETED)
         finally:
-            for task in (taking, *ends):
+            for task in (receiving, *conditions):
                 task.cancel()
-            await asyncio.wait({taking, *ends})
+            await asyncio.wait({receiving, *conditions})
 
     def _told(self) -> None:
-        """SIGTERM. Perhaps the whole node goes, and its memory with it: then training processes are told now as well,
-        and need this daemon. Told once more it ends without them, unless that is the same word by another way: what
-        forwards signals (`su`, the init of a container) does so also where the whole group has them anyway."""
+        """Handle SIGTERM.
+
+        The whole node may be shutting down, in which case the trainers are signaled too and still need the daemon. A
+        second SIGTERM stops the daemon without waiting for them, unless it arrives within `NOTICE_GRACE`: `su` and
+        container init processes forward signals even when the whole process group has already received them.
+        """
         now = self.seams.clock()
         if self.durable is None or (self._leaving is not None and now - self._told_at >= GRACE):
             self.stop()
         elif self._leaving is None:
             self._told_at = now
-            self._leaving = self.context.tasks.start(self._leave(), "the end")
+            self._leaving = self.context.tasks.start(self._leave(), "termination")
 
     async def _leave(self) -> None:
         await self.endings.passed(self.clients)
@@ -353,7 +359,7 @@ class Service:
             self.stop()
 
     def stop(self, *, force: bool = False) -> None:
-        """End `serve` soon. With `force` running durable writes are given up."""
+        """Make `serve` return soon. With `force`, abort running durable writes."""
         self._stop.set()
         if force:
             self._forced.set()
@@ -361,18 +367,18 @@ class Service:
     # ------------------------------------------------------------------ messages
 
     async def _receive(self) -> None:
-        """Take messages until the daemon shall end. What is being done then is done."""
+        """Receive messages until the daemon is stopped. The message being handled at that time is completed."""
         stopping = asyncio.ensure_future(self._stop.wait())
-        taking = asyncio.ensure_future(self._take_all())
+        receiving = asyncio.ensure_future(self._take_all())
         try:
-            await asyncio.wait({taking, stopping}, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait({receiving, stopping}, return_when=asyncio.FIRST_COMPLETED)
             if self._listening:
-                taking.cancel()
+                receiving.cancel()
             with contextlib.suppress(asyncio.CancelledError):
-                await taking
+                await receiving
         finally:
             stopping.cancel()
-            taking.cancel()
+            receiving.cancel()
 
     async def _take_all(self) -> None:
         while not self._stop.is_set():
@@ -380,11 +386,13 @@ class Service:
             incoming = await self.context.server.recv()
             self._listening = False
             await self._take(incoming)
-            await asyncio.sleep(0)  # or timers, tasks and signals would have no turn while messages lie there
+            await asyncio.sleep(0)  # let timers, tasks and signal handlers run while messages are queued
 
     async def _take_last(self) -> None:
-        """Messages of a daemon that is ending: questions and another `StopRequest` are answered. A training process
-        keeps what it says for the next daemon; one that wants an answer is sent away to look for that."""
+        """Receive messages during shutdown, answering only queries and `StopRequest`.
+
+        Trainers keep their notifications for the next daemon. A request that needs a reply gets `TryAgain`.
+        """
         while True:
             incoming = await self.context.server.recv()
             peer, message = incoming.peer, incoming.message
@@ -392,20 +400,23 @@ class Service:
                 await self._take(incoming)
             elif not isinstance(message, Begin | Seal | Skip | Timings | Told):
                 error = TryAgain(
-                    f"the daemon of node {self.settings.node} is ending.",
-                    hint="It finishes durable writes; `baftd start` when it has ended.",
+                    f"the daemon of node {self.settings.node} is shutting down.",
+                    hint="It is finishing durable writes; run `baftd start` after it has exited.",
                 )
-                # Number 0 is no answer to a request, which the client keeps and sends again.
-                asks = isinstance(message, Hello | RestoreRequest | GcRequest) or (
+                # A reply with ID 0 answers no request, so the trainer keeps its request and sends it again later.
+                fail_request = isinstance(message, Hello | RestoreRequest | GcRequest) or (
                     isinstance(message, ManagementRequest) and self.clients.of_peer(peer) is None
                 )
-                reply = error_reply(error, id=message.id if asks else 0)
+                reply = error_reply(error, id=message.id if fail_request else 0)
                 reply.field = "hello"
                 self.context.server.send(peer, reply)
 
     async def _take(self, incoming: Incoming) -> None:
-        """Act on one message. Those that a client sends without waiting for an answer are done before the next one is
-        read, so that its order is kept; what may take long goes on as a task."""
+        """Handle one message.
+
+        Notifications are handled before the next message is read, which preserves their order. Requests that may take
+        long run as tasks.
+        """
         self.context.counters.add("messages")
         peer, message = incoming.peer, incoming.message
         handler = self._handler(peer, message)
@@ -440,7 +451,7 @@ class Service:
             self.context.server.send(peer, reply)
         except asyncio.CancelledError:
             raise
-        except Exception as error:  # noqa: BLE001 - no message may end the daemon; it is logged, counted and answered
+        except Exception as error:  # noqa: BLE001  # no message may crash the daemon; log, count and reply
             self.context.counters.add("internal_errors")
             self._log.exception("message_failed", message=type(message).__name__, pid=peer.pid)
             text = f"the daemon failed to handle {type(message).__name__}: {type(error).__name__}: {error}"
@@ -456,13 +467,13 @@ class Service:
     async def _of_client(self, peer: Peer, message: Request) -> None:
         client = self.clients.of_peer(peer)
         if client is None:
-            raise UsageError("this connection belongs to no training process: say hello first.")
+            raise UsageError("this connection has no registered trainer: send Hello first.")
         if not client.alive:
-            return  # it was still in the queue when the process died; what it had sealed was read from its slots
+            return  # queued before the trainer died; its sealed snapshots were read from the slots
         job = self.jobs.get(client.job) or await self.job(client.job)
         if isinstance(message, Resume):
             if message.job != client.job or message.rank != client.rank:
-                raise UsageError(f"{client} of job {client.job} asks to resume rank {message.rank} of {message.job}.")
+                raise UsageError(f"{client} of job {client.job} asked to resume rank {message.rank} of {message.job}.")
             self.joining.resume(job, client, message)
         elif isinstance(message, Restored):
             await self.joining.restored(job, client, message)
@@ -491,13 +502,13 @@ class Service:
     async def _stop_asked(self, peer: Peer, message: StopRequest) -> None:
         self.context.server.send(peer, Ack(id=message.id))
         self._log.info("stop_asked", pid=peer.pid, force=message.force)
-        if message.force or self._leaving is None:  # else it ends as soon as training processes are safe
+        if message.force or self._leaving is None:  # otherwise the daemon stops once the trainers' state is safe
             self.stop(force=message.force)
 
     # ------------------------------------------------------------------ jobs
 
     async def job(self, name: str) -> JobOnNode:
-        """The job on this node, taken up or begun."""
+        """Return a job, reopening or creating it if necessary."""
         check_job_name(name)
         lock = self._opening.setdefault(name, asyncio.Lock())
         async with lock:
@@ -507,26 +518,26 @@ class Service:
                 if self.durable is not None:
                     job.set_persister(self.durable)
                 if self.context.links is not None:
-                    make = GroupProtector if self.settings.redundancy == "parity" else Protector
-                    self.protectors[name] = protector = make(self.context, job)
-                    job.set_replicator(protector)
-                    if self.settings.redundancy in ("peer", "parity"):  # else the copies are light where they can be
-                        self.light_protectors[name] = light = LightProtector(self.context, job)
-                        job.set_aux_replicator(light)
+                    replicator_class = GroupProtector if self.settings.redundancy == "parity" else Protector
+                    self.protectors[name] = replicator = replicator_class(self.context, job)
+                    job.set_replicator(replicator)
+                    if self.settings.redundancy in ("peer", "parity"):  # other modes already skip shared tensors
+                        self.light_protectors[name] = aux_replicator = LightProtector(self.context, job)
+                        job.set_aux_replicator(aux_replicator)
                 self.jobs[name] = job
-                # What was published between the join and now went to nobody.
+                # Views published since the join had no job to go to.
                 with contextlib.suppress(Unreachable):
                     job.apply(job.core.take_view(await self.context.coordinator.view(name)))
                 job.pacing.look()
             return job
 
     def release(self, job: JobOnNode) -> None:
-        """Free a job's memory: its files, its directory, and ours if nothing else is left."""
+        """Close a job and free its memory. Remove the arena root too if it is now empty."""
         self._close(job)
         self.jobs.pop(job.name, None)
-        strange = job.arena.remove()
-        if strange:
-            job.log.warning("foreign_files", files=strange[:8])
+        foreign = job.arena.remove()
+        if foreign:
+            job.log.warning("foreign_files", files=foreign[:8])
         self.context.root.remove_if_empty()
 
     def _forget(self, name: str) -> None:
@@ -535,9 +546,9 @@ class Service:
             self.durable.forget(name)
 
     def _close(self, job: JobOnNode) -> None:
-        for protector in (self.protectors.pop(job.name, None), self.light_protectors.pop(job.name, None)):
-            if protector is not None:
-                protector.close()
+        for replicator in (self.protectors.pop(job.name, None), self.light_protectors.pop(job.name, None)):
+            if replicator is not None:
+                replicator.close()
         job.close()
         self.joining.close(job)
         self.leading.close(job)
@@ -556,7 +567,7 @@ class Service:
         finally:
             self.joining.died(job, client)
 
-    # ------------------------------------------------------------------ time
+    # ------------------------------------------------------------------ coordinator ticks
 
     def _schedule_tick(self) -> None:
         self.context.tasks.start(self._tick_now(), "tick")
@@ -565,7 +576,7 @@ class Service:
         wait: float | None = 1.0
         try:
             wait = await self.context.coordinator.tick()
-        except BaftError as error:  # the next one may be answered
+        except BaftError as error:  # retried at the next tick
             self._log.warning("coordinator_unclear", why=str(error))
         if self._tick is not None:
             self._tick.cancel()
@@ -573,7 +584,7 @@ class Service:
         self._tick = asyncio.get_running_loop().call_later(delay, self._schedule_tick)
 
     def _tick_within(self, seconds: float) -> None:
-        """Something becomes due that the last tick could not know of."""
+        """Move the next tick forward so that it happens within `seconds`."""
         loop = asyncio.get_running_loop()
         if self._tick is not None and self._tick.when() > loop.time() + seconds:
             self._tick.cancel()
@@ -590,5 +601,5 @@ def run_daemon(settings: Settings, seams: Seams | None = None) -> None:
     make_way()
     service = Service(settings, seams)
     asyncio.run(service.serve())
-    if service.hangs:  # Python would wait for them
+    if service.hangs:  # the interpreter would wait for them at exit
         os._exit(0)

@@ -1,5 +1,6 @@
-"""Jobs that have ended in the middle, and were not started again yet: nobody trains, so that their newest step can be
-made durable at once. It lies in memory only, and the next thing to go may be the machine.
+"""Persisting the newest step of jobs that have crashed and have not been restarted.
+
+No training competes with the write, and the step exists only in memory, so a machine failure would lose it.
 """
 
 from __future__ import annotations
@@ -18,26 +19,27 @@ from baftd.errors import BaftError
 __all__ = ["Crashed"]
 
 QUIET = 10.0
-"""Seconds for which no process of the job must live here: a launcher starts it again within a few, and goes on from
-memory."""
+"""Seconds that a job must have had no live trainer on this node. A launcher restarts a job sooner than that, and it
+then resumes from memory.
+"""
 LOOK_AGAIN = 2.0
 ASK_AGAIN = 60.0
-"""Seconds until a write that has failed is tried again."""
+"""Seconds before a failed write is retried."""
 
 
 class Crashed:
-    """Looks after all jobs of this node."""
+    """Watches all jobs on this node and makes the newest step of crashed ones durable."""
 
     def __init__(self, context: Context, clients: ClientTable, durable: DurableWriter) -> None:
         self._context = context
         self._clients = clients
         self._durable = durable
         self._quiet: dict[str, tuple[Token, float]] = {}
-        """Job -> its start, and since when none of its processes lives here."""
+        """Job -> (its attempt's token, time since which it has had no live trainer on this node)."""
         self._asked: dict[str, float] = {}
 
     async def watch(self, jobs: Collection[JobOnNode]) -> None:
-        """Look from time to time, for as long as the daemon runs. `jobs`: those that it has at any moment."""
+        """Poll until the daemon stops. `jobs` must be a live view of the daemon's jobs."""
         while True:
             await asyncio.sleep(LOOK_AGAIN)
             for job in list(jobs):
@@ -45,13 +47,13 @@ class Crashed:
                     await self._save(job)
 
     async def save(self, jobs: Collection[JobOnNode]) -> None:
-        """At once: this daemon was told to end, and perhaps the machine with its memory."""
+        """Flush crashed jobs without delay, because the daemon and possibly the machine are being shut down."""
         for job in list(jobs):
             if self._has_ended(job):
                 await self._save(job)
 
     def is_due(self, job: JobOnNode) -> bool:
-        """Whether a start of the job that has trained here is over, without an end, for long enough."""
+        """Return True if an attempt that trained here stopped without finishing, and its flush is due."""
         token, now = job.token, self._context.clock()
         if token is None or not self._has_ended(job):
             self._quiet.pop(job.name, None)
@@ -59,8 +61,8 @@ class Crashed:
             return False
         if self._quiet.get(job.name, (None, 0.0))[0] != token:
             self._quiet[job.name] = (token, now)
-        asked = self._asked.get(job.name)
-        return now - self._quiet[job.name][1] >= QUIET and (asked is None or now - asked >= ASK_AGAIN)
+        requested_at = self._asked.get(job.name)
+        return now - self._quiet[job.name][1] >= QUIET and (requested_at is None or now - requested_at >= ASK_AGAIN)
 
     def _has_ended(self, job: JobOnNode) -> bool:
         token, view = job.token, job.view
@@ -85,4 +87,4 @@ class Crashed:
             job.log.info("crashed_not_saved", step=newest.step, why=error.message)
             return
         if first:
-            job.log.info("crashed", step=newest.step, note="no process of it lives here: it is made durable")
+            job.log.info("crashed", step=newest.step, note="no trainer is running on this node; persisting the step")

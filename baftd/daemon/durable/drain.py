@@ -1,5 +1,4 @@
-"""Whether a durable write that other nodes have a part in can still come to its end: for a daemon that shall stop, and
-for processes that wait for it."""
+"""Checks whether a multi-node durable write can still finish, for a stopping daemon and for waiting trainers."""
 
 from __future__ import annotations
 
@@ -15,14 +14,17 @@ from baftd.wire.records import read_inventory
 __all__ = ["LOOK_AGAIN", "can_become_durable", "newest_whole"]
 
 ASK_WITHIN = 3.0
-"""Seconds for another node to say what it holds."""
+"""Seconds for another node to report its shards."""
 LOOK_AGAIN = 2.0
-"""Seconds between two looks, for who waits."""
+"""Seconds between checks while waiting for a durable write."""
 
 
 def newest_whole(job: JobOnNode) -> CheckpointId | None:
-    """The newest step of the running start that is complete in memory, or what it began from: that only where its ranks
-    are those that saved it. Others hold more than their own shards, and nobody writes that."""
+    """Return the newest checkpoint committed in memory, if the current attempt can persist it.
+
+    The restored checkpoint qualifies only if the world size is unchanged. After resharding, ranks hold shards other
+    than their own, and no rank writes those.
+    """
     view = job.view
     if view is None or view.committed is None or not view.line:
         return None
@@ -31,10 +33,11 @@ def newest_whole(job: JobOnNode) -> CheckpointId | None:
 
 
 async def can_become_durable(context: Context, job: JobOnNode) -> bool:
-    """Whether nodes that live hold every shard of the step that is being made durable.
+    """Return True if live nodes may still hold every shard of the step that is being persisted.
 
-    Slots of such a step are kept until it is durable or given up: what is in nobody's memory was lost with its node.
-    A node that lives and does not answer may hold what is missing."""
+    The step's slots are retained until it is durable or aborted, so a shard that is in no node's memory was lost with
+    its node. A live node that does not answer may hold the missing shards.
+    """
     view = job.view
     if view is None or view.token is None or not view.persist:
         return False
@@ -44,7 +47,7 @@ async def can_become_durable(context: Context, job: JobOnNode) -> bool:
         names = {lease.facts.name for lease in leases if lease.alive} | {context.node}
         answers = await asyncio.gather(*(context.ask(node, request, timeout=ASK_WITHIN) for node in sorted(names)))
         found = [read_inventory(record) for one in answers if isinstance(one, Holdings) for record in one.inventories]
-    except BaftError:  # nobody can tell now
+    except BaftError:  # unknown for now, so assume that it can
         return True
     shards = [held.shard for one in found for held in one.shards if held.source.tier == "memory"]
     return len({shard.rank for shard in shards if shard.checkpoint in view.persisting}) == view.line[0].world

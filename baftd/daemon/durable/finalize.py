@@ -1,8 +1,8 @@
-"""Naming a checkpoint complete in every durable directory that holds a part of it.
+"""Finalizing a checkpoint: writing its manifest to every durable directory that holds a part of it.
 
-Nodes that share a directory need one manifest, written by the node that the coordinator has asked. Where nodes have
-directories of their own, that node asks one of each other directory to write it there as well. Every shard is durable
-by then, so a manifest is true wherever it stands; the coordinator hears that the checkpoint is durable after the last.
+Nodes that share a directory need one manifest, written by the node that the coordinator selects. If nodes have separate
+directories, that node also asks one node per other directory to write it there. All shards are durable by then, so each
+manifest is valid by itself. The coordinator is notified after the last one.
 """
 
 from __future__ import annotations
@@ -26,25 +26,25 @@ from baftd.wire.records import read_parts
 __all__ = ["NAME_TIMEOUT", "Naming", "is_spread"]
 
 NAME_TIMEOUT = 120.0
-"""Seconds for another node to write a manifest, which may wait for shards that it cannot see yet."""
+"""Seconds for another node to write a manifest, which may involve waiting for shards to become visible."""
 _AT_ONCE = 16
-"""Nodes that are asked at the same time: each is sent the names of all shards."""
+"""Limited because each request lists all shards."""
 
 
 def is_spread(order: WriteManifest) -> bool:
-    """Whether the shards lie in several durable directories."""
+    """Return True if the shards are stored in more than one durable directory."""
     return len({(part.place or {}).get("store", "") for part in order.parts}) > 1
 
 
 class Naming:
-    """Writes manifests, here and through daemons of other nodes."""
+    """Writes manifests, locally and through other nodes' daemons."""
 
     def __init__(self, context: Context, tier: Tier) -> None:
         self._context = context
         self._tier = tier
 
     async def name(self, job: str, order: WriteManifest, history: History) -> None:
-        """Carry out the order. Raises `BaftError`, `OSError`."""
+        """Write the manifest to all directories that hold a shard. Raises `BaftError`, `OSError`."""
         records = [ShardRecord.from_fields(part.place or {}) for part in order.parts]
         nodes: dict[str, list[str]] = {}
         for part, record in zip(order.parts, records, strict=True):
@@ -61,10 +61,10 @@ class Naming:
             digest=order.plan_digest,
             parts=msgpack.packb([record.to_fields() for record in records]),
         )
-        others = [sorted(set(there)) for there in nodes.values() if self._context.node not in there]
+        others = [sorted(set(group)) for group in nodes.values() if self._context.node not in group]
         await self.write(message, history)
         limit = asyncio.Semaphore(_AT_ONCE)
-        await asyncio.gather(*(self._ask(there, message, limit) for there in others))
+        await asyncio.gather(*(self._ask(group, message, limit) for group in others))
 
     async def write(self, message: NameCheckpoint, history: History) -> None:
         """Write the manifest to this node's directory, after a tag if `history` marks the checkpoint as diverged."""
@@ -89,7 +89,7 @@ class Naming:
         )
 
     async def _ask(self, nodes: list[str], message: NameCheckpoint, limit: asyncio.Semaphore) -> None:
-        """Have one of the nodes, which share a directory, write the manifest there."""
+        """Have one of `nodes`, which share a directory, write the manifest there."""
         async with limit:
             for node in nodes:
                 try:

@@ -1,4 +1,4 @@
-"""What the durable tier holds of a job, as recovery wants it."""
+"""Conversion of a job's durable checkpoints into an inventory for recovery."""
 
 from __future__ import annotations
 
@@ -33,8 +33,10 @@ def _with_marks(epoch: EpochFacts, tags: list[Tag]) -> EpochFacts:
 
 
 async def read_durable(context: Context, job: str, problems: list[str] | None = None) -> Inventory | None:
-    """What the durable tier holds of a job; None where there is no tier, or it cannot be read (which is logged, and
-    added to `problems`)."""
+    """Return the durable tier's inventory of a job.
+
+    Return None if there is no tier or it is unreadable. The latter is logged and appended to `problems`.
+    """
     tier = context.tier
     if tier is None:
         return None
@@ -44,7 +46,7 @@ async def read_durable(context: Context, job: str, problems: list[str] | None = 
         found, fence = await context.workers.asking(lambda: (list(tier.list(job)), _fence(context, job)))
         tags = await context.workers.asking(tier.tags, job) if found else ()
     except (BaftError, OSError) as error:
-        # A directory that cannot be read must not keep a job from what lies in memory.
+        # An unreadable directory must not prevent a restore from memory.
         context.log.warning("durable_unreadable", job=job, why=str(error))
         if problems is not None:
             problems.append(str(error))
@@ -56,7 +58,7 @@ async def read_durable(context: Context, job: str, problems: list[str] | None = 
 
 
 async def own_store(context: Context) -> str:
-    """Identity of this node's durable directory if some live node has another one; empty where all share it."""
+    """Return the ID of this node's durable directory if a live node uses a different one, else ""."""
     if context.tier is None or not context.coordinator.several_nodes:
         return ""
     own = await context.workers.asking(context.tier.identity)
@@ -74,11 +76,14 @@ def _fence(context: Context, job: str) -> Token | None:
 
 
 def durable_inventory(found: list[DurableCheckpoint], fence: Token | None, node: str, store: str = "") -> Inventory:
-    """What a durable tier holds, as recovery wants it.
+    """Build a recovery inventory from a list of durable checkpoints.
 
-    `fence`: the newest token that was opened there, if nobody else remembers its epoch (the state directory was lost).
-    It is taken to have begun from the newest complete checkpoint before it, and the next epoch lies above it.
-    `store`: identity of the directory, if not every node can read it: then its shards are those of `node`.
+    Args:
+        checkpoints: The checkpoints in the tier.
+        fence: The tier's newest token, if no other source knows its epoch because the state directory was lost. That
+            epoch is assumed to start from the newest complete checkpoint before it, and the next epoch is higher.
+        node: Name of this node.
+        store: ID of the directory if not every node can read it. Its shards are then attributed to `node`.
     """
     shards: list[Held] = []
     epochs: dict[int, EpochFacts] = {}
@@ -103,11 +108,11 @@ def durable_inventory(found: list[DurableCheckpoint], fence: Token | None, node:
                 image_length=part.nbytes,
                 plan=part.plan,
             )
-            place = replace(part, store=store).to_fields()
-            shards.append(Held(shard, Source("durable", node if store else "", place)))
+            location = replace(part, store=store).to_fields()
+            shards.append(Held(shard, Source("durable", node if store else "", location)))
     if fence is not None and fence.epoch not in epochs:
-        whole = [c for c in found if c.state == "complete" and c.token is not None and c.token.epoch < fence.epoch]
-        newest = max(whole, key=lambda c: c.checkpoint, default=None)
+        complete = [c for c in found if c.state == "complete" and c.token is not None and c.token.epoch < fence.epoch]
+        newest = max(complete, key=lambda c: c.checkpoint, default=None)
         parent = newest.checkpoint if newest is not None else None
         epochs[fence.epoch] = EpochFacts(fence, newest.world if newest is not None else 1, parent, revision=-1)
     return Inventory(node, NO_PLACE, tuple(shards), tuple(epochs.values()), highest, tuple(bad))

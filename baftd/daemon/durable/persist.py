@@ -77,7 +77,7 @@ async def persist_parent(context: Context, job: JobOnNode, parent: CheckpointId)
     Raises `UsageError` without a durable tier, and otherwise as `persist_newest`.
     """
     if context.tier is None:
-        raise UsageError("no durable tier is on.", hint="Set durable_dir in baftd.toml.")
+        raise UsageError("no durable tier is configured.", hint="Set durable_dir in baftd.toml.")
     stored = await context.workers.asking(context.tier.describe, job.name, parent)
     if stored is None or stored.state != "complete":
         for _ in range(round(ASK_WITHIN / POLL_INTERVAL)):  # Other nodes may still be reporting that they loaded it.

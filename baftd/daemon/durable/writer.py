@@ -1,11 +1,10 @@
-"""The durable tier's work on this node: writing shards, naming checkpoints complete, retention.
+"""Durable tier work on this node: writing shards, finalizing checkpoints and applying retention.
 
-The coordinator decides which steps become durable. Everything here is weak: a full or read-only directory costs a
+The coordinator decides which steps become durable. All of this is best effort: a full or read-only directory costs a
 warning and a counter, never a training step.
 
-Several nodes may share the directory. Each writes the shards of its ranks; the one that is asked for a checkpoint's
-manifest (`naming.py`) also removes what retention lets go. Another one that finds the directory full does the same for
-itself.
+Several nodes may share the directory. Each writes the shards of its own ranks. The node that finalizes a checkpoint
+(`finalize.py`) also applies retention, as does any node that finds the directory full.
 """
 
 from __future__ import annotations
@@ -38,27 +37,27 @@ from baftd.wire.messages.nodes import NameCheckpoint
 __all__ = ["DurableWriter"]
 
 SILENT = 20.0
-"""Seconds without a byte after which a write is said to hang."""
+"""Seconds without progress after which a write is reported as stalled."""
 TELL_AGAIN = 1.0
-"""Seconds until a coordinator that was away is told again what has become of a step."""
+"""Seconds before the outcome of a write is reported again to an unreachable coordinator."""
 HURRIED = 60.0
-"""Seconds for which everything is written at once after another node has said that processes wait for it there."""
+"""Seconds for which writes are unthrottled after another node reports that its trainers are waiting."""
 
 
 @dataclass(frozen=True)
 class _Write:
-    """The write of one shard."""
+    """A shard write in progress."""
 
     cancel: threading.Event
     work: Work
 
     def stop(self) -> None:
         self.cancel.set()
-        self.work.hurry()  # it may be held back
+        self.work.hurry()  # wake it if it is sleeping in the throttle
 
 
 class DurableWriter:
-    """Carries out durable work of all jobs. Only made where a durable tier is on."""
+    """Performs the durable tier work of all jobs. Exists only if a durable tier is configured."""
 
     def __init__(self, context: Context, tier: Tier, waiters: Waiters) -> None:
         self._context = context
@@ -67,40 +66,39 @@ class DurableWriter:
         self._running: dict[tuple[str, CheckpointId, int], _Write] = {}
         self._warned: dict[str, str] = {}
         self.last_failure: dict[str, str] = {}
-        """Job -> why its last durable write failed; gone with the next success."""
+        """Job -> reason for its last failed durable write. Cleared by the next success."""
         self._given_up: dict[str, CheckpointId] = {}
-        """Job -> the last checkpoint that failed, here or on another node."""
+        """Job -> the last checkpoint whose write failed, on any node."""
         self._named: dict[str, CheckpointId] = {}
-        """Job -> the checkpoint that this node has named complete, if that is the newest."""
+        """Job -> the checkpoint that this node finalized, if it is the newest."""
         self._partial: dict[str, CheckpointId] = {}
-        """Job -> the checkpoint that is named complete in the directory of this node, and perhaps not yet in others."""
+        """Job -> the checkpoint that is finalized in this node's directory, but possibly not yet in the others."""
         self._names = Naming(context, tier)
         self._pinned: dict[str, Retain] = {}
-        """Job -> what retention was last told."""
+        """Job -> the last retention event."""
         self._hurried: dict[str, float] = {}
-        """Job -> until when its shards are written at once."""
+        """Job -> the time until which its writes are unthrottled."""
         self._naming = 0
         self._retaining = self._retained = 0
-        """How often retention is at work now, and has been."""
         self._draining = False
         self._changed = asyncio.Event()
         waiters.wanted = self._hurry
 
     async def drained(self, jobs: Iterable[JobOnNode]) -> None:
-        """Return when nothing is being written, and no decided step is left that can still become durable."""
+        """Wait until no write is running and no scheduled step can still become durable."""
         jobs = list(jobs)
         self._draining = True
         for write in self._running.values():
             write.work.hurry()
-        told = False
+        logged = False
         while True:
             self._changed.clear()
             if not (self._running or self._naming or await self._is_awaited(jobs)):
                 return
-            if not told:
-                told = True
+            if not logged:
+                logged = True
                 self._context.log.info("ending", when=f"{self.ending(jobs)} is durable", or_else="baftd stop --force")
-            with contextlib.suppress(asyncio.TimeoutError):  # nobody says that a node is lost
+            with contextlib.suppress(asyncio.TimeoutError):  # poll, because the loss of a node triggers no event
                 await asyncio.wait_for(self._changed.wait(), LOOK_AGAIN)
 
     def forget(self, job: str) -> None:
@@ -109,19 +107,19 @@ class DurableWriter:
             table.pop(job, None)
 
     def problem(self, job: str) -> str:
-        """Why nothing of a job becomes durable; empty: it does, as far as is known."""
+        """Return why the job's durable writes are stalled or failing, or "" if no problem is known."""
         writes = [
             (write.work.silent, checkpoint) for (name, checkpoint, _), write in self._running.items() if name == job
         ]
-        silent, checkpoint = max(writes, default=(0.0, None))
-        if checkpoint is not None and silent > SILENT:
-            place = self._context.settings.durable_place
-            why = f"{place} has taken nothing for {silent:.0f} s. `baftd doctor` tries it."
-            return f"step {checkpoint.step} is still being written, and {why}"
+        stalled, checkpoint = max(writes, default=(0.0, None))
+        if checkpoint is not None and stalled > SILENT:
+            location = self._context.settings.durable_place
+            reason = f"{location} has accepted no data for {stalled:.0f} s. Run `baftd doctor` to test it."
+            return f"step {checkpoint.step} is still being written, and {reason}"
         return self.last_failure.get(job, "")
 
     def ending(self, jobs: Iterable[JobOnNode]) -> str:
-        """What a daemon that was told to end waits for; empty: it was not."""
+        """Describe the steps that the stopping daemon waits for, or return "" if it is not stopping."""
         if not self._draining:
             return ""
         steps = {(job, checkpoint.step) for job, checkpoint, _ in self._running}
@@ -129,7 +127,7 @@ class DurableWriter:
         return ", ".join(f"step {step} of job {job}" for job, step in sorted(steps)) or "the last step"
 
     async def _is_awaited(self, jobs: list[JobOnNode]) -> bool:
-        """Whether other nodes may yet finish a step, and need this one to name it complete."""
+        """Return True if other nodes may still finish a step that this node might have to finalize."""
         for job in jobs:
             if job.view is not None and job.view.persist and await can_become_durable(self._context, job):
                 return True
@@ -142,7 +140,7 @@ class DurableWriter:
         key = (job.name, command.shard.checkpoint, command.rank)
         if key in self._running:
             return
-        if self._given_up.get(job.name) == command.shard.checkpoint:  # it is tried again: a later start began from it
+        if self._given_up.get(job.name) == command.shard.checkpoint:  # a retry: a later attempt resumed from it
             del self._given_up[job.name]
         work = self._context.workers.work("durable", command.shard.image_length, within=self._until_next(job))
         if self._is_wanted(job) or command.shard.image_length <= AT_ONCE:
@@ -151,12 +149,12 @@ class DurableWriter:
         self._context.tasks.start(self._write(job, command, write), f"durable write of {job.name} rank {command.rank}")
 
     def _is_wanted(self, job: JobOnNode) -> bool:
-        """Whether somebody waits for what is written, here or on another node."""
+        """Return True if anyone, on any node, is waiting for the job's writes."""
         until = self._hurried.get(job.name, float("-inf"))
         return self._draining or self._waiters.anybody(job) or self._context.clock() < until
 
     def _until_next(self, job: JobOnNode) -> float | None:
-        """Seconds until the next step is to become durable, as far as that is known."""
+        """Return the seconds between durable checkpoints, or None if unknown."""
         every, step = self._context.settings.durable_every, job.pace.median_step
         return min((seconds for seconds in (every.seconds, every.steps * step) if seconds), default=None)
 
@@ -167,12 +165,12 @@ class DurableWriter:
             write.stop()
 
     def hurry(self, job: JobOnNode) -> None:
-        """On another node somebody waits for a step of the job to be durable, or soon will."""
+        """Stop throttling the job's writes for a while, because another node is waiting for them or soon will be."""
         self._hurried[job.name] = self._context.clock() + HURRIED
         self._hurry(job)
 
     def _hurry(self, job: JobOnNode) -> None:
-        """Somebody waits for a step of the job to be durable."""
+        """Stop throttling the job's running writes."""
         for (name, _, _), write in self._running.items():
             if name == job.name:
                 write.work.hurry()
@@ -206,15 +204,15 @@ class DurableWriter:
         job.apply(job.core.persisted(order.rank, shard.checkpoint, record.to_fields()))
 
     async def _write_where_room(self, job: JobOnNode, order: StartPersist, write: _Write) -> ShardRecord:
-        """Write the shard; on a full disk once more when what retention lets go has gone."""
+        """Write the shard. If the disk is full, retry once after retention has run."""
         durable, retained = self._context.workers.durable, self._retained
         try:
             return await durable(self._write_shard, job, order, write, paced=write.work)
         except NoRoom:
-            pinned = self._pinned.get(job.name) if self._shared else None
-            if pinned is not None:
-                await self._make_room(job, pinned)  # the node whose turn it is may not have come to it
-            elif not self._retaining and self._retained == retained:  # nor has any gone since the write began
+            last_retain = self._pinned.get(job.name) if self._shared else None
+            if last_retain is not None:
+                await self._make_room(job, last_retain)  # the responsible node may not have run it yet
+            elif not self._retaining and self._retained == retained:  # no retention has run since the write began
                 raise
         while self._retaining:
             self._changed.clear()
@@ -223,11 +221,11 @@ class DurableWriter:
 
     @property
     def _shared(self) -> bool:
-        """Whether other nodes may write to the directory."""
+        """Return True if other nodes may write to the directory."""
         return self._context.coordinator.several_nodes
 
     def _ours(self, error: BaftError | OSError) -> BaftError:
-        """What has failed here: names this node, if others hear of it."""
+        """Convert a local failure to a `BaftError`, prefixed with this node's name in a cluster."""
         failure = error if isinstance(error, BaftError) else Degraded(f"a durable write failed: {error}.")
         if self._shared:
             failure.message = f"node {self._context.node}: {failure.message}"
@@ -261,15 +259,15 @@ class DurableWriter:
         return self._tier.write_shard(request, by=order.token, limiter=write.work, cancel=write.cancel)
 
     def given_up(self, job: JobOnNode, news: GivenUp) -> None:
-        """A checkpoint does not become durable. What has failed on this node is known already."""
+        """Handle an aborted durable checkpoint. A failure on this node has already been recorded."""
         if self._given_up.get(job.name) != news.checkpoint:
-            error = Degraded(f"{news.checkpoint} does not become durable: {news.reason}")
+            error = Degraded(f"{news.checkpoint} could not be made durable: {news.reason}")
             self._failed(job, news.rank, news.checkpoint, error)
         if self._partial.get(job.name) == news.checkpoint:
             self._context.tasks.start(self._unname(job, news.checkpoint), f"removal of {job.name} {news.checkpoint}")
 
     async def _unname(self, job: JobOnNode, checkpoint: CheckpointId) -> None:
-        """Other directories lack their manifest of it: retention must not count it as one that can be restored."""
+        """Delete a checkpoint that other directories did not finalize, so that retention does not count on it."""
         self._partial.pop(job.name, None)
         await self._context.workers.durable(self._tier.delete, job.name, checkpoint)
 
@@ -278,17 +276,17 @@ class DurableWriter:
         text = str(error)
         self.last_failure[job.name] = text
         job.counters.add("durable_failed")
-        kind = re.sub(r"[0-9]+", "#", text)  # the same trouble at another step
-        again = self._warned.get(job.name) == kind
+        kind = re.sub(r"[0-9]+", "#", text)  # treat the same error at another step as a repeat
+        repeated = self._warned.get(job.name) == kind
         self._warned[job.name] = kind
-        say = job.log.debug if again else job.log.warning  # the same reason is said once, and counted
-        say("durable_write_failed", rank=rank, step=checkpoint.step, why=text, note="training goes on")
+        log = job.log.debug if repeated else job.log.warning  # warn once per cause; all failures are counted
+        log("durable_write_failed", rank=rank, step=checkpoint.step, why=text, note="training continues")
         self._waiters.failed(job, checkpoint, error)
 
     # ------------------------------------------------------------------ checkpoints
 
     def write_manifest(self, job: JobOnNode, order: WriteManifest) -> None:
-        """Every part is durable: name the checkpoint complete."""
+        """Finalize a checkpoint whose shards are all durable."""
         self._context.tasks.start(self._commit(job, order), f"manifest of {job.name} {order.checkpoint}")
 
     async def _commit(self, job: JobOnNode, order: WriteManifest) -> None:
@@ -298,27 +296,27 @@ class DurableWriter:
             try:
                 await self._name(job, order)
             except (BaftError, OSError) as error:
-                why = self._ours(error)
-                self._failed(job, None, checkpoint, why)
-                say = partial(coordinator.durable_failed, job.name, order.token, checkpoint.step, 0, str(why))
+                failure = self._ours(error)
+                self._failed(job, None, checkpoint, failure)
+                report = partial(coordinator.durable_failed, job.name, order.token, checkpoint.step, 0, str(failure))
             else:
                 self._named[job.name] = checkpoint
-                say = partial(coordinator.manifest_written, job.name, checkpoint)
-            await self._tell(job, checkpoint, say)
+                report = partial(coordinator.manifest_written, job.name, checkpoint)
+            await self._tell(job, checkpoint, report)
         finally:
             self._naming -= 1
             self._changed.set()
 
     async def _tell(self, job: JobOnNode, checkpoint: CheckpointId, say: Callable[[], Awaitable[None]]) -> None:
-        """Until the coordinator has heard it. It would ask again by itself, a minute later."""
-        told = False
+        """Call `report` until the coordinator is reachable. Otherwise it would only ask again a minute later."""
+        logged = False
         while not job.closed:
             try:
                 await say()
                 return
             except Unreachable as error:
-                if not told:
-                    told = True
+                if not logged:
+                    logged = True
                     job.log.warning("durable_not_told", step=checkpoint.step, why=str(error))
             await asyncio.sleep(TELL_AGAIN)
 
@@ -329,17 +327,17 @@ class DurableWriter:
             await self._names.name(job.name, order, job.core.history)
 
     async def name_for(self, job: JobOnNode, message: NameCheckpoint) -> Ack:
-        """Another node asks for the manifest in this node's directory. Raises `BaftError`."""
+        """Write the manifest to this node's directory at another node's request. Raises `BaftError`."""
         checkpoint = CheckpointId(message.origin.epoch, message.step)
         with job.spans.span("manifest", step=message.step):
             await self._names.write(message, job.core.history)
         self._named[job.name] = self._partial[job.name] = checkpoint
-        if self._given_up.get(job.name) == checkpoint:  # it took too long
+        if self._given_up.get(job.name) == checkpoint:  # it was aborted meanwhile
             await self._unname(job, checkpoint)
         return Ack()
 
     def committed(self, job: JobOnNode, news: Committed) -> None:
-        """A checkpoint is durable."""
+        """Handle a checkpoint that became durable."""
         self._partial.pop(job.name, None)
         if self._named.get(job.name) != news.checkpoint:
             self._named.pop(job.name, None)
@@ -351,13 +349,13 @@ class DurableWriter:
         )
 
     def path(self, job: JobOnNode, checkpoint: CheckpointId) -> str:
-        """Directory of a durable checkpoint."""
+        """Return the directory of a durable checkpoint."""
         return f"{self._context.settings.durable_place}/{job.name}/{checkpoint}"
 
     # ------------------------------------------------------------------ retention
 
     def retain(self, job: JobOnNode, news: Retain) -> None:
-        """Delete what retention lets go, where that is up to this node."""
+        """Delete expired checkpoints, if this node is responsible for that."""
         self._pinned[job.name] = news
         if self._shared and job.name not in self._named:
             return
@@ -377,21 +375,21 @@ class DurableWriter:
         if token is None:
             return
         workers = self._context.workers
-        if self._shared:  # what a node that is lost has left would keep its checkpoint for ever
+        if self._shared:  # a lost node's leftovers would otherwise keep their checkpoint forever
             await workers.durable(self._tier.sweep, job.name)
         found = await workers.durable(lambda: list(self._tier.list(job.name)))
         in_use = [*news.pinned, *(checkpoint for name, checkpoint, _ in self._running if name == job.name)]
-        gone = await expired_checkpoints(self._context, self._tier, job.name, job.core.history, found, in_use=in_use)
+        expired = await expired_checkpoints(self._context, self._tier, job.name, job.core.history, found, in_use=in_use)
         ranks = {checkpoint.checkpoint: range(checkpoint.world) for checkpoint in found}
-        for checkpoint in gone:
+        for checkpoint in expired:
             if job.core.planning or job.token != token:  # A restore may select it; the next pass decides again.
                 return
             try:
                 freed = await workers.durable(
                     lambda checkpoint=checkpoint: self._tier.delete(job.name, checkpoint, token=token)
                 )
-            except TryAgain as reader:  # the next retention does
-                job.log.info("not_removed", step=checkpoint.step, epoch=checkpoint.epoch, why=str(reader))
+            except TryAgain as busy:  # it is being read; the next pass retries
+                job.log.info("not_removed", step=checkpoint.step, epoch=checkpoint.epoch, why=str(busy))
                 continue
             except (BaftError, OSError) as error:
                 job.log.warning("not_removed", step=checkpoint.step, epoch=checkpoint.epoch, why=str(error))

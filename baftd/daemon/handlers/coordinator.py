@@ -1,4 +1,4 @@
-"""What the coordinator has decided, carried to whom it concerns on this node."""
+"""Dispatch of the coordinator's events to the components on this node."""
 
 from __future__ import annotations
 
@@ -28,8 +28,11 @@ __all__ = ["Decisions"]
 
 
 class Decisions:
-    """The coordinator's listener. `release` frees a finished job's memory; it is called before the ranks are told.
-    `tick_within`: have the coordinator do what is due by time so many seconds from now at the latest."""
+    """Listens to the coordinator.
+
+    `release` frees a finished job's memory, and is called before the ranks are notified. `tick_within` schedules the
+    coordinator's next tick no later than the given number of seconds from now.
+    """
 
     def __init__(
         self,
@@ -49,7 +52,7 @@ class Decisions:
         waiters.durable_path = self._path
 
     def __call__(self, name: str, news: CoordinatorInstruction) -> None:
-        """Take one decision. Never raises: a job of which this node has nothing is passed over."""
+        """Handle one event. Never raises. Events for jobs that are not open on this node are ignored."""
         job = self._jobs.get(name)
         if job is None or job.closed:
             return
@@ -65,13 +68,13 @@ class Decisions:
             job.copy_watch.look(news.view, self._context.clock())
             job.pacing.look()
             self._waiters.settle(job)
-            alone = not self._context.coordinator.several_nodes
-            copied = news.view.committed == news.view.peer and news.view.copied_now
-            if not alone and news.view.copying is None and not copied:
-                # It may be the last step for a long time.
+            single_node = not self._context.coordinator.several_nodes
+            replicated = news.view.committed == news.view.peer and news.view.copied_now
+            if not single_node and news.view.copying is None and not replicated:
+                # No further step may follow for a long time, so make sure that this one gets replicated.
                 self._tick_within(max(LIGHT_SECONDS, self._context.settings.copies_every))
         elif isinstance(news, NotJoined):
-            job.log.warning("taken_for_lost", note="this node was silent for too long; it joins again")
+            job.log.warning("taken_for_lost", note="this node was unresponsive for too long; rejoining")
             job.apply(job.core.not_joined())
         elif isinstance(news, Committed):
             self._committed(job, news)
@@ -103,13 +106,13 @@ class Decisions:
 
     def _committed(self, job: JobOnNode, news: Committed) -> None:
         if news.tier != "durable":
-            job.withdrawn_in = None  # it needs every rank: the node is back
+            job.withdrawn_in = None  # a commit needs every rank, so the node is back
         if news.tier == "memory":
             job.incomplete.committed()
             job.counters.add("snapshots")
-            begun = job.training.committed(news.checkpoint.step)
-            if begun is not None:
-                job.spans.add("commit", begun, step=news.checkpoint.step)
+            sealed_at = job.training.committed(news.checkpoint.step)
+            if sealed_at is not None:
+                job.spans.add("commit", sealed_at, step=news.checkpoint.step)
             job.log.debug("committed", step=news.checkpoint.step, epoch=news.checkpoint.epoch, tier=news.tier)
         elif news.tier == "peer":
             job.counters.add("copied")
@@ -135,7 +138,7 @@ class Decisions:
         if news.checkpoint is None:
             note = "no checkpoint was committed"
         elif self._durable is None:
-            note = "no durable tier is on (set durable_dir)"
+            note = "no durable tier is configured (set durable_dir)"
         elif failure := self._durable.last_failure.get(job.name, ""):
             note = f"the step could not be made durable ({failure})"
         else:

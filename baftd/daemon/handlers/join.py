@@ -1,7 +1,7 @@
-"""How training processes come in: hello, the start that they take part in, and the answers that let them train.
+"""Handling of trainers that join: the handshake, the rendezvous, and the replies that let them start training.
 
-This daemon speaks for the ranks of its node: it tells the daemon that leads the start how far they are, and them what
-comes of it (`leading.py`). It brings what they resume from into its slots when it is told to.
+The daemon represents the ranks of its node. It reports their state to the rendezvous leader
+(`baftd.daemon.recovery.leader`), relays the leader's replies, and loads their shards into slots when the leader asks.
 """
 
 from __future__ import annotations
@@ -43,29 +43,29 @@ from baftd.wire.server import Peer
 __all__ = ["Joining"]
 
 ANSWER_TIMEOUT = 15.0
-"""Seconds within which the daemon that leads a start must answer; it holds an answer back for a few."""
+"""Seconds to wait for the leader, which delays its replies by a few seconds."""
 
 BELIEVED = 1 << 16
-"""How far above the newest epoch known here a training process's own may lie."""
+"""How far a trainer's epoch may be ahead of the newest epoch known on this node."""
 
 
 @dataclass
 class _Start:
-    """A start of a job as this node takes part in it."""
+    """This node's state in the rendezvous of one attempt."""
 
     incarnation: str
     changed: asyncio.Event
     known: Literal["", "waiting", "ready", "trains", "failed"] = ""
-    """The phase that was told last."""
+    """The phase that the leader last reported."""
     lost: bool = False
     complete: bool = False
-    """A leader has said that all ranks have come."""
+    """Whether a leader has reported that all ranks have arrived."""
     failed: BaftError | None = None
-    """Why its ranks here cannot go on."""
+    """The error that stops this node's ranks, if any."""
 
 
 class Joining:
-    """Answers hello, resume and restored of all jobs."""
+    """Handles `Hello`, `Resume` and `Restored` for all jobs."""
 
     def __init__(self, context: Context, clients: ClientTable, bringer: Bringer, trainer: Trainer) -> None:
         self._context = context
@@ -73,25 +73,25 @@ class Joining:
         self._bringer = bringer
         self._trainer = trainer
         self._starts: dict[tuple[str, str], _Start] = {}
-        """By job and incarnation."""
+        """Keyed by (job, attempt ID)."""
         self._brought: dict[str, Brought] = {}
-        """Job -> what its newest start resumes from here."""
+        """Job -> the shards that its newest attempt resumes from on this node."""
 
     # ------------------------------------------------------------------ hello
 
     async def hello(self, job: JobOnNode, peer: Peer, message: Hello) -> None:
-        """A process says who it is, for the first time or after a reconnect."""
+        """Register a trainer that connects for the first time or reconnects."""
         if message.rank >= message.world:
             raise RankError(
                 f"job {job.name}: rank {message.rank} does not exist in a world of {message.world} ranks.",
-                hint="RANK counts from 0; is WORLD_SIZE of another launcher in the environment?",
+                hint="RANK starts at 0. Check the environment for a WORLD_SIZE from another launcher.",
             )
-        said = read_token(message.token) if message.token else None
-        if said is not None:
-            await self._learn(job, said, message.world)
+        token = read_token(message.token) if message.token else None
+        if token is not None:
+            await self._learn(job, token, message.world)
             if job.closed:
                 raise TryAgain(f"job {job.name} was removed from node {self._context.node} meanwhile.")
-        fenced = said is not None and said != job.token
+        fenced = token is not None and token != job.token
         pid = peer.pid
         client = Client(
             job=job.name,
@@ -99,21 +99,21 @@ class Joining:
             rank=message.rank,
             world=message.world,
             pid=pid or message.pid,
-            # Of a process in another PID namespace only its own word is there; nothing but its lock is trusted then.
+            # A process in another PID namespace reports its own PID; only its lock is trusted for liveness.
             pid_start=(start_time(pid) or 0) if pid else message.pid_start,
             visible=pid > 0,
             peer=peer,
             framework=message.framework,
             lock_path=job.arena.create_lock(message.rank),
         )
-        if said is None:
+        if token is None:
             others = [(one.rank, one.pid, one.world) for one in self._members(job, client.incarnation) if one.alive]
             check_newcomer(job.name, client.rank, client.pid, client.world, self._context.node, others)
         client = self._clients.add(client)
         job.adopted(job.writer_of(client))
-        if said is not None:
+        if token is not None:
             self._context.counters.add("reconnects")
-            client.token = said
+            client.token = token
         history = job.core.history
         welcome = Welcome(
             id=message.id,
@@ -126,17 +126,17 @@ class Joining:
             lock_path=client.lock_path,
         )
         self._context.server.send(peer, welcome)
-        job.log.info("hello", rank=client.rank, pid=client.pid, world=client.world, token=said is not None)
-        if said is not None and not fenced:
+        job.log.info("hello", rank=client.rank, pid=client.pid, world=client.world, token=token is not None)
+        if token is not None and not fenced:
             self._go_on(job, client)
-        elif said is None:
+        elif token is None:
             self._follow(job, client.incarnation)
 
     async def _learn(self, job: JobOnNode, said: Token, world: int) -> None:
-        """A process trains under an epoch that nobody here remembers (state and slots were lost): believe it."""
+        """Accept a trainer's epoch that this node does not know, because its state and slots were lost."""
         if said.epoch > job.core.history.epoch + BELIEVED:
             raise ProtocolError(
-                f"job {job.name}: a token of epoch {said.epoch} cannot be: the newest known here is "
+                f"job {job.name}: implausible token epoch {said.epoch}: the newest known epoch is "
                 f"{job.core.history.epoch}.",
                 field="token.epoch",
             )
@@ -144,10 +144,10 @@ class Joining:
             epoch = EpochFacts(said, world, None, revision=-1)
             inventory = Inventory(self._context.node, NO_PLACE, (), (epoch,))
             await self._context.coordinator.join(job.name, inventory)
-            job.log.warning("epoch_learnt", epoch=said.epoch, why="a training process trains under it")
+            job.log.warning("epoch_learnt", epoch=said.epoch, why="a running trainer uses it")
 
     def _go_on(self, job: JobOnNode, client: Client) -> None:
-        """The process trains already: tell it what it must know, and grant again."""
+        """Send a reconnected, running trainer the current state, and grant it slots again."""
         client.state = "training"
         job.pace.touch(self._context.clock())
         assert client.token is not None
@@ -158,24 +158,24 @@ class Joining:
                 if newest is not None and newest.epoch == client.token.epoch:
                     send(client.peer, Committed(token=token, step=newest.step, tier=tier))  # type: ignore[arg-type]
         if not self._trainer.declare_again(job, client):
-            if view is not None and not view.begun:  # it may still load, and the others wait for it
+            if view is not None and not view.begun:  # it may still be loading while the other ranks wait for it
                 client.loads = True
                 self._follow(job, client.incarnation)
-            text = f"the layout of rank {client.rank} is not known here any more."
+            text = f"the layout of rank {client.rank} is no longer known on this node."
             send(client.peer, ErrorReply(code="usage", message=text, field="declare"))
         job.pacing.greeted(client)
 
-    # ------------------------------------------------------------------ what the leader is told
+    # ------------------------------------------------------------------ rendezvous
 
     def resume(self, job: JobOnNode, client: Client, message: Resume) -> None:
-        """A rank asks what to resume from."""
+        """Handle a rank's request for the checkpoint to resume from."""
         client.asked["resume"] = message.id
-        brought = self._brought.get(job.name)
-        if client.loads and brought is not None and brought.token.incarnation == client.incarnation:
-            self._announce_to(job, client, brought)  # said again after a reconnect
+        loaded = self._brought.get(job.name)
+        if client.loads and loaded is not None and loaded.token.incarnation == client.incarnation:
+            self._announce_to(job, client, loaded)  # the request was repeated after a reconnect
             return
         if client.token is not None:
-            raise UsageError(f"{client} of job {job.name} trains already: it cannot resume.")
+            raise UsageError(f"{client} of job {job.name} is already training and cannot resume.")
         client.state, client.since, client.refused = "joining", self._context.clock(), False
         client.wishes = (message.fresh, message.takeover, message.reshard)
         self._follow(job, client.incarnation)
@@ -184,30 +184,30 @@ class Joining:
         return [client for client in self._clients.of_job(job.name) if client.incarnation == incarnation]
 
     def _follow(self, job: JobOnNode, incarnation: str) -> None:
-        """Take part in a start, or say what is new of its ranks here."""
-        start = self._starts.get((job.name, incarnation))
-        if start is None:
-            start = self._starts[job.name, incarnation] = _Start(incarnation, asyncio.Event())
-            self._context.tasks.start(self._take_part(job, start), f"start of {job.name} on this node")
-        start.changed.set()
+        """Join the rendezvous of an attempt, or trigger a new report of this node's ranks."""
+        attempt = self._starts.get((job.name, incarnation))
+        if attempt is None:
+            attempt = self._starts[job.name, incarnation] = _Start(incarnation, asyncio.Event())
+            self._context.tasks.start(self._take_part(job, attempt), f"rendezvous of {job.name} on this node")
+        attempt.changed.set()
 
     async def _take_part(self, job: JobOnNode, start: _Start) -> None:
-        """Tell the leader, and the ranks what it answers, until the start trains or has failed."""
-        silent_since: float | None = None
+        """Report to the leader and relay its replies to the ranks, until the attempt trains or fails."""
+        unreachable_since: float | None = None
         try:
             while not job.closed:
                 start.changed.clear()
                 members = self._members(job, start.incarnation)
                 if start.failed is None and not any(client.alive for client in members):
-                    return  # all had only said hello, and are gone
+                    return  # all ranks exited before asking to resume
                 try:
                     phase = await self._tell(job, start, members)
                 except (Unreachable, TryAgain) as error:
                     now = self._context.clock()
-                    if silent_since is None:
-                        silent_since = now
-                        job.log.warning("leader_not_reached", why=str(error), note="the ranks here wait for it")
-                    waited, limit = now - silent_since, self._context.settings.rendezvous_timeout
+                    if unreachable_since is None:
+                        unreachable_since = now
+                        job.log.warning("leader_not_reached", why=str(error), note="this node's ranks keep waiting")
+                    waited, limit = now - unreachable_since, self._context.settings.rendezvous_timeout
                     if waited > limit:
                         self._fail(job, start, error)
                         return
@@ -217,17 +217,17 @@ class Joining:
                 except BaftError as error:
                     self._fail(job, start, error)
                     return
-                silent_since = None
+                unreachable_since = None
                 if phase is not None and self._take(job, start, phase):
                     return
         finally:
             self._starts.pop((job.name, start.incarnation), None)
 
     async def _tell(self, job: JobOnNode, start: _Start, members: list[Client]) -> StartPhase | None:
-        """One round of news; None: there are newer ones already."""
+        """Send one report and return the leader's reply, or None if the ranks' state changed first."""
         context = self._context
         leader = await context.coordinator.lead(job.name)
-        news = StartNews(
+        report = StartNews(
             node=context.node,
             job=job.name,
             incarnation=start.incarnation,
@@ -238,27 +238,27 @@ class Joining:
             known=start.known,
             complete=start.complete,
         )
-        asking = may_go_unheard(context.ask(leader, news, timeout=ANSWER_TIMEOUT))
-        changing = asyncio.ensure_future(start.changed.wait())
+        request = may_go_unheard(context.ask(leader, report, timeout=ANSWER_TIMEOUT))
+        changed = asyncio.ensure_future(start.changed.wait())
         try:
-            await asyncio.wait({asking, changing}, return_when=asyncio.FIRST_COMPLETED)
-            if not asking.done():
+            await asyncio.wait({request, changed}, return_when=asyncio.FIRST_COMPLETED)
+            if not request.done():
                 return None
-            reply = asking.result()
+            reply = request.result()
         finally:
-            changing.cancel()
-            asking.cancel()
+            changed.cancel()
+            request.cancel()
         if not isinstance(reply, StartPhase):
-            raise ProtocolError(f"node {leader} answered {type(reply).__name__} to news of a start.")
+            raise ProtocolError(f"unexpected rendezvous reply from node {leader}: {type(reply).__name__}.")
         return reply
 
     def _take(self, job: JobOnNode, start: _Start, phase: StartPhase) -> bool:
-        """What the leader says; whether that was its last word."""
+        """Act on the leader's reply. Return True if the rendezvous is over."""
         start.known = phase.phase
         start.complete = start.complete or not phase.missing
         if phase.phase == "failed":
-            # Of an older daemon, if it does not say why.
-            unknown = ErrorReply(code="error", message=f"the start of job {job.name} has failed.")
+            # Older daemons may send no error.
+            unknown = ErrorReply(code="error", message=f"job {job.name} failed to start.")
             self._fail(job, start, reply_error(phase.error or unknown))
             return True
         if phase.phase == "trains":
@@ -267,16 +267,16 @@ class Joining:
         if phase.phase == "waiting":
             self._say(job, start, phase)
             return False
-        brought = self._brought.get(job.name)
+        loaded = self._brought.get(job.name)
         waiting = [client for client in self._members(job, start.incarnation) if "resume" in client.asked]
-        start.lost = bool(waiting) and (brought is None or brought.token.incarnation != start.incarnation)
-        if brought is not None and not start.lost:
+        start.lost = bool(waiting) and (loaded is None or loaded.token.incarnation != start.incarnation)
+        if loaded is not None and not start.lost:
             for client in waiting:
-                self._announce_to(job, client, brought)
+                self._announce_to(job, client, loaded)
         return False
 
     def _say(self, job: JobOnNode, start: _Start, phase: StartPhase) -> None:
-        """Tell the ranks that wait how the start stands."""
+        """Send the rendezvous progress to the waiting ranks."""
         for client in self._members(job, start.incarnation):
             if "resume" in client.asked and client.alive:
                 progress = ResumeProgress(
@@ -289,48 +289,48 @@ class Joining:
                 self._context.server.send(client.peer, progress)
 
     def _fail(self, job: JobOnNode, start: _Start, error: BaftError) -> None:
-        """Tell every rank of a start here that it has failed."""
+        """Report the failure of an attempt to all its ranks on this node."""
         job.log.warning("start_failed", why=str(error), code=error.code)
         job.training.failed_start = (job.token, error)
         for client in self._members(job, start.incarnation):
             client.refused = client.state in ("joining", "restoring", "left")
             for kind in ("resume", "restored"):
-                asked = client.asked.pop(kind, None)
-                if asked is not None and client.alive:
-                    self._context.server.send(client.peer, error_reply(error, id=asked))
+                request_id = client.asked.pop(kind, None)
+                if request_id is not None and client.alive:
+                    self._context.server.send(client.peer, error_reply(error, id=request_id))
 
-    # ------------------------------------------------------------------ bringing
+    # ------------------------------------------------------------------ loading shards
 
     async def bring(self, job: JobOnNode, message: Bring) -> BringReply:
-        """Bring what this node's ranks are to resume from into its slots."""
+        """Load the shards that this node's ranks resume from into slots."""
         started = self._context.clock()
         token = read_token(message.token)
         plan = read_plan(message.plan)
 
-        def is_told(job: JobOnNode) -> bool:
+        def knows_epoch(job: JobOnNode) -> bool:
             head = job.core.history.head
             return head is not None and head.token == token and head.parent == plan.checkpoint
 
-        while not is_told(job):  # the news of the epoch may still be under way
+        while not knows_epoch(job):  # the view with the new epoch may not have arrived yet
             try:
                 job.apply(job.core.take_view(await self._context.coordinator.view(job.name)))
                 break
-            except Unreachable:  # the leader would take it for this node's own silence
+            except Unreachable:  # retry: the leader would conclude that this node is unreachable
                 if self._context.clock() - started > self._context.settings.rendezvous_timeout:
                     raise
                 await asyncio.sleep(1.0)
         if job.token != token:
             raise Fenced(f"job {job.name}: epoch {token.epoch} is not the newest on node {self._context.node}.")
-        if not is_told(job):
-            raise TryAgain(f"job {job.name}: node {message.node} does not lead this start any more.")
+        if not knows_epoch(job):
+            raise TryAgain(f"job {job.name}: node {message.node} no longer leads this run's rendezvous.")
         for client in self._clients.of_job(job.name):
             if client.incarnation != token.incarnation and not client.alive:
                 self._clients.remove(client)
 
-        def told(what: str, done: int, total: int) -> None:
+        def on_progress(what: str, done: int, total: int) -> None:
             self._context.loop_call(self._say_progress, job, token.incarnation, what, done, total, started)
 
-        images, bad = await self._bringer.bring(job, plan, told)
+        images, bad = await self._bringer.bring(job, plan, on_progress)
         for source in bad:
             if source.tier == "memory" and source.node == self._context.node:
                 assert plan.checkpoint is not None
@@ -349,13 +349,13 @@ class Joining:
                 self._context.server.send(client.peer, progress)
 
     def _announce_to(self, job: JobOnNode, client: Client, brought: Brought) -> None:
-        asked = client.asked.pop("resume", None)
-        if asked is None:
+        request_id = client.asked.pop("resume", None)
+        if request_id is None:
             return
         plan = brought.plan
         client.state, client.loads = "restoring", True
         reply = ResumePlan(
-            id=asked,
+            id=request_id,
             token=wire_token(brought.token),
             step=plan.step,
             updates=plan.updates,
@@ -371,10 +371,10 @@ class Joining:
         )
         self._context.server.send(client.peer, reply)
 
-    # ------------------------------------------------------------------ loaded
+    # ------------------------------------------------------------------ load results
 
     async def restored(self, job: JobOnNode, client: Client, message: Restored) -> None:
-        """A rank has loaded its image, or could not."""
+        """Handle a rank's report that it loaded its checkpoint or failed to."""
         token = self._trainer.admit(job, client, message.token, message.rank)
         client.asked["restored"] = message.id
         if message.ok:
@@ -385,7 +385,7 @@ class Joining:
             await self._cannot_load(job, client, token, message.reason)
 
     def trains(self, job: JobOnNode, client: Client) -> None:
-        """A rank declares or takes steps: it has loaded, whatever became of the message that said so."""
+        """Mark a rank as loaded because it has registered or trained, even if its `Restored` message was lost."""
         if not client.loaded:
             client.loaded = True
             if (job.name, client.incarnation) in self._starts:
@@ -394,70 +394,69 @@ class Joining:
     def _all_loaded(self, job: JobOnNode, start: _Start) -> None:
         token = job.token
         if token is None or token.incarnation != start.incarnation:
-            self._fail(job, start, Fenced(f"job {job.name}: another start has taken over."))
+            self._fail(job, start, Fenced(f"job {job.name}: another run has taken over."))
             return
         job.pace.touch(self._context.clock())
-        job.lost_in = None  # who died while it loaded has come again
+        job.lost_in = None  # any rank that died while loading has been replaced
         for client in self._members(job, start.incarnation):
             client.token, client.state, client.loaded = token, "training", True
-            asked = client.asked.pop("restored", None)
-            if asked is not None:
-                # Before the first boundary, so that no rank chooses for itself whether to take it.
+            request_id = client.asked.pop("restored", None)
+            if request_id is not None:
+                # Send the schedule before the first step boundary, so that all ranks agree on whether to snapshot it.
                 self._context.server.send(client.peer, self._trainer.cadence(job, wire_token(token)))
-                self._context.server.send(client.peer, Ack(id=asked))
-        job.tidy()  # an earlier start of more ranks may have left locks and control pages
-        brought = self._brought.get(job.name)
-        job.log.info("restored", epoch=token.epoch, step=brought.plan.step if brought else None)
+                self._context.server.send(client.peer, Ack(id=request_id))
+        job.tidy()  # an earlier attempt with more ranks may have left locks and control pages
+        loaded = self._brought.get(job.name)
+        job.log.info("restored", epoch=token.epoch, step=loaded.plan.step if loaded else None)
 
     async def _cannot_load(self, job: JobOnNode, client: Client, token: Token, reason: str) -> None:
-        """One rank failed: all ranks stop. What it was given is read once more; only bytes that are wrong are
-        quarantined."""
-        brought = self._brought.get(job.name)
+        """Abort the attempt because one rank failed to load. Reverify its shards, and quarantine only corrupt ones."""
+        loaded = self._brought.get(job.name)
         error = BaftError(
-            f"job {job.name}: rank {client.rank} (pid {client.pid} on node {self._context.node}) could not load "
-            f"what it was given: {reason}",
+            f"job {job.name}: rank {client.rank} (pid {client.pid} on node {self._context.node}) could not load its "
+            f"checkpoint: {reason}",
         )
         damaged: list[int] = []
-        for bad in await self._bringer.check_again(job, brought, client.rank) if brought is not None else ():
+        for bad in await self._bringer.check_again(job, loaded, client.rank) if loaded is not None else ():
             job.counters.add("quarantined")
             await self._context.coordinator.source_failed(job.name, token, bad)
             job.apply(job.core.damaged(bad.rank, bad.checkpoint, bad.reason))
             damaged.append(bad.rank)
         if damaged:
-            error.hint = f"The bytes of {name_ranks(damaged)} were damaged; the next start goes on from an older step."
+            error.hint = f"The data of {name_ranks(damaged)} was corrupt; the next run will resume from an older step."
         job.log.error("load_failed", rank=client.rank, damaged=damaged, why=reason)
         self._give_up(job, client.incarnation, error)
 
     def _give_up(self, job: JobOnNode, incarnation: str, error: BaftError) -> None:
-        """The ranks here cannot go on: the start ends everywhere."""
+        """Fail the attempt on all nodes because this node's ranks cannot continue."""
         self._follow(job, incarnation)
-        start = self._starts[job.name, incarnation]
-        start.failed = start.failed or error
+        attempt = self._starts[job.name, incarnation]
+        attempt.failed = attempt.failed or error
 
-    # ------------------------------------------------------------------ deaths
+    # ------------------------------------------------------------------ failures
 
     def died(self, job: JobOnNode, client: Client) -> None:
-        """A process is gone: those that wait for it are told."""
-        start = self._starts.get((job.name, client.incarnation))
-        if start is None:
+        """Handle a trainer's death during a rendezvous, aborting the attempt if other ranks wait for it."""
+        attempt = self._starts.get((job.name, client.incarnation))
+        if attempt is None:
             return
         if "resume" in client.asked or client.loads:
-            what = "the ranks were loading" if client.loads else "the ranks gathered to resume"
+            what = "the ranks were loading" if client.loads else "the ranks were gathering to resume"
             who = f"rank {client.rank} (pid {client.pid} on node {self._context.node})"
             error = TryAgain(
                 f"job {job.name}: {who} died while {what}.",
-                hint="Start the job again; the output of that rank says why it died.",
+                hint="Restart the job. That rank's output shows why it died.",
             )
             self._give_up(job, client.incarnation, error)
         else:
-            start.changed.set()
+            attempt.changed.set()
 
     def close(self, job: JobOnNode) -> None:
-        """The job ends here: what was brought for it goes."""
+        """Drop the job's load result and wake its rendezvous tasks."""
         self._brought.pop(job.name, None)
-        for (name, _), start in self._starts.items():
+        for (name, _), attempt in self._starts.items():
             if name == job.name:
-                start.changed.set()
+                attempt.changed.set()
 
 
 def _here(client: Client) -> RankHere:

@@ -1,4 +1,4 @@
-"""What other daemons ask of this one: news of a start that it leads, what it holds, shards to bring."""
+"""Dispatch of requests from other daemons: rendezvous, surveys, shard loading, replication and management."""
 
 from __future__ import annotations
 
@@ -52,11 +52,11 @@ from baftd.wire.messages.nodes import (
 __all__ = ["Answers"]
 
 HELD_FOR = 60.0
-"""Seconds for which nothing that was offered to another daemon is overwritten, unless its plan comes before."""
+"""Seconds for which slots reported to another daemon are not overwritten, unless its restore plan arrives first."""
 
 
 class Answers:
-    """Answers requests of other daemons, and of this one to itself."""
+    """Answers requests from other daemons, and from this daemon to itself."""
 
     def __init__(
         self,
@@ -70,7 +70,7 @@ class Answers:
         durable: DurableWriter | None,
         manager: CheckpointManager,
     ) -> None:
-        """`known`: whether this node has anything of a job in memory."""
+        """Create the handler. `is_open` returns whether this node has a job in memory."""
         self._context = context
         self._clients = clients
         self._joining = joining
@@ -86,7 +86,7 @@ class Answers:
         self._holds: dict[str, asyncio.TimerHandle] = {}
 
     async def answer(self, node: str, message: NodeRequest) -> NodeReply:
-        """Answer one request of the daemon on `node`. Raises `BaftError`, which is sent back."""
+        """Answer one request from the daemon on `node`. A raised `BaftError` is sent back."""
         if isinstance(message, RoomRequest):
             return Room(free=await self._context.workers.urgent(free_memory, self._context.settings))
         check_job_name(message.job)
@@ -119,33 +119,34 @@ class Answers:
             return await self._rebuilder.rebuild(await self._in_memory(message.job), message)
         if isinstance(message, NameCheckpoint) and self._durable is not None:
             return await self._durable.name_for(await self._held(message.job), message)
-        raise ProtocolError(f"this daemon does not answer {type(message).__name__}.", field="type")
+        raise ProtocolError(f"this daemon does not handle {type(message).__name__}.", field="type")
 
     async def _in_memory(self, name: str) -> JobOnNode:
-        """A job that has something in this node's memory. Raises `Degraded` for others: one that has just finished here
-        must not be begun again, for a node that has not heard so."""
+        """Return a job that is in this node's memory, or raise `Degraded`.
+
+        A late request from another node must not recreate a job that has just finished here.
+        """
         if self._known(name):
             return await self._open_job(name)
-        raise Degraded(f"node {self._context.node} has nothing of job {name} in memory.")
+        raise Degraded(f"node {self._context.node} has no data of job {name} in memory.")
 
     async def _held(self, name: str) -> JobOnNode:
-        """A job of which something is here. Raises `Degraded` for others: whoever asks must not fill this node with
-        jobs."""
+        """Return a job that has data on this node, or raise `Degraded`, so that requests cannot create jobs here."""
         tier = self._context.tier
         if self._known(name) or (tier is not None and name in await self._context.workers.asking(tier.jobs)):
             return await self._open_job(name)
-        raise Degraded(f"node {self._context.node} holds nothing of job {name}.")
+        raise Degraded(f"node {self._context.node} has no data of job {name}.")
 
     async def _begun(self, message: Bring) -> JobOnNode:
-        """The job of a restore plan, which may be new here. Raises `Fenced` for a start that nobody has opened."""
+        """Return the job of a restore plan, creating it if necessary. Raises `Fenced` if its epoch is not open."""
         if not self._known(message.job):
             token = (await self._context.coordinator.history(message.job)).token
             if token is None or (token.epoch, token.incarnation) != (message.token.epoch, message.token.incarnation):
-                raise Fenced(f"job {message.job}: epoch {message.token.epoch} is not the one that is open.")
+                raise Fenced(f"job {message.job}: epoch {message.token.epoch} is not the current epoch.")
         return await self._open_job(message.job)
 
     async def _holdings(self, node: str, message: HoldingsRequest) -> Holdings:
-        """See `Holdings`. A job of which nothing is here is not begun for it."""
+        """Report this node's shards and trainers of a job, without creating the job. See `Holdings`."""
         found: list[bytes] = []
         problems: list[str] = []
         relocated = ""
@@ -169,7 +170,7 @@ class Answers:
         if message.shards:
             if message.hold and node != self._context.node:
                 self._hold(job)
-            await job.caught_up(rescues=not message.rescue)  # what is sealed counts as soon as it is digested
+            await job.caught_up(rescues=not message.rescue)  # a sealed slot is included once it is digested
             found.insert(0, msgpack.packb(inventory_record(job.inventory())))
         token = job.token
         known = [one for one in self._clients.of_job(job.name) if token and one.incarnation == token.incarnation]
@@ -192,19 +193,19 @@ class Answers:
             problems.append(str(error))
             return ""
 
-    # ------------------------------------------------------------------ nothing goes while another daemon plans
+    # ------------------------------------------------------------------ holding slots while another daemon plans
 
     def _hold(self, job: JobOnNode) -> None:
-        held = self._holds.pop(job.name, None)
-        if held is not None:
-            held.cancel()
+        timer = self._holds.pop(job.name, None)
+        if timer is not None:
+            timer.cancel()
         else:
             job.core.hold()
         self._holds[job.name] = asyncio.get_running_loop().call_later(HELD_FOR, self._let_go, job)
 
     def _let_go(self, job: JobOnNode) -> None:
-        held = self._holds.pop(job.name, None)
-        if held is not None:
-            held.cancel()
+        timer = self._holds.pop(job.name, None)
+        if timer is not None:
+            timer.cancel()
             if not job.closed:
                 job.apply(job.core.release())

@@ -1,4 +1,4 @@
-"""What training processes say while they train: declare, begin, seal, skip, save, finish, leave."""
+"""Handling of a running trainer's messages: declare, begin, seal, skip, timings, save, finish and leave."""
 
 from __future__ import annotations
 
@@ -51,16 +51,15 @@ from baftd.wire.messages import (
 __all__ = ["Trainer", "layout_record", "to_entry"]
 
 TOUCH_RATE = 256 << 20
-"""Bytes a second at which the pages of further slots are touched at least, while ranks train in the first."""
+"""Minimum bytes per second at which additional slots are prefaulted while the rank uses its first slot."""
 AT_ONCE = 64 << 20
-"""Bytes of slots that are touched before `Declared` is sent; of more only the first slot is."""
+"""Slots up to this total size are all prefaulted before `Declared` is sent; above it, only the first one is."""
 TELL_AGAIN = 1.0
-"""Seconds for which a rank may go by another cadence than the job's until it is told again: word of it may be on its
-way."""
+"""Seconds that a rank may follow an outdated snapshot schedule before it is resent. An update may be in flight."""
 
 
 def to_entry(entry: Entry) -> TensorEntry:
-    """A declared entry as the pure core has it."""
+    """Convert a tensor entry from its wire form."""
     return TensorEntry(
         name=entry.name,
         dtype=entry.dtype,
@@ -85,8 +84,11 @@ def layout_record(
     held: int = 0,
     schedule: ScheduleSaid | None = None,
 ) -> Record:
-    """The journal's record of a declared layout: what a daemon that was restarted needs to go on granting, and to say
-    who holds what (the tensors stand in the headers of the slots' images)."""
+    """Build the journal record of a registered layout.
+
+    It has what a restarted daemon needs to keep granting slots and to report the layout. The tensor entries themselves
+    are in the shard headers in the slots.
+    """
     record: Record = {
         "k": "layout",
         "rank": client.rank,
@@ -110,54 +112,56 @@ def layout_record(
 
 
 class Trainer:
-    """Answers the messages of training processes that have a token."""
+    """Handles the messages of trainers that have a fencing token."""
 
     def __init__(self, context: Context, waiters: Waiters) -> None:
         self._context = context
         self._waiters = waiters
         self._divisions = Divisions(context)
 
-    # ------------------------------------------------------------------ who may speak
+    # ------------------------------------------------------------------ authorization
 
     def admit(self, job: JobOnNode, client: Client, token: WireToken | None, rank: int) -> Token:
-        """The sender's token, if it may write. Raises `Fenced` (the client is told) or `RankError`."""
+        """Return the sender's token if it may write. Raises `RankError`, or `Fenced` after notifying the client."""
         if rank != client.rank:
             raise RankError(
-                f"{client} of job {job.name} speaks for rank {rank}.", hint="This is a fault of the client."
+                f"{client} of job {job.name} sent a message for rank {rank}.", hint="This is a bug in the client."
             )
         if token is None:
             raise UsageError(f"{client} of job {job.name} has no token: it has not resumed.")
-        said = read_token(token)
+        claimed = read_token(token)
         current = job.token
-        if current is None or said.epoch > current.epoch:
-            raise UsageError(f"epoch {said.epoch} of job {job.name} is not known on node {self._context.node}.")
-        if said != current:
+        if current is None or claimed.epoch > current.epoch:
+            raise UsageError(f"epoch {claimed.epoch} of job {job.name} is not known on node {self._context.node}.")
+        if claimed != current:
             reason = f"epoch {current.epoch} of job {job.name} has taken over"
             self._context.server.send(client.peer, Fence(token=wire_token(current), reason=reason))
-            raise Fenced(f"{client} of epoch {said.epoch} may write nothing: {reason}.")
-        client.token = said
-        return said
+            raise Fenced(f"{client} of epoch {claimed.epoch} can no longer write: {reason}.")
+        client.token = claimed
+        return claimed
 
     # ------------------------------------------------------------------ layout
 
     async def declare(self, job: JobOnNode, client: Client, message: Declare) -> None:
-        """Plan the image, make the slots, grant the first one.
+        """Plan a rank's shard layout, allocate its slots and grant the first one.
 
-        Raises TryAgain where replicated ranges are to be divided and not all ranks have declared what they hold.
+        Raises `TryAgain` if tensors are deduplicated and not all ranks have registered yet.
         """
         token = self.admit(job, client, message.token, message.rank)
         workers = self._context.workers
-        room = small_room_for(message.small_bytes)
+        aux_capacity = small_room_for(message.small_bytes)
         held = [to_entry(entry) for entry in message.entries]
         division = await self._divisions.agree(job, client, token, held, message.uncut)
         plan = b"" if division is None else division.plan
-        cuts = () if division is None else division.cuts[client.rank]
+        shares = () if division is None else division.cuts[client.rank]
 
-        def plan_it() -> ImageLayout:
-            entries = held if not plan else [cut_entry(held[cut.entry], cut.ranges)[0] for cut in cuts]
-            return plan_image(entries, room, job=job.name, rank=client.rank, world=client.world, plan=plan, held=held)
+        def plan_layout() -> ImageLayout:
+            entries = held if not plan else [cut_entry(held[share.entry], share.ranges)[0] for share in shares]
+            return plan_image(
+                entries, aux_capacity, job=job.name, rank=client.rank, world=client.world, plan=plan, held=held
+            )
 
-        layout = await workers.urgent(plan_it)
+        layout = await workers.urgent(plan_layout)
         job.files.layouts[layout.tree_digest] = layout
         slots, fresh = await allocate(self._context, job, lambda: self._provision(job, client, message, layout))
         record = layout_record(
@@ -169,8 +173,8 @@ class Trainer:
         self._divisions.tell(job, token, plan)
         grants: list[Grant] = []
         writer = job.writer_of(client)
-        # A slot whose pages are not touched yet would make the training process wait at its first fence: it is given
-        # to the core when it is ready.
+        # A slot that is not prefaulted would stall the trainer at its first staging barrier, so the state machine gets
+        # it only when it is ready.
         ready = [slot for slot in slots if slot not in fresh]
         job.apply(
             job.core.declare(
@@ -188,11 +192,11 @@ class Trainer:
             plan_generation=job.layout_generation(),
             control_path=job.arena.control_path(client.rank),
             slots=[SlotPlace(slot, job.arena.slot_path(client.rank, slot), capacity) for slot in slots],
-            small_room=room,
+            small_room=aux_capacity,
             grants=grants,
             cadence=self.cadence(job, message.token),
             plan=plan,
-            shares=[Share(cut.entry, None if cut.ranges is None else list(cut.ranges)) for cut in cuts],
+            shares=[Share(share.entry, None if share.ranges is None else list(share.ranges)) for share in shares],
         )
         self._context.server.send(client.peer, reply)
         job.log.info(
@@ -205,13 +209,13 @@ class Trainer:
             if job.closed or job.layouts.get(client.rank) != record:
                 async with self._context.provisioning:
                     self._remove_untracked(job, client.rank, fresh)
-                return  # laid out anew, or over
+                return  # the layout has changed or the job was closed
             job.apply(job.core.lay_slots(client.rank, [slot]))
 
     async def _provision(
         self, job: JobOnNode, client: Client, message: Declare, layout: ImageLayout
     ) -> tuple[list[int], list[int]]:
-        """Reuse or create the slot files of a layout, and return them as `_lay_out` does. Raises `NoRoom`."""
+        """Reuse or create the slot files of a layout, and return them as `_allocate_slots` does. Raises `NoRoom`."""
         rank, writer = client.rank, job.writer_of(client)
 
         async def lay_out(excluded: set[int]) -> tuple[list[int], list[int]]:
@@ -225,7 +229,7 @@ class Trainer:
             try:
                 slots, fresh = await lay_out(taken | job.core.undo_slots(rank))
             except NoRoom:
-                # Reuse the undo slot, and drop the empty slots of old layouts and of ranks that have not declared.
+                # Reuse the undo slot, and drop the empty slots of old layouts and of ranks that have not registered.
                 self._check_active(job, client, message)
                 keep = {rank: self._fitting(job, rank, layout, taken)}
                 for other in [other for other in job.core.tables if other in keep or not job.declared(other)]:
@@ -253,7 +257,9 @@ class Trainer:
             job.files.remove(rank, slot)
 
     def declare_again(self, job: JobOnNode, client: Client) -> bool:
-        """After a restart of the daemon or a reconnect: what the process had declared still holds. False: unknown."""
+        """Reinstate a rank's registration after a reconnect or daemon restart. Return False if it is no longer
+        valid.
+        """
         record = job.layouts.get(client.rank)
         if record is None or client.token is None or token_from(record["token"]) != client.token:
             return False
@@ -273,12 +279,12 @@ class Trainer:
         return True
 
     def _pace(self, job: JobOnNode, rank: int, record: Record) -> None:
-        """Plan for a rank what it has declared."""
+        """Pass a rank's registered layout to the snapshot planner."""
         try:
-            said = schedule_said(record.get("schedule"))
-        except FormatError as error:  # of a damaged journal
+            schedule = schedule_said(record.get("schedule"))
+        except FormatError as error:  # the journal record is corrupt
             job.log.warning("schedule_not_known", rank=rank, why=str(error))
-            said = None
+            schedule = None
         capacity = int(record["capacity"])
         job.pacing.declared(
             rank,
@@ -286,23 +292,25 @@ class Trainer:
             nbytes=int(record.get("stable", capacity)),
             most=capacity,
             held_bytes=int(record.get("held", 0)),
-            said=said,
+            said=schedule,
         )
 
     def cadence(self, job: JobOnNode, token: WireToken) -> Cadence:
-        """Which steps are snapshot, as the job's coordinator has decided."""
+        """Return the snapshot schedule that the job's coordinator has set."""
         view = job.view
         if view is None:
             return Cadence(token=token, from_step=0, every=self._context.settings.first_interval)
         return wire_cadence(view.cadence, token)
 
     def _fitting(self, job: JobOnNode, rank: int, layout: ImageLayout, taken: set[int]) -> list[int]:
-        """Slots of a former layout that serve as well: large enough, and not so large that memory is wasted. One that a
-        process of an older start may still write to is given to nobody, however long that lives."""
+        """Return the existing slots that fit `layout` without wasting much memory.
+
+        Slots in `taken` are excluded: a process of an older attempt may write to them for as long as it lives.
+        """
         capacity = file_size(layout.capacity) - IMAGE_OFFSET
         present = job.files.find(rank).items()
-        most = capacity + capacity // 4 + (1 << 20)
-        found = [slot for slot, room in present if capacity <= room <= most and slot not in taken]
+        max_capacity = capacity + capacity // 4 + (1 << 20)
+        found = [slot for slot, size in present if capacity <= size <= max_capacity and slot not in taken]
         return found[: self._context.slots]
 
     def _lay_out(
@@ -314,13 +322,13 @@ class Trainer:
         restored: Mapping[tuple[int, int], int],
         numa_node: int,
     ) -> tuple[list[int], list[int]]:
-        """(slots of the layout, those of them whose pages are not touched yet). The first free one is touched."""
+        """Return the layout's slots, and those that are not prefaulted yet. The first new slot is always prefaulted."""
         settings, count = self._context.settings, self._context.slots
         slots = self._fitting(job, rank, layout, taken)
         missing = count - len(slots)
         if missing:
             size = file_size(layout.capacity)
-            held = sum(size for place, size in restored.items() if place not in {(rank, slot) for slot in slots})
+            held = sum(size for key, size in restored.items() if key not in {(rank, slot) for slot in slots})
             headroom = preflight.check(settings.shm_dir, own=missing * size, reserve=settings.memory_reserve, held=held)
             for warning in headroom.warnings:
                 job.log.warning("memory", why=warning)
@@ -329,37 +337,37 @@ class Trainer:
             try:
                 job.files.create(rank, slot, layout.capacity, numa_node)
             except BaseException:
-                for made in fresh:
-                    job.files.remove(rank, made)
+                for created in fresh:
+                    job.files.remove(rank, created)
                 raise
             fresh.append(slot)
         control = job.arena.control_path(rank)
         if not os.path.exists(control):
             ControlPage.create(control, rank=rank).close()
             job.arena.let_in(control)
-        at_once = len(fresh) if missing * file_size(layout.capacity) <= AT_ONCE else 1
-        for slot in fresh[:at_once]:
+        prefault_count = len(fresh) if missing * file_size(layout.capacity) <= AT_ONCE else 1
+        for slot in fresh[:prefault_count]:
             job.files.get(rank, slot).prefault(numa_node=numa_node)
-        return slots + fresh, fresh[at_once:]
+        return slots + fresh, fresh[prefault_count:]
 
     def _prefault(self, job: JobOnNode, rank: int, slot: int, numa_node: int, work: Work) -> None:
         refused = job.counters["no_slot"]
 
         def pace(nbytes: int) -> None:
             if job.counters["no_slot"] > refused:
-                work.hurry()  # a rank has found none
+                work.hurry()  # a rank is already short of slots
             work(nbytes)
 
         try:
             file = job.files.get(rank, slot)
             file.prefault(cancel=self._context.workers.cancel.is_set, numa_node=numa_node, pace=pace)
-        except (BaftError, OSError) as error:  # the first snapshot into it touches the pages instead
+        except (BaftError, OSError) as error:  # the first snapshot will fault the pages in instead
             job.log.warning("not_prefaulted", rank=rank, slot=slot, why=str(error))
 
     # ------------------------------------------------------------------ every step
 
     def begin(self, job: JobOnNode, client: Client, message: Begin) -> None:
-        """The slot is being filled."""
+        """Record that the trainer has started filling a slot."""
         token = self.admit(job, client, message.token, message.rank)
         check_step(job, client, message.step, "begin")
         self._passed(job, client, message.step)
@@ -367,15 +375,15 @@ class Trainer:
         job.apply(job.core.begin(client.rank, writer, token, message.step, message.slot, message.generation))
 
     def seal(self, job: JobOnNode, client: Client, message: Seal) -> None:
-        """The slot holds the state of a step."""
+        """Accept a slot that holds the complete snapshot of a step."""
         token = read_token(message.token)
-        believed = is_near(job, client, message.step)
-        if believed:
+        plausible = is_near(job, client, message.step)
+        if plausible:
             self._passed(job, client, message.step)
         rank, slot, generation = client.rank, message.slot, message.generation
         writer = job.writer_of(client)
         if not job.is_granted(writer, rank, slot, generation):
-            # Said again after a reconnect, or never granted: the core knows which, and the slot may hold another step.
+            # Either a duplicate after a reconnect or never granted. The slot may hold another step by now.
             self.admit(job, client, message.token, message.rank)
             return
         try:
@@ -386,13 +394,13 @@ class Trainer:
         except (FormatError, VerificationFailed, OSError) as error:
             job.counters.add("torn")
             job.log.warning("seal_refused", rank=rank, step=message.step, why=str(error))
-            if believed:
+            if plausible:
                 job.apply(job.core.skip(rank, writer, token, message.step, str(error), slot, generation))
             else:
                 job.apply(job.core.give_up(rank, writer, slot, generation))
             raise VerificationFailed(str(error)) from error
-        if not believed:
-            self._passed(job, client, message.step)  # however far it is: the slot's header says the same
+        if not plausible:
+            self._passed(job, client, message.step)  # accept any jump, since the slot header confirms it
         client.proved = True
         job.counters.add("sealed")
         job.training.held_ms.append(message.held_ms)
@@ -403,7 +411,7 @@ class Trainer:
         self.admit(job, client, message.token, message.rank)
 
     def skip(self, job: JobOnNode, client: Client, message: Skip) -> None:
-        """No snapshot of the step from this rank."""
+        """Record that the rank has no snapshot of a step."""
         token = read_token(message.token)
         writer = job.writer_of(client)
         try:
@@ -417,15 +425,15 @@ class Trainer:
         client.proved &= not message.torn
         job.counters.add("torn" if message.torn else "skipped")
         repeated = job.training.skipped(client.rank, message.step, message.reason)
-        say = job.log.debug if repeated else job.log.info  # a fast job that skips every step must not fill the log
-        say("skipped", rank=client.rank, step=message.step, torn=message.torn, why=message.reason)
+        log = job.log.debug if repeated else job.log.info  # a fast job that skips every step must not fill the log
+        log("skipped", rank=client.rank, step=message.step, torn=message.torn, why=message.reason)
         job.apply(
             job.core.skip(client.rank, writer, token, message.step, message.reason, message.slot, message.generation)
         )
         self.admit(job, client, message.token, message.rank)
 
     def timings(self, job: JobOnNode, client: Client, message: Timings) -> None:
-        """What a rank did between two boundaries."""
+        """Record a rank's timings between two step boundaries."""
         token = self.admit(job, client, message.token, message.rank)
         self._check_cadence(job, client, token, message.cadence)
         try:
@@ -436,7 +444,9 @@ class Trainer:
         self._divisions.reconsider(job)
 
     def _check_cadence(self, job: JobOnNode, client: Client, token: Token, known: tuple[int, int, int]) -> None:
-        """Word of a cadence may be lost, and nothing else ever shows it: a rank that goes on without is told again."""
+        """Resend the snapshot schedule to a rank that keeps following an old one. Nothing else detects a lost
+        update.
+        """
         view, now = job.view, self._context.clock()
         if view is None or view.token != token or not known[1]:
             return
@@ -457,10 +467,10 @@ class Trainer:
         if client.token is not None and client.token == job.token:
             job.pace.boundary(step, self._context.clock())
 
-    # ------------------------------------------------------------------ now and then
+    # ------------------------------------------------------------------ save and exit
 
     async def save(self, job: JobOnNode, client: Client, message: Save) -> None:
-        """Make the newest committed step, at least this one, durable now."""
+        """Persist the newest committed step now. It must be at least `message.step`."""
         await job.caught_up()
         token = self.admit(job, client, message.token, message.rank)
         view, table = job.view, job.core.tables.get(client.rank)
@@ -484,7 +494,7 @@ class Trainer:
         self._waiters.settle(job)
 
     async def finish(self, job: JobOnNode, client: Client, message: Finish) -> None:
-        """The rank is done."""
+        """Record that the rank has finished training."""
         await job.caught_up()
         token = self.admit(job, client, message.token, message.rank)
         client.state = "finished"
@@ -497,8 +507,8 @@ class Trainer:
             raise
 
     def leave(self, job: JobOnNode, client: Client, message: Leave) -> None:
-        """The rank ends without finishing: its slots stay."""
+        """Record that the rank exits without finishing. Its slots are kept."""
         client.state = "left"
-        job.client_died(client)  # as far as its slots go: it fills none any more
+        job.client_died(client)  # release the slots that it was filling, as for a dead trainer
         job.log.info("left", rank=client.rank, pid=client.pid, why=message.reason)
         self._context.server.send(client.peer, Ack(id=message.id))

@@ -1,7 +1,7 @@
-"""Steps that ranks say they are at, bounded before they count: a wrong number must not move a job away from its ranks.
+"""Validation of the steps that ranks report, so that one wrong number cannot move a job ahead of its ranks.
 
-The rule is that of timings (`pacing.JUMP`): a step far ahead of all that is known is refused, and one that a later
-message confirms is believed, so that a job which begins where this daemon does not know of is refused one message.
+The rule is the same as for timings (`MAX_STEP_JUMP`): a step far ahead of the latest known one is rejected until a
+later message confirms it. A job that starts at a step unknown to this daemon therefore loses one message.
 """
 
 from __future__ import annotations
@@ -15,30 +15,34 @@ __all__ = ["check_step", "is_near"]
 
 
 def _known(job: JobOnNode, client: Client) -> int:
-    """The newest step that the rank or its job can be at, as far as is known here."""
+    """Return the latest step known on this node for the rank or its job."""
     return max(client.step, job.pacing.newest, job.core.history.highest_step)
 
 
 def is_near(job: JobOnNode, client: Client, step: int) -> bool:
-    """Whether a step needs nothing to be believed."""
+    """Return True if `step` is at most `MAX_STEP_JUMP` ahead of the latest known step."""
     return step <= _known(job, client) + JUMP
 
 
 def check_step(job: JobOnNode, client: Client, step: int, what: str) -> None:
-    """Raise FormatError for a step that is far ahead of the job, unless the rank's message before was as far.
+    """Raise `FormatError` for a step far ahead of the job, unless it confirms the rank's previous message.
 
-    Counted; the first of a process is logged as a warning."""
+    Rejections are counted, and the first one per trainer is logged as a warning.
+    """
     known, before, client.jumped = _known(job, client), client.jumped, -1
     if step <= known + JUMP:
         return
-    near_it = step <= known + MOST_STEPS_AHEAD
-    if near_it and 0 <= before < step <= before + JUMP:
+    confirmable = step <= known + MOST_STEPS_AHEAD
+    if confirmable and 0 <= before < step <= before + JUMP:
         return
     client.jumped = step
     job.counters.add("steps_refused")
-    then = "it counts once a later step confirms it" if near_it else "it does not count"
-    problem = f"rank {client.rank} speaks of step {step} ({what}), but job {job.name} was at step {known} last: {then}."
-    say = job.log.debug if client.lied else job.log.warning
-    say("step_refused", rank=client.rank, why=problem)
+    outcome = "it is accepted once a later step confirms it" if confirmable else "it is ignored"
+    problem = (
+        f"rank {client.rank} reported step {step} ({what}), but the latest known step of job {job.name} is {known}: "
+        f"{outcome}."
+    )
+    log = job.log.debug if client.lied else job.log.warning
+    log("step_refused", rank=client.rank, why=problem)
     client.lied = True
     raise FormatError(problem)

@@ -1,9 +1,9 @@
-"""Training processes that were told to end: what they have sealed is brought to safety while they are held.
+"""Handling of trainers that received a termination notice: they wait while their last snapshot is made safe.
 
-Where a rank has died the others are ended to be started again, and what lies in memory is all that it takes. Where
-nobody has died the job makes way: for an operator, or because the node is taken away and its memory with it. Then the
-newest complete step is made durable, whatever the cadence. A node that goes tells its daemon as well, at the same
-moment: that stays until its training processes are safe.
+If a rank has died, the others are being terminated for a restart, and the checkpoint in memory is enough. Otherwise the
+job is being preempted, by an operator or because the node and its memory are being reclaimed, and the newest complete
+step is made durable regardless of the schedule. A node that shuts down signals its daemon at the same time, and the
+daemon keeps running until its trainers' state is safe.
 """
 
 from __future__ import annotations
@@ -24,19 +24,21 @@ from baftd.wire.messages.nodes import Holdings, HoldingsRequest
 __all__ = ["GRACE", "Endings"]
 
 SETTLE = 3.0
-"""Seconds for which the step that a rank has sealed last may still be completed by the others. Ranks that are told in
-different steps have different ones, and the older is the one that counts."""
+"""Seconds to wait for the other ranks to complete the step that a rank sealed last. Ranks that are signaled in
+different steps seal different ones, and then the older step is used.
+"""
 ASK_WITHIN = 3.0
-"""Seconds for another node to say whether a rank of it has died."""
+"""Seconds for another node to report whether one of its ranks has died."""
 GRACE = 2.0
-"""Seconds within which training processes that are told to end with this daemon must have said so. Launchers pass the
-signal on some tenths of a second later."""
+"""Seconds within which trainers that were signaled together with the daemon must report it. Launchers forward the
+signal a few tenths of a second later.
+"""
 LOOK = 0.05
-"""Seconds between two looks whether they are safe."""
+"""Seconds between checks whether the trainers' state is safe."""
 
 
 class Endings:
-    """Answers `Ending`, and knows who will say so."""
+    """Handles `Ending`, and tracks which trainers are about to send it."""
 
     def __init__(self, context: Context, waiters: Waiters, trainer: Trainer, deaths: Deaths) -> None:
         self._context = context
@@ -44,33 +46,35 @@ class Endings:
         self._waiters = waiters
         self._trainer = trainer
         self._asking: dict[str, asyncio.Task[bool]] = {}
-        """Job -> the question to other nodes that is under way."""
+        """Job -> the running query to other nodes."""
 
     def hear(self, client: Client) -> None:
-        """A process was told to end, and seals what it can."""
+        """Record that a trainer received a termination notice and is sealing its last snapshot."""
         client.ending = True
 
     async def passed(self, clients: ClientTable) -> None:
-        """Return when what training processes hold that are told to end is safe: for a daemon that is told as well.
-        Those that say nothing within `GRACE` seconds were not told, and go on without it."""
-        clock, began = self._context.clock, self._context.clock()
+        """Wait until the state of all terminating trainers is safe. Called when the daemon itself is signaled.
+
+        Trainers that report nothing within `NOTICE_GRACE` seconds were not signaled, and continue without the daemon.
+        """
+        clock, started = self._context.clock, self._context.clock()
         while True:
-            training = [one for one in clients if one.alive and one.state == "training"]
-            within = self._context.settings.exit_wait if any(one.ending for one in training) else GRACE
-            if not training or clock() - began >= within:
+            training = [client for client in clients if client.alive and client.state == "training"]
+            timeout = self._context.settings.exit_wait if any(client.ending for client in training) else GRACE
+            if not training or clock() - started >= timeout:
                 return
             await asyncio.sleep(LOOK)
 
     async def told(self, job: JobOnNode, client: Client, message: Ending) -> None:
-        """A process has sealed what it could. Answer when that is safe."""
-        client.ending = True  # also one that has said nothing before
+        """Handle a trainer that has sealed what it could, and reply once that state is safe."""
+        client.ending = True  # even if it sent no notice before
         try:
             await self._bring_to_safety(job, client, message)
         finally:
             client.ending = False
 
     async def _bring_to_safety(self, job: JobOnNode, client: Client, message: Ending) -> None:
-        """What it has sealed was taken before this."""
+        """Persist the newest step if the job is being preempted. The trainer's seals have already been processed."""
         context = self._context
         token = self._trainer.admit(job, client, message.token, message.rank)
         durable = context.tier is not None and not await self._has_died(job, client)
@@ -95,7 +99,7 @@ class Endings:
         context.server.send(client.peer, Ack(id=message.id))
 
     async def _look_after(self, job: JobOnNode, client: Client, id: int) -> None:
-        """Until the process has its answer. One that waits for shards that are lost by now would wait in vain."""
+        """Wait until the request is answered, and release the trainer if shards of the step are lost."""
         context, began = self._context, self._context.clock()
         while self._waiters.is_waiting(job, client.peer, id) and client.alive:
             await self._waiters.news(job, LOOK_AGAIN)
@@ -108,23 +112,23 @@ class Endings:
                 context.server.send(client.peer, Ack(id=id))
 
     def _committed(self, job: JobOnNode, client: Client) -> int:
-        """The newest step that is complete in memory; 0: there is none."""
+        """Return the newest step that is complete in memory, or 0."""
         done = newest_whole(job) if job.token == client.token else None
         return done.step if done is not None else 0
 
     async def _has_died(self, job: JobOnNode, client: Client) -> bool:
-        """Whether a rank of the same start has died, here or on another node."""
+        """Return True if a rank of the same attempt has died, on any node."""
         if any(one.state == "dead" and one.incarnation == client.incarnation for one in job.clients.of_job(job.name)):
             return True
         if client.token is not None and job.lost_in == client.token:
             return True
         if not self._context.coordinator.several_nodes:
             return False
-        asking = self._asking.get(job.name)
-        if asking is None:  # ranks are told at the same time: one question does for all of this node
-            asking = self._asking[job.name] = asyncio.ensure_future(self._has_died_elsewhere(job.name))
-            asking.add_done_callback(lambda task: self._asking.pop(job.name))
-        return await asyncio.shield(asking)
+        query = self._asking.get(job.name)
+        if query is None:  # ranks are signaled together, so one query serves all ranks of this node
+            query = self._asking[job.name] = asyncio.ensure_future(self._has_died_elsewhere(job.name))
+            query.add_done_callback(lambda task: self._asking.pop(job.name))
+        return await asyncio.shield(query)
 
     async def _has_died_elsewhere(self, job: str) -> bool:
         context = self._context

@@ -58,7 +58,7 @@ class _Baseline:
 
 
 class DivergenceMonitor:
-    """Checks the shards of one job on this node. Belongs to the event loop."""
+    """Checks the shards of one job on this node. Use only on the event loop."""
 
     def __init__(
         self,
@@ -68,7 +68,7 @@ class DivergenceMonitor:
         apply: Callable[[Ready[NodeInstruction]], None],
         annotate: Callable[[EpochFacts], Awaitable[None]],
     ) -> None:
-        """`apply` executes the output of `core`; `annotate` publishes an epoch's annotations to all nodes."""
+        """Create the monitor. `apply` executes the output of `machine`; `annotate` publishes an epoch's annotations."""
         self._context = context
         self._core = core
         self._files = files
@@ -194,23 +194,25 @@ class DivergenceMonitor:
         return None if view is None else view.last_finite
 
     async def _secure_last_finite(self, shard: ShardFacts) -> CheckpointId | None:
-        """Let earlier steps commit, then start the durable write of the newest. Only the newest commit can be made
-        durable, so this cannot wait until `shard` is reported."""
-        core = self._core
+        """Let earlier steps commit, then start the durable write of the newest.
+
+        Only the newest commit can be made durable, so this cannot wait until `shard` is reported.
+        """
+        machine = self._core
 
         def settled() -> bool:
-            committed = core.last_view.committed if core.last_view is not None else None
+            committed = machine.last_view.committed if machine.last_view is not None else None
             newest = committed.step if committed is not None else -1
-            return not any(newest < step < shard.step for step in core.tables[shard.rank].held(shard.token))
+            return not any(newest < step < shard.step for step in machine.tables[shard.rank].held(shard.token))
 
         def persisting() -> bool:
-            view = core.last_view
+            view = machine.last_view
             return view is None or not view.persist or finite in view.persisting
 
         await self._wait_for(settled)
         finite = self._last_finite()
         if finite is not None and self._context.tier is not None:
-            await self._context.coordinator.want_durable(core.job, shard.token, finite.step)
+            await self._context.coordinator.want_durable(machine.job, shard.token, finite.step)
             await self._wait_for(persisting)
         return self._last_finite()
 

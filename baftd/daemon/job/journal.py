@@ -1,4 +1,4 @@
-"""What is written down of a job on this node: the journal beside its slots, and the manifest, which outlives them."""
+"""A job's persistent records on this node: the journal in shared memory, and the manifest, which outlives it."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ __all__ = ["JobRecords"]
 
 
 class JobRecords:
-    """Belongs to the event loop."""
+    """Writes the state machine's records to the journal and the manifest. Use only on the event loop."""
 
     def __init__(
         self,
@@ -28,8 +28,11 @@ class JobRecords:
         layouts: Mapping[int, Record],
         log: Logger,
     ) -> None:
-        """`manifest` None: nothing lasting is known of the job yet; it is made with the first epoch. `layouts`: what
-        ranks have declared, kept up to date by the owner."""
+        """Wrap an open journal and manifest.
+
+        `manifest` is None for a new job and is created with its first epoch. The caller keeps `layouts`, the ranks'
+        registered layouts, up to date.
+        """
         self.manifest = manifest
         self._context = context
         self._core = core
@@ -39,18 +42,20 @@ class JobRecords:
         self._broken = False
 
     def write(self, records: Iterable[Record]) -> None:
-        """Each record where it belongs."""
-        lasting = [record for record in records if is_lasting(record)]
-        for record in lasting:
+        """Write each record to the manifest, the journal or both, according to its kind."""
+        for_manifest = [record for record in records if is_lasting(record)]
+        for record in for_manifest:
             self._write_lasting(record)
-        # Lineage lies beside the slots too: a state directory that is lost must not make slots worthless.
-        short = [record for record in records if not is_lasting(record) or record["k"] == "epoch"]
-        if short:
-            self.append(short)
+        # Epochs also go to the journal, so that the slots stay usable if the state directory is lost.
+        for_journal = [record for record in records if not is_lasting(record) or record["k"] == "epoch"]
+        if for_journal:
+            self.append(for_journal)
 
     def append(self, records: list[Record]) -> None:
-        """Write to the journal beside the slots. A tmpfs without room for it must not stop training: the slots' own
-        headers say what a lost record would have, and the journal is written anew as soon as it can be."""
+        """Append records to the journal. A full tmpfs is logged but does not stop training.
+
+        The slot headers hold the same information as a lost record, and the journal is rewritten as soon as possible.
+        """
         try:
             if self._broken or self._journal.wants_rewrite:
                 self._journal.rewrite(self.all())
@@ -60,14 +65,14 @@ class JobRecords:
             if not self._broken:
                 self._context.counters.add("journal_repairs")
                 self._log.error(
-                    "journal_not_written", why=str(error), note="slots are judged by their headers meanwhile"
+                    "journal_not_written", why=str(error), note="slot headers are used until it can be written"
                 )
             self._broken = True
         else:
             self._broken = False
 
     def all(self) -> list[Record]:
-        """The whole journal in as few records as possible."""
+        """Return the fewest records that describe the current state."""
         records: list[Record] = [{"k": "epoch", **epoch.to_record()} for epoch in self._core.history.epochs()]
         records += self._layouts.values()
         records.append(self._core.copied_record())
@@ -94,7 +99,7 @@ class JobRecords:
                 manifest.quarantine(checkpoint, str(record["reason"]))
 
     def open_manifest(self) -> NodeManifest:
-        """The node's manifest of the job; made when first needed."""
+        """Return the node's manifest of the job, creating it on first use."""
         if self.manifest is None:
             directory = self._context.settings.state_dir / self._core.job
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -105,7 +110,7 @@ class JobRecords:
         return self.manifest
 
     def close(self) -> None:
-        """Close both files; they stay."""
+        """Close both files without deleting them."""
         self._journal.close()
         if self.manifest is not None:
             self.manifest.close()

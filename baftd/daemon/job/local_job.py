@@ -1,7 +1,7 @@
-"""One job on this node: its core (`NodeJob`), slot files, journal and manifest, and the carrying out of instructions.
+"""One job on this node: its state machine, slot files and journal, and the execution of its commands.
 
-Every event of the core goes through `apply`: its records are written first, then its instructions are carried out in
-order. What goes to the coordinator is queued and sent by one task, so that reports keep their order.
+All output of the state machine goes through `LocalJob.apply`, which first writes the records and then executes the
+commands in order.
 """
 
 from __future__ import annotations
@@ -50,7 +50,6 @@ from baftd.daemon.job.salvage import Rescues
 from baftd.daemon.job.verifier import SlotVerifier
 from baftd.daemon.runtime.clients import Client, ClientTable
 from baftd.daemon.runtime.context import Context
-from baftd.daemon.runtime.wire_convert import read_token, wire_token
 from baftd.daemon.scheduling.planner import JobPacing
 from baftd.daemon.scheduling.progress import Pace
 from baftd.daemon.scheduling.step_stats import Training
@@ -64,11 +63,9 @@ from baftd.memory.manifest import NodeManifest
 from baftd.memory.processes import lock_holder
 from baftd.telemetry.counters import JOB_COUNTERS, Counters
 from baftd.telemetry.spans import Spans
-from baftd.wire.messages import (
-    Grant,
-)
+from baftd.wire.messages import Grant
 
-__all__ = ["RESEND_AFTER", "JobOnNode", "Persister", "ReplicationBackend", "read_token", "wire_token"]
+__all__ = ["RESEND_AFTER", "JobOnNode", "Persister", "ReplicationBackend"]
 
 
 class Persister(Protocol):
@@ -92,7 +89,7 @@ class ReplicationBackend(Protocol):
 
 
 class JobOnNode:
-    """See the module's docstring. Belongs to the event loop."""
+    """Owns one job's state on this node and routes its state machine's commands. Use only on the event loop."""
 
     def __init__(
         self,
@@ -106,8 +103,11 @@ class JobOnNode:
         manifest: NodeManifest | None,
         layouts: Iterable[Record] = (),
     ) -> None:
-        """`manifest` None: nothing lasting is known of the job yet; it is made with the first epoch.
-        `layouts`: records of declared layouts that the journal held."""
+        """Create the job.
+
+        `manifest` is None for a new job and is created with its first epoch. `layouts` are the registered layouts read
+        from the journal.
+        """
         self.name = name
         self.context = context
         self.clients = clients
@@ -115,17 +115,17 @@ class JobOnNode:
         self.arena = arena
         self.files = SlotFiles(arena)
         self.copies = KeptCopies(core, arena, self.files)
-        """Of shards of other nodes."""
+        """Replicas of other nodes' shards."""
         self.copy_watch = CopyWatch()
         self.incomplete = IncompleteSteps()
         self.parity = KeptParity(core, arena, context.settings)
-        """Of shards of other nodes, too."""
+        """Parity of other nodes' shards."""
         self.lost_in: Token | None = None
-        """The newest start of which a rank has died, on whatever node, and all nodes were told."""
+        """The latest attempt in which a rank died, on any node, and for which all nodes were notified."""
         self.lost_rank = 0
-        """Which one that was."""
+        """The rank that died."""
         self.withdrawn_in: Token | None = None
-        """The start that has committed nothing since a node was taken for lost that its last step needs."""
+        """The attempt, if any, that has not committed since the loss of a node that its last committed step needs."""
         self.log = context.log.bind(job=name)
         self.counters = Counters(JOB_COUNTERS)
         self.spans = Spans()
@@ -139,16 +139,16 @@ class JobOnNode:
             several_nodes=context.coordinator.several_nodes,
         )
         self.layouts: dict[int, Record] = {int(record["rank"]): dict(record) for record in layouts}
-        """Rank -> what it has declared: survives the daemon in the journal."""
+        """Rank -> registered layout. Journaled, so that it survives a daemon restart."""
         self.records = JobRecords(context, core, journal, manifest, self.layouts, self.log)
         self._persister: Persister | None = None
         self._replicator: ReplicationBackend | None = None
         self._aux_replicator: ReplicationBackend | None = None
         self._pending_replication: StartCopies | None = None
         self.orphans: dict[Writer, Callable[[], None]] = {}
-        """Processes that held a slot when the daemon started and have not come back -> how to stop watching them."""
+        """Trainers that held a slot at daemon startup and have not reconnected -> callback that stops watching them."""
         self.pinned = False
-        """An operator's restore is at work: nothing of the job may be swept."""
+        """True during `baftd restore`, when garbage collection must leave the job alone."""
         self.closed = False
         self.pacing = JobPacing(self)
         self.rescues = Rescues(self)
@@ -184,16 +184,16 @@ class JobOnNode:
         """Set the replicator for auxiliary state."""
         self._aux_replicator = replicator
 
-    # ------------------------------------------------------------------ asking
+    # ------------------------------------------------------------------ queries
 
     @property
     def token(self) -> Token | None:
-        """The only token that may write."""
+        """Return the fencing token of the only attempt that may write."""
         return self.core.token
 
     @property
     def view(self) -> JobView | None:
-        """The coordinator's last word."""
+        """Return the latest job state received from the coordinator."""
         return self.core.last_view
 
     @property
@@ -202,22 +202,24 @@ class JobOnNode:
         return self.records.manifest
 
     def writer_of(self, client: Client) -> Writer:
-        """How the core knows a process."""
+        """Return the state machine's identity for a trainer."""
         return Writer(client.pid, client.pid_start)
 
-    # ------------------------------------------------------------------ instructions
+    # ------------------------------------------------------------------ commands
 
     def apply(self, ready: Ready[NodeInstruction], *, keep_grants: list[Grant] | None = None) -> None:
-        """Write the records, then carry the instructions out. With `keep_grants` grants go there instead."""
+        """Write the records, then execute the commands. If given, `keep_grants` collects grants instead of sending
+        them.
+        """
         if self.closed:
             return
         if ready.records:
             self.records.write(ready.records)
-        for order in ready.announce:
-            if isinstance(order, GrantSlot) and keep_grants is not None:
-                keep_grants.append(grant_message(order))
+        for command in ready.announce:
+            if isinstance(command, GrantSlot) and keep_grants is not None:
+                keep_grants.append(grant_message(command))
             else:
-                self._carry_out(order)
+                self._carry_out(command)
         self._record_first_commit()
 
     async def annotate(self, epoch: EpochFacts) -> None:
@@ -227,7 +229,7 @@ class JobOnNode:
         self.apply(self.core.take_view(joined.view))
 
     def _record_first_commit(self) -> None:
-        """Record that the job has something to lose: from now on it does not restart from step 0 by itself."""
+        """Record that the job has a checkpoint to lose, so that it never restarts from step 0 automatically."""
         view, task = self.view, self._recording_commit
         if view is None or not view.begun or view.line[0].has_committed is not False:
             return
@@ -236,15 +238,14 @@ class JobOnNode:
             self._recording_commit = self.context.tasks.start(annotation, f"first commit of {self.name}")
 
     def remember_layout(self, rank: int, record: Record) -> None:
-        """Keep what a rank has declared."""
+        """Store and journal the layout that a rank registered."""
         if self.layouts.get(rank) != record:
             self.layouts[rank] = record
             self.records.append([record])
 
     @property
     def reached(self) -> int:
-        """The highest step that is known of the job, with a snapshot or without: what a crash costs is counted from
-        there."""
+        """Return the job's highest known step, with or without a snapshot. Lost steps are counted from it."""
         return max(self.core.history.highest_step, self.pacing.newest + 1)
 
     def _carry_out(self, order: NodeInstruction) -> None:
@@ -280,13 +281,13 @@ class JobOnNode:
                 "shard_dropped", rank=order.rank, step=step, epoch=order.checkpoint.epoch, why=order.reason
             )
         elif isinstance(order, Superseded):
-            self.log.error("superseded", why="another daemon runs under the name of this node", node=self.context.node)
+            self.log.error("superseded", why="another daemon is running with this node name", node=self.context.node)
         else:
-            assert isinstance(order, ReceiveSlot)  # taken by whoever called `receive`
+            assert isinstance(order, ReceiveSlot)  # handled by the caller of `receive`
 
     @contextlib.contextmanager
     def held(self) -> Iterator[None]:
-        """Within, no slot of this job loses its content: a restore is planned from it."""
+        """Keep all slots of the job from being overwritten, while a restore is planned from them."""
         self.core.hold()
         try:
             yield
@@ -294,15 +295,17 @@ class JobOnNode:
             self.apply(self.core.release())
 
     async def caught_up(self, *, rescues: bool = True) -> None:
-        """Return when everything that was sealed so far is digested and reported; with `rescues` also what ranks that
-        died have left half done, if it can be completed."""
+        """Wait until all slots sealed so far are digested and reported.
+
+        With `salvage`, first wait for the partial snapshots of dead ranks that can be completed.
+        """
         if rescues:
             await self.rescues.settled()
         await self.verifier.flush()
         await self._outbox.flush()
 
     def _until_next_snapshot(self) -> float | None:
-        """Seconds from one snapshot to the next: then a slot must be free. None: it is not known yet."""
+        """Return the seconds between snapshots, within which a slot must become free, or None if unknown."""
         step, view = self.pace.median_step, self.view
         return step * view.cadence.every if step > 0 and view is not None else None
 
@@ -310,7 +313,7 @@ class JobOnNode:
         if self._persister is not None:
             self._persister.start_persist(self, order)
         else:
-            self.apply(self.core.persist_failed(order.rank, order.shard.checkpoint, "no durable tier is on"))
+            self.apply(self.core.persist_failed(order.rank, order.shard.checkpoint, "no durable tier is configured"))
 
     def _start_replication(self, order: StartCopies) -> None:
         if order.light:
@@ -321,36 +324,39 @@ class JobOnNode:
         elif self.context.links is not None:
             self._pending_replication = order
         elif order.checkpoint is not None and order.shards:
-            why = f"node {self.context.node} reaches no other node"
-            self.apply(self.core.copy_failed(order.shards[0].rank, order.checkpoint, why))
+            reason = f"node {self.context.node} is not connected to other nodes"
+            self.apply(self.core.copy_failed(order.shards[0].rank, order.checkpoint, reason))
 
     def inventory(self) -> Inventory:
-        """What this node holds and knows, copies and parity of other nodes' shards among it."""
+        """Return this node's inventory of the job, including replicas and parity of other nodes' shards."""
         own = self.core.inventory()
         received = (*self.copies.inventory(self.context.node), *self.parity.inventory())
         return replace(own, shards=(*own.shards, *received))
 
-    # ------------------------------------------------------------------ events from elsewhere
+    # ------------------------------------------------------------------ trainers and their slots
 
     def is_granted(self, writer: Writer, rank: int, slot: int, generation: int) -> bool:
-        """Whether the slot is still the writer's under this generation."""
+        """Return True if the slot is still granted to `writer` under this generation."""
         table = self.core.tables.get(rank)
-        held = table.slots.get(slot) if table is not None else None
+        entry = table.slots.get(slot) if table is not None else None
         return (
-            held is not None
-            and held.state is SlotState.FILLING
-            and held.generation == generation
-            and held.writer == writer
+            entry is not None
+            and entry.state is SlotState.FILLING
+            and entry.generation == generation
+            and entry.writer == writer
         )
 
     def granted_to_others(self, writer: Writer, rank: int) -> set[int]:
-        """Slots of the rank that another process may be writing to."""
+        """Return the rank's slots that another process may be writing to."""
         table = self.core.tables.get(rank)
         return {slot.index for slot in table or () if slot.state is SlotState.FILLING and slot.writer != writer}
 
     def restored_slots(self) -> dict[tuple[int, int], int]:
-        """Bytes of each slot that holds what this start began from and will go when it has committed a step: those of
-        ranks that it does not have, of layouts that it does not use, and of ranks that have not laid out theirs."""
+        """Return the size of each (rank, slot) that holds the restored checkpoint and will be removed after a commit.
+
+        These are the slots of ranks that the current attempt lacks, of layouts that it does not use, and of ranks that
+        have not registered yet.
+        """
         view, head = self.view, self.core.history.head
         if view is None or view.restored is None or head is None:
             return {}
@@ -363,18 +369,18 @@ class JobOnNode:
         }
 
     def declared(self, rank: int) -> bool:
-        """Whether the rank's process of this start has laid out its slots."""
+        """Return True if the rank has registered its layout in the current attempt."""
         record = self.layouts.get(rank)
         return record is not None and token_from(record["token"]) == self.token
 
     def adopted(self, writer: Writer) -> None:
-        """A process that held a slot when the daemon started has come back: it is watched as a client now."""
-        orphan = self.orphans.pop(writer, None)
-        if orphan is not None:
-            orphan()
+        """Stop watching a trainer as an orphan, because it has reconnected and the client table watches it now."""
+        stop_watching = self.orphans.pop(writer, None)
+        if stop_watching is not None:
+            stop_watching()
 
     def layout_generation(self) -> int:
-        """How many commit plans the job had: it grows when a rank declares another layout."""
+        """Return the number of commit plans that the job has had. It increases when a rank's layout changes."""
         trees = tuple(bytes(self.layouts[rank]["tree"]) for rank in sorted(self.layouts))
         if trees != self._trees:
             self._trees = trees
@@ -382,15 +388,17 @@ class JobOnNode:
         return self._generation
 
     def client_died(self, client: Client) -> None:
-        """A training process is gone: its half-filled slot is completed or dropped, one that it had sealed is taken."""
+        """Handle a trainer's death: accept a slot that it sealed, and salvage or drop one that it was filling."""
         writer = self.writer_of(client)
         headers = self.files.headers(self.core.granted_to(writer), proved=client.proved)
         self.apply(self.core.writer_dead(writer, headers))
         self.tidy()
 
     def tidy(self) -> None:
-        """Remove what is left of ranks that the running start does not have: control page, lock, declared layout. A
-        rank of which a slot is left, or a process that may still want something, keeps them until that ends."""
+        """Remove the control page, lock and layout of ranks that the current attempt does not have.
+
+        A rank keeps them while it still has a slot or an active trainer.
+        """
         head = self.core.history.head
         if head is None or self.closed:
             return
@@ -401,13 +409,13 @@ class JobOnNode:
             if rank < head.world or rank in kept:
                 continue
             if rank not in known and lock_holder(self.arena.lock_path(rank)) is not None:
-                continue  # it lived through a restart of the daemon, and will say hello
+                continue  # the trainer survived a daemon restart and will reconnect
             self.layouts.pop(rank, None)
             self.arena.remove_rank(rank)
-            self.log.info("rank_removed", rank=rank, why=f"the running start has {head.world} ranks")
+            self.log.info("rank_removed", rank=rank, why=f"the current attempt has {head.world} ranks")
 
     def close(self) -> None:
-        """Close files; slots and journal stay where they are."""
+        """Stop the job's tasks and close its files. Slots and journal are kept."""
         self.closed = True
         self.pacing.close()
         for stop in self.orphans.values():

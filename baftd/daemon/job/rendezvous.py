@@ -1,12 +1,11 @@
-"""The start of a job: who has come, who is missing, whether a live predecessor is in the way, who has loaded. Pure.
+"""The rendezvous of a job's attempts: which ranks have arrived and loaded, and whether an earlier attempt still runs.
 
-All ranks of one incarnation must arrive before a restore plan is fixed, and none trains before all have loaded. One
-daemon leads the starts of a job and has one `Rendezvous` for it; the others tell it, again and again, which ranks they
-have and how far these are, and are told the phase that follows. So a leader that is new learns everything from the next
-round of news, and no message has to arrive just once.
+All ranks of an attempt must arrive before a restore plan is made, and none trains before all have loaded. One daemon
+leads the job's rendezvous. The other daemons repeatedly report the state of their ranks and receive the current phase,
+so a new leader learns everything from the next round of reports, and messages may be lost or duplicated.
 
-Several incarnations may be gathering at once: ranks that drew an incarnation each would otherwise wait without ever
-being told why.
+Several attempts can gather at once. Otherwise, ranks that each generated their own attempt ID would wait without an
+explanation. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -28,34 +27,34 @@ __all__ = [
 ]
 
 SILENT_AFTER = 15.0
-"""Seconds without news of a node after which its ranks are taken for lost: it says them anew every few seconds."""
+"""Seconds without a report after which a node's ranks are considered lost. Nodes report every few seconds."""
 
 LOAD_TIMEOUT = 1800.0
-"""Seconds that the ranks may take to load what they were given, before the missing ones are named."""
+"""Seconds that ranks get to load their checkpoint before the attempt fails."""
 
 REMEMBERED = 8
-"""Starts that are over and are still known, so that a rank that comes late is told what became of its start."""
+"""Number of ended attempts that are remembered, so that a late rank learns the outcome of its attempt."""
 
 
 @dataclass(frozen=True)
 class Predecessor:
-    """Processes of an earlier incarnation that still live and advance."""
+    """The trainers of an earlier attempt that are still alive and making progress."""
 
     incarnation: str
     epoch: int
     processes: tuple[str, ...]
-    """`rank 0 (pid 4711 on node a)`, for people."""
+    """Descriptions for messages, such as `rank 0 (pid 4711) on node a`."""
     nodes: tuple[str, ...]
 
 
 @dataclass(frozen=True)
 class Member:
-    """One rank of a start, as the daemon of its node knows it."""
+    """One rank of an attempt, as reported by its node's daemon."""
 
     rank: int
     pid: int
     state: Literal["here", "resumes", "loads", "loaded"] = "here"
-    """It has said hello; has asked what to resume from; has been told and loads it; waits for the others to load."""
+    """here: connected; resumes: has called resume(); loads: is loading; loaded: waits for the other ranks to load."""
     fresh: bool = False
     takeover: bool = False
     reshard: bool = False
@@ -63,10 +62,15 @@ class Member:
 
 @dataclass(frozen=True)
 class Phase:
-    """How a start stands, for its ranks.
+    """The state of an attempt, as reported to its ranks.
 
-    waiting: for `missing` ranks, or for what `text` says, since `waited` seconds, at most `deadline`; ready: what the
-    ranks resume from lies in the slots of their nodes; trains: all have loaded it; failed: `error` says why."""
+    `kind` is one of:
+
+    - waiting: for the `missing` ranks or for what `text` describes; `waited` of at most `deadline` seconds have passed.
+    - ready: the checkpoint to resume from is in the slots of the ranks' nodes.
+    - trains: all ranks have loaded it.
+    - failed: see `error`.
+    """
 
     kind: Literal["waiting", "ready", "trains", "failed"]
     text: str = ""
@@ -78,25 +82,26 @@ class Phase:
 
 @dataclass(frozen=True)
 class Completed:
-    """All ranks are here and nobody is in the way: fix the restore plan, then say `ready` or `fail`."""
+    """All ranks have arrived and no predecessor blocks them. Plan the restore, then call `mark_ready` or `fail`."""
 
     incarnation: str
     world: int
     places: tuple[tuple[int, str], ...]
-    """(rank, node), by rank."""
+    """(rank, node), sorted by rank."""
     fresh: bool
     takeover: bool
     reshard: bool = False
     given: bool = False
-    """Some ranks have their plan already, from an earlier leader: the others must go on from the same checkpoint."""
+    """Some ranks already got their plan from a previous leader, so the others must resume from the same checkpoint."""
 
 
 def check_newcomer(
     job: str, rank: int, pid: int, world: int, node: str, others: Iterable[tuple[int, int, int]]
 ) -> None:
-    """Raise `RankError` for a process that cannot belong to its start.
+    """Raise `RankError` if a process cannot belong to its attempt.
 
-    `others`: (rank, pid, world) of those of the same start that live on this node."""
+    `others` holds (rank, pid, world size) of the attempt's live trainers on this node.
+    """
     if rank >= world:
         raise RankError(f"rank {rank} (pid {pid}) does not exist in a world of {world}: ranks are 0 to {world - 1}.")
     for other, other_pid, other_world in others:
@@ -108,8 +113,8 @@ def check_newcomer(
 
 def _two_worlds(job: str, one: str, world: int, other: str, other_world: int) -> RankError:
     return RankError(
-        f"job {job}: {one} says the world has {world} ranks, {other} of the same start says {other_world}.",
-        hint="Start all ranks with one world size; is WORLD_SIZE of another launcher in the environment?",
+        f"job {job}: world size mismatch: {one} reports {world} ranks, {other} of the same run reports {other_world}.",
+        hint="Start all ranks with the same world size. Check the environment for a WORLD_SIZE from another launcher.",
     )
 
 
@@ -127,15 +132,15 @@ class _Start:
     stage: Literal["gathering", "restoring", "loading", "training", "failed"] = "gathering"
     members: dict[int, tuple[str, Member]] = field(default_factory=dict)
     heard: dict[str, float] = field(default_factory=dict)
-    """Node -> when its last news came."""
+    """Node -> time of its last report."""
     first_resume: float | None = None
     blocked_since: float | None = None
     blocked_by: Predecessor | None = None
     began_loading: float = 0.0
     complete: bool = False
-    """All ranks had come once, maybe to the leader before this one."""
+    """Whether all ranks had arrived at some point, possibly under a previous leader."""
     gone_since: float | None = None
-    """When it was first seen that of those some are on no node any more."""
+    """When some of those ranks were first found to be reported by no node."""
     error: BaftError | None = None
 
     @property
@@ -143,11 +148,11 @@ class _Start:
         return self.stage in ("training", "failed")
 
     def missing(self) -> tuple[int, ...]:
-        """Ranks that have not asked to resume."""
+        """Return the ranks that have not asked to resume."""
         return tuple(r for r in range(self.world) if r not in self.members or self.members[r][1].state == "here")
 
     def unseen(self) -> list[int]:
-        """Ranks that no node speaks for."""
+        """Return the ranks that no node reports."""
         return [rank for rank in range(self.world) if rank not in self.members]
 
     def in_state(self, *states: str) -> list[int]:
@@ -155,11 +160,14 @@ class _Start:
 
 
 class Rendezvous:
-    """The starts of one job.
+    """Tracks the attempts of one job.
 
-    `gather_wait`: seconds from the first rank that asks to resume until the missing ones are named in an error.
-    `restore_wait`: seconds a newcomer waits for a live predecessor before it is told to try again.
-    `several_nodes`: whether ranks may come from other nodes (then "not seen here" is no reason for a hint).
+    Args:
+        job: Name of the job.
+        node: Name of this node.
+        gather_wait: Seconds after the first resume request before missing ranks cause an error.
+        restore_wait: Seconds that an attempt waits for a live predecessor before it fails with `TryAgain`.
+        several_nodes: Whether ranks may run on other nodes. Selects the hints for missing ranks.
     """
 
     def __init__(
@@ -185,35 +193,37 @@ class Rendezvous:
         lost: bool = False,
         complete: bool = False,
     ) -> None:
-        """All ranks of a start on one node, in full; what was said of that node before is forgotten.
+        """Record all ranks of an attempt on one node, replacing that node's previous report.
 
-        `lost`: they were told that what they resume from lies there, but the daemon there has nothing of it (any
-        more). `complete`: a leader has told them that all ranks had come. Raises `RankError` where world sizes
-        disagree, a rank lies outside the world, or two processes claim one rank; both are named, and what was known
-        stays.
+        `lost` means that the ranks were told their checkpoint is on that node, but its daemon no longer has it.
+        `complete` means that a leader has told them that all ranks had arrived.
+
+        Raises:
+            RankError: World sizes disagree, a rank is out of range, or two processes claim one rank. The error names
+                the processes, and the state is unchanged.
         """
-        start = self._starts.get(incarnation)
-        if start is not None and start.over and start.stage == "failed":
+        attempt = self._starts.get(incarnation)
+        if attempt is not None and attempt.over and attempt.stage == "failed":
             return
-        if start is not None and start.stage == "training" and any(m.state in ("here", "resumes") for m in members):
-            start = None  # new processes come under an incarnation that has trained: they will be told so
-        self._check(start, world, node, members)
-        if start is None:
+        if attempt is not None and attempt.stage == "training" and any(m.state in ("here", "resumes") for m in members):
+            attempt = None  # new processes reuse the ID of an attempt that has trained; they get an error later
+        self._check(attempt, world, node, members)
+        if attempt is None:
             self._forget_old()
-            start = self._starts[incarnation] = _Start(incarnation, world)
-        start.heard[node] = now
-        start.members = {rank: known for rank, known in start.members.items() if known[0] != node}
-        start.members.update({member.rank: (node, member) for member in members})
-        start.complete = start.complete or complete
-        if start.first_resume is None and start.in_state("resumes", "loads", "loaded"):
-            start.first_resume = now
-        if start.stage == "loading" and lost:
-            start.stage = "gathering"
-        if start.stage in ("gathering", "loading") and not start.missing():
-            if len(start.in_state("loaded")) == world:
-                start.stage = "training"
-            elif start.stage == "gathering" and not start.in_state("resumes"):
-                start.stage, start.began_loading = "loading", now  # they were told by the leader before this one
+            attempt = self._starts[incarnation] = _Start(incarnation, world)
+        attempt.heard[node] = now
+        attempt.members = {rank: known for rank, known in attempt.members.items() if known[0] != node}
+        attempt.members.update({member.rank: (node, member) for member in members})
+        attempt.complete = attempt.complete or complete
+        if attempt.first_resume is None and attempt.in_state("resumes", "loads", "loaded"):
+            attempt.first_resume = now
+        if attempt.stage == "loading" and lost:
+            attempt.stage = "gathering"
+        if attempt.stage in ("gathering", "loading") and not attempt.missing():
+            if len(attempt.in_state("loaded")) == world:
+                attempt.stage = "training"
+            elif attempt.stage == "gathering" and not attempt.in_state("resumes"):
+                attempt.stage, attempt.began_loading = "loading", now  # a previous leader gave them their plan
 
     def _check(self, start: _Start | None, world: int, node: str, members: Sequence[Member]) -> None:
         for member in members:
@@ -225,95 +235,98 @@ class Rendezvous:
             if start.world != world:
                 rank, (other, known) = next(iter(start.members.items()), (0, (self.node, Member(0, 0))))
                 raise _two_worlds(self.job, who, world, f"rank {rank} (pid {known.pid} on node {other})", start.world)
-            place = start.members.get(member.rank)
-            if place is not None and place[0] != node:
-                one, other = f"pid {place[1].pid} on node {place[0]}", f"pid {member.pid} on node {node}"
+            existing = start.members.get(member.rank)
+            if existing is not None and existing[0] != node:
+                one, other = f"pid {existing[1].pid} on node {existing[0]}", f"pid {member.pid} on node {node}"
                 raise _claimed_twice(self.job, member.rank, one, other, "two nodes")
 
     def ready(self, incarnation: str, now: float) -> None:
-        """What the ranks resume from lies in the slots of their nodes."""
-        start = self._starts.get(incarnation)
-        if start is not None and start.stage == "restoring":
-            start.stage, start.began_loading = "loading", now
+        """Record that the checkpoint to resume from is in the slots of the ranks' nodes."""
+        attempt = self._starts.get(incarnation)
+        if attempt is not None and attempt.stage == "restoring":
+            attempt.stage, attempt.began_loading = "loading", now
 
     def retry(self, incarnation: str) -> None:
-        """A completed rendezvous has to be completed again (it could not be acted on yet)."""
-        start = self._starts.get(incarnation)
-        if start is not None and start.stage == "restoring":
-            start.stage = "gathering"
+        """Make `check` return a completed rendezvous again, because it could not be acted on yet."""
+        attempt = self._starts.get(incarnation)
+        if attempt is not None and attempt.stage == "restoring":
+            attempt.stage = "gathering"
 
     def fail(self, incarnation: str, error: BaftError) -> None:
-        """The start has failed: each of its ranks is told why, also one that comes later."""
-        start = self._starts.setdefault(incarnation, _Start(incarnation, 1))
-        if start.stage != "failed":
-            start.stage, start.error = "failed", error
+        """Fail an attempt. All its ranks receive `error`, including those that arrive later."""
+        attempt = self._starts.setdefault(incarnation, _Start(incarnation, 1))
+        if attempt.stage != "failed":
+            attempt.stage, attempt.error = "failed", error
 
     def _forget_old(self) -> None:
-        over = [incarnation for incarnation, start in self._starts.items() if start.over]
-        for incarnation in over[: max(0, len(over) - REMEMBERED)]:
-            del self._starts[incarnation]
+        ended = [attempt_id for attempt_id, attempt in self._starts.items() if attempt.over]
+        for attempt_id in ended[: max(0, len(ended) - REMEMBERED)]:
+            del self._starts[attempt_id]
 
     # ------------------------------------------------------------------ state
 
     @property
     def incarnations(self) -> tuple[str, ...]:
-        """Starts that are not over."""
-        return tuple(incarnation for incarnation, start in self._starts.items() if not start.over)
+        """Return the IDs of the attempts that have not ended."""
+        return tuple(attempt_id for attempt_id, attempt in self._starts.items() if not attempt.over)
 
     @property
     def complete(self) -> bool:
-        """Whether `check` needs to know of a live predecessor: all ranks of some start wait for their plan."""
+        """Return True if all ranks of some attempt await their plan. Only then does `check` need the predecessor."""
         return any(s.stage == "gathering" and not s.missing() for s in self._starts.values())
 
     def phase(self, incarnation: str, now: float) -> Phase:
-        """What the ranks of a start are to be told."""
-        start = self._starts.get(incarnation)
-        if start is None:
+        """Return the phase to report to the ranks of an attempt."""
+        attempt = self._starts.get(incarnation)
+        if attempt is None:
             return Phase("waiting", "gathering")
-        if start.stage == "failed":
-            return Phase("failed", error=start.error)
-        if start.stage == "training":
+        if attempt.stage == "failed":
+            return Phase("failed", error=attempt.error)
+        if attempt.stage == "training":
             return Phase("trains")
-        if start.stage == "loading":
+        if attempt.stage == "loading":
             return Phase("ready")
-        waited = now - start.first_resume if start.first_resume is not None else 0.0
-        if start.stage == "restoring":
+        waited = now - attempt.first_resume if attempt.first_resume is not None else 0.0
+        if attempt.stage == "restoring":
             return Phase("waiting", "restoring", (), waited)
-        missing = start.missing()
-        if missing or start.blocked_by is None or start.blocked_since is None:
-            alone = "" if self.several_nodes or not missing else f" on node {self.node} alone: no `redis` is set"
+        missing = attempt.missing()
+        if missing or attempt.blocked_by is None or attempt.blocked_since is None:
+            alone = "" if self.several_nodes or not missing else f" on node {self.node} only: `redis` is not set"
             return Phase("waiting", f"gathering{alone}", missing, waited, self.gather_wait)
-        processes = ", ".join(start.blocked_by.processes[:8])
-        text = f"waiting for an earlier start that still trains: {processes}"
-        return Phase("waiting", text, (), now - start.blocked_since, self.restore_wait)
+        processes = ", ".join(attempt.blocked_by.processes[:8])
+        text = f"waiting for an earlier run that is still training: {processes}"
+        return Phase("waiting", text, (), now - attempt.blocked_since, self.restore_wait)
 
     # ------------------------------------------------------------------ decisions
 
     def check(self, now: float, predecessor: Predecessor | None) -> tuple[Completed, ...]:
-        """What follows from the time and from the live predecessor, if there is one. A `Completed` is given once (see
-        `retry`)."""
+        """Apply timeouts and return the attempts that can be restored now. Each is returned once, unless `retry` is
+        called.
+        """
         found: list[Completed] = []
-        for start in self._starts.values():
-            if start.over or start.first_resume is None:
+        for attempt in self._starts.values():
+            if attempt.over or attempt.first_resume is None:
                 continue
-            silent = [rank for rank, (node, _) in start.members.items() if now - start.heard[node] > SILENT_AFTER]
-            if silent:
-                nodes = ", ".join(sorted({start.members[rank][0] for rank in silent}))
-                text = f"{name_ranks(silent)} on node {nodes}: the daemon there has fallen silent"
-                hint = "See whether the node lives and its daemon runs, then start the job again."
-                self._end(start, TryAgain(f"job {self.job}: {text}.", hint=hint))
-            elif self._gone(start, now):
-                text = f"{name_ranks(start.unseen())} had come to resume, and no node speaks for them any more"
-                hint = "See `baftd status` for a node that is lost, then start the job again."
-                self._end(start, TryAgain(f"job {self.job}: {text}.", hint=hint))
-            elif start.stage == "loading":
-                self._loading(start, now)
-            elif start.stage == "gathering" and start.missing():
-                waited = now - start.first_resume
+            unresponsive = [
+                rank for rank, (node, _) in attempt.members.items() if now - attempt.heard[node] > SILENT_AFTER
+            ]
+            if unresponsive:
+                nodes = ", ".join(sorted({attempt.members[rank][0] for rank in unresponsive}))
+                text = f"{name_ranks(unresponsive)} on node {nodes}: the node's daemon stopped responding"
+                hint = "Check that the node is up and its daemon is running, then restart the job."
+                self._end(attempt, TryAgain(f"job {self.job}: {text}.", hint=hint))
+            elif self._gone(attempt, now):
+                text = f"{name_ranks(attempt.unseen())} had asked to resume, but no node reports them any more"
+                hint = "Check `baftd status` for a lost node, then restart the job."
+                self._end(attempt, TryAgain(f"job {self.job}: {text}.", hint=hint))
+            elif attempt.stage == "loading":
+                self._loading(attempt, now)
+            elif attempt.stage == "gathering" and attempt.missing():
+                waited = now - attempt.first_resume
                 if waited >= self.gather_wait:
-                    self._end(start, self._missing_error(start, waited))
-            elif start.stage == "gathering" and self._free(start, now, predecessor):
-                found.append(self._completed(start))
+                    self._end(attempt, self._missing_error(attempt, waited))
+            elif attempt.stage == "gathering" and self._free(attempt, now, predecessor):
+                found.append(self._completed(attempt))
         return tuple(found)
 
     @staticmethod
@@ -322,7 +335,9 @@ class Rendezvous:
 
     @staticmethod
     def _gone(start: _Start, now: float) -> bool:
-        """Whether ranks were lost together with the leader that knew where they were: this one never hears of them."""
+        """Return True if ranks were lost together with the previous leader, so that this one never got a report of
+        them.
+        """
         if start.stage != "gathering" or not start.complete or not start.unseen():
             start.gone_since = None
             return False
@@ -333,11 +348,11 @@ class Rendezvous:
     def _loading(self, start: _Start, now: float) -> None:
         if now - start.began_loading >= LOAD_TIMEOUT:
             late = [rank for rank in range(start.world) if rank not in start.in_state("loaded")]
-            text = f"{name_ranks(late)} did not say within {LOAD_TIMEOUT:.0f} s that the state was loaded"
+            text = f"{name_ranks(late)} did not finish loading the checkpoint within {LOAD_TIMEOUT:.0f} s"
             self._end(start, TryAgain(f"job {self.job}: {text}."))
 
     def _free(self, start: _Start, now: float, predecessor: Predecessor | None) -> bool:
-        """Whether nobody is in the way (any more)."""
+        """Return True if no predecessor blocks the attempt. Fail the attempt if it has been blocked for too long."""
         members = [member for _, member in start.members.values()]
         if (
             predecessor is None
@@ -352,7 +367,7 @@ class Rendezvous:
         if waited >= self.restore_wait:
             nodes = f"{'node' if len(predecessor.nodes) == 1 else 'nodes'} {', '.join(predecessor.nodes)}"
             error = TryAgain(
-                f"job {self.job}: an earlier start (epoch {predecessor.epoch}) still trains on {nodes}: "
+                f"job {self.job}: an earlier run (epoch {predecessor.epoch}) is still training on {nodes}: "
                 f"{', '.join(predecessor.processes[:8])}; waited {waited:.0f} s.",
                 hint="Stop it, or resume with takeover=True to fence it.",
             )
@@ -380,26 +395,26 @@ class Rendezvous:
         if unseen:
             where = f"nodes {', '.join(sorted(start.heard))}" if len(start.heard) > 1 else f"node {self.node}"
             if self.several_nodes and len(start.heard) <= 1:
-                where += ", nor on any other"
-            parts.append(f"{name_ranks(unseen)} never said hello on {where}")
+                where += ", or on any other"
+            parts.append(f"{name_ranks(unseen)} never connected on {where}")
         if joined:
             pids = ", ".join(f"pid {start.members[rank][1].pid}" for rank in joined[:8])
-            parts.append(f"{name_ranks(joined)} ({pids}) said hello but did not call resume()")
+            parts.append(f"{name_ranks(joined)} ({pids}) connected but did not call resume()")
         others = [one for one in self._starts.values() if one is not start and one.stage == "gathering"]
         strays = sorted({rank for other in others for rank in other.members if rank in missing})
         hint = ""
         if strays:
-            parts.append(f"{name_ranks(strays)} came under another incarnation")
-            hint = "Ranks without a process group need one BAFTD_INCARNATION for all of them, new at each start."
+            parts.append(f"{name_ranks(strays)} connected with a different attempt ID")
+            hint = "Ranks without a process group must share one BAFTD_INCARNATION, with a new value for each run."
         elif unseen and not self.several_nodes:
             hint = (
-                f"This daemon coordinates in-process and sees one node only. If the {start.world} ranks run on "
-                "several nodes, set `redis = ...` in baftd.toml on all of them; else see why those ranks did not start."
+                f"This daemon runs in single-node mode. If the {start.world} ranks run on several nodes, set `redis "
+                "= ...` in baftd.toml on all of them; otherwise check why those ranks did not start."
             )
         elif unseen:
             hint = (
-                "See why those ranks did not start, and whether the daemons of their nodes are alive in `baftd status` "
-                "here: one that is not listed has no `redis`, or another one."
+                "Check why those ranks did not start, and whether `baftd status` on this node shows their nodes as "
+                "alive. A node that is not listed has no `redis` setting, or a different one."
             )
-        came = f"{start.world - len(missing)} of {start.world} ranks came to resume within {waited:.0f} s"
-        return RankError(f"job {self.job}: {came}: " + "; ".join(parts) + ".", hint=hint)
+        summary = f"{start.world - len(missing)} of {start.world} ranks called resume() within {waited:.0f} s"
+        return RankError(f"job {self.job}: {summary}: " + "; ".join(parts) + ".", hint=hint)

@@ -1,8 +1,9 @@
-"""Completing snapshots of ranks that died while they were copied, so that their last finished step is not lost.
+"""Salvaging the snapshots of ranks that died during the copy, so that their last finished step is not lost.
 
-What a rank alone has lies in its slot since the boundary. The rest is there too if the copy was over, else it is taken
-from the verified shard of a rank that holds the same ranges, on this node or another. The result is a verified shard
-like any other. Ranks that live finish their copies when they hear of the death, so a replica may take a moment to come.
+The state that only the dead rank had has been in its slot since the step boundary. The rest is there too if the copy
+had finished; otherwise it is taken from the verified shard of a rank that holds the same ranges, on any node. The
+result is an ordinary verified shard. Surviving ranks finish their copies when they are notified of the death, so such a
+replica may take a moment to appear.
 """
 
 from __future__ import annotations
@@ -33,13 +34,13 @@ from baftd.wire.messages.nodes import Holdings, HoldingsRequest, NodeReply
 __all__ = ["Rescues"]
 
 PATIENCE = 10.0
-"""Seconds for which a start of the job waits for ranks that may still bring a replica."""
+"""Seconds that a new attempt waits for ranks that may still produce a replica."""
 GIVE_UP = 60.0
-"""Seconds after a death for which a replica may still come."""
+"""Seconds after a rank's death during which a replica may still appear."""
 LOOK = 0.1
-"""Seconds between two looks whether one has come,"""
+"""Seconds between checks for a local replica."""
 ASK = 1.0
-"""and between two questions to other nodes."""
+"""Seconds between queries to other nodes."""
 ASK_WITHIN = 10.0
 """Seconds for another node to answer."""
 
@@ -62,29 +63,29 @@ class SalvagingJob(FetchingJob, Protocol):
 
 
 class Rescues:
-    """Those of one job on this node. Belongs to the event loop."""
+    """Runs the salvage tasks of one job on this node. Use only on the event loop."""
 
     def __init__(self, job: SalvagingJob) -> None:
         self._job = job
         self._running: dict[asyncio.Task[None], _Rescue] = {}
 
     def start(self, order: Rescue) -> None:
-        """Complete the slot of a rank that has died, or free it."""
-        rescue = _Rescue(self._job, order)
-        task = self._job.context.tasks.start(rescue.run(), f"rescue of {self._job.name} rank {order.rank}")
-        self._running[task] = rescue
+        """Complete the slot of a dead rank, or free it if that is impossible."""
+        salvage = _Rescue(self._job, order)
+        task = self._job.context.tasks.start(salvage.run(), f"salvage of {self._job.name} rank {order.rank}")
+        self._running[task] = salvage
         task.add_done_callback(self._running.pop)
 
     async def settled(self) -> None:
-        """Return when what can be rescued is. Replicas that nobody brings are waited for some seconds."""
+        """Wait for the running tasks. Those that still lack a replica are awaited for at most `SETTLE_TIMEOUT`."""
         clock = self._job.context.clock
         until = clock() + PATIENCE
-        while waiting := {task for task, rescue in self._running.items() if rescue.copying or clock() < until}:
+        while waiting := {task for task, salvage in self._running.items() if salvage.copying or clock() < until}:
             await asyncio.wait(waiting, timeout=LOOK)
 
 
 class _Rescue:
-    """Of one slot."""
+    """Salvages one slot."""
 
     def __init__(self, job: SalvagingJob, order: Rescue) -> None:
         self.copying = False
@@ -94,59 +95,61 @@ class _Rescue:
         self._began = job.context.clock()
         self._asked = float("-inf")
         self._asking: dict[str, asyncio.Task[NodeReply]] = {}
-        """Other nodes that have not answered yet."""
+        """Node -> query that it has not answered yet."""
         self._living_elsewhere = False
 
     async def run(self) -> None:
-        job, order, step = self._job, self._order, self._shard.step
+        job, command, step = self._job, self._order, self._shard.step
         try:
-            found = await self._complete()
-            await job.divergence.screen(order.slot, found)
+            shard = await self._complete()
+            await job.divergence.screen(command.slot, shard)
         except asyncio.CancelledError:
-            raise  # the daemon ends; the next one finds the slot as it is
+            raise  # the daemon is shutting down; its successor finds the slot unchanged
         except (BaftError, OSError) as error:
-            why = error.message if isinstance(error, BaftError) else str(error)
-            job.log.warning("step_not_rescued", rank=order.rank, step=step, why=why)
-            job.apply(job.core.receive_failed(order.rank, order.slot, order.generation))
+            reason = error.message if isinstance(error, BaftError) else str(error)
+            job.log.warning("step_not_rescued", rank=command.rank, step=step, why=reason)
+            job.apply(job.core.receive_failed(command.rank, command.slot, command.generation))
             return
         finally:
             for task in self._asking.values():
                 task.cancel()
         job.counters.add("rescued")
-        job.log.info("step_rescued", rank=order.rank, step=step, bytes=found.image_length)
-        job.apply(job.core.rescued(order.rank, order.slot, order.generation, found))
+        job.log.info("step_rescued", rank=command.rank, step=step, bytes=shard.image_length)
+        job.apply(job.core.rescued(command.rank, command.slot, command.generation, shard))
 
     async def _complete(self) -> ShardFacts:
-        """Raises `BaftError` saying why it cannot be done."""
-        job, order, workers = self._job, self._order, self._job.context.workers
-        begun = await workers.urgent(read_begun, job.files.get(order.rank, order.slot))
-        if begun.stable_bytes == order.copied:
-            return await self._copy(complete_here, begun)
-        nobody = [place.entry.name for place in plan_rescue(begun.image, {order.rank: begun.image}).own]
+        """Complete the snapshot. Raises `BaftError` with the reason if that is impossible."""
+        job, command, workers = self._job, self._order, self._job.context.workers
+        partial = await workers.urgent(read_begun, job.files.get(command.rank, command.slot))
+        if partial.stable_bytes == command.copied:
+            return await self._copy(complete_here, partial)
+        unreplicated = [place.entry.name for place in plan_rescue(partial.image, {command.rank: partial.image}).own]
         while True:
             self._check_wanted()
-            replicas = {} if nobody else self._replicas()
+            replicas = {} if unreplicated else self._replicas()
             layouts = {
                 rank: await workers.urgent(job.files.layout_of, rank, slot.index, shard.tree_digest)
                 for rank, (slot, shard) in replicas.items()
             }
-            plan = plan_rescue(begun.image, layouts)
+            plan = plan_rescue(partial.image, layouts)
             if not plan.own:
-                return await self._take(begun, plan, replicas)
-            held = None if nobody else await self._elsewhere()
-            if held is not None:
+                return await self._take(partial, plan, replicas)
+            remote = None if unreplicated else await self._elsewhere()
+            if remote is not None:
                 try:
-                    return await self._fetch(begun, held)
-                except (Degraded, Unreachable) as error:  # another node may have it, or that one again
-                    job.log.warning("replica_not_fetched", rank=order.rank, step=self._shard.step, why=error.message)
-            if nobody or not self._others_may_come():
-                names = nobody or [place.entry.name for place in plan.own]
+                    return await self._fetch(partial, remote)
+                except (Degraded, Unreachable) as error:  # retry, on this node or another
+                    job.log.warning("replica_not_fetched", rank=command.rank, step=self._shard.step, why=error.message)
+            if unreplicated or not self._others_may_come():
+                names = unreplicated or [place.entry.name for place in plan.own]
                 more = f" and {len(names) - 1} more were" if len(names) > 1 else " was"
-                raise Degraded(f"the rank died before {names[0]!r}{more} copied, and no other rank has saved that.")
+                raise Degraded(
+                    f"the rank died before {names[0]!r}{more} copied, and no other rank has saved the same data."
+                )
             await asyncio.sleep(LOOK)
 
     async def _copy(self, work: Callable[..., ShardFacts], *given: object) -> ShardFacts:
-        """Bytes are under way: whoever waits for this rescue waits to the end."""
+        """Run `work` in a thread. Meanwhile, `SnapshotSalvager.wait` does not time out."""
         self.copying = True
         try:
             return await self._job.context.workers.urgent(work, *given)
@@ -156,27 +159,29 @@ class _Rescue:
     def _check_wanted(self) -> None:
         view, shard = self._job.core.last_view, self._shard
         if self._job.closed or self._job.core.token != shard.token:
-            raise Degraded("a newer start of the job goes on without it.")
+            raise Degraded("a newer run of the job has resumed without it.")
         done = view.committed if view is not None else None
         if done is not None and done.epoch == shard.token.epoch and done.step >= shard.step:
-            raise Degraded(f"step {done.step} is committed already.")
+            raise Degraded(f"step {done.step} is already committed.")
 
     def _others_may_come(self) -> bool:
-        """Whether another rank may still seal the step."""
-        job, incarnation = self._job, self._shard.token.incarnation
+        """Return True if another rank may still seal the step."""
+        job, attempt_id = self._job, self._shard.token.incarnation
         if job.context.clock() - self._began > GIVE_UP:
             return False
-        others = [one for one in job.clients.of_job(job.name) if one.rank != self._order.rank]
+        others = [client for client in job.clients.of_job(job.name) if client.rank != self._order.rank]
         return (
             self._living_elsewhere
             or job.verifier.is_busy
-            or any(one.alive and one.state == "training" and one.incarnation == incarnation for one in others)
+            or any(
+                client.alive and client.state == "training" and client.incarnation == attempt_id for client in others
+            )
         )
 
-    # ------------------------------------------------------------------ replicas of this node
+    # ------------------------------------------------------------------ replicas on this node
 
     def _replicas(self) -> dict[int, tuple[Slot, ShardFacts]]:
-        """Verified shards of the same step that lie here."""
+        """Return the other ranks' verified shards of the same step on this node."""
         found = {}
         for rank, table in self._job.core.tables.items():
             slot = table.content(self._shard.token, self._shard.step)
@@ -187,30 +192,30 @@ class _Rescue:
     async def _take(
         self, begun: Begun, plan: RescuePlan, replicas: Mapping[int, tuple[Slot, ShardFacts]]
     ) -> ShardFacts:
-        """Copy out of slots of this node, which are kept as they are meanwhile."""
-        job, core = self._job, self._job.core
+        """Copy the missing data from local slots, holding them so that they are not overwritten."""
+        job, machine = self._job, self._job.core
         sources = {rank: replicas[rank] for rank in {one.rank for one in plan.taken}}
-        pinned = [(rank, slot.index, slot.generation) for rank, (slot, _) in sources.items()]
-        for rank, _, _ in pinned:
-            core.send(rank, self._shard.checkpoint)
+        in_use = [(rank, slot.index, slot.generation) for rank, (slot, _) in sources.items()]
+        for rank, _, _ in in_use:
+            machine.send(rank, self._shard.checkpoint)
         try:
             files = {rank: (job.files.get(rank, slot.index), shard.digests) for rank, (slot, shard) in sources.items()}
             return await self._copy(complete_from, begun, plan, files)
         finally:
-            for rank, slot, generation in pinned:
-                job.apply(core.sent(rank, slot, generation))
+            for rank, slot, generation in in_use:
+                job.apply(machine.sent(rank, slot, generation))
 
-    # ------------------------------------------------------------------ replicas of other nodes
+    # ------------------------------------------------------------------ replicas on other nodes
 
     async def _elsewhere(self) -> Held | None:
-        """A replica in the memory of another node. Only one of the same layout is looked for."""
+        """Find a replica with the same layout in another node's memory."""
         context, shard = self._job.context, self._shard
         if not context.coordinator.several_nodes or context.clock() - self._asked < ASK:
             return None
         self._asked = context.clock()
         try:
             leases = await context.coordinator.nodes()
-        except Unreachable:  # which nodes there are is not known now
+        except Unreachable:  # the membership is unknown, so assume that ranks are alive
             self._living_elsewhere = True
             return None
         names = [lease.facts.name for lease in leases if lease.alive and lease.facts.name != context.node]
@@ -219,22 +224,23 @@ class _Rescue:
             if name not in self._asking:
                 self._asking[name] = may_go_unheard(context.ask(name, request, timeout=ASK_WITHIN))
         if self._asking:
-            await asyncio.wait(self._asking.values(), timeout=ASK)  # a silent one must not hide what others have
+            # do not let one unresponsive node hide the others' replies
+            await asyncio.wait(self._asking.values(), timeout=ASK)
         done = [self._asking.pop(name) for name, task in list(self._asking.items()) if task.done()]
         answers = [task.result() for task in done if not task.cancelled() and task.exception() is None]
         holdings = [answer for answer in answers if isinstance(answer, Holdings)]
-        self._living_elsewhere = any(one.living for one in holdings) or len(holdings) < len(names)  # silent: not known
+        # A node that has not replied may have live ranks.
+        self._living_elsewhere = any(one.living for one in holdings) or len(holdings) < len(names)
         found = [held for one in holdings for record in one.inventories for held in _shards_of(record)]
         return next((held for held in found if _same_layout(held.shard, shard)), None)
 
     async def _fetch(self, begun: Begun, held: Held) -> ShardFacts:
-        """What is missing out of the replica. What lies there already stays, so whatever breaks it off, it can be tried
-        again."""
-        job, order = self._job, self._order
+        """Fetch the missing chunks from a remote replica. Existing data is untouched, so a failure can be retried."""
+        job, command = self._job, self._order
         self.copying = True
         try:
-            place = ReceiveSlot(order.rank, order.slot, order.generation)
-            digests = await fetch_chunks(job.context, job, place, held, frozenset(begun.missing))
+            target = ReceiveSlot(command.rank, command.slot, command.generation)
+            digests = await fetch_chunks(job.context, job, target, held, frozenset(begun.missing))
             return await job.context.workers.urgent(complete_with, begun, digests)
         finally:
             self.copying = False
@@ -245,5 +251,5 @@ def _shards_of(record: bytes) -> tuple[Held, ...]:
 
 
 def _same_layout(one: ShardFacts, other: ShardFacts) -> bool:
-    """Whether the image of `one` has its stable tensors where that of `other` has them, of the same step."""
+    """Return True if both shards are of the same step and store their stable tensors at the same offsets."""
     return (one.token, one.step, one.tree_digest, one.plan) == (other.token, other.step, other.tree_digest, b"")

@@ -1,4 +1,4 @@
-"""Processes that wait for a step to become durable (`save`) or for the end of the job (`finish`)."""
+"""Pending requests that wait for a step to become durable (`save`) or for the job to end (`finish`)."""
 
 from __future__ import annotations
 
@@ -6,16 +6,13 @@ import asyncio
 import contextlib
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 from baftd.checkpoint.model.ids import CheckpointId
+from baftd.daemon.job.local_job import JobOnNode
 from baftd.errors import BaftError, Degraded
 from baftd.wire.codec import error_reply
 from baftd.wire.messages import Saved
 from baftd.wire.server import Peer, Server
-
-if TYPE_CHECKING:
-    from baftd.daemon.job.local_job import JobOnNode
 
 __all__ = ["Waiters"]
 
@@ -29,47 +26,47 @@ class _Waiter:
 
 
 class Waiters:
-    """Who waits, by job. A request that is repeated replaces the one before."""
+    """The pending `save` and `finish` requests of all jobs. A repeated request replaces the earlier one."""
 
     def __init__(self, server: Server) -> None:
         self._server = server
         self._waiting: dict[str, list[_Waiter]] = {}
         self.wanted: Callable[[JobOnNode], None] = lambda job: None
-        """Called when somebody begins to wait."""
+        """Called when a request is added."""
         self.durable_path: Callable[[JobOnNode], str] = lambda job: ""
         """Returns the path of the job's newest durable checkpoint."""
         self._news: dict[str, asyncio.Event] = {}
 
     async def news(self, job: JobOnNode, timeout: float) -> None:
-        """Return when something was decided for the job, after `timeout` seconds at the latest."""
+        """Wait for the next coordinator event of the job, for at most `timeout` seconds."""
         event = self._news.setdefault(job.name, asyncio.Event())
         with contextlib.suppress(asyncio.TimeoutError):
             await asyncio.wait_for(event.wait(), timeout)
 
     def anybody(self, job: JobOnNode) -> bool:
-        """Whether a process waits for a step of the job to be durable, or for its end."""
+        """Return True if the job has a pending request."""
         return bool(self._waiting.get(job.name))
 
     def is_waiting(self, job: JobOnNode, peer: Peer, id: int) -> bool:
-        """Whether that request has no answer yet."""
+        """Return True if this request has not been answered yet."""
         return any((one.peer, one.id) == (peer, id) for one in self._waiting.get(job.name, ()))
 
     def want(self, job: JobOnNode, peer: Peer, id: int, step: int, *, finish: bool) -> None:
-        """Remember a request."""
+        """Add a pending request."""
         self.drop(job, peer, id)
         self._waiting.setdefault(job.name, []).append(_Waiter(peer, id, step, finish))
         self.wanted(job)
 
     def drop(self, job: JobOnNode, peer: Peer, id: int) -> None:
-        """Forget a request."""
+        """Remove a pending request without answering it."""
         kept = [w for w in self._waiting.get(job.name, []) if (w.peer, w.id) != (peer, id)]
         self._waiting[job.name] = kept
 
     def settle(self, job: JobOnNode) -> None:
-        """Something was decided. Answer those whose step is durable now."""
-        news = self._news.pop(job.name, None)
-        if news is not None:
-            news.set()
+        """Wake the callers of `wait_for_event`, and answer the saves whose step is now durable."""
+        event = self._news.pop(job.name, None)
+        if event is not None:
+            event.set()
         view = job.view
         if view is None or view.durable is None or not view.line:
             return
@@ -108,7 +105,7 @@ class Waiters:
         self._waiting[job.name] = kept
 
     def finished(self, job: JobOnNode, saved: Saved) -> None:
-        """All ranks have finished: answer them, and whoever still waits for a save."""
+        """Answer all pending requests after every rank has finished."""
         for waiter in self._waiting.pop(job.name, []):
             if not waiter.finish and (saved.tier != "durable" or saved.step < waiter.step):
                 error = Degraded(f"job {job.name} finished before step {waiter.step} was durable.")

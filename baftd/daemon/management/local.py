@@ -1,4 +1,4 @@
-"""Carry out this node's part of a pin, fork or removal."""
+"""This node's part of a pin, fork or removal."""
 
 from __future__ import annotations
 

@@ -82,7 +82,7 @@ class CheckpointManager:
             await check_name_unused(context, check_job_name(request.new_job))
             async with self._exclusive(request.new_job, "fork", peer):
                 reply = await fork(context, request)
-                # Record the new job's history, so that a start that cannot read the copy does not begin at step 0.
+                # Record the new job's history, so that a run that cannot read the copy does not begin at step 0.
                 await self._restorer.look(request.new_job, hold=False)
                 return reply
         (await read_catalog(context, request.job)).check_exists()

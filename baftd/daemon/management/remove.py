@@ -87,8 +87,8 @@ class Remover:
                 # Roll back, so that the coordinator no longer reports the step as committed or tries to persist it.
                 await broadcast(context, catalog.nodes, self._drop_request(checkpoint))
                 epoch = (await context.coordinator.history(job)).epoch
-                incarnation = secrets.token_hex(16)
-                await context.coordinator.open_epoch(job, incarnation, fallback, world=fallback.world, expected=epoch)
+                attempt_id = secrets.token_hex(16)
+                await context.coordinator.open_epoch(job, attempt_id, fallback, world=fallback.world, expected=epoch)
             elif checkpoint == view.durable and view.committed is not None and not is_current:
                 await persist(context, catalog, view.committed)  # Keep the job safe against a reboot.
             await self._delete(catalog, checkpoint)
@@ -97,15 +97,15 @@ class Remover:
     async def _find_fallback(self, checkpoint: CheckpointId, is_current: bool) -> RestorePlan | None:
         """Return the plan that replaces `checkpoint` as the resume point, or None if the job does not depend on it."""
         job = self._job.name
-        found = await self._restorer.look(job, hold=False)
-        plan = await self._plan(found)
+        survey = await self._restorer.look(job, hold=False)
+        plan = await self._plan(survey)
         if plan is None or plan.checkpoint != checkpoint:
             return plan if is_current else None
         others = tuple(
             replace(one, shards=tuple(held for held in one.shards if held.shard.checkpoint != checkpoint))
-            for one in found.inventories
+            for one in survey.inventories
         )
-        fallback = await self._plan(replace(found, inventories=others))
+        fallback = await self._plan(replace(survey, inventories=others))
         if fallback is None:
             raise UsageError(
                 f"job {job} resumes from step {checkpoint.step} and has no earlier checkpoint to fall back to.",

@@ -1,7 +1,7 @@
-"""Leading the starts of a job: one daemon hears of all ranks, has the restore planned, and says when all may go on.
+"""The rendezvous leader: the daemon that collects all ranks of an attempt, runs the restore and releases the ranks.
 
-Which daemon that is, the coordinator says (`lead`): the first that asks, as long as it lives. All it knows it is told
-again and again, so another one can take its place at any moment.
+The coordinator elects it (`lead`): the first daemon to ask leads for as long as it lives. All of its state is reported
+to it repeatedly, so another daemon can take over at any time.
 """
 
 from __future__ import annotations
@@ -21,20 +21,20 @@ from baftd.wire.messages.nodes import StartNews, StartPhase
 __all__ = ["Leading"]
 
 CHECK_EVERY = 0.25
-"""Seconds between two looks at a start that waits: for missing ranks, or for a predecessor to fall silent."""
+"""Seconds between checks of an attempt that waits for missing ranks or for a predecessor to stop."""
 
 LOOK_EVERY = 2.0
-"""Seconds between two questions to all nodes whether an earlier start still trains."""
+"""Seconds between queries to all nodes about whether an earlier attempt is still training."""
 
 AGAIN_AFTER = 1.0
-"""Seconds until a restore goes on that the coordinator did not answer."""
+"""Seconds before a restore is retried when the coordinator is unreachable or the restore lease is taken."""
 
 PATIENCE = 2.0
-"""Seconds for which the answer to news is held back while nothing changes."""
+"""Seconds for which the reply to a report is delayed while nothing changes."""
 
 
 class Leading:
-    """Answers `StartNews` for all jobs whose starts this daemon leads."""
+    """Answers `StartNews` for all jobs whose rendezvous this daemon leads."""
 
     def __init__(self, context: Context, restorer: Restorer, open_job: Callable[[str], Awaitable[JobOnNode]]) -> None:
         self._context = context
@@ -43,42 +43,44 @@ class Leading:
         self._leading: dict[str, asyncio.Task[None]] = {}
         self._restoring: set[str] = set()
         self._changed: dict[str, asyncio.Event] = {}
-        """Job -> set when something may have changed; a new one is made each time."""
+        """Job -> event that is set, and then replaced, when the job's state may have changed."""
         self._looked: dict[str, tuple[float, Predecessor | None]] = {}
 
     async def news(self, node: str, message: StartNews) -> StartPhase:
-        """Ranks of a start on one node: how the start stands, as soon as that is news to them."""
+        """Record one node's ranks, and return the attempt's phase when it changes or the long poll times out."""
         job = await self._open_job(message.job)
         rendezvous, clock = job.rendezvous, self._context.clock
         if message.failed is not None:
             rendezvous.fail(message.incarnation, reply_error(message.failed))
         else:
             members = [
-                Member(one.rank, one.pid, one.state, one.fresh, one.takeover, one.reshard) for one in message.ranks
+                Member(entry.rank, entry.pid, entry.state, entry.fresh, entry.takeover, entry.reshard)
+                for entry in message.ranks
             ]
             try:
                 rendezvous.news(
                     message.incarnation, message.world, node, members, clock(), lost=message.lost,
                     complete=bool(message.complete),
                 )  # fmt: skip
-            except RankError as error:  # of two nodes: whoever is wrong, this start can never be complete
+            except RankError as error:  # two nodes disagree, so this attempt can never complete
                 rendezvous.fail(message.incarnation, error)
         self._wake(job)
         if job.name not in self._leading and rendezvous.incarnations:
-            task = self._context.tasks.start(self._lead(job), f"start of {job.name}")
+            task = self._context.tasks.start(self._lead(job), f"rendezvous of {job.name}")
             self._leading[job.name] = task
             task.add_done_callback(lambda _: self._leading.pop(job.name, None))
         until = clock() + (PATIENCE if message.known else CHECK_EVERY)
         while True:
             changed = self._changed.setdefault(job.name, asyncio.Event())
             phase = rendezvous.phase(message.incarnation, clock())
-            left = until - clock()
-            # Told at once, so that whoever leads after this one knows that ranks are gone, not late.
+            remaining = until - clock()
+            # Reply at once when all ranks have arrived, so that a later leader knows that absent ranks are lost, not
+            # late.
             complete = message.complete is False and not phase.missing
-            if left <= 0 or job.closed or complete or (phase.kind != message.known and phase.kind != "waiting"):
+            if remaining <= 0 or job.closed or complete or (phase.kind != message.known and phase.kind != "waiting"):
                 return _to_wire(phase)
             try:
-                await asyncio.wait_for(changed.wait(), left)
+                await asyncio.wait_for(changed.wait(), remaining)
             except asyncio.TimeoutError:
                 continue
 
@@ -88,13 +90,15 @@ class Leading:
             changed.set()
 
     async def _lead(self, job: JobOnNode) -> None:
-        """Look at the job's starts until none is under way."""
+        """Drive the job's rendezvous until no attempt is active."""
         while job.rendezvous.incarnations and not job.closed:
             predecessor = await self._predecessor(job) if job.rendezvous.complete else None
-            before = {one: job.rendezvous.phase(one, 0.0).kind for one in job.rendezvous.incarnations}
+            before = {
+                attempt_id: job.rendezvous.phase(attempt_id, 0.0).kind for attempt_id in job.rendezvous.incarnations
+            }
             for completed in job.rendezvous.check(self._context.clock(), predecessor):
                 self._context.tasks.start(self._restore(job, completed), f"restore of {job.name}")
-            if any(job.rendezvous.phase(one, 0.0).kind != kind for one, kind in before.items()):
+            if any(job.rendezvous.phase(attempt_id, 0.0).kind != kind for attempt_id, kind in before.items()):
                 self._wake(job)
             changed = self._changed.setdefault(job.name, asyncio.Event())
             try:
@@ -103,22 +107,24 @@ class Leading:
                 continue
 
     async def _predecessor(self, job: JobOnNode) -> Predecessor | None:
-        """Processes of the job's token, if all of them live and they advance. A start that has lost a rank commits
-        nothing any more: nobody waits for it."""
+        """Return the trainers of the current token if all are alive and making progress.
+
+        An attempt that has lost a rank can no longer commit, so it blocks no one.
+        """
         now = self._context.clock()
-        looked = self._looked.get(job.name)
-        if looked is not None and self._context.coordinator.several_nodes and now - looked[0] < LOOK_EVERY:
-            return looked[1]
+        cached = self._looked.get(job.name)
+        if cached is not None and self._context.coordinator.several_nodes and now - cached[0] < LOOK_EVERY:
+            return cached[1]
         token = job.token
-        found = await self._restorer.look(job.name, shards=False) if token is not None else None
-        predecessor = None if token is None or found is None else _predecessor(found, token.incarnation, token.epoch)
+        survey = await self._restorer.look(job.name, shards=False) if token is not None else None
+        predecessor = None if token is None or survey is None else _predecessor(survey, token.incarnation, token.epoch)
         self._looked[job.name] = (now, predecessor)
         return predecessor
 
     # ------------------------------------------------------------------ restore
 
     async def _restore(self, job: JobOnNode, completed: Completed) -> None:
-        if job.name in self._restoring:  # another start is at it: this one is next
+        if job.name in self._restoring:  # another attempt is being restored; this one is next
             job.rendezvous.retry(completed.incarnation)
             return
         self._restoring.add(job.name)
@@ -135,60 +141,62 @@ class Leading:
             self._wake(job)
 
     async def _restore_patiently(self, job: JobOnNode, completed: Completed) -> None:
-        """While the coordinator is away, or somebody else restores the job, the start waits, as it does before; all
-        that was done can be done again."""
+        """Restore under the job's lease, retrying while the coordinator is unreachable or another restore holds it.
+
+        Every step of a restore can be repeated safely.
+        """
         context = self._context
-        # Not of this daemon: another one that leads the same start after it need not wait.
+        # The holder identifies the attempt, not this daemon, so that a new leader of it need not wait for the lease.
         holder, lease = f"a start of the job ({completed.incarnation[:8]}...)", context.settings.node_lease
         until = context.clock() + context.settings.rendezvous_timeout
         while job.rendezvous.phase(completed.incarnation, context.clock()).kind != "failed":
-            alone = False
+            has_lease = False
             try:
                 async with self._restorer.alone(job, holder, lease=lease):
-                    alone = True
+                    has_lease = True
                     await self._restore_now(job, completed)
                 break
             except (TryAgain, Unreachable) as error:
-                if (alone and isinstance(error, TryAgain)) or context.clock() >= until:
+                if (has_lease and isinstance(error, TryAgain)) or context.clock() >= until:
                     raise
                 job.log.warning("restore_waits", why=str(error))
                 await asyncio.sleep(AGAIN_AFTER)
 
     async def _restore_now(self, job: JobOnNode, completed: Completed) -> None:
-        started, begun = self._context.clock(), time.monotonic_ns()
-        world, reshard, places = completed.world, completed.reshard, dict(completed.places)
-        reached = job.reached  # before the new epoch, of which nothing is known yet
-        token, plan, found = await self._restorer.open(
-            job, completed.incarnation, world, fresh=completed.fresh, reshard=reshard, places=places,
+        started, started_ns = self._context.clock(), time.monotonic_ns()
+        world, reshard, rank_nodes = completed.world, completed.reshard, dict(completed.places)
+        highest_step = job.reached  # read before the new epoch resets it
+        token, plan, survey = await self._restorer.open(
+            job, completed.incarnation, world, fresh=completed.fresh, reshard=reshard, places=rank_nodes,
             given=completed.given,
         )  # fmt: skip
         plan = await self._restorer.bring(
-            job, token, plan, found, world=world, places=places, reshard=reshard, given=completed.given
+            job, token, plan, survey, world=world, places=rank_nodes, reshard=reshard, given=completed.given
         )
         self._looked.pop(job.name, None)
         seconds = self._context.clock() - started
         nbytes = sum(held.shard.image_length for held in plan.sources.values())
-        job.spans.add("restore", begun, step=plan.step, bytes=nbytes)
+        job.spans.add("restore", started_ns, step=plan.step, bytes=nbytes)
         job.counters.add("restores")
         job.counters.add("passed_over", len(plan.passed_over))
         job.log.info(
             "restore_plan", step=plan.step, epoch=token.epoch, seconds=round(seconds, 3),
-            lost_steps=max(0, max(reached, found.reached) - plan.step), passed_over=list(plan.passed_over), world=world,
-            saved_by=len(plan.sources), reshard=reshard, nodes=sorted(set(places.values())),
+            lost_steps=max(0, max(highest_step, survey.reached) - plan.step), passed_over=list(plan.passed_over),
+            world=world, saved_by=len(plan.sources), reshard=reshard, nodes=sorted(set(rank_nodes.values())),
         )  # fmt: skip
         job.rendezvous.ready(completed.incarnation, self._context.clock())
 
     def close(self, job: JobOnNode) -> None:
-        """The job ends here: nobody waits for an answer."""
+        """Wake pending long polls and drop the job's cached state."""
         self._wake(job)
         self._looked.pop(job.name, None)
 
 
 def _predecessor(found: Found, incarnation: str, epoch: int) -> Predecessor | None:
-    living, holdings = found.living, found.holdings.values()
-    if not living or any(one.broken for one in holdings) or not any(one.advances for one in holdings):
+    trainers, holdings = found.living, found.holdings.values()
+    if not trainers or any(one.broken for one in holdings) or not any(one.advances for one in holdings):
         return None
-    return Predecessor(incarnation, epoch, tuple(living), tuple(sorted(set(living.values()))))
+    return Predecessor(incarnation, epoch, tuple(trainers), tuple(sorted(set(trainers.values()))))
 
 
 def _to_wire(phase: Phase) -> StartPhase:

@@ -1,6 +1,6 @@
-"""Saying that a rank has died, to the training processes of its start on this node and on others.
+"""Notification of an attempt's surviving trainers, on all nodes, that a rank has died.
 
-Launchers end those that are left, some by SIGKILL alone: what they have copied must be complete before.
+Launchers terminate the survivors, some with SIGKILL only, so they must finish their snapshot copies first.
 """
 
 from __future__ import annotations
@@ -21,21 +21,21 @@ __all__ = ["Deaths"]
 ANSWER_WITHIN = 10.0
 """Seconds for another node to answer."""
 SAY_AGAIN = 1.0
-"""Seconds until one is told again that has not,"""
+"""Seconds before a node that has not answered is notified again."""
 GIVE_UP = 60.0
-"""and until nobody waits any more for what its ranks might bring."""
+"""Seconds after which retries stop, because salvaging no longer waits for that node's replicas."""
 
 
 class Deaths:
-    """Those of all jobs."""
+    """Propagates rank deaths for all jobs."""
 
     def __init__(self, context: Context) -> None:
         self._context = context
 
     def here(self, job: JobOnNode, lost: Client) -> None:
-        """A training process of this node is gone."""
+        """Handle the death of a trainer on this node."""
         if lost.token is None:
-            return  # it had nothing to copy yet, and neither had the others
+            return  # no rank of this attempt has started copying
         self._tell(job, lost.token, lost.rank)
         context = self._context
         if context.coordinator.several_nodes and job.token == lost.token != job.lost_in:
@@ -43,37 +43,41 @@ class Deaths:
             context.tasks.start(self._say_on(job, lost.token, lost.rank), f"death of {job.name} rank {lost.rank}")
 
     async def elsewhere(self, job: JobOnNode, message: RankDied) -> Ack:
-        """One of another node is gone. Raises `Fenced` for an older start."""
+        """Handle the death of a trainer on another node. Raises `Fenced` if it belongs to an older attempt."""
         token = read_token(message.token)
         if job.token is not None and token != job.token and token.epoch <= job.token.epoch:
-            raise Fenced(f"epoch {token.epoch} of job {job.name} is over: another start has taken over.")
+            raise Fenced(f"epoch {token.epoch} of job {job.name} has ended: another run has taken over.")
         if token == job.token:
-            # All nodes hear of the first death: others of this start need not be said on.
+            # All nodes are notified of the first death, so later ones in this attempt need no broadcast.
             job.lost_in, job.lost_rank = token, message.rank
             job.log.info("rank_died_elsewhere", rank=message.rank, on=message.node)
             self._tell(job, token, message.rank)
         return Ack()
 
     def hurry(self, job: JobOnNode) -> None:
-        """A rank was told to end, here or on another node. The others may not be, or only later: what they copy of the
-        step that all have finished is missing until then."""
+        """Make the local trainers finish their copies, because a rank on some node received a termination notice.
+
+        The other ranks may get theirs later or never, and the last finished step is incomplete without their copies.
+        """
         if job.token is not None:
             self._tell(job, job.token)
 
     def remind(self, job: JobOnNode, client: Client) -> None:
-        """A training process has come back to this daemon, which may have heard of a death while it was not there."""
+        """Notify a reconnecting trainer of a death that it may have missed."""
         if client.token is not None and client.token == job.lost_in:
             self._context.server.send(client.peer, RankLost(token=wire_token(client.token), rank=job.lost_rank))
 
     def _tell(self, job: JobOnNode, token: Token, rank: int | None = None) -> None:
-        """The others may be ended any moment, and complete their snapshots now."""
+        """Tell the attempt's trainers to finish their snapshots now, since they may be terminated at any moment."""
         for client in job.clients.of_job(job.name):
             if client.alive and client.token == token:
                 self._context.server.send(client.peer, RankLost(token=wire_token(token), rank=rank))
 
     async def _say_on(self, job: JobOnNode, token: Token, rank: int) -> None:
-        """To all nodes at once: one that does not answer holds nobody up. Its daemon may just be starting again, and
-        its ranks hang in a collective, with a copy that is half done."""
+        """Notify all other nodes concurrently, so that an unresponsive node delays no other.
+
+        Each is retried: its daemon may be restarting while its ranks hang in a collective with a half-finished copy.
+        """
         context = self._context
         message = RankDied(node=context.node, job=job.name, token=wire_token(token), rank=rank)
         try:
@@ -86,16 +90,16 @@ class Deaths:
     async def _say_to(self, job: JobOnNode, name: str, message: RankDied) -> None:
         context, token = self._context, job.token
         until = context.clock() + GIVE_UP
-        told = False
+        logged = False
         while job.token == token and not job.closed:
             try:
                 await context.ask(name, message, timeout=ANSWER_WITHIN)
             except Fenced:
                 return
             except BaftError as error:
-                if not told:
+                if not logged:
                     job.log.info("death_not_heard", rank=message.rank, node=name, why=error.message)
-                    told = True
+                    logged = True
             else:
                 return
             if context.clock() >= until:

@@ -154,14 +154,14 @@ class MemoryReclaimer:
         token, local = job.token, job.inventory().shards
         if not local:
             return ""
-        found = await self._restorer.look(job.name, hold=False)
-        unreachable = await self._restorer.out_of_reach(found)
+        survey = await self._restorer.look(job.name, hold=False)
+        unreachable = await self._restorer.out_of_reach(survey)
         history = await self._context.coordinator.history(job.name)
         if job.token != token or any(held not in local for held in job.inventory().shards):
             return "in use"
-        problems = [one.durable_problem for one in found.holdings.values() if one.durable_problem]
+        problems = [one.durable_problem for one in survey.holdings.values() if one.durable_problem]
         checkpoint = checkpoint_at_risk(
-            history, (held.shard for held in local), found.inventories, exhaustive=not (unreachable or problems)
+            history, (held.shard for held in local), survey.inventories, exhaustive=not (unreachable or problems)
         )
         if checkpoint is None:
             return ""

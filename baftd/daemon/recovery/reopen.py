@@ -1,8 +1,8 @@
-"""Taking a job up again: from its slots, the journal beside them and the manifest in the state directory.
+"""Reopening a job from its slots, its journal in shared memory and its manifest in the state directory.
 
-Whatever is lost of these, the rest still counts. Without the journal every slot is judged by its header and digested
-again; without the state directory the lineage is read from the journal beside the slots; without both, the tokens in
-the slots' headers still say which epochs there were.
+Any of these can be lost. Without the journal, each slot is classified by its header and digested again. Without the
+state directory, the lineage is read from the journal. Without both, the tokens in the slot headers still identify the
+epochs.
 """
 
 from __future__ import annotations
@@ -32,70 +32,67 @@ __all__ = ["open_job"]
 
 
 async def open_job(context: Context, clients: ClientTable, name: str) -> JobOnNode:
-    """A job on this node: a new one, or what is left of it. Raises `UsageError`, `OSError`."""
+    """Open a job on this node, recovering any state that it left. Raises `UsageError`, `OSError`."""
     arena = context.root.job(name)
     arena.create(context.settings.clients)
     if not context.root.incarnation():
         context.root.set_incarnation(context.incarnation)
     changed = arena.last_change()
-    journal, found = Journal.open(arena.journal_path, fsync=False, ops=context.journal_ops)
+    journal, contents = Journal.open(arena.journal_path, fsync=False, ops=context.journal_ops)
     log = context.log.bind(job=name)
-    if found.problem:
+    if contents.problem:
         context.counters.add("journal_repairs")
-        log.warning("journal_damaged", why=found.problem)
-    records = [record for record in found.all_records if _is_sane(record)]
-    if len(records) < len(found.all_records):
+        log.warning("journal_damaged", why=contents.problem)
+    records = [record for record in contents.all_records if _is_sane(record)]
+    if len(records) < len(contents.all_records):
         context.counters.add("journal_repairs")
-        log.warning("journal_records_dropped", count=len(found.all_records) - len(records))
+        log.warning("journal_records_dropped", count=len(contents.all_records) - len(records))
     manifest = _open_manifest(context, name)
     files = SlotFiles(arena)
     headers = files.headers()
     files.close()
     history = _history(records, manifest)
-    with contextlib.suppress(Unreachable):  # the node's own manifest says enough to go on
+    with contextlib.suppress(Unreachable):  # the node's own manifest is enough to continue
         history.merge((await context.coordinator.history(name)).epochs())
     await _learn_from_headers(context, name, history, headers.values())
-    core, ready = NodeJob.rebuild(
+    machine, ready = NodeJob.rebuild(
         name, context.node, context.incarnation, history=history, records=records, headers=headers
     )
     job = JobOnNode(
         name,
         context,
         clients,
-        core=core,
+        core=machine,
         arena=arena,
         journal=journal,
         manifest=manifest,
         layouts=[record for record in records if record["k"] == "layout"],
     )
-    for (rank, slot), facts in headers.items():
-        if facts is None:
-            log.warning(
-                "slot_damaged", rank=rank, slot=slot, why="its header cannot be read; its content counts for nothing"
-            )
+    for (rank, slot), header in headers.items():
+        if header is None:
+            log.warning("slot_damaged", rank=rank, slot=slot, why="its header is unreadable; ignoring its contents")
             _mend(job, rank, slot)
     job.apply(ready)
     try:
-        job.apply(core.joined((await context.coordinator.join(name, core.inventory())).view))
+        job.apply(machine.joined((await context.coordinator.join(name, machine.inventory())).view))
     except Unreachable:
-        job.apply(core.not_joined())  # said again until it is answered
-    for writer in core.writers():
+        job.apply(machine.not_joined())  # the join is retried until it is answered
+    for writer in machine.writers():
         _watch_orphan(job, writer)
     job.tidy()
     if headers or records:
-        os.utime(arena.journal_path, (changed, changed))  # to be taken up is no use of the job: its retention runs on
-        held = sum(1 for table in core.tables.values() for _ in table.contents())
-        log.info("taken_up", slots=len(headers), verified=held, epoch=history.epoch, highest=history.highest_step)
+        os.utime(arena.journal_path, (changed, changed))  # reopening must not restart the job's retention period
+        verified = sum(1 for table in machine.tables.values() for _ in table.contents())
+        log.info("taken_up", slots=len(headers), verified=verified, epoch=history.epoch, highest=history.highest_step)
     return job
 
 
 def _mend(job: JobOnNode, rank: int, slot: int) -> None:
-    """Give a slot with a damaged header one that can be filled again. One that somebody may be filling is mended when
-    that has ended."""
-    held = job.core.tables[rank].slots[slot]
-    if held.state is SlotState.FREE:
-        with contextlib.suppress(FormatError, OSError):  # it is no slot at all: declaring makes another
-            job.files.free(rank, slot, held.generation)
+    """Rewrite a corrupt slot header so that the slot can be reused. A slot that may be in use is repaired later."""
+    entry = job.core.tables[rank].slots[slot]
+    if entry.state is SlotState.FREE:
+        with contextlib.suppress(FormatError, OSError):  # not a slot file at all; registration creates a new one
+            job.files.free(rank, slot, entry.generation)
 
 
 def _open_manifest(context: Context, name: str) -> NodeManifest | None:
@@ -110,7 +107,7 @@ def _open_manifest(context: Context, name: str) -> NodeManifest | None:
 
 
 def _is_sane(record: Record) -> bool:
-    """Whether the cores can read a journal record; one that they cannot is as good as lost."""
+    """Return True if the state machines can read a journal record. Other records are treated as lost."""
     kind = record.get("k")
     try:
         if kind == "layout":
@@ -131,7 +128,7 @@ def _is_sane(record: Record) -> bool:
 
 
 def _history(records: Iterable[Record], manifest: NodeManifest | None) -> History:
-    """The lineage, from whoever knows it; the manifest counts most."""
+    """Merge the lineage from the manifest and the journal. The manifest takes precedence."""
     history = History()
     if manifest is not None:
         history.merge(manifest.epochs.values())
@@ -145,9 +142,9 @@ def _history(records: Iterable[Record], manifest: NodeManifest | None) -> Histor
 async def _learn_from_headers(
     context: Context, name: str, history: History, headers: Iterable[HeaderFacts | None]
 ) -> None:
-    """Steps and epochs that slots prove to have been."""
+    """Add the steps and epochs that the slot headers prove to have existed."""
     shards = sorted(
-        (facts.shard for facts in headers if facts is not None and facts.shard is not None),
+        (header.shard for header in headers if header is not None and header.shard is not None),
         key=lambda shard: shard.token,
     )
     for shard in shards:
@@ -159,17 +156,17 @@ async def _learn_from_headers(
     if durable is not None:
         history.merge(durable.epochs)
     for shard in unknown.values():
-        # What an epoch began from is not in a header. Where nobody remembers it, nothing older can be told to be its
-        # ancestor, so nothing older is offered.
+        # A header does not record its epoch's parent. If no other source does, no older checkpoint can be shown to be
+        # an ancestor, so none is offered for a restore.
         history.merge([EpochFacts(shard.token, shard.world, None, revision=-1)])
 
 
 def _watch_orphan(job: JobOnNode, writer: Writer) -> None:
-    """A process that was filling a slot when the last daemon ended: it comes back by itself, or is dead, or dies."""
+    """Watch a trainer that was filling a slot when the previous daemon stopped, until it reconnects or dies."""
     loop = asyncio.get_running_loop()
     handle = _handle(writer)
 
-    def gone() -> None:
+    def on_exit() -> None:
         stop = job.orphans.pop(writer, None)
         if stop is not None:
             stop()
@@ -181,8 +178,8 @@ def _watch_orphan(job: JobOnNode, writer: Writer) -> None:
     if handle is None:
         ranks = {rank for rank, _ in job.core.granted_to(writer)}
         if any(lock_holder(job.arena.lock_path(rank)) is not None for rank in ranks):
-            return  # in a PID namespace that we do not see: it holds its lock, and will say hello
-        gone()
+            return  # it is in another PID namespace; it holds its lock and will reconnect
+        on_exit()
         return
 
     def stop() -> None:
@@ -190,7 +187,7 @@ def _watch_orphan(job: JobOnNode, writer: Writer) -> None:
         handle.close()
 
     job.orphans[writer] = stop
-    loop.add_reader(handle.fileno(), gone)
+    loop.add_reader(handle.fileno(), on_exit)
 
 
 def _handle(writer: Writer) -> ProcessHandle | None:

@@ -1,11 +1,11 @@
-"""Restoring a job over all its nodes: what there is, the restore plan, the epoch, and bringing the shards.
+"""Restoring a job across its nodes: survey the shards, plan, open the epoch and load the shards.
 
-The order matters: the epoch is opened (which fences every older start) before any shard is fetched; a shard that then
-turns out to be bad is quarantined, the plan is made again, and the epoch gets an older parent. Only when every image
-that some node needs lies verified in its slots may the ranks go on.
+The order matters. The epoch is opened, which fences all older attempts, before any shard is fetched. If a shard then
+fails verification, it is quarantined, the restore is planned again, and the epoch gets an older parent. The ranks
+continue only when every node has all the shards that it needs verified in its slots.
 
-A start that may reshard reads from all ranks that saved, so each of its nodes is given all images. So is one from a
-checkpoint of which each byte was saved by one rank.
+An attempt that may reshard reads from all saved ranks, so each of its nodes loads all shards. The same holds for a
+deduplicated checkpoint, in which only one rank saved each byte.
 """
 
 from __future__ import annotations
@@ -46,23 +46,24 @@ from baftd.wire.records import read_inventory
 __all__ = ["Found", "Restorer"]
 
 ASK_TIMEOUT = 30.0
-"""Seconds within which a node must say what it holds; it digests what was sealed last before it answers."""
+"""Seconds for a node to report its shards. It first digests the slots that were sealed last."""
 
 QUICKLY = 3.0
-"""The same where somebody only wants to know."""
+"""The timeout for surveys that only serve a status query."""
 
 ASK_AGAIN = 0.5
-"""Seconds until a node is asked again whose daemon was not there."""
+"""Seconds before an unreachable daemon is asked again."""
 
 LEASE = 30.0
-"""Seconds for which nobody else may restore the job. Renewed while a restore is at work: one whose daemon has died is
-not in the way for long."""
+"""Duration in seconds of the exclusive restore lease. It is renewed during a restore, so that a dead daemon does not
+block the job for long.
+"""
 
 LOOK_AFTER = 1.0
-"""Seconds between two looks whether nodes that have not answered still live."""
+"""Seconds between liveness checks of nodes that have not answered yet."""
 
 BRING_TIMEOUT = 3600.0
-"""Seconds within which a node must have brought its part of a restore plan; one that dies is noticed at once."""
+"""Seconds for a node to load its part of a restore plan. A node that dies is detected sooner."""
 
 
 T = TypeVar("T")
@@ -70,22 +71,22 @@ T = TypeVar("T")
 
 @dataclass(frozen=True)
 class Found:
-    """What all nodes hold of a job, and who trains it."""
+    """The shards and live trainers of a job on all nodes."""
 
     inventories: tuple[Inventory, ...]
     holdings: Mapping[str, Holdings]
-    """By node."""
+    """Node -> its reply."""
     absent: Mapping[str, str]
-    """Nodes that should have answered and did not, and why."""
+    """Live node that did not answer -> reason."""
 
     @property
     def reached(self) -> int:
-        """The highest step that any node knows of."""
+        """Return the highest step that any node knows."""
         return max((one.reached for one in self.holdings.values()), default=0)
 
     @property
     def living(self) -> dict[str, str]:
-        """`rank 0 (pid 4711) on node a` -> its node, of every process of the running start."""
+        """Map each trainer of the current attempt, as `rank 0 (pid 4711) on node a`, to its node."""
         return {
             f"rank {process.rank} (pid {process.pid or 'unknown'}) on node {node}": node
             for node, holdings in sorted(self.holdings.items())
@@ -93,7 +94,7 @@ class Found:
         }
 
     def without(self, nodes: Iterable[str]) -> Found:
-        """The same without what lies in the memory of some nodes."""
+        """Return a copy without the shards stored on `nodes`."""
         gone = set(nodes)
         kept = tuple(
             replace(one, shards=tuple(held for held in one.shards if held.source.node not in gone))
@@ -115,16 +116,17 @@ class Found:
 
 
 class Restorer:
-    """Plans restores and has them carried out, for the daemon that leads one."""
+    """Plans restores and has the nodes execute them. Used by the daemon that leads a restore."""
 
     def __init__(self, context: Context) -> None:
         self._context = context
 
     @contextlib.asynccontextmanager
     async def alone(self, job: JobOnNode, holder: str, *, lease: float = LEASE) -> AsyncIterator[None]:
-        """Within, nobody else restores the job. Raises `TryAgain` naming who does.
+        """Hold the job's restore lease. Raises `TryAgain` with the current holder if it is taken.
 
-        `lease`: seconds for which others wait if this daemon dies."""
+        `lease` is the number of seconds that others wait if this daemon dies.
+        """
         coordinator = self._context.coordinator
         await coordinator.lease(job.name, holder, lease)
 
@@ -133,7 +135,7 @@ class Restorer:
                 await asyncio.sleep(lease / 3)
                 try:
                     await coordinator.lease(job.name, holder, lease)
-                except BaftError as error:  # opening an epoch is what decides: by compare-and-set
+                except BaftError as error:  # safe to continue: opening the epoch is a compare-and-set
                     job.log.warning("lease_not_renewed", holder=holder, why=str(error))
 
         renewing = asyncio.ensure_future(renew())
@@ -144,84 +146,89 @@ class Restorer:
             try:
                 await coordinator.release(job.name, holder)
             except BaftError as error:
-                job.log.warning("lease_not_released", holder=holder, why=str(error), note="it ends by itself")
+                job.log.warning("lease_not_released", holder=holder, why=str(error), note="it will expire")
 
-    # ------------------------------------------------------------------ what there is
+    # ------------------------------------------------------------------ survey
 
     async def look(self, name: str, *, shards: bool = True, hold: bool = True, quick: bool = False) -> Found:
-        """Ask every node that lives what it holds of a job (with `shards`), and who trains there.
+        """Ask every live node for its trainers of a job and, with `shards`, for its shards.
 
-        `hold`: a restore will be planned from it, so nothing of it may be overwritten on other nodes for now. `quick`:
-        what is being completed is not waited for, nor a node that is slow.
+        The history that the replies prove is forwarded to the coordinator.
 
-        What is proved to have been teaches the coordinator."""
+        Args:
+            name: Name of the job.
+            shards: Whether to include the inventories.
+            hold: Make other nodes keep their slots for a while, because a restore will be planned from them.
+            quick: Do not wait for salvaging or for slow nodes.
+        """
         leases = [lease for lease in await self._context.coordinator.nodes(sure=True) if lease.alive]
         names = {lease.facts.name for lease in leases} | {self._context.node}
         own = next((lease.facts.store for lease in leases if lease.facts.name == self._context.node), "")
-        stores = {lease.facts.store: lease.facts.name for lease in reversed(leases)}  # one node speaks for a directory
+        # Only one node reports each durable directory.
+        stores = {lease.facts.store: lease.facts.name for lease in reversed(leases)}
         stores[own] = self._context.node
-        speakers = set(stores.values())
+        reporters = set(stores.values())
         request = HoldingsRequest(node=self._context.node, job=name, shards=shards, hold=hold, rescue=quick)
-        asked = {
+        requests = {
             node: self._ask(
                 node,
-                structs.replace(request, durable=shards and node in speakers),
+                structs.replace(request, durable=shards and node in reporters),
                 QUICKLY if quick else ASK_TIMEOUT,
             )
             for node in sorted(names)
         }
-        results = await self._while_alive(asked)
+        results = await self._while_alive(requests)
         holdings: dict[str, Holdings] = {}
-        absent: dict[str, str] = {}
+        unreachable: dict[str, str] = {}
         inventories: list[Inventory] = []
         for node, answer in results.items():
             result: Holdings | BaseException = answer
             if isinstance(answer, Holdings):
                 try:
                     inventories += [read_inventory(record) for record in answer.inventories]
-                except BaftError as error:  # of one node: the others may have all that is needed
+                except BaftError as error:  # the other nodes may still have all the shards
                     result = error
             if isinstance(result, Holdings):
                 holdings[node] = result
             elif isinstance(result, BaftError) and node != self._context.node:
-                absent[node] = result.message
+                unreachable[node] = result.message
                 self._context.log.warning("node_does_not_answer", job=name, node=node, why=str(result))
             else:
                 raise result
         if inventories:
             await self._context.coordinator.join(name, self._lessons(inventories))
-        return Found(tuple(inventories), holdings, absent)
+        return Found(tuple(inventories), holdings, unreachable)
 
     async def _while_alive(self, asked: Mapping[str, Coroutine[None, None, T]]) -> dict[str, T | BaseException]:
-        """What each node answers, or why it does not. A node whose lease ends meanwhile is waited for no longer."""
-        tasks = {node: asyncio.ensure_future(question) for node, question in asked.items()}
+        """Return each node's reply or exception. Stop waiting for a node when its lease expires."""
+        tasks = {node: asyncio.ensure_future(request) for node, request in asked.items()}
         lost: dict[str, BaseException] = {}
         try:
             while True:
-                _, open_ = await asyncio.wait(tasks.values(), timeout=LOOK_AFTER)
-                if not open_:
+                _, pending = await asyncio.wait(tasks.values(), timeout=LOOK_AFTER)
+                if not pending:
                     break
                 for node, seconds in (await self._lost_nodes()).items():
                     if node in tasks and not tasks[node].done() and node != self._context.node:
-                        why = f"node {node} is lost: its daemon has been silent for {seconds:.0f} s."
-                        lost[node] = Unreachable(why)
+                        message = f"node {node} is lost: its daemon has not responded for {seconds:.0f} s."
+                        lost[node] = Unreachable(message)
                         tasks[node].cancel()
         finally:
             for task in tasks.values():
                 task.cancel()
-            ended = dict(zip(tasks, await asyncio.gather(*tasks.values(), return_exceptions=True), strict=True))
-        return {**ended, **lost}
+            results = dict(zip(tasks, await asyncio.gather(*tasks.values(), return_exceptions=True), strict=True))
+        return {**results, **lost}
 
     async def _lost_nodes(self) -> dict[str, float]:
-        """How many seconds each has been silent."""
+        """Return the seconds since the last heartbeat of each node whose lease has expired."""
         try:
             leases = await self._context.coordinator.nodes(sure=True)
-        except Unreachable:  # then only the links say who is there
+        except Unreachable:  # rely on the control channel to detect lost nodes
             return {}
         return {lease.facts.name: lease.silent for lease in leases if not lease.alive}
 
     def _lessons(self, inventories: list[Inventory]) -> Inventory:
-        """What all of them together say of the job's past, without the shards."""
+        """Merge the job history of all inventories into one inventory without shards."""
         return Inventory(
             self._context.node,
             NO_PLACE,
@@ -233,7 +240,10 @@ class Restorer:
         )
 
     async def _ask(self, node: str, message: HoldingsRequest, timeout: float) -> Holdings:
-        """`_while_alive` ends it when the node is lost. Until then its daemon may be starting again, beside slots."""
+        """Request a node's holdings, retrying while its daemon may be restarting with its slots intact.
+
+        `_gather_from_live_nodes` cancels the request when the node is lost.
+        """
         until = self._context.clock() + self._context.settings.node_lease
         while True:
             try:
@@ -244,10 +254,10 @@ class Restorer:
                     raise
                 await asyncio.sleep(ASK_AGAIN)
         if not isinstance(reply, Holdings):
-            raise ProtocolError(f"node {node} answered {type(reply).__name__} to a question for its holdings.")
+            raise ProtocolError(f"unexpected reply to a holdings request from node {node}: {type(reply).__name__}.")
         return reply
 
-    # ------------------------------------------------------------------ the plan
+    # ------------------------------------------------------------------ planning
 
     async def plan(
         self,
@@ -261,16 +271,17 @@ class Restorer:
         reshard: bool = False,
         places: Mapping[int, str] | None = None,
     ) -> RestorePlan:
-        """What a start of the job would go on from; changes nothing.
+        """Return the plan that an attempt would resume from, without changing anything.
 
-        `places`: the node of each rank that starts, whose memory is taken first; None: shards are wanted where they
-        lie."""
+        `rank_nodes` maps each rank to its node, whose memory is the preferred source. With None, shards stay where they
+        are.
+        """
         for holdings in found.holdings.values():
             if holdings.relocated:
                 raise UsageError(holdings.relocated)
         saved = {held.shard.rank for inventory in found.inventories for held in inventory.shards}
         problems = dict.fromkeys(one.durable_problem for one in found.holdings.values() if one.durable_problem)
-        unread = [f"the durable tier could not be read: {problem}" for problem in problems]
+        durable_errors = [f"the durable tier could not be read: {problem}" for problem in problems]
         try:
             plan = await self._context.coordinator.plan(
                 job.name,
@@ -285,43 +296,56 @@ class Restorer:
         except NothingRestorable as error:
             missing = await self._missing(found)
             history = await self._context.coordinator.history(job.name)
-            if step is None and at_most is None and not unread and _never_committed(history, found, bool(missing)):
+            if (
+                step is None
+                and at_most is None
+                and not durable_errors
+                and _never_committed(history, found, bool(missing))
+            ):
                 warning = "the previous run ended before it committed a checkpoint, so training restarts from step 0"
                 return RestorePlan(None, None, 0, world or 0, {}, (warning,), history.highest_step)
-            said = f"{error.message} Missing nodes: {missing}." if missing else error.message
-            if unread:  # there may be all that is wanted: nobody should begin again for it
-                hint = "Start again when it can be read: resume(fresh=True) would leave what lies there behind."
-                raise NothingRestorable(f"{said} {unread[0][0].upper()}{unread[0][1:]}", hint=hint) from error
+            message = f"{error.message} Missing nodes: {missing}." if missing else error.message
+            if durable_errors:  # the checkpoint may be intact there, so do not suggest starting over
+                hint = (
+                    "Restart the job when the tier is readable: resume(fresh=True) would abandon the checkpoints "
+                    "stored there."
+                )
+                raise NothingRestorable(
+                    f"{message} {durable_errors[0][0].upper()}{durable_errors[0][1:]}", hint=hint
+                ) from error
             if missing or step is not None or at_most is not None:
-                raise NothingRestorable(said, hint=error.hint) from error
+                raise NothingRestorable(message, hint=error.hint) from error
             hint = "No node is missing. To train from step 0 and keep what is stored, use a new job name."
             if candidates := restorable(history, found.inventories):
                 hint = f"To resume from one of these anyway, run `{_restore_command(job, candidates[-1])}`."
-            raise NothingRestorable(said, hint=hint) from error
+            raise NothingRestorable(message, hint=hint) from error
         if fresh:
             return plan
         if plan.checkpoint is None:
-            return replace(plan, passed_over=tuple(unread))
-        away = [f"node {node} was not asked for what it holds: {why}" for node, why in found.absent.items()]
+            return replace(plan, passed_over=tuple(durable_errors))
+        notes = [f"node {node} could not be queried for its shards: {why}" for node, why in found.absent.items()]
         if plan.passed_over and (lost := await self.out_of_reach(replace(found, absent={}))):
-            away.append(
-                f"not asked, and may hold more: {join_limited(lost)}; `baftd start` there, if these machines run"
+            notes.append(
+                f"nodes that were not queried may hold newer steps: {join_limited(lost)}; run `baftd start` there if "
+                "these machines are up"
             )
-        return replace(plan, passed_over=(*plan.passed_over, *away, *unread))
+        return replace(plan, passed_over=(*plan.passed_over, *notes, *durable_errors))
 
     async def _missing(self, found: Found) -> str:
         return join_limited(await self.out_of_reach(found, ever=True))
 
     async def out_of_reach(self, found: Found, *, ever: bool = False) -> list[str]:
-        """Nodes that may hold what was not found, each with the reason: those that did not answer, and those that are
-        lost; with `ever` also those lost for so long that nothing is left in their memory."""
-        gone = dict.fromkeys(found.absent, "does not answer")
-        # Those that were lost last first: the others may have been replaced long ago.
+        """Describe the unresponsive and lost nodes, which may hold shards that the survey missed.
+
+        With `include_expired`, also list nodes that have been lost for longer than the memory retention.
+        """
+        reasons = dict.fromkeys(found.absent, "not responding")
+        # List the most recently lost first; the others may have been replaced long ago.
         for lease in sorted(await self._context.coordinator.nodes(), key=lambda lease: lease.silent):
             if not lease.alive and (ever or lease.silent < self._context.settings.memory_retention):
-                why = "its daemon was stopped" if lease.stopped else f"silent for {lease.silent:.0f} s"
-                gone.setdefault(lease.facts.name, why)
-        return [f"{node} ({why})" for node, why in gone.items()]
+                reason = "its daemon was stopped" if lease.stopped else f"unresponsive for {lease.silent:.0f} s"
+                reasons.setdefault(lease.facts.name, reason)
+        return [f"{node} ({reason})" for node, reason in reasons.items()]
 
     async def open(
         self,
@@ -335,16 +359,21 @@ class Restorer:
         chosen: tuple[Found, RestorePlan] | None = None,
         given: bool = False,
     ) -> tuple[Token, RestorePlan, Found]:
-        """Open the epoch of a start, or find the one that it has opened already.
+        """Open the epoch of an attempt, or return the one that it has already opened.
 
-        `chosen`: what was found and planned already. `given`: see `Completed`. Raises `NothingRestorable`,
-        `EpochConflict`, `UsageError` for a start that has trained already, or whose world is not that of the newest
-        checkpoint (unless `reshard`).
+        `chosen` is an existing survey and plan to use. For `partially_loaded`, see `RendezvousResult`.
+
+        Raises:
+            NothingRestorable: No checkpoint can be restored.
+            EpochConflict: Another attempt opened an epoch meanwhile.
+            UsageError: The attempt has already trained, or its world size differs from the newest checkpoint's and
+                `reshard` is False.
         """
-        with job.held():  # until the epoch pins what the plan has chosen; other nodes hold theirs for some seconds
-            found, plan = chosen or (await self.look(job.name), None)
-            token, plan = await self._open(job, incarnation, world, fresh, reshard, places, found, plan, given)
-        return token, plan, found
+        # Hold local slots until the epoch retains the chosen checkpoint. Other nodes hold theirs for a few seconds.
+        with job.held():
+            survey, plan = chosen or (await self.look(job.name), None)
+            token, plan = await self._open(job, incarnation, world, fresh, reshard, places, survey, plan, given)
+        return token, plan, survey
 
     async def _open(
         self,
@@ -360,19 +389,20 @@ class Restorer:
     ) -> tuple[Token, RestorePlan]:
         coordinator = self._context.coordinator
         history = await coordinator.history(job.name)
-        expected, head = history.epoch, history.head  # before the plan is made: a start in between is a conflict
+        expected, head = history.epoch, history.head  # read before planning, to detect a concurrent attempt
         if head is not None and head.token.incarnation == incarnation:
             view = await coordinator.view(job.name)
             if view.begun or head.world != world:
                 raise UsageError(
-                    f"job {job.name}: incarnation {incarnation[:8]}... has trained already (epoch {head.token.epoch}).",
-                    hint="BAFTD_INCARNATION must be new at each start of the job.",
+                    f"job {job.name}: attempt ID {incarnation[:8]}... has already been used for training (epoch "
+                    f"{head.token.epoch}).",
+                    hint="BAFTD_INCARNATION must have a new value for each run of the job.",
                 )
             if head.parent is None:
                 return head.token, await self.plan(job, found, world=world, fresh=True)
             at_most = head.parent.step
             plan = await self.plan(job, found, world=world, at_most=at_most, reshard=reshard, places=places)
-            if plan.checkpoint != head.parent:  # what was chosen before cannot be had any more
+            if plan.checkpoint != head.parent:  # the checkpoint chosen earlier is no longer available
                 await self._reparent(job, head.token, plan, head.parent, given)
             return head.token, plan
         rollback = plan is not None  # An operator chose it.
@@ -383,7 +413,7 @@ class Restorer:
         view = await coordinator.open_epoch(job.name, incarnation, plan, world=world, expected=expected)
         token = view.token
         if token is None or token.incarnation != incarnation:
-            raise UsageError(f"job {job.name}: another start has taken over.")
+            raise UsageError(f"job {job.name}: another run has taken over.")
         if plan.checkpoint is None:
             await job.annotate(replace(view.line[0], has_committed=False))
         return token, plan
@@ -415,21 +445,21 @@ class Restorer:
     async def _reparent(
         self, job: JobOnNode, token: Token, plan: RestorePlan, before: CheckpointId | None, given: bool
     ) -> None:
-        """Let the epoch begin from what is planned now. Raises `TryAgain` if ranks were given something else."""
+        """Make the planned checkpoint the epoch's parent. Raises `TryAgain` if ranks already loaded a different one."""
         if given and plan.checkpoint != before:
             raise TryAgain(
-                f"job {job.name}: some ranks were given {before}, which the others cannot have any more.",
-                hint="Start the job again: it goes on from an older step.",
+                f"job {job.name}: some ranks have loaded {before}, which is no longer available to the others.",
+                hint="Restart the job; it will resume from an older step.",
             )
         await self._context.coordinator.reparent(job.name, token, plan)
 
     async def _open_durable(self, job: JobOnNode, token: Token, found: Found) -> None:
-        """Fence older tokens in the durable tier, and remove what killed writers left there."""
+        """Fence older tokens in the durable tier, and remove the leftovers of killed writers."""
         tier, workers = self._context.tier, self._context.workers
         own = found.holdings.get(self._context.node)
         if tier is None:
             return
-        if own is not None and own.durable_problem:  # ranks would wait for it a second time
+        if own is not None and own.durable_problem:  # do not make the ranks wait for it a second time
             job.log.warning("durable_not_fenced", why=own.durable_problem)
             return
         try:
@@ -437,10 +467,10 @@ class Restorer:
             await workers.asking(tier.sweep, job.name)
         except Fenced:
             raise
-        except (BaftError, OSError) as error:  # every durable write fences by itself, before it writes
+        except (BaftError, OSError) as error:  # every durable write also fences before it writes
             job.log.warning("durable_not_fenced", why=str(error))
 
-    # ------------------------------------------------------------------ bringing
+    # ------------------------------------------------------------------ loading
 
     async def bring(
         self,
@@ -455,16 +485,22 @@ class Restorer:
         told: Callable[[int], None] = lambda nbytes: None,
         given: bool = False,
     ) -> RestorePlan:
-        """Have every node bring into its slots what its ranks resume from; walk back when some of it is bad.
+        """Have every node load its ranks' shards into slots, falling back to older checkpoints if a shard is bad.
 
-        `places`: the node of each rank that starts; None: no rank does yet, and shards stay where they lie. Returns the
-        plan that was carried out. Raises `NothingRestorable` when nothing is left, `NoRoom`, `UsageError` when the next
-        older checkpoint is one of another world. `told` hears how many bytes one more node has brought.
+        `rank_nodes` maps each rank to its node; with None, no rank has started and shards stay where they are.
+        `on_progress` receives the byte count of each node that finishes. On return, older tokens are fenced in the
+        durable tier if it was readable.
 
-        Older tokens are fenced in the durable tier by then, if it could be read: raises `Fenced` if this one is older
-        itself.
+        Returns:
+            The plan that was executed.
+
+        Raises:
+            NothingRestorable: No checkpoint is left.
+            NoRoom: The shards do not fit in a node's memory.
+            UsageError: The next older checkpoint has a different world size.
+            Fenced: The durable tier has a newer token than `token`.
         """
-        # Beside the bytes, which a directory that is slow to sync would hold up.
+        # Fence concurrently, so that a directory that is slow to sync does not delay the load.
         fencing = asyncio.ensure_future(self._open_durable(job, token, found))
         try:
             return await self._bring_any(job, token, plan, found, world, places, reshard, told, given)
@@ -483,29 +519,31 @@ class Restorer:
         told: Callable[[int], None],
         given: bool,
     ) -> RestorePlan:
-        """The plan, or the newest older one of which nothing is bad."""
-        said: list[str] = list(plan.passed_over)
-        away: dict[str, str] = {}
+        """Load `plan`, or else the newest older checkpoint that has no bad shard."""
+        notes: list[str] = list(plan.passed_over)
+        unreachable: dict[str, str] = {}
         while True:
             bad = await self._bring(job, token, plan, places, reshard, told)
             if not bad:
-                return replace(plan, passed_over=tuple(dict.fromkeys(said)))
+                return replace(plan, passed_over=tuple(dict.fromkeys(notes)))
             assert plan.checkpoint is not None
-            for node, one in bad:
-                if one.absent:
-                    away[one.node] = one.reason
-                    where = f"rank {one.rank} could not be had from node {one.node}"
-                    said.append(f"step {plan.step}: {where}: {one.reason}")
+            for node, shard in bad:
+                if shard.absent:
+                    unreachable[shard.node] = shard.reason
+                    where = f"rank {shard.rank} could not be fetched from node {shard.node}"
+                    notes.append(f"step {plan.step}: {where}: {shard.reason}")
                     continue
                 job.counters.add("quarantined")
-                job.log.error("bad_source", rank=one.rank, step=plan.step, tier=one.tier, node=node, why=one.reason)
-                source = BadSource(plan.checkpoint, one.rank, one.tier, one.node, one.reason)
+                job.log.error(
+                    "bad_source", rank=shard.rank, step=plan.step, tier=shard.tier, node=node, why=shard.reason
+                )
+                source = BadSource(plan.checkpoint, shard.rank, shard.tier, shard.node, shard.reason)
                 await self._context.coordinator.source_failed(job.name, token, source)
             before = plan.checkpoint
             plan = await self.plan(
-                job, found.without(away), world=world, at_most=plan.step, reshard=reshard, places=places
+                job, found.without(unreachable), world=world, at_most=plan.step, reshard=reshard, places=places
             )
-            said += plan.passed_over
+            notes += plan.passed_over
             await self._reparent(job, token, plan, before, given)
 
     async def _bring(
@@ -517,19 +555,19 @@ class Restorer:
         reshard: bool,
         told: Callable[[int], None],
     ) -> list[tuple[str, BadShard]]:
-        """One round of it: what could not be had, and on which node."""
+        """Try to load `plan` once. Return (node, shard) for each shard that failed."""
         parts = _parts(plan, places, reshard, self._context.node)
-        asked = {
+        requests = {
             node: self._bring_on(node, job.name, token, part, reshard, told) for node, part in sorted(parts.items())
         }
         bad: list[tuple[str, BadShard]] = []
-        for node, result in (await self._while_alive(asked)).items():
+        for node, result in (await self._while_alive(requests)).items():
             if isinstance(result, BringReply):
-                bad += [(node, one) for one in result.bad]
+                bad += [(node, shard) for shard in result.bad]
             elif isinstance(result, Unreachable) and node != self._context.node:
                 raise TryAgain(
-                    f"job {job.name}: node {node} was lost while its ranks were restored: {result.message}",
-                    hint="Start the job again, without that node or when its daemon runs.",
+                    f"job {job.name}: node {node} was lost while its ranks were being restored: {result.message}",
+                    hint="Restart the job without that node, or once its daemon is running again.",
                 ) from result
             else:
                 raise result
@@ -542,7 +580,7 @@ class Restorer:
         message = Bring(node=self._context.node, job=job, token=wire_token(token), plan=record, reshard=reshard)
         reply = await self._context.ask(node, message, timeout=BRING_TIMEOUT)
         if not isinstance(reply, BringReply):
-            raise ProtocolError(f"node {node} answered {type(reply).__name__} when it was to bring shards.")
+            raise ProtocolError(f"unexpected reply to a load request from node {node}: {type(reply).__name__}.")
         told(plan.nbytes)
         return reply
 
@@ -564,8 +602,8 @@ def _never_committed(history: History, found: Found, nodes_missing: bool) -> boo
 
 
 def _parts(plan: RestorePlan, places: Mapping[int, str] | None, reshard: bool, own: str) -> dict[str, RestorePlan]:
-    """What each node is to bring: all of it where ranks read from all shards, else the shards of its ranks."""
-    together = reshard or plan.divided
+    """Return each node's part of the plan: all shards if ranks read from all of them, else its own ranks' shards."""
+    needs_all_shards = reshard or plan.divided
     if places is None:
         wanted: dict[str, list[int]] = {}
         for rank, held in plan.sources.items():
@@ -573,9 +611,9 @@ def _parts(plan: RestorePlan, places: Mapping[int, str] | None, reshard: bool, o
     else:
         wanted = {node: [] for node in places.values()}
         for rank, node in places.items():
-            if not together and rank in plan.sources:
+            if not needs_all_shards and rank in plan.sources:
                 wanted[node].append(rank)
-        if together:
+        if needs_all_shards:
             wanted = {node: list(plan.sources) for node in wanted}
     return {
         node: replace(plan, sources={rank: plan.sources[rank] for rank in sorted(ranks)})

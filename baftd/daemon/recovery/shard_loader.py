@@ -1,7 +1,7 @@
-"""Bringing shards into slots of this node, verified: from its own slots, from other nodes, from the durable tier.
+"""Loading verified shards into this node's slots, from its own slots, other nodes or the durable tier.
 
-What fails verification is named, with the place it came from, and nothing else is lost by it: whoever planned the
-restore plans again without that place.
+A shard that fails verification is reported together with its source, and nothing else is discarded. The restore's
+leader then plans again without that source.
 """
 
 from __future__ import annotations
@@ -32,53 +32,53 @@ from baftd.wire.messages.nodes import BadShard
 __all__ = ["Bringer", "Brought", "Told"]
 
 Told = Callable[[str, int, int], None]
-"""(what is being done, bytes done, bytes in all)"""
+"""Called with (description, bytes done, total bytes)."""
 
 _FARTHEST_FIRST: tuple[Tier, ...] = ("durable", "peer", "memory")
 
 
 @dataclass(frozen=True)
 class Brought:
-    """What a start on this node resumes from: the images of a restore plan that lie verified in slots."""
+    """The shards of a restore plan that are verified in this node's slots, ready for an attempt to resume from."""
 
     token: Token
     plan: RestorePlan
     images: dict[int, SlotImage] = field(default_factory=dict)
-    """By rank, of the ranks that saved and are needed here; empty when the job begins afresh."""
+    """Saved rank -> shard location, for the shards needed on this node. Empty if the job starts from scratch."""
     reshard: bool = False
-    """The start may have another world or layout."""
+    """Whether the attempt may have a different world size or layout."""
 
     @property
     def together(self) -> bool:
-        """Whether every rank is given all images."""
+        """Return True if every rank reads from all shards."""
         return self.reshard or self.plan.divided
 
     def shards(self) -> list[RankImage]:
-        """What every rank is given beside its own image."""
+        """Return the shards that every rank receives in addition to its own."""
         return [RankImage(rank, image) for rank, image in sorted(self.images.items())] if self.together else []
 
     def tier(self, rank: int) -> Tier | None:
-        """Where a rank's state comes from: from the durable tier if any part of it does."""
+        """Return the most distant tier that any part of the rank's state came from."""
         held = self.plan.sources.values() if self.together else filter(None, [self.plan.sources.get(rank)])
         tiers = {one.source.tier for one in held}
         return next((tier for tier in _FARTHEST_FIRST if tier in tiers), None)
 
 
 def _capacity(held: Held) -> int:
-    """Of a slot for a shard that is fetched: in slots images have more room for small state than in files."""
+    """Return the slot size for a fetched shard. Slots reserve more space for auxiliary state than files do."""
     return held.shard.image_length + small_room_for(1 << 19)
 
 
 class Bringer:
-    """Carries out this node's part of restore plans."""
+    """Executes this node's part of restore plans."""
 
     def __init__(self, context: Context) -> None:
         self._context = context
 
     async def check_again(self, job: JobOnNode, brought: Brought, rank: int) -> list[BadSource]:
-        """What of all that a rank was given is not, on reading it once more, what it was when it was brought."""
+        """Reread the shards that `rank` was given, and return the sources of those that no longer verify."""
         checkpoint = brought.plan.checkpoint
-        given = brought.images if brought.together else {rank: brought.images[rank]} if rank in brought.images else {}
+        images = brought.images if brought.together else {rank: brought.images[rank]} if rank in brought.images else {}
         if checkpoint is None:
             return []
         workers = self._context.workers
@@ -89,22 +89,23 @@ class Bringer:
             try:
                 found = await workers.urgent(job.files.verify, owner, slot, workers.cancel)
                 if found.root_digest != image.digest:
-                    raise VerificationFailed(f"{image.path} does not hold the bytes that were brought there.")
-            except Degraded:  # the daemon ends: nothing was found out
+                    raise VerificationFailed(f"{image.path} no longer holds the data that was loaded into it.")
+            except Degraded:  # the daemon is shutting down, so the result is unknown
                 return None
             except (BaftError, OSError) as damage:
                 return BadSource(checkpoint, owner, source.tier, source.node, str(damage))
             return None
 
-        found = await asyncio.gather(*(check(owner, image) for owner, image in sorted(given.items())))
+        found = await asyncio.gather(*(check(owner, image) for owner, image in sorted(images.items())))
         return [bad for bad in found if bad is not None]
 
     async def bring(
         self, job: JobOnNode, plan: RestorePlan, told: Told = lambda *_: None
     ) -> tuple[dict[int, SlotImage], list[BadShard]]:
-        """Bring every source of the plan into a slot, verified. Raises `NoRoom`.
+        """Load every source of the plan into a slot and verify it. Raises `NoRoom`.
 
-        The images by rank, and what could not be had; of a source that is bad nothing else is given up."""
+        Return the loaded shards by rank, and the shards that failed. One failure does not affect the other shards.
+        """
         if plan.checkpoint is None:
             return {}, []
         total = sum(held.shard.image_length for held in plan.sources.values())
@@ -133,11 +134,13 @@ class Bringer:
         return images, bad
 
     def _bad(self, rank: int, source: Source, error: BaftError | OSError, node: str = "") -> BadShard:
-        """A shard that could not be had. Of one that another node does not send nothing bad is known. `node`: which one
-        it was, where several had parts of it."""
-        away = isinstance(error, Unreachable | Degraded) and (node or source.node) not in ("", self._context.node)
-        where = node if away and node else source.node
-        return BadShard(rank=rank, tier=source.tier, node=where, reason=str(error)[:4000], absent=away)
+        """Describe a failed shard. One that another node failed to send is absent, not corrupt.
+
+        `node` is the node that failed, if several held parts of the shard.
+        """
+        absent = isinstance(error, Unreachable | Degraded) and (node or source.node) not in ("", self._context.node)
+        where = node if absent and node else source.node
+        return BadShard(rank=rank, tier=source.tier, node=where, reason=str(error)[:4000], absent=absent)
 
     async def _check_room(self, job: JobOnNode, plan: RestorePlan) -> None:
         """Raise `NoRoom` unless all shards that must be fetched fit in memory."""
@@ -159,15 +162,15 @@ class Bringer:
             try:
                 check()
                 return
-            except NoRoom:  # first what was left here of ranks that have moved
+            except NoRoom:  # first free the slots of ranks that have moved to other nodes
                 job.apply(job.core.make_way(plan.sources))
             check()
 
     def _fitting(self, job: JobOnNode, rank: int, capacity: int) -> list[int]:
-        """Slots of the rank that may be overwritten for a fetch and are large enough."""
-        rooms, table = job.files.find(rank), job.core.tables.get(rank)
+        """Return the rank's slots that can be overwritten and are large enough."""
+        capacities, table = job.files.find(rank), job.core.tables.get(rank)
         usable = {slot.index for slot in table or () if not slot.retired} - job.core.undo_slots(rank)
-        return [slot for slot in sorted(usable) if rooms.get(slot, 0) >= capacity]
+        return [slot for slot in sorted(usable) if capacities.get(slot, 0) >= capacity]
 
     async def _bring_one(
         self, job: JobOnNode, rank: int, held: Held, progress: Callable[[int, int], None]
@@ -178,67 +181,67 @@ class Bringer:
             found = await workers.urgent(job.files.verify, rank, slot, workers.cancel)
             if (found.root_digest, found.tree_digest) != (held.shard.root_digest, held.shard.tree_digest):
                 raise VerificationFailed(
-                    f"{job.arena.slot_path(rank, slot)} does not hold the bytes that were verified at its seal."
+                    f"{job.arena.slot_path(rank, slot)} no longer holds the data that was verified when it was sealed."
                 )
             progress(rank, found.image_length)
             return job.files.image(rank, slot, found)
         known = job.core.holding(rank, held.shard.checkpoint)
         if known is not None and known.shard is not None and known.shard.root_digest == held.shard.root_digest:
-            # An earlier attempt has fetched it.
+            # An earlier try has already fetched it.
             found = await workers.urgent(job.files.verify, rank, known.index, workers.cancel)
             if found.root_digest == held.shard.root_digest:
                 return job.files.image(rank, known.index, found)
         return await self._fetch(job, rank, held, progress)
 
     async def _is_here(self, held: Held) -> bool:
-        """Whether a durable shard lies in a directory that this node reads."""
+        """Return True if a durable shard is in a directory that this node can read."""
         tier, source = self._context.tier, held.source
         if source.node in ("", self._context.node):
             return True
         return tier is not None and source.place.get("store") == await self._context.workers.asking(tier.identity)
 
     async def _fetch(self, job: JobOnNode, rank: int, held: Held, progress: Callable[[int, int], None]) -> SlotImage:
-        """A shard from a durable directory or another node into a slot, each chunk verified on the way."""
-        workers, way = self._context.workers, Rebuilding.of(held.source)
+        """Fetch a shard from the durable tier or another node into a slot, verifying each chunk."""
+        workers, decode_plan = self._context.workers, Rebuilding.of(held.source)
 
         async def receive() -> ReceiveSlot:
             async with self._context.provisioning:
                 return await self._receive(job, rank, _capacity(held))
 
-        order = await allocate(self._context, job, receive)
+        command = await allocate(self._context, job, receive)
         try:
             if held.source.tier == "durable" and await self._is_here(held):
-                shard = await workers.urgent(self._fetch_into, job, order, held, progress)
-            elif way is not None:
-                shard = await fetch_rebuilt(self._context, job, order, held, way, progress)
+                shard = await workers.urgent(self._fetch_into, job, command, held, progress)
+            elif decode_plan is not None:
+                shard = await fetch_rebuilt(self._context, job, command, held, decode_plan, progress)
             else:
-                shard = await fetch_shard(self._context, job, order, held, progress)
+                shard = await fetch_shard(self._context, job, command, held, progress)
         except BaseException:
-            job.apply(job.core.receive_failed(rank, order.slot, order.generation))
+            job.apply(job.core.receive_failed(rank, command.slot, command.generation))
             raise
-        job.apply(job.core.received(rank, order.slot, order.generation, shard))
+        job.apply(job.core.received(rank, command.slot, command.generation, shard))
         if job.core.holding(rank, shard.checkpoint) is None:
-            raise UsageError(f"job {job.name}: another start has taken over while step {shard.step} was fetched.")
-        return job.files.image(rank, order.slot, shard)
+            raise UsageError(f"job {job.name}: another run took over while step {shard.step} was being fetched.")
+        return job.files.image(rank, command.slot, shard)
 
     async def _receive(self, job: JobOnNode, rank: int, capacity: int) -> ReceiveSlot:
-        """A slot that may be overwritten and is large enough; made if there is none."""
+        """Reserve a slot of at least `capacity` bytes, creating one if necessary."""
         for attempt in range(2):
             usable = self._fitting(job, rank, capacity)
-            made: list[int] = []
+            created: list[int] = []
             if attempt or not usable:
                 slot = job.files.next_index(rank)
                 settings = self._context.settings
                 preflight.check(settings.shm_dir, own=file_size(capacity), reserve=settings.memory_reserve)
                 await self._context.workers.urgent(job.files.create, rank, slot, capacity)
-                usable = made = [slot]
-            ready = job.core.receive(rank, usable, made=made)
+                usable = created = [slot]
+            ready = job.core.receive(rank, usable, made=created)
             job.apply(ready)
-            for order in ready.announce:
-                if isinstance(order, ReceiveSlot):
-                    return order
-                if isinstance(order, RefuseGrant):
-                    reason = order.reason
+            for command in ready.announce:
+                if isinstance(command, ReceiveSlot):
+                    return command
+                if isinstance(command, RefuseGrant):
+                    reason = command.reason
         raise NoRoom(f"job {job.name}: no slot for the shard of rank {rank}: {reason}.")
 
     def _fetch_into(

@@ -1,7 +1,7 @@
-"""Having other nodes keep the small state of this node's ranks, of every step, beside whole copies or parity.
+"""Frequent replication of this node's auxiliary state, in addition to full replicas or parity.
 
-Where other nodes hold the same tensors, as data-parallel replicas do, a rank's own state is all that a lost node takes
-with it: random numbers, the position in the data. That is little, so it need not wait for the rest.
+When other nodes hold the same tensors, as in data parallelism, a lost node takes only its ranks' own state with it: the
+RNG state and the data position. That state is small, so it need not wait for the full replication.
 """
 
 from __future__ import annotations
@@ -21,30 +21,31 @@ __all__ = ["LightProtector", "copied_every"]
 
 
 def copied_every(snapshot: float) -> int:
-    """Of how many snapshots one has its small state copied. A power of two: see `NodeCopies.copy_light`.
+    """Return n such that the auxiliary state of every n-th snapshot is replicated.
 
-    snapshot: seconds from one to the next; 0: not known."""
+    n is a power of two; see `copy_light` of the node state machine. `snapshot_period` is in seconds, 0 if unknown.
+    """
     return 1 << math.ceil(math.log2(LIGHT_SECONDS / snapshot)) if 0 < snapshot < LIGHT_SECONDS else 1
 
 
 class LightProtector(Protector):
-    """Of one job on this node. Nobody waits for it, and nothing fails with it."""
+    """Replicates one job's auxiliary state on a best-effort basis: nothing waits for it or fails with it."""
 
     def __init__(self, context: Context, job: JobOnNode) -> None:
         super().__init__(context, job)
         self._of: Token | None = None
-        """The start whose order came last."""
+        """Token of the last command."""
         job.apply(job.core.copy_light(1))
 
     def start(self, order: StartCopies) -> None:
-        """Carry the order out, unless another one of the same start is still under way."""
+        """Start replicating, unless a command of the same attempt is still running."""
         if self._task is not None and not self._task.done():
             if order.token == self._of:
                 return
             self._task.cancel()
         if order.token != self._of:
             self._of, self._paused = order.token, 0.0
-        self._task = self._context.tasks.start(self._copy(order), f"small state of {self._job.name}")
+        self._task = self._context.tasks.start(self._copy(order), f"auxiliary state of {self._job.name}")
 
     async def _copy(self, order: StartCopies) -> None:
         job = self._job
@@ -63,8 +64,9 @@ class LightProtector(Protector):
         self._copy_each(order, copied_every(every * job.pace.median_step))
 
     def _copy_each(self, order: StartCopies, every: int) -> None:
-        """See `NodeCopies.copy_light`. What was found out in one start says nothing of the next, which may have begun
-        meanwhile."""
+        """Replicate every `every`-th snapshot, unless a newer attempt has started; the result may not apply to that
+        one.
+        """
         if order.token == self._job.token:
             self._job.apply(self._job.core.copy_light(every))
 

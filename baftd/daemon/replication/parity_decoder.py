@@ -1,10 +1,10 @@
-"""Shards of lost nodes, rebuilt from parity.
+"""Reconstruction of lost nodes' shards from parity.
 
-Each member of the group that is left rebuilds the part that its own parity protects, and the node that needs the shard
-fetches these parts. So no link carries more than the lost node's shards, once in and once out. Were all of it folded
-where it is needed, that node's link would carry the shards of the whole group.
+Each surviving group member reconstructs the part that its own parity covers, and the node that needs the shard fetches
+these parts. No link then carries more than the lost node's shards, once in each direction. If the destination did all
+the XOR work, its link would carry the shards of the whole group.
 
-It is done in portions: while one is fetched, the next is rebuilt, and little memory is taken.
+Shards are processed in batches: the next is reconstructed while one is fetched, which needs little memory.
 """
 
 from __future__ import annotations
@@ -40,15 +40,16 @@ from baftd.wire.messages.nodes import Kept, Portion, Rebuild
 __all__ = ["PartFailed", "Rebuilder", "fetch_rebuilt"]
 
 UNWANTED = 60.0
-"""Seconds after which nobody will ask any more for what was rebuilt."""
+"""Seconds after which a reconstructed batch that was not collected is dropped."""
 _Key: TypeAlias = tuple[str, str, tuple[str, ...], int, tuple[tuple[int, str], ...], bytes, int]
-"""Job, asking node, group, the start that had its parity made, where the other shards lie, the lost shard's digest,
-first chunk."""
+"""(job, requesting node, group, epoch that encoded the parity, nodes of the other shards, digest of the lost shard,
+first chunk)
+"""
 NOTHING = Portion(address="", ticket=bytes(32), chunk=0, start=0, lengths=[], digests=b"")
 
 
 class PartFailed(Exception):
-    """A node could not give its part of a shard."""
+    """A node could not provide its part of a shard."""
 
     def __init__(self, node: str, error: BaftError) -> None:
         super().__init__(str(error))
@@ -56,26 +57,26 @@ class PartFailed(Exception):
         self.error = error
 
 
-# ---------------------------------------------------------------------------------------------- a node that is left
+# ---------------------------------------------------------------------------------------------- surviving member
 
 
 @dataclass
 class _Work:
-    """A portion that is being rebuilt. `done`: bytes that have come of each other rank's shard."""
+    """A batch being reconstructed. `done` maps each other rank to the bytes received of its shard."""
 
     task: asyncio.Task[Portion] | None = None
     done: dict[int, int] = field(default_factory=dict)
 
 
 class Rebuilder:
-    """Rebuilds parts of lost shards for nodes that restore."""
+    """Reconstructs parts of lost shards for nodes that are restoring."""
 
     def __init__(self, context: Context) -> None:
         self._context = context
         self._works: dict[_Key, _Work] = {}
 
     async def rebuild(self, job: JobOnNode, message: Rebuild) -> Kept | Portion:
-        """Have the next portion rebuilt. Raises what went wrong, to the asking node."""
+        """Reconstruct the requested batch, or report progress if it is not ready. Errors go to the requesting node."""
         group, others = tuple(message.group), tuple(message.others)
         key = (job.name, message.node, group, message.start, others, message.root, message.chunk)
         work = self._works.get(key)
@@ -95,15 +96,15 @@ class Rebuilder:
 
     def _forget(self, key: _Key, work: _Work) -> None:
         if self._works.get(key) is work:
-            del self._works[key]  # whoever asked has gone
+            del self._works[key]  # the requester never collected it
 
     async def _rebuild(self, job: JobOnNode, message: Rebuild, work: _Work) -> Portion:
-        context, rank, kept = self._context, message.rank, job.parity
+        context, rank, store = self._context, message.rank, job.parity
         checkpoint = CheckpointId(message.epoch, message.step)
-        found = kept.find(tuple(message.group), checkpoint, message.start, rank, message.root)
+        found = store.find(tuple(message.group), checkpoint, message.start, rank, message.root)
         if found is None or context.bulk is None:
-            raise Degraded(f"node {context.node} has no parity of rank {rank}, step {message.step}, any more.")
-        place, parity = found
+            raise Degraded(f"node {context.node} no longer has parity for rank {rank}, step {message.step}.")
+        index, parity = found
         part = parity.part(rank, message.chunk, PORTION)
         if part is None:
             return NOTHING
@@ -111,7 +112,7 @@ class Rebuilder:
 
         def run() -> Scratch:
             with job.spans.span("rebuild", rank=rank, step=message.step, bytes=part.length):
-                scratch = kept.scratch()
+                scratch = store.scratch()
                 try:
                     scratch.fold.clear(view[part.at : part.at + part.length])
                     for runs in parity.beside(part).values():
@@ -121,27 +122,27 @@ class Rebuilder:
                             self._take_out(job, parity, dict(message.others), part, one, scratch, stop, work)
                     scratch.fold.end()
                 except BaseException:
-                    context.loop_call(kept.give_back, scratch)
+                    context.loop_call(store.give_back, scratch)
                     raise
                 return scratch
 
         try:
-            view = kept.read(place, parity)
+            view = store.read(index, parity)
             try:
                 scratch = await allocate(context, job, lambda: run_to_end(context.workers.urgent, run, stop))
             finally:
-                kept.was_read(place)
+                store.was_read(index)
         except OSError as error:
             raise Degraded(f"node {context.node} cannot rebuild rank {rank}: {error.strerror}.") from error
         try:
             ticket = context.bulk.offer(
                 Part(scratch.fd, 0, part.length),
-                lambda why: context.loop_call(kept.give_back, scratch),
+                lambda why: context.loop_call(store.give_back, scratch),
                 to=message.node,
                 certificate=message.certificate,
             )
         except BaseException:
-            kept.give_back(scratch)
+            store.give_back(scratch)
             raise
         lost = parity.find(rank)
         assert lost is not None
@@ -160,7 +161,7 @@ class Rebuilder:
         self, job: JobOnNode, parity: Parity, nodes: Mapping[int, str], part: Run, run: Run, scratch: Scratch,
         stop: threading.Event, work: _Work,
     ) -> None:  # fmt: skip
-        """Fetch chunks of another member, and take them out of the parity."""
+        """Fetch chunks of another member's shard and XOR them out of the parity."""
         found = parity.find(run.rank)
         assert found is not None
         shift, node = run.at - run.start - part.at, nodes.get(run.rank, found[0])
@@ -181,7 +182,7 @@ class Rebuilder:
             raise PartFailed(node, error) from error
 
 
-# ---------------------------------------------------------------------------------------------- the node that needs it
+# ---------------------------------------------------------------------------------------------- restoring node
 
 
 async def fetch_rebuilt(
@@ -192,58 +193,60 @@ async def fetch_rebuilt(
     way: Rebuilding,
     progress: Callable[[int, int], None],
 ) -> ShardFacts:
-    """Have a lost shard rebuilt, and bring its parts into the slot of `order`, as `fetch_shard` does. Raises
-    `PartFailed`; `VerificationFailed` where the parts are not that shard."""
+    """Have a lost shard reconstructed, and fetch its parts into the slot of `command`, like `fetch_shard`.
+
+    Raises `PartUnavailable`, or `VerificationFailed` if the parts do not add up to the expected shard.
+    """
     shard, stop = held.shard, threading.Event()
     target = job.files.get(order.rank, order.slot)
     done: dict[str, int] = {}
     portions: dict[int, Portion] = {}
 
-    def bring(node: str, portion: Portion) -> None:
-        what = f"rank {shard.rank}, step {shard.step}, of {job.name}, rebuilt from parity"
+    def fetch_portion(node: str, portion: Portion) -> None:
+        description = f"rank {shard.rank}, step {shard.step}, of {job.name}, rebuilt from parity"
         before = done.get(node, 0)
 
-        def told(count: int) -> None:
+        def on_progress(count: int) -> None:
             done[node] = before + count
             progress(order.rank, sum(list(done.values())))
 
         fetch(
-            Peer(node, portion.address, portion.ticket, what, encryption(context, node, portion.certificate)),
+            Peer(node, portion.address, portion.ticket, description, encryption(context, node, portion.certificate)),
             Missing(portion.lengths, portion.digests),
             Part(target.fd, IMAGE_OFFSET + portion.start, min(target.capacity - portion.start, sum(portion.lengths))),
             cancel=lambda: stop.is_set() or context.workers.cancel.is_set(),
-            progress=told,
+            progress=on_progress,
         )
 
-    async def part(node: str) -> None:
-        coming = may_go_unheard(_ask(context, job, shard, way, node, 0))
+    async def fetch_part(node: str) -> None:
+        next_portion = may_go_unheard(_ask(context, job, shard, way, node, 0))
         try:
             while True:
-                portion = await coming
+                portion = await next_portion
                 if not portion.lengths:
                     return
                 end = portion.chunk + len(portion.lengths)
                 if portion.more:
-                    coming = may_go_unheard(_ask(context, job, shard, way, node, end))
+                    next_portion = may_go_unheard(_ask(context, job, shard, way, node, end))
                 try:
-                    await run_to_end(context.workers.urgent, partial(bring, node, portion), stop)
-                except Unreachable:  # it may have waited here for too long
+                    await run_to_end(context.workers.urgent, partial(fetch_portion, node, portion), stop)
+                except Unreachable:  # the ticket may have expired while this fetch was queued
                     portion = await _ask(context, job, shard, way, node, portion.chunk)
-                    await run_to_end(context.workers.urgent, partial(bring, node, portion), stop)
+                    await run_to_end(context.workers.urgent, partial(fetch_portion, node, portion), stop)
                 portions[portion.chunk] = portion
                 if not portion.more:
                     return
         except BaftError as error:
             raise PartFailed(node, error) from error
         finally:
-            coming.cancel()
+            next_portion.cancel()
 
-    async def in_turn(node: str) -> None:
+    async def fetch_part_limited(node: str) -> None:
         async with job.parity.turns:
-            await part(node)
+            await fetch_part(node)
 
     with job.spans.span("fetch", rank=order.rank, step=shard.step, bytes=shard.image_length):
-        results = await asyncio.gather(*map(in_turn, way.keepers), return_exceptions=True)
+        results = await asyncio.gather(*map(fetch_part_limited, way.keepers), return_exceptions=True)
     for result in results:
         if result is not None:
             raise result
@@ -251,24 +254,31 @@ async def fetch_rebuilt(
         digests = _in_order([portion for _, portion in sorted(portions.items())])
         return await context.workers.urgent(job.files.take_fetched, order.slot, order.generation, shard, digests)
     except VerificationFailed as error:
-        raise VerificationFailed(f"parity of {', '.join(way.keepers)} gives back another shard: {error}") from error
+        raise VerificationFailed(
+            f"the parity on {', '.join(way.keepers)} decodes to a different shard: {error}"
+        ) from error
 
 
 def _in_order(portions: Sequence[Portion]) -> bytes:
-    """The digests of all chunks. Raises `VerificationFailed` where a portion was not put behind the one before: its
-    chunks would be right, and the image wrong."""
+    """Concatenate the chunk digests of all batches.
+
+    Raises `VerificationFailed` if the batches are not contiguous: each chunk would verify, but the shard would be
+    wrong.
+    """
     chunk = start = 0
     for portion in portions:
         if (portion.chunk, portion.start) != (chunk, start):
-            raise VerificationFailed(f"chunk {portion.chunk} is said to lie at byte {portion.start}, not {start}.")
+            raise VerificationFailed(f"chunk {portion.chunk}: expected offset {start}, got {portion.start}.")
         chunk += len(portion.lengths)
         start += sum(portion.lengths)
     return b"".join(portion.digests for portion in portions)
 
 
 async def _ask(context: Context, job: JobOnNode, shard: ShardFacts, way: Rebuilding, node: str, chunk: int) -> Portion:
-    """The next portion, once the node has rebuilt it. Raises `PartFailed` where it lacks another node, else as
-    `ask_until_done`."""
+    """Request the batch that starts at `chunk` and wait until `node` has reconstructed it.
+
+    Raises `PartUnavailable` if `node` cannot reach another member, otherwise as `poll_until_done`.
+    """
     message = Rebuild(
         node=context.node,
         job=job.name,

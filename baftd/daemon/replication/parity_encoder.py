@@ -1,4 +1,4 @@
-"""Making parity with the other members of a group: the answer to `Encode`."""
+"""Encoding of parity with the other members of a group, in response to `Encode`."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ from baftd.wire.messages.nodes import Encode, Kept
 __all__ = ["Encoder", "describe", "without"]
 
 SILENT = 10.0
-"""Seconds within which all members of a group must have named it, once one has."""
+"""Seconds after the first member's request within which all members of the group must send theirs."""
 
 
 @dataclass
 class _Said:
-    """What a member has said last."""
+    """The latest request of one group member."""
 
     group: tuple[str, ...]
     shards: Sequence[ShardFacts]
@@ -36,10 +36,10 @@ class _Said:
 
 @dataclass
 class _Work:
-    """Parity of one step: who has said what, and the work once all have said the same."""
+    """The encoding of one step: the members' requests, and the task that starts once they agree."""
 
     token: Token
-    """Of the start that asks."""
+    """Token of the requesting attempt."""
     checkpoint: CheckpointId
     since: float
     said: dict[str, _Said] = field(default_factory=dict)
@@ -48,40 +48,46 @@ class _Work:
     fetched: int = 0
 
     def check(self, node: str, group: tuple[str, ...]) -> None:
-        """Raise `TryAgain` where a member of the group that `node` names has named another one."""
+        """Raise `TryAgain` if a member of the group that `node` proposes has proposed a different group."""
         for other in group:
             if other in self.said and self.said[other].group != group:
                 raise TryAgain(
-                    f"node {node} names {', '.join(group)} as parity group of step {self.checkpoint.step}, and node "
-                    f"{other} {', '.join(self.said[other].group)}."
+                    f"parity group mismatch at step {self.checkpoint.step}: node {node} proposes {', '.join(group)}, "
+                    f"node {other} proposes {', '.join(self.said[other].group)}."
                 )
 
 
 class Encoder:
-    """Makes this node's part of its group's parity."""
+    """Encodes this node's share of its group's parity."""
 
     def __init__(self, context: Context) -> None:
         self._context = context
         self._works: dict[str, _Work] = {}
 
     async def encode(self, job: JobOnNode, message: Encode) -> Kept:
-        """Take down what a member says. Make the parity when all agree, and say how far that is. Raises what went
-        wrong, to all members; `TryAgain` where they name different groups.
+        """Record a member's request, encode once all members agree, and report the progress.
 
-        A node is in one group for each step of a start: members of the first may count on what it has made for them.
-        What the start began from is protected anew, beside the parity that an earlier start had made of it: nodes of
-        those groups may be gone, and their ranks may lie elsewhere. That parity counts until all groups have the new
-        one, and then the next step is written over it (`baftd.checkpoint.redundancy.parity.counting`)."""
+        Errors go to all members; `TryAgain` means that they proposed different groups.
+
+        A node belongs to one group per step of an attempt, because that group's members rely on its parity. The
+        restored checkpoint is encoded again, since nodes of the earlier attempt's groups may be gone and their ranks
+        may have moved. The old parity stays valid until all groups have the new one, and the next step then overwrites
+        it (`baftd.checkpoint.redundancy.parity.counting`).
+        """
         context, node, group = self._context, message.node, tuple(message.group)
         shards = await wanted_shards(context, job, message)
         checkpoint = shards[0].checkpoint
         if not {node, context.node} <= set(group) or len(set(group)) != len(group) or len(group) < 2:
-            raise ProtocolError(f"{', '.join(group)}: no parity group of {node} and {context.node}", field="group")
-        made = job.parity.made(checkpoint, message.token.epoch)
-        if made is not None:
-            if made.group != group:
-                who = ", ".join(made.group)
-                raise Degraded(f"node {context.node} has made parity of step {checkpoint.step} for {who} already.")
+            raise ProtocolError(
+                f"invalid parity group for {node} and {context.node}: {', '.join(group)}", field="group"
+            )
+        existing = job.parity.made(checkpoint, message.token.epoch)
+        if existing is not None:
+            if existing.group != group:
+                members = ", ".join(existing.group)
+                raise Degraded(
+                    f"node {context.node} has already encoded parity of step {checkpoint.step} for {members}."
+                )
             return Kept(complete=True)
         token = read_token(message.token)
         work = await self._work(job, token, checkpoint, _Said(group, shards), node)
@@ -93,10 +99,10 @@ class Encoder:
         except asyncio.TimeoutError:
             missing = [other for other in group if other not in work.said]
             if context.clock() - work.since >= SILENT:
-                who = ", ".join(missing)
-                raise Degraded(f"{who} did not take part in the parity of step {checkpoint.step}.") from None
+                members = ", ".join(missing)
+                raise Degraded(f"{members} did not take part in the parity of step {checkpoint.step}.") from None
             return Kept()
-        work.check(node, group)  # others may have agreed on another group meanwhile, this node with them
+        work.check(node, group)  # this node may have agreed on another group meanwhile
         if work.task is None:
             work.task = may_go_unheard(allocate(context, job, lambda: self._make(job, group, work), replica=True))
         task = work.task
@@ -110,11 +116,14 @@ class Encoder:
         return Kept(complete=task.done(), fetched=work.fetched)
 
     async def _work(self, job: JobOnNode, token: Token, checkpoint: CheckpointId, said: _Said, node: str) -> _Work:
-        """That of this checkpoint, with what `node` says. One at a time: whoever names a newer one has been told that
-        the other was given up. Who names another group than before ends what was made for that."""
+        """Record the request of `node` and return the checkpoint's encoding task.
+
+        A job has one task at a time. A request for a newer checkpoint implies that the older one was aborted, and a
+        member that changes its group cancels the encoding for its previous group.
+        """
         work = self._works.get(job.name)
         if work is not None and work.token == token and checkpoint < work.checkpoint:
-            raise TryAgain(f"the parity of step {checkpoint.step} was given up: a newer step is protected.")
+            raise TryAgain(f"parity encoding of step {checkpoint.step} was aborted: a newer step is being encoded.")
         if (
             work is None
             or (work.token, work.checkpoint) != (token, checkpoint)
@@ -131,62 +140,63 @@ class Encoder:
         return work
 
     async def _make(self, job: JobOnNode, group: tuple[str, ...], work: _Work) -> None:
-        """Fetch the pieces that are for this node, and fold them into a place."""
-        at = group.index(self._context.node)
-        others = [*group[at + 1 :], *group[:at]]  # so each member sends to one other at a time, if all are as fast
-        said = {node: work.said[node].shards for node in others}
+        """Fetch the pieces assigned to this node and XOR them into a buffer."""
+        position = group.index(self._context.node)
+        # rotate, so that at equal speeds each member sends to one other at a time
+        others = [*group[position + 1 :], *group[:position]]
+        shards_by_node = {node: work.said[node].shards for node in others}
         stop = threading.Event()
-        place = job.parity.begin()
+        index = job.parity.begin()
         parity: Parity | None = None
 
         def run() -> Parity:
-            begun = time.monotonic_ns()
+            started_ns = time.monotonic_ns()
             found = {
                 node: tuple(describe(self._context, job, node, shard, stop) for shard in shards)
-                for node, shards in said.items()
+                for node, shards in shards_by_node.items()
             }
-            made = Parity(group, self._context.node, found, work.token.epoch)
-            self._fold(job, made, place, stop, work)
-            job.spans.add("parity", begun, step=made.checkpoint.step, bytes=work.fetched)
-            return made
+            encoded = Parity(group, self._context.node, found, work.token.epoch)
+            self._fold(job, encoded, index, stop, work)
+            job.spans.add("parity", started_ns, step=encoded.checkpoint.step, bytes=work.fetched)
+            return encoded
 
         try:
             parity = await run_to_end(self._context.workers.copying, run, stop)
-        except NoRoom as error:  # told to all members: whose memory it is must stand there
-            text = f"node {self._context.node} cannot keep parity: {error.message}"
+        except NoRoom as error:  # all members see this error, so name the node that is out of memory
+            text = f"node {self._context.node} cannot store parity: {error.message}"
             raise NoRoom(text, hint=error.hint, missing=error.missing) from error
         except OSError as error:
-            raise Degraded(f"node {self._context.node} cannot keep parity: {error.strerror}.") from error
+            raise Degraded(f"node {self._context.node} cannot store parity: {error.strerror}.") from error
         finally:
             if not job.closed:
-                job.parity.end(place, parity)
+                job.parity.end(index, parity)
 
     def _fold(self, job: JobOnNode, parity: Parity, place: int, stop: threading.Event, work: _Work) -> None:
-        """One piece after the other, in the order of `parity.shards`. Blocks."""
-        fold = job.parity.fold(place, parity.length)
+        """XOR the pieces one by one, in the order of `parity.shards`. Blocks."""
+        accumulator = job.parity.fold(place, parity.length)
         for node in parity.shards:
             runs = parity.pieces[node]
-            fold.begin(sum(run.length for run in runs))
+            accumulator.begin(sum(run.length for run in runs))
             for run in runs:
                 held = next(one for one in parity.shards[node] if one.shard.rank == run.rank)
                 before, shift = work.fetched, run.at - run.start
 
                 def take(chunk: memoryview, start: int, shift: int = shift) -> None:
-                    fold.add(chunk, start + shift)
+                    accumulator.add(chunk, start + shift)
 
                 def progress(done: int, before: int = before) -> None:
                     work.fetched = before + done
 
                 transfer = Transfer(self._context, job.name, node, held.shard, yields=True)
                 transfer.stop = stop
-                here = without(run.first, run.end, held)
-                transfer.bring(transfer.ask(), take, here=here, progress=progress, limiter=self._context.yielding())
-        fold.end()
+                skipped = without(run.first, run.end, held)
+                transfer.bring(transfer.ask(), take, here=skipped, progress=progress, limiter=self._context.yielding())
+        accumulator.end()
         job.parity.finish(place, parity)
 
 
 def describe(context: Context, job: JobOnNode, node: str, shard: ShardFacts, stop: threading.Event) -> Chunked:
-    """The chunks of a shard on another node. Blocks. Raises as `Transfer`."""
+    """Return the chunk lengths and digests of a shard on another node. Blocks. Raises as `ShardTransfer`."""
     transfer = Transfer(context, job.name, node, shard, yields=True)
     transfer.stop = stop
     offer = transfer.ask()
@@ -195,5 +205,5 @@ def describe(context: Context, job: JobOnNode, node: str, shard: ShardFacts, sto
 
 
 def without(first: int, end: int, held: Chunked) -> frozenset[int]:
-    """Numbers of all chunks but `first` to `end` - 1."""
+    """Return the numbers of all chunks outside `range(first, end)`."""
     return frozenset(range(len(held.lengths))) - frozenset(range(first, end))

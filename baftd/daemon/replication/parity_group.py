@@ -1,4 +1,4 @@
-"""Having the other members of a parity group protect this node's shards."""
+"""Protection of this node's shards with parity stored on the other members of its group."""
 
 from __future__ import annotations
 
@@ -18,23 +18,22 @@ from baftd.wire.messages.nodes import Encode
 __all__ = ["GroupProtector"]
 
 AGREE_AGAIN = 0.5
-"""Seconds until members of a parity group that did not agree say it again."""
+"""Seconds before members that disagreed on their parity group try again."""
 
 
 class GroupProtector(Protector):
-    """Where `redundancy` is "parity"."""
+    """The replicator for `redundancy = "parity"`."""
 
     async def _place(self, order: StartCopies) -> tuple[tuple[str, ...], str]:
-        """Have the members of the group keep parity of all shards: their names, without the own one. Raises `Degraded`
-        saying why that cannot be."""
+        """Have the group store parity of all shards, and return the other members. Raises `Degraded` on failure."""
         try:
             return await self._encode(order), ""
         except BaftError:
-            self._seats = None  # somebody may have gone
+            self._seats = None  # a member may have left
             raise
 
     async def _encode(self, order: StartCopies) -> tuple[str, ...]:
-        """Members that name different groups look again who takes part."""
+        """Request encoding from all members, refreshing the membership while they disagree on the group."""
         context, settings, shards = self._context, self._context.settings, order.shards
         packed = msgpack.packb([replace(shard, digests=b"").to_record() for shard in shards])
         until = context.clock() + LOOK_AGAIN
@@ -52,9 +51,9 @@ class GroupProtector(Protector):
                 shards=packed,
                 safe=copied_record(order.safe),
             )
-            asked = [asyncio.ensure_future(ask_until_done(context, node, message)) for node in group]
+            requests = [asyncio.ensure_future(ask_until_done(context, node, message)) for node in group]
             try:
-                await asyncio.gather(*asked)
+                await asyncio.gather(*requests)
                 self._moved = sum(shard.image_length for shard in shards)
                 return tuple(node for node in group if node != context.node)
             except TryAgain as error:
@@ -62,7 +61,7 @@ class GroupProtector(Protector):
                     raise Degraded(f"nodes do not agree on a parity group: {error.message}") from error
                 self._seats = None
             finally:
-                for task in asked:
+                for task in requests:
                     task.cancel()
-                await asyncio.wait(asked)
+                await asyncio.wait(requests)
             await asyncio.sleep(AGREE_AGAIN)

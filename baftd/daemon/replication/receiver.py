@@ -1,5 +1,4 @@
-"""Keeping copies of other nodes' shards: the answers to `KeeperRequest` and `Keep`, and copies for those who
-restore."""
+"""The receiving side of peer replication: handles `KeeperRequest` and `Keep`, and serves replicas for restores."""
 
 from __future__ import annotations
 
@@ -29,12 +28,12 @@ from baftd.wire.records import read_shards
 __all__ = ["Keeper", "offer_copy", "wanted_shards"]
 
 ANSWER_AFTER = 2.0
-"""Seconds for which the answer to `Keep` is held back while bytes come in."""
+"""Seconds for which the reply to `Keep` is delayed while data is being received."""
 
 
 @dataclass
 class _Work:
-    """Copies that come in from one node."""
+    """The replicas being received from one node."""
 
     checkpoint: CheckpointId
     ranks: frozenset[int]
@@ -43,37 +42,37 @@ class _Work:
 
 
 class Keeper:
-    """Takes copies in."""
+    """Fetches and stores replicas of other nodes' shards."""
 
     def __init__(self, context: Context) -> None:
         self._context = context
         self._works: dict[tuple[str, str, bool], _Work] = {}
-        """Of (job, node, whether only small state)."""
+        """Keyed by (job, source node, auxiliary state only)."""
 
     def reply(self, job: JobOnNode, message: KeeperRequest) -> KeeperReply:
-        """Whether ranks of that start train here, and which of these chunks their slots hold."""
+        """Report whether ranks of the attempt train on this node, and how many of the sampled chunks its slots hold."""
         token = read_token(message.token)
         if not job.core.takes_part(token):
             return KeeperReply()
         head = job.core.history.head
-        alike = job.copies.alike(head.at(message.step), message.chunks) if head is not None else 0
-        return KeeperReply(takes_part=True, alike=alike)
+        shared = job.copies.alike(head.at(message.step), message.chunks) if head is not None else 0
+        return KeeperReply(takes_part=True, alike=shared)
 
     async def keep(self, job: JobOnNode, message: Keep) -> Kept:
-        """Have the shards fetched, and say how far that is. Raises what went wrong, to the asking node."""
+        """Fetch the requested shards and report the progress. Errors go to the requesting node."""
         shards = await wanted_shards(self._context, job, message)
-        light = message.light
-        if all(job.copies.find(shard.rank, shard.checkpoint, shard.root_digest, light=light) for shard in shards):
+        aux = message.light
+        if all(job.copies.find(shard.rank, shard.checkpoint, shard.root_digest, light=aux) for shard in shards):
             return Kept(complete=True)
-        key, checkpoint = (job.name, message.node, light), shards[0].checkpoint
+        key, checkpoint = (job.name, message.node, aux), shards[0].checkpoint
         ranks = frozenset(shard.rank for shard in shards)
-        for other, coming in list(self._works.items()):
-            if other[0] == job.name and other[1] != message.node and coming.ranks & ranks:
-                # These ranks are on another node now. What still comes in from the one before, which may be lost, would
-                # keep their places until its silence is noticed.
-                await self._stop(other, coming)
+        for other, running in list(self._works.items()):
+            if other[0] == job.name and other[1] != message.node and running.ranks & ranks:
+                # These ranks have moved to another node. A transfer from their previous node, which may be lost, would
+                # occupy their buffers until it timed out.
+                await self._stop(other, running)
         while (work := self._works.get(key)) is not None and (work.checkpoint, work.ranks) != (checkpoint, ranks):
-            await self._stop(key, work)  # of a step that was given up, or of an older start
+            await self._stop(key, work)  # it belongs to an aborted step or an older attempt
         if work is None:
             work = self._works[key] = _Work(checkpoint, ranks)
             work.task = may_go_unheard(self._fetch_all(job, message, shards, work))
@@ -87,7 +86,7 @@ class Keeper:
         return Kept(complete=work.task.done(), fetched=sum(work.done.values()))
 
     async def _stop(self, key: tuple[str, str, bool], work: _Work) -> None:
-        """Return when nothing of it comes in any more."""
+        """Cancel a transfer and wait until it has stopped."""
         if work.task is not None:
             work.task.cancel()
             await asyncio.wait({work.task})
@@ -104,62 +103,62 @@ class Keeper:
                 await allocate(self._context, job, partial(self._fetch, job, message, shard, own, work), replica=True)
 
     async def _fetch(self, job: JobOnNode, message: Keep, shard: ShardFacts, own: list[OwnShard], work: _Work) -> None:
-        """One shard into its place."""
-        context, copies, rank = self._context, job.copies, shard.rank
-        place, old = copies.begin(shard, light=message.light)
+        """Fetch one shard into a replica buffer."""
+        context, replicas, rank = self._context, job.copies, shard.rank
+        index, old = replicas.begin(shard, light=message.light)
         transfer = Transfer(context, job.name, message.node, shard, yields=True)
 
         def run() -> Copy:
             with job.spans.span("keep", rank=rank, step=shard.step):
                 offer = transfer.ask()
                 try:
-                    here = self._known_chunks(copies.chunks(own), offer)
-                    kept = runs_of([number for number in range(len(offer.lengths)) if number not in here])
-                    if message.light and _nbytes(offer.lengths, kept) > LIGHT:
+                    shared = self._known_chunks(replicas.chunks(own), offer)
+                    stored = runs_of([number for number in range(len(offer.lengths)) if number not in shared])
+                    if message.light and _nbytes(offer.lengths, stored) > LIGHT:
                         raise Degraded(f"node {context.node} does not hold the same tensors as rank {rank}.")
-                    # The same chunks as before: their memory is written again, which is faster than new pages.
-                    reuse = old is not None and (old.kept, old.lengths) == (kept, tuple(offer.lengths))
+                    # If the chunk layout is unchanged, overwrite the old pages, which is faster than new ones.
+                    reuse = old is not None and (old.kept, old.lengths) == (stored, tuple(offer.lengths))
                     if not reuse:
                         freed = _nbytes(old.lengths, old.kept) if old is not None else 0
-                        self._check_room(_nbytes(offer.lengths, kept) - freed)
-                    fd = copies.files.begin(rank, place, shard.image_length, reuse=reuse)
+                        self._check_room(_nbytes(offer.lengths, stored) - freed)
+                    fd = replicas.files.begin(rank, index, shard.image_length, reuse=reuse)
                 except (BaftError, OSError):
-                    transfer.decline(offer)  # else the other node keeps its slot until the ticket has run out
+                    transfer.decline(offer)  # otherwise the sender holds its slot until the ticket expires
                     raise
                 try:
                     target = Part(fd, 0, shard.image_length)
                     transfer.bring(
                         offer,
                         target,
-                        here=here,
+                        here=shared,
                         progress=lambda done: work.done.update({rank: done}),
                         limiter=context.yielding(),
                     )
                 finally:
                     os.close(fd)
-                rests = tuple(sorted(set(here.values())))
-                copy = Copy(replace(shard, digests=offer.digests), tuple(offer.lengths), kept, place, rests)
-                copies.files.finish(copy)
-                return copy
+                base_ranks = tuple(sorted(set(shared.values())))
+                replica = Copy(replace(shard, digests=offer.digests), tuple(offer.lengths), stored, index, base_ranks)
+                replicas.files.finish(replica)
+                return replica
 
-        copy: Copy | None = None
+        replica: Copy | None = None
         try:
-            copy = await run_to_end(context.workers.copying, run, transfer.stop)
+            replica = await run_to_end(context.workers.copying, run, transfer.stop)
         except OSError as error:
-            raise Degraded(f"node {context.node} cannot keep a copy of rank {rank}: {error.strerror}.") from error
+            raise Degraded(f"node {context.node} cannot store a replica of rank {rank}: {error.strerror}.") from error
         finally:
             if not job.closed:
-                copies.end(rank, place, copy)
+                replicas.end(rank, index, replica)
                 job.counters.add("copy_bytes_kept", work.done.get(rank, 0))
 
     @staticmethod
     def _known_chunks(known: Mapping[tuple[bytes, int], ChunkPlace], offer: FetchOffer) -> dict[int, int]:
-        """Numbers of the chunks that slots of this node hold too, and of which rank."""
-        places = (
+        """Return chunk number -> rank for the offered chunks that local slots also hold."""
+        locations = (
             known.get((offer.digests[DIGEST_BYTES * number : DIGEST_BYTES * (number + 1)], length))
             for number, length in enumerate(offer.lengths)
         )
-        return {number: place.rank for number, place in enumerate(places) if place is not None}
+        return {number: location.rank for number, location in enumerate(locations) if location is not None}
 
     def _check_room(self, need: int) -> None:
         if need <= 0:
@@ -169,58 +168,62 @@ class Keeper:
 
 
 def _nbytes(lengths: Sequence[int], kept: Sequence[tuple[int, int]]) -> int:
-    """Of all chunks in these runs."""
+    """Return the total size of the chunks in `runs`."""
     return sum(sum(lengths[first:end]) for first, end in kept)
 
 
 async def wanted_shards(context: Context, job: JobOnNode, message: Keep | Encode) -> list[ShardFacts]:
-    """The shards that a node wants to have protected, by rank. Raises `Fenced` for those of an older start, `TryAgain`
-    while nothing may be overwritten, `ProtocolError`."""
+    """Validate a replication request and return its shards, sorted by rank.
+
+    Raises `Fenced` for an older attempt, `TryAgain` while a restore is being planned, and `ProtocolError`.
+    """
     token = read_token(message.token)
     if token.epoch > job.core.history.epoch:
         job.apply(job.core.take_view(await context.coordinator.view(job.name)))
     if token != job.token:
-        raise Fenced(f"epoch {token.epoch} of job {job.name} is protected no more: another start has taken over.")
+        raise Fenced(f"epoch {token.epoch} of job {job.name} is no longer replicated: another run has taken over.")
     if job.core.planning:
-        raise TryAgain(f"node {context.node} overwrites nothing of job {job.name} while a restore is planned.")
+        raise TryAgain(f"node {context.node} cannot overwrite data of job {job.name} while a restore is being planned.")
     job.apply(job.core.hear_copied(copied_from(message.safe)))
     shards = read_shards(message.shards)
     history = job.core.history
-    begun = history.find(history.head.at(shards[0].step).epoch) if shards and history.head is not None else None
-    if begun is None or any((shard.token, shard.step) != (begun.token, shards[0].step) for shard in shards):
-        raise ProtocolError("shards of one step, of the start that asks or what it began from", field="shards")
+    epoch = history.find(history.head.at(shards[0].step).epoch) if shards and history.head is not None else None
+    if epoch is None or any((shard.token, shard.step) != (epoch.token, shards[0].step) for shard in shards):
+        raise ProtocolError(
+            "expected shards of one step, from the requesting attempt or its restored checkpoint", field="shards"
+        )
     return sorted(shards, key=lambda shard: shard.rank)
 
 
 async def offer_copy(
     context: Context, bulk: BulkServer, job: JobOnNode, request: FetchRequest, copy: Copy
 ) -> FetchOffer:
-    """Let another node, or this one, fetch a copy as if it were a slot. Raises `Degraded` if a part of it is gone."""
-    copies, core = job.copies, job.core
-    own = copies.own(copy.shard.checkpoint)
-    pinned = [(one.shard.rank, core.send(one.shard.rank, one.shard.checkpoint)) for one in own]
-    generations = [(rank, slot.index, slot.generation) for rank, slot in pinned if slot is not None]
-    copies.lend(copy)
-    lent = True
+    """Offer a replica to any node, including this one, as if it were a slot. Raises `Degraded` if it is incomplete."""
+    replicas, machine = job.copies, job.core
+    own = replicas.own(copy.shard.checkpoint)
+    in_use = [(one.shard.rank, machine.send(one.shard.rank, one.shard.checkpoint)) for one in own]
+    generations = [(rank, slot.index, slot.generation) for rank, slot in in_use if slot is not None]
+    replicas.lend(copy)
+    is_held = True
 
-    def ended(why: str) -> None:
-        nonlocal lent
-        if not lent:  # who asked has gone, and nobody knows the ticket that was made after that
+    def release(why: str) -> None:
+        nonlocal is_held
+        if not is_held:  # the request was cancelled, and this is the expiry of a ticket that nobody received
             return
-        lent = False
+        is_held = False
         if why:
             job.log.warning("not_sent", rank=request.rank, step=request.step, to=request.node, why=why)
-        copies.returned(copy)
+        replicas.returned(copy)
         for rank, slot, generation in generations:
-            job.apply(core.sent(rank, slot, generation))
+            job.apply(machine.sent(rank, slot, generation))
 
     def offer() -> bytes:
-        fd = copies.files.open(copy)
+        fd = replicas.files.open(copy)
         try:
-            parts = copies.parts(copy, fd, copies.chunks(own))
+            parts = replicas.parts(copy, fd, replicas.chunks(own))
             return bulk.offer(
                 parts,
-                lambda why: context.loop_call(ended, why and f"{request.node} {why}"),
+                lambda why: context.loop_call(release, why and f"{request.node} {why}"),
                 to=request.node,
                 certificate=request.certificate,
             )
@@ -230,9 +233,9 @@ async def offer_copy(
     try:
         ticket = await asyncio.to_thread(offer)  # not `urgent`: see `baftd.daemon.replication.shard_server`
     except BaseException as error:
-        ended(f"it was not answered: {str(error) or 'nobody waits for it any more'}")
+        release(f"no reply was sent: {str(error) or 'the request was cancelled'}")
         if isinstance(error, OSError):
-            what = f"the copy of rank {request.rank}"
+            what = f"the replica of rank {request.rank}"
             raise Degraded(f"node {context.node} cannot send {what}: {error.strerror}.") from error
         raise
     return FetchOffer(

@@ -1,4 +1,4 @@
-"""Having other nodes keep copies of this node's shards, of the step that the coordinator names."""
+"""Replication of this node's shards to other nodes, for the step that the coordinator selects."""
 
 from __future__ import annotations
 
@@ -24,37 +24,37 @@ from baftd.wire.messages.nodes import Encode, Keep, KeeperReply, KeeperRequest, 
 __all__ = ["Protector", "ask_until_done", "keep_message"]
 
 ASK_WITHIN = 10.0
-"""Seconds for an answer; it comes after some seconds, whatever is still under way."""
+"""Seconds to wait for a reply. Peers reply within a few seconds even while a transfer is running."""
 ASK_AGAIN = 1.0
-"""The same for a node that has not said last time whether it takes part, where others have: each copy waits for it."""
+"""A shorter timeout for a node that missed the last membership query, because every replication waits for it."""
 SILENT = 15.0
-"""Seconds without another byte after which a node does nothing more."""
+"""Seconds without progress after which a peer is considered stalled."""
 FIRST_PAUSE, LONGEST_PAUSE = 1.0, 600.0
-"""Seconds until copies of small state are tried again where they have failed, at first and at most."""
+"""Bounds in seconds of the backoff after a failed replication of auxiliary state."""
 LOOK_AGAIN = 10.0
-"""Seconds for which it is believed who takes part, and until it is tried again where it has failed twice."""
+"""Seconds for which the list of participating nodes is cached. Also the backoff after two consecutive failures."""
 
 
 class Protector:
-    """Of one job on this node."""
+    """Replicates the shards of one job on this node."""
 
     def __init__(self, context: Context, job: JobOnNode) -> None:
         self._context = context
         self._job = job
         self._task: asyncio.Task[None] | None = None
         self._seats: tuple[Token, float, list[Seat], list[str]] | None = None
-        """Of which start, since when, who takes part, and who has not said."""
+        """Cached (token, query time, participating nodes, unresponsive nodes)."""
         self.keepers: tuple[str, ...] = ()
-        """The nodes that hold the newest copies; those are asked first."""
+        """The nodes that hold the newest replicas. They are tried first."""
         self.problem = ""
-        """Why there are none, or fewer than wanted."""
+        """Why there are fewer replicas than configured; empty if there are enough."""
         self._moved = 0
-        """Bytes that the copies of this step have taken so far."""
+        """Bytes transferred so far for the current step."""
         self._paused = 0.0
-        """Seconds until it was tried again after it had failed last."""
+        """The current backoff, in seconds."""
 
     def start(self, order: StartCopies) -> None:
-        """Carry the order out; the one before ends."""
+        """Cancel the running replication and start the one that `command` asks for."""
         if self._task is not None:
             self._task.cancel()
             self._task = None
@@ -63,7 +63,7 @@ class Protector:
             self._task = self._context.tasks.start(work, f"copies of {self._job.name}")
 
     def close(self) -> None:
-        """Ask for nothing more."""
+        """Cancel the running replication."""
         if self._task is not None:
             self._task.cancel()
 
@@ -72,13 +72,13 @@ class Protector:
         self._moved = 0
         try:
             self.keepers, problem = await self._place(order)
-        except Exception as error:  # whatever it is: all nodes wait until this one has copies or gives the step up
+        except Exception as error:  # report every error: all nodes wait until this one succeeds or aborts the step
             if not self.problem:
-                say = job.log.warning if self._context.settings.redundancy != "none" else job.log.debug
-                say("no_copies", step=checkpoint.step, why=str(error))
+                log = job.log.warning if self._context.settings.redundancy != "none" else job.log.debug
+                log("no_copies", step=checkpoint.step, why=str(error))
             pause, self.problem, self.keepers = self._pause(), str(error), ()
-            why = error.message if isinstance(error, BaftError) else self.problem
-            job.apply(job.core.copy_failed(shards[0].rank, checkpoint, why[:4000], pause))
+            reason = error.message if isinstance(error, BaftError) else self.problem
+            job.apply(job.core.copy_failed(shards[0].rank, checkpoint, reason[:4000], pause))
             if not isinstance(error, BaftError | OSError):
                 raise
             return
@@ -86,103 +86,110 @@ class Protector:
         if problem != self.problem:
             job.log.info("copies", step=checkpoint.step, on=self.keepers, missing=problem or None)
             self.problem = problem
-        place = {"nodes": list(self.keepers), "light": self._moved <= LIGHT * len(shards)}
+        location = {"nodes": list(self.keepers), "light": self._moved <= LIGHT * len(shards)}
         for shard in shards:
-            job.apply(job.core.copied(shard.rank, checkpoint, place))
+            job.apply(job.core.copied(shard.rank, checkpoint, location))
 
     def _pause(self) -> float:
-        """Seconds until another step is tried, after one has failed: the first time the next one is."""
+        """Return the seconds to wait after a failure. After the first failure, the next step is tried immediately."""
         if self._context.settings.redundancy == "none":
             return self._longer_pause()
         return LOOK_AGAIN if self.problem else 0.0
 
     def _longer_pause(self) -> float:
-        """The same where only small state is wanted: most often no node holds the same tensors, which stays so for as
-        long as the job trains."""
+        """Double the backoff for auxiliary-state replication and return it.
+
+        The usual cause is that no other node holds the same tensors, which rarely changes while the job trains.
+        """
         self._paused = min(max(2 * self._paused, FIRST_PAUSE), LONGEST_PAUSE)
         return self._paused
 
     async def _place(self, order: StartCopies) -> tuple[tuple[str, ...], str]:
-        """Have as many nodes as wanted keep all shards: which, and why not more. Raises `Degraded` where none does."""
+        """Replicate all shards to the configured number of nodes.
+
+        Return the nodes that succeeded and, if they are too few, the reason. Raises `Degraded` if none succeeded.
+        """
         wanted = self._context.settings.copies
-        seats, silent = await self._find(order)
+        participants, unresponsive = await self._find(order)
         own = Seat(self._context.node, self._context.settings.domain)
-        nodes = keepers(own, seats, wanted)
+        nodes = keepers(own, participants, wanted)
         nodes = (*(node for node in self.keepers if node in nodes), *(n for n in nodes if n not in self.keepers))
-        found: list[str] = []
+        succeeded: list[str] = []
         problems: list[str] = []
-        while nodes and len(found) < wanted:
-            asked, nodes = nodes[: wanted - len(found)], nodes[wanted - len(found) :]
-            answers = await asyncio.gather(*(self._keep(node, order) for node in asked), return_exceptions=True)
-            for node, answer in zip(asked, answers, strict=True):
+        while nodes and len(succeeded) < wanted:
+            batch, nodes = nodes[: wanted - len(succeeded)], nodes[wanted - len(succeeded) :]
+            answers = await asyncio.gather(*(self._keep(node, order) for node in batch), return_exceptions=True)
+            for node, answer in zip(batch, answers, strict=True):
                 if answer is None:
-                    found.append(node)
+                    succeeded.append(node)
                 elif isinstance(answer, BaftError):
                     problems.append(f"{node}: {answer.message}")
                 else:
                     raise answer
-        problems += [f"{node} does not answer" for node in silent]
-        why = "; ".join(problems[:4]) or "no other node takes part in the job"
-        if not found:
-            self._seats = None  # somebody else may answer by now
-            raise Degraded(f"node {self._context.node} has no copies of its shards on other nodes: {why}")
-        return tuple(found), f"{len(found)} of {wanted} copies: {why}" if len(found) < wanted else ""
+        problems += [f"{node} is not responding" for node in unresponsive]
+        reason = "; ".join(problems[:4]) or "no other node takes part in the job"
+        if not succeeded:
+            self._seats = None  # another node may be responding by now
+            raise Degraded(f"node {self._context.node} has no replicas of its shards on other nodes: {reason}")
+        return tuple(succeeded), f"{len(succeeded)} of {wanted} replicas: {reason}" if len(succeeded) < wanted else ""
 
     async def _keep(self, node: str, order: StartCopies) -> None:
-        """Have one node keep copies. Raises as `ask_until_done`."""
+        """Replicate to one node. Raises as `poll_until_done`."""
         context = self._context
         message = keep_message(context, context.node, self._job.name, order)
-        begun = time.monotonic_ns()
+        started_ns = time.monotonic_ns()
         reply = await ask_until_done(context, node, message)
         self._moved += reply.fetched
         self._job.counters.add("copy_bytes_sent", reply.fetched)
-        self._job.spans.add("copy", begun, step=order.shards[0].step, bytes=reply.fetched)
+        self._job.spans.add("copy", started_ns, step=order.shards[0].step, bytes=reply.fetched)
 
-    # ------------------------------------------------------------------ who takes part
+    # ------------------------------------------------------------------ membership
 
     def _least_alike(self, chunks: int) -> int:
-        """How many of `chunks` sampled ones a node must hold itself to keep copies."""
+        """Return how many of `chunks` sampled chunks a node must already hold to qualify as a replica holder."""
         return {"replicas": min(1, chunks), "none": chunks}.get(self._context.settings.redundancy, 0)
 
     async def _find(self, order: StartCopies) -> tuple[list[Seat], list[str]]:
-        """The other nodes of this start, and how much of the shards they hold themselves; and live ones that have not
-        answered: they may take part as well."""
-        shards, token, clock, copies = order.shards, order.token, self._context.clock, self._job.copies
-        before: list[str] = []
+        """Return the attempt's other nodes, with how much of the shards each holds, and the unresponsive live nodes.
+
+        Unresponsive nodes may also be participating.
+        """
+        shards, token, clock, replicas = order.shards, order.token, self._context.clock, self._job.copies
+        previously_unresponsive: list[str] = []
         if self._seats is not None and self._seats[0] == token:
-            _, since, seats, before = self._seats
+            _, since, participants, previously_unresponsive = self._seats
             if clock() - since < LOOK_AGAIN:
-                return seats, before
+                return participants, previously_unresponsive
         leases = [lease for lease in await self._context.coordinator.nodes() if lease.alive]
         message = KeeperRequest(
             node=self._context.node,
             job=self._job.name,
             token=wire_token(token),
             step=shards[0].step,
-            chunks=await self._context.workers.urgent(copies.sample, copies.own(shards[0].checkpoint)),
+            chunks=await self._context.workers.urgent(replicas.sample, replicas.own(shards[0].checkpoint)),
         )
         others = [lease.facts for lease in leases if lease.facts.name != self._context.node]
-        patience = [ASK_AGAIN if facts.name in before else ASK_WITHIN for facts in others]
+        timeouts = [ASK_AGAIN if peer.name in previously_unresponsive else ASK_WITHIN for peer in others]
         answers = await asyncio.gather(
-            *(self._context.ask(one.name, message, timeout=wait) for one, wait in zip(others, patience, strict=True)),
+            *(self._context.ask(one.name, message, timeout=wait) for one, wait in zip(others, timeouts, strict=True)),
             return_exceptions=True,
         )
-        least = self._least_alike(len(message.chunks))
-        seats = [
-            Seat(facts.name, facts.domain, answer.alike)
-            for facts, answer in zip(others, answers, strict=True)
-            if isinstance(answer, KeeperReply) and answer.takes_part and answer.alike >= least
+        min_shared = self._least_alike(len(message.chunks))
+        participants = [
+            Seat(peer.name, peer.domain, answer.alike)
+            for peer, answer in zip(others, answers, strict=True)
+            if isinstance(answer, KeeperReply) and answer.takes_part and answer.alike >= min_shared
         ]
-        if least and not seats and any(isinstance(one, KeeperReply) and one.takes_part for one in answers):
-            raise Degraded(f"node {self._context.node} has no copies: no other node holds the same tensors.")
+        if min_shared and not participants and any(isinstance(one, KeeperReply) and one.takes_part for one in answers):
+            raise Degraded(f"node {self._context.node} has no replicas: no other node holds the same tensors.")
         failed = (isinstance(answer, BaseException) for answer in answers)
-        silent = [facts.name for facts, gone in zip(others, failed, strict=True) if gone]
-        self._seats = (token, clock(), seats, silent) if seats or not silent else None
-        return seats, silent
+        unresponsive = [peer.name for peer, has_failed in zip(others, failed, strict=True) if has_failed]
+        self._seats = (token, clock(), participants, unresponsive) if participants or not unresponsive else None
+        return participants, unresponsive
 
 
 def keep_message(context: Context, node: str, job: str, order: StartCopies) -> Keep:
-    """What a node is asked to keep of the shards that lie on `node`."""
+    """Build the request that asks a peer to replicate the shards on `node`."""
     return Keep(
         node=node,
         job=job,
@@ -203,8 +210,7 @@ async def ask_until_done(context: Context, node: str, message: Rebuild) -> Kept 
 
 
 async def ask_until_done(context: Context, node: str, message: Keep | Encode | Rebuild) -> Kept | Portion:
-    """Say it again until it is done, or cannot be. Raises what the node answers, `Unreachable` when no more bytes
-    move."""
+    """Repeat a request until it completes or fails. Raises the remote error, or `Unreachable` if progress stops."""
     moved, fetched = context.clock(), 0
     while True:
         reply = await context.ask(node, message, timeout=ASK_WITHIN)
@@ -216,6 +222,8 @@ async def ask_until_done(context: Context, node: str, message: Keep | Encode | R
         if reply.fetched > fetched:
             moved, fetched = context.clock(), reply.fetched
         if reply.complete or reply.away:
-            return replace_fields(reply, fetched=fetched)  # all may have come since it was asked last
+            return replace_fields(reply, fetched=fetched)  # the final reply may carry no byte count
         if context.clock() - moved >= SILENT:
-            raise Unreachable(f"node {node} has fetched nothing for {SILENT:g} s, and was to keep or rebuild shards.")
+            raise Unreachable(
+                f"node {node} has made no progress for {SILENT:g} s while replicating or reconstructing shards."
+            )

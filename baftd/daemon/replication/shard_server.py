@@ -1,6 +1,6 @@
-"""Shards of this node for other nodes: the answer to a `FetchRequest`, and the pin until the transfer has ended.
+"""Serving this node's shards to other nodes: answers a `FetchRequest` and holds the slot until the transfer ends.
 
-What blocks here has threads of its own: all others may be waiting for just such an answer of another node.
+Blocking work here does not use the worker pools, whose threads may all be waiting for such an answer from another node.
 """
 
 from __future__ import annotations
@@ -31,15 +31,18 @@ BULK_PORT = 7412
 async def open_bulk(
     settings: Settings, counters: Counters, *, keys: bool, allowed: Callable[[str], bool] = lambda node: True
 ) -> BulkServer:
-    """The bulk channel, listening: its `address` is what `NodeFacts.bulk` says. `keys`: this node has some.
-    `allowed`: as for `BulkServer`.
+    """Start the bulk transfer server. Its `address` goes into `NodeFacts.bulk`.
 
-    Raises `Degraded` where the address cannot be had, `Unreachable` as `where_to_listen`, `UsageError` where it cannot
-    be encrypted as the settings want it.
+    `keys` is whether this node has keys. `allowed` is passed to `BulkServer`.
+
+    Raises:
+        Degraded: The address cannot be bound.
+        Unreachable: The listen address cannot be resolved.
+        UsageError: The configured encryption is not available.
     """
     if settings.bulk_tls and not keys:
-        hint = "Run `baftd keygen` on every node: certificates are told over the channel that keys protect."
-        raise UsageError("bulk_tls is on, and this daemon has no keys.", hint=hint)
+        hint = "Run `baftd keygen` on every node: certificates are exchanged over the channel that the keys protect."
+        raise UsageError("bulk_tls is on, but this daemon has no keys.", hint=hint)
     server = BulkServer(
         await where_to_listen(settings.bulk_listen, BULK_PORT, settings.redis, keys=keys),
         counters=counters,
@@ -51,21 +54,23 @@ async def open_bulk(
 
 
 async def offer_shard(context: Context, job: JobOnNode, request: FetchRequest) -> FetchOffer:
-    """Pin a verified shard that lies here, and let the asking node fetch it; where no slot has it, from the durable
-    directory. Raises `Degraded` if it is gone."""
+    """Hold a verified shard and offer it to the requesting node. Raises `Degraded` if it is gone.
+
+    The shard comes from a slot if possible, else from a replica, else from the durable directory.
+    """
     rank, checkpoint = request.rank, CheckpointId(request.epoch, request.step)
     bulk = context.bulk
     if bulk is None:
-        raise Degraded(f"node {context.node} sends no shards to other nodes.")
+        raise Degraded(f"node {context.node} does not serve shards to other nodes.")
     slot = job.core.send(rank, checkpoint, preemptible=request.yields)
     if slot is None or slot.shard is None:
-        copy = job.copies.find(rank, checkpoint, request.root)
-        if copy is not None:
-            return await offer_copy(context, bulk, job, request, copy)
+        replica = job.copies.find(rank, checkpoint, request.root)
+        if replica is not None:
+            return await offer_copy(context, bulk, job, request, replica)
         return await asyncio.to_thread(_offer_durable, context, bulk, job, request)
     index, generation, shard = slot.index, slot.generation, slot.shard
 
-    def unpin(why: str) -> None:
+    def release(why: str) -> None:
         if why:
             job.log.warning("not_sent", rank=rank, step=request.step, to=request.node, why=f"{request.node} {why}")
         job.apply(job.core.sent(rank, index, generation, preemptible=request.yields))
@@ -73,20 +78,20 @@ async def offer_shard(context: Context, job: JobOnNode, request: FetchRequest) -
     try:
         if shard.root_digest != request.root:
             raise Degraded(
-                f"the shard of rank {rank}, step {request.step}, that node {context.node} holds is not the one that "
-                f"node {request.node} wants."
+                f"node {context.node} holds a different shard of rank {rank}, step {request.step}, than node "
+                f"{request.node} requested."
             )
         layout = await asyncio.to_thread(job.files.layout_of, rank, index, shard.tree_digest)
         part = Part(job.files.get(rank, index).fd, IMAGE_OFFSET, shard.image_length)
         ticket = bulk.offer(
             part,
-            lambda why: context.loop_call(unpin, why),
+            lambda why: context.loop_call(release, why),
             to=request.node,
             certificate=request.certificate,
             pace=Yielding(context.workers.priorities, context.clock) if request.yields else lambda nbytes: None,
         )
     except BaseException as error:
-        unpin(f"was not answered: {str(error) or 'nobody waits for it any more'}")
+        release(f"got no reply: {str(error) or 'the request was cancelled'}")
         if isinstance(error, OSError):
             raise Degraded(f"node {context.node} cannot send the shard of rank {rank}: {error.strerror}.") from error
         raise
@@ -100,15 +105,15 @@ async def offer_shard(context: Context, job: JobOnNode, request: FetchRequest) -
 
 
 def _offer_durable(context: Context, bulk: BulkServer, job: JobOnNode, request: FetchRequest) -> FetchOffer:
-    """A shard out of this node's durable directory. Blocks."""
+    """Offer a shard from this node's durable directory. Blocks."""
     what = f"a verified shard of rank {request.rank}, step {request.step}"
     checkpoint = CheckpointId(request.epoch, request.step)
     found = context.tier.describe(job.name, checkpoint) if context.tier is not None else None
     known = {part.rank: part.root_digest for part in found.parts} if found is not None else {}
     if context.tier is None or known.get(request.rank) != request.root:
-        raise Degraded(f"node {context.node} does not hold {what}, any more.")
+        raise Degraded(f"node {context.node} no longer holds {what}.")
 
-    def ended(why: str) -> None:
+    def on_done(why: str) -> None:
         if why:
             job.log.warning(
                 "not_sent", rank=request.rank, step=request.step, to=request.node, why=f"{request.node} {why}"
@@ -116,7 +121,7 @@ def _offer_durable(context: Context, bulk: BulkServer, job: JobOnNode, request: 
 
     with context.tier.lend(job.name, checkpoint, request.rank) as shard:
         part = Part(shard.fd, 0, shard.record.nbytes)
-        ticket = bulk.offer(part, ended, to=request.node, certificate=request.certificate)
+        ticket = bulk.offer(part, on_done, to=request.node, certificate=request.certificate)
         return FetchOffer(
             address=bulk.address,
             ticket=ticket,

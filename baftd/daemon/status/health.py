@@ -24,7 +24,7 @@ def job_problems(job: JobOnNode, durable: DurableWriter | None) -> list[Problem]
     if divergence := job.divergence.problem:
         problems.append(Problem("diverged", divergence, fatal=False))
     if reason := job.training.unrestorable(job.token):
-        problems.append(Problem("unrestorable", f"the last start found nothing to restore: {reason}", fatal=False))
+        problems.append(Problem("unrestorable", f"the last run found nothing to restore: {reason}", fatal=False))
     return [Problem(problem.kind, problem.message[:4000], problem.fatal) for problem in problems]
 
 

@@ -1,6 +1,6 @@
-"""Which rank of a job holds which ranges, put together from what its processes have declared here: for `baftd plan`.
+"""The assignment of tensor ranges to a job's ranks, for `baftd plan`, built from the registrations on this node.
 
-What a process declared is in memory, or, when the daemon was restarted since, in the headers of its slots' images.
+Registrations are kept in memory. After a daemon restart they are read from the shard headers in the slots.
 """
 
 from __future__ import annotations
@@ -19,26 +19,27 @@ __all__ = ["describe_layout"]
 
 
 async def describe_layout(context: Context, jobs: Mapping[str, JobOnNode], message: LayoutRequest) -> LayoutReply:
-    """Answer a `LayoutRequest`. Raises `UsageError` for a job of which no rank has declared anything here.
+    """Answer a `LayoutRequest`. Raises `UsageError` if no rank of the job has registered on this node.
 
-    Of the newest start whose ranks have declared: after a crash, and until a next start is that far, the last one."""
+    The reply describes the newest attempt that has registered ranks, which after a crash is the crashed one.
+    """
     job = jobs.get(message.job)
     records = _declared(job) if job is not None else {}
     if job is None or not records:
         raise UsageError(
-            f"no rank of job {message.job} has declared its tensors on node {context.node}.",
-            hint="They do at their first boundary; `baftd status` shows what runs.",
+            f"no rank of job {message.job} has registered its tensors on node {context.node}.",
+            hint="Ranks register at their first step boundary; `baftd status` shows the running jobs.",
         )
     first = next(iter(records.values()))
     epoch, world = token_from(first["token"]).epoch, int(first["world"])
-    interval, held = context.settings.interval, _held(job, epoch)
+    interval, stall_seconds = context.settings.interval, _held(job, epoch)
     reply = LayoutReply(
         id=message.id,
         job=job.name,
         epoch=epoch,
         world=world,
         layout=b"",
-        ranks=[_rank(context, record, held.get(rank, 0.0)) for rank, record in sorted(records.items())],
+        ranks=[_rank(context, record, stall_seconds.get(rank, 0.0)) for rank, record in sorted(records.items())],
         missing=[rank for rank in range(world) if rank not in records],
         slots=context.slots,
         durable=context.tier is not None,
@@ -47,18 +48,18 @@ async def describe_layout(context: Context, jobs: Mapping[str, JobOnNode], messa
         overhead_budget=context.settings.overhead_budget,
     )
     if reply.missing:
-        reply.problem = f"{name_ranks(reply.missing)} of {world} have declared nothing yet."
+        reply.problem = f"{name_ranks(reply.missing)} of {world} have not registered their tensors yet."
         if context.coordinator.several_nodes:
             reply.problem = (
-                f"the daemon of node {context.node} knows its own ranks alone, and not {name_ranks(reply.missing)} "
-                f"of {world}. Plan a job of several nodes from numbers (--preset, --layers) or a file (--layout)."
+                f"the daemon of node {context.node} knows only its own ranks, not {name_ranks(reply.missing)} of "
+                f"{world}. Plan a multi-node job from parameters (--preset, --layers) or a file (--layout)."
             )
         return reply
     tensors, unknown = await context.workers.urgent(_tensors, job, records)
     if unknown:
         reply.problem = (
-            f"the daemon was restarted since {name_ranks(unknown)} declared their tensors: they are known again with "
-            "the next snapshot."
+            f"the daemon was restarted after {name_ranks(unknown)} registered their tensors: the layout is available "
+            "again after the next snapshot."
         )
         return reply
     try:
@@ -69,9 +70,9 @@ async def describe_layout(context: Context, jobs: Mapping[str, JobOnNode], messa
 
 
 def _encode(tensors: Mapping[int, list[TensorEntry]], reply: LayoutReply) -> bytes:
-    from baftd.checkpoint.sharding.layout import Layout, RankPlace  # numpy: not for a daemon that nobody asks
+    from baftd.checkpoint.sharding.layout import Layout, RankPlace  # imports NumPy, which most daemons never need
 
-    # An axis that some ranks do not have (experts on one stage only) says nothing of where the others stand.
+    # Drop axes that only some ranks have, such as experts on one stage: they do not locate the other ranks.
     axes = set.intersection(*(set(r.coordinates) for r in reply.ranks))
     places = [
         RankPlace(r.rank, tuple(r.stages), {axis: at for axis, at in r.coordinates.items() if axis in axes}, r.node)
@@ -81,18 +82,18 @@ def _encode(tensors: Mapping[int, list[TensorEntry]], reply: LayoutReply) -> byt
 
 
 def _declared(job: JobOnNode) -> dict[int, Record]:
-    """What the processes of the newest start have declared, of those of which any has."""
+    """Return the layout records of the newest attempt that has any."""
     tokens = {rank: token_from(record["token"]) for rank, record in job.layouts.items()}
     newest = max(tokens.values(), key=lambda token: token.epoch, default=None)
     return {rank: job.layouts[rank] for rank, token in tokens.items() if token == newest}
 
 
 def _held(job: JobOnNode, epoch: int) -> dict[int, float]:
-    """Seconds for which a snapshot holds each rank, as measured in that start."""
-    told = job.pacing.told
-    if told is None or told.epoch != epoch:
+    """Return each rank's stall time per snapshot, as measured in `epoch`."""
+    timings = job.pacing.told
+    if timings is None or timings.epoch != epoch:
         return {}
-    return {rank: told.governor.profile(rank).held for rank in told.setups}
+    return {rank: timings.governor.profile(rank).held for rank in timings.setups}
 
 
 def _rank(context: Context, record: Record, held: float) -> RankLayout:
@@ -103,13 +104,13 @@ def _rank(context: Context, record: Record, held: float) -> RankLayout:
         image_bytes=int(record.get("capacity", 0)),
         slots=len(record["slots"]),
         stages=[int(stage) for stage in record.get("stages", ())],
-        coordinates={str(axis): int(place) for axis, place in record.get("axes", {}).items()},
+        coordinates={str(axis): int(index) for axis, index in record.get("axes", {}).items()},
         held_seconds=held,
     )
 
 
 def _tensors(job: JobOnNode, records: Mapping[int, Record]) -> tuple[dict[int, list[TensorEntry]], list[int]]:
-    """(what each rank has declared, ranks of which that is not known). Reads headers: blocks."""
+    """Return each rank's registered tensors, and the ranks for which they are unknown. Blocks to read headers."""
     tensors: dict[int, list[TensorEntry]] = {}
     unknown: list[int] = []
     for rank, record in records.items():

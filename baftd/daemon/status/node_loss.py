@@ -1,4 +1,4 @@
-"""What the loss of a node would cost a job now, for `baftd status`."""
+"""Estimates of what the loss of a node would cost a job, for `baftd status`."""
 
 from __future__ import annotations
 
@@ -30,30 +30,34 @@ LOOK_WITHIN = 5.0
 async def what_is_left(
     context: Context, restorer: Restorer, job: JobOnNode, nodes: Sequence[NodeLease]
 ) -> NodeLossStatus | None:
-    """Of a job of which ranks are gone, or that has made nothing of its own yet, as all nodes that live say; None: it
-    trains, or that cannot be told now."""
+    """Ask all live nodes what is recoverable of a job that has lost ranks or has not replicated a step yet.
+
+    Return None if the job is training normally, or if the answer cannot be determined now.
+    """
     view, head = job.view, job.core.history.head
     if view is None or head is None or view.finished or not context.coordinator.several_nodes:
         return None
-    begins = view.restored is not None and not view.copied_now  # perhaps it needs no copies: each node has all of it
-    if all(lease.alive for lease in nodes) and not _lacks_ranks(job) and not begins:
+    just_restored = (
+        view.restored is not None and not view.copied_now
+    )  # it may need no replicas, if every node has all shards
+    if all(lease.alive for lease in nodes) and not _lacks_ranks(job) and not just_restored:
         return None
     try:
-        found = await restorer.look(job.name, shards=False, hold=False, quick=True)
-        living = {one.rank for holdings in found.holdings.values() for one in holdings.living}
-        gone = len(living) < head.world
-        if not gone and not begins:
+        survey = await restorer.look(job.name, shards=False, hold=False, quick=True)
+        live_ranks = {one.rank for holdings in survey.holdings.values() for one in holdings.living}
+        ranks_lost = len(live_ranks) < head.world
+        if not ranks_lost and not just_restored:
             return None
-        found = await restorer.look(job.name, hold=False, quick=True)
+        survey = await restorer.look(job.name, hold=False, quick=True)
         history = await context.coordinator.history(job.name)
-        remains = await context.workers.urgent(what_remains, history, found.inventories)
+        remains = await context.workers.urgent(what_remains, history, survey.inventories)
     except BaftError as error:
         job.log.info("remains_not_known", why=error.message)
         return None
     step = remains.safe.step if remains.safe is not None else 0
-    reached = max(found.reached, job.reached) if gone else _reached(job, view, ())
-    if found.absent or not reached:
-        return None  # those that do not answer may have all that seems to be missing
+    reached = max(survey.reached, job.reached) if ranks_lost else _reached(job, view, ())
+    if survey.absent or not reached:
+        return None  # unresponsive nodes may hold everything that seems to be missing
     return NodeLossStatus(
         steps=max(0, reached - step),
         step=step,
@@ -61,70 +65,72 @@ async def what_is_left(
         seconds=max(0, reached - step) * job.pace.median_step,
         copies=context.settings.redundancy != "none",
         parity=context.settings.redundancy == "parity",
-        gone=gone,
+        gone=ranks_lost,
         goes_on=remains.newest.step if remains.newest is not None else 0,
     )
 
 
 def _lacks_ranks(job: JobOnNode) -> bool:
-    """Whether ranks of the job's newest start are gone, as far as this node has heard, or none is here."""
-    here = [client for client in job.clients.of_job(job.name) if client.token == job.token]
-    whole = bool(here) and all(client.alive and client.state == "training" for client in here)
-    return not whole or job.token in (job.lost_in, job.withdrawn_in)
+    """Return True if the newest attempt is known to have lost ranks, or has none on this node."""
+    local = [client for client in job.clients.of_job(job.name) if client.token == job.token]
+    all_training = bool(local) and all(client.alive and client.state == "training" for client in local)
+    return not all_training or job.token in (job.lost_in, job.withdrawn_in)
 
 
 def node_loss(context: Context, job: JobOnNode, nodes: Sequence[NodeLease]) -> NodeLossStatus | None:
-    """Of a job that trains here and on other nodes; else None. `nodes`: those of the cluster."""
+    """Return the cost of losing a node if the job trains here and on other nodes, else None."""
     view, head = job.view, job.core.history.head
-    here = [client for client in job.clients.of_job(job.name) if client.token == job.token]
+    local = [client for client in job.clients.of_job(job.name) if client.token == job.token]
     if view is None or head is None or not context.coordinator.several_nodes:
         return None
-    if len(here) >= head.world or _lacks_ranks(job):
+    if len(local) >= head.world or _lacks_ranks(job):
         return None
     now = context.clock()
     job.copy_watch.look(view, now)
-    copies = context.settings.redundancy != "none"
+    replicates = context.settings.redundancy != "none"
     stores = {lease.facts.store for lease in nodes if lease.alive}
-    found = cost_of_a_node(
+    cost = cost_of_a_node(
         view,
         job.copy_watch,
-        reached=_reached(job, view, here),
+        reached=_reached(job, view, local),
         now=now,
-        copies=copies,
-        durable=len(stores) < 2,  # else a part of each durable checkpoint lies on disks of the node that is lost
+        copies=replicates,
+        durable=len(stores) < 2,  # with separate stores, the lost node's disk holds part of every durable checkpoint
     )
-    waited, why, lacking = found.waited, found.why, incomplete(job)
-    if copies and not why and lacking is not None:
-        waited, why = lacking.seconds, "no step is complete"
+    waited, why, stalled = cost.waited, cost.why, incomplete(job)
+    if replicates and not why and stalled is not None:
+        waited, why = stalled.seconds, "no step is complete"
     return NodeLossStatus(
-        steps=found.steps,
-        step=found.step,
-        tier=found.tier,
-        seconds=found.steps * job.pace.median_step,
-        copies=copies,
+        steps=cost.steps,
+        step=cost.step,
+        tier=cost.tier,
+        seconds=cost.steps * job.pace.median_step,
+        copies=replicates,
         parity=context.settings.redundancy == "parity",
         waited=waited,
         why=why[:4000],
-        late=found.late,
+        late=cost.late,
     )
 
 
 def _reached(job: JobOnNode, view: JobView, here: Sequence[Client]) -> int:
-    """The newest step that the running start has trained, or began from: what an earlier one had trained beyond that is
-    lost already."""
+    """Return the newest step that the current attempt has trained or resumed from.
+
+    Later steps of earlier attempts are already lost and do not count.
+    """
     known = [view.committed, view.line[0].parent] if view.line else [view.committed]
     steps = [checkpoint.step for checkpoint in known if checkpoint is not None]
     return max(0, job.pacing.newest + 1, *steps, *(client.step for client in here))
 
 
 def incomplete(job: JobOnNode) -> IncompleteStatus | None:
-    """Whether the steps of the running start are incomplete in memory, and why."""
+    """Return the current attempt's run of incomplete steps and its cause, or None if there is none."""
     found = job.incomplete.look(job.token.epoch) if job.token is not None else None
     return IncompleteStatus(found.steps, found.seconds, found.why[:4000], found.late) if found is not None else None
 
 
 def free_memory(settings: Settings) -> int:
-    """Bytes of shared memory that slots and copies may still take on this node. Blocks for a moment."""
+    """Return the bytes of shared memory still available for slots and replicas on this node. Blocks briefly."""
     try:
         return max(0, preflight.check(settings.shm_dir, own=0).available - settings.memory_reserve)
     except (NoRoom, OSError):
@@ -132,14 +138,14 @@ def free_memory(settings: Settings) -> int:
 
 
 async def look_around(context: Context, nodes: Sequence[NodeLease]) -> dict[str, tuple[int | None, str]]:
-    """Other live nodes: how many bytes of copies each could keep, and why it could not keep any."""
+    """Return, for each other live node, its free bytes for replicas and any problem in reaching it."""
     others = [lease.facts for lease in nodes if lease.alive and lease.facts.name != context.node]
     found = await asyncio.gather(*(_look(context, one) for one in others))
     return dict(zip((one.name for one in others), found, strict=True))
 
 
 async def _look(context: Context, node: NodeFacts) -> tuple[int | None, str]:
-    """Ask the node, and connect to the port from which shards are fetched."""
+    """Query a node's free memory, and test the connection to its bulk transfer port."""
     try:
         answer = await context.ask(node.name, RoomRequest(node=context.node), timeout=LOOK_WITHIN)
     except BaftError as error:
@@ -150,6 +156,6 @@ async def _look(context: Context, node: NodeFacts) -> tuple[int | None, str]:
         _, writer = await asyncio.wait_for(asyncio.open_connection(host, port), LOOK_WITHIN)
         writer.close()
     except (OSError, ValueError, asyncio.TimeoutError) as error:
-        why = os.strerror(error.errno) if isinstance(error, OSError) and error.errno else "no answer"
-        return free, f"{node.bulk or 'its port for shards'} cannot be connected to from {context.node}: {why}"
+        why = os.strerror(error.errno) if isinstance(error, OSError) and error.errno else "no response"
+        return free, f"cannot connect to {node.bulk or 'its bulk transfer port'} from {context.node}: {why}"
     return free, ""

@@ -1,4 +1,4 @@
-"""Answers to `baftd status`, `list`, `show`, `verify` and `plan`: what there is, read without changing anything."""
+"""Answers to `baftd status`, `list`, `show`, `verify` and `plan`."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ __all__ = ["Inspector", "own_memory"]
 
 
 def own_memory() -> int:
-    """Resident bytes of this process that are its own: without the slots' shared pages."""
+    """Return the resident bytes of this process, excluding the slots' shared pages."""
     sizes: dict[str, int] = {}
     with open("/proc/self/status", encoding="ascii") as file:
         for line in file:
@@ -71,7 +71,7 @@ def own_memory() -> int:
 
 
 def _current_clients(job: JobOnNode) -> dict[int, Client]:
-    """Return the process that represents each rank. A waiting or refused start never hides one that is training."""
+    """Return the trainer that represents each rank. A waiting or failed attempt never hides one that is training."""
 
     def priority(client: Client) -> tuple[bool, bool]:
         active = client.alive and client.state not in ("left", "finished")
@@ -82,7 +82,7 @@ def _current_clients(job: JobOnNode) -> dict[int, Client]:
 
 
 class Inspector:
-    """Answers questions. Reads the durable tier in worker threads."""
+    """Answers queries. Reads the durable tier in worker threads."""
 
     def __init__(
         self,
@@ -126,17 +126,17 @@ class Inspector:
         peer: Peer,
         message: StatusRequest | ListRequest | LayoutRequest | BubblesRequest | TraceRequest | VerifyRequest,
     ) -> None:
-        """Answer one question."""
+        """Answer one query."""
         if isinstance(message, StatusRequest):
             self._context.server.send(peer, await self._status(message))
         elif isinstance(message, ListRequest):
-            away: list[str] = []
-            absent: dict[str, None] = {}
-            names = await self._names(message.job, away)
-            rows = [row for name in names for row in await self._rows(name, away, absent)]
-            problem = away[0][:4000] if away else ""
+            durable_errors: list[str] = []
+            unreachable: dict[str, None] = {}
+            names = await self._names(message.job, durable_errors)
+            rows = [row for name in names for row in await self._rows(name, durable_errors, unreachable)]
+            problem = durable_errors[0][:4000] if durable_errors else ""
             reply = ListReply(
-                id=message.id, rows=rows, durable_problem=problem, absent=join_limited(list(absent))[:4000]
+                id=message.id, rows=rows, durable_problem=problem, absent=join_limited(list(unreachable))[:4000]
             )
             self._context.server.send(peer, reply)
         elif isinstance(message, LayoutRequest):
@@ -147,27 +147,29 @@ class Inspector:
             self._context.server.send(peer, await self._verify(peer, message))
 
     async def _told(self, message: BubblesRequest | TraceRequest) -> BubblesReply | TraceReply:
-        """What ranks have told of their steps."""
+        """Answer a query about the step timings that ranks have reported."""
         job = self._jobs.get(message.job)
         if job is None:
             raise UsageError(
-                f"job {message.job} has nothing on node {self._context.node}: no rank, and no snapshot in memory.",
-                hint="With a job that finishes goes what its ranks have told. `baftd status` shows what is there.",
+                f"job {message.job} has no ranks and no snapshots on node {self._context.node}.",
+                hint="Timings are discarded when a job finishes. `baftd status` shows the jobs on this node.",
             )
-        told = job.pacing.told
-        if told is None:
+        timings = job.pacing.told
+        if timings is None:
             raise UsageError(
-                f"no rank of job {message.job} has declared anything on node {self._context.node} since this daemon "
+                f"no rank of job {message.job} has registered on node {self._context.node} since this daemon "
                 f"started, {self._context.clock() - self._started:.0f} s ago.",
-                hint="They do at their first boundary; `baftd status` shows what runs.",
+                hint="Ranks register at their first step boundary; `baftd status` shows the running jobs.",
             )
         if isinstance(message, BubblesRequest):
-            return await bubbles(job, told, message)
-        return told.traces.reply(message, self._context.node, told.epoch, job.spans)
+            return await bubbles(job, timings, message)
+        return timings.traces.reply(message, self._context.node, timings.epoch, job.spans)
 
     async def known(self, away: list[str] | None = None) -> set[str]:
-        """Jobs that have left a trace: in memory, in the history, in the durable tier. Why that could not be read is
-        logged, and added to `away`."""
+        """Return the jobs that have state in memory, in the coordinator or in the durable tier.
+
+        An error in reading the tier is logged and appended to `durable_errors`.
+        """
         names = {*self._jobs, *self._context.root.jobs(), *await self._context.coordinator.jobs()}
         tier = self._context.tier
         if tier is not None:
@@ -191,13 +193,16 @@ class Inspector:
         counters = context.counters.as_dict()
         counters["bad_messages"] = sum(context.server.counters.refused.values())
         counters["foreign_peers"] = context.server.counters.refused.get("uid", 0)
-        known = context.coordinator.several_nodes and context.coordinator.health().reachable
-        nodes = await self._nodes() if known else ()
-        seen = await look_around(context, nodes) if message.look else {}
+        has_cluster = context.coordinator.several_nodes and context.coordinator.health().reachable
+        nodes = await self._nodes() if has_cluster else ()
+        probes = await look_around(context, nodes) if message.look else {}
         shown = [job for name, job in sorted(self._jobs.items()) if message.job in (None, name)]
-        asks = message.remains or message.look
-        left = {job.name: await what_is_left(context, self._restorer, job, nodes) for job in shown if asks}
-        health = context.coordinator.health()  # as of now: what was just asked may be the first to find it away
+        wants_survey = message.remains or message.look
+        recoverable = {
+            job.name: await what_is_left(context, self._restorer, job, nodes) for job in shown if wants_survey
+        }
+        # read last: the queries above may be the first to find the coordinator unreachable
+        health = context.coordinator.health()
         return StatusReply(
             id=message.id,
             node=context.node,
@@ -209,7 +214,7 @@ class Inspector:
             durable_dir=settings.durable_place,
             rss_bytes=own_memory(),
             counters=counters,
-            jobs=[self._job(job, nodes, left.get(job.name)) for job in shown],
+            jobs=[self._job(job, nodes, recoverable.get(job.name)) for job in shown],
             nodes=[
                 NodeStatus(
                     name=lease.facts.name,
@@ -218,8 +223,8 @@ class Inspector:
                     stopped=lease.stopped,
                     domain=lease.facts.domain,
                     version=lease.facts.version,
-                    free=seen.get(lease.facts.name, (None, ""))[0],
-                    problem=seen.get(lease.facts.name, (None, ""))[1][:4000],
+                    free=probes.get(lease.facts.name, (None, ""))[0],
+                    problem=probes.get(lease.facts.name, (None, ""))[1][:4000],
                 )
                 for lease in nodes
             ],
@@ -233,9 +238,9 @@ class Inspector:
         )
 
     async def _elsewhere(self, only: str | None) -> dict[str, list[str]]:
-        """Jobs that train on other nodes, without anything here; and on which."""
+        """Return the nodes of each job that trains on other nodes only."""
 
-        async def places(name: str) -> list[str]:
+        async def nodes_of(name: str) -> list[str]:
             view = await self._context.coordinator.view(name)
             if view.token is None or view.finished:
                 return []
@@ -244,20 +249,20 @@ class Inspector:
 
         try:
             names = [only] if only is not None else sorted(await self._context.coordinator.jobs())
-        except BaftError:  # the next answer says that the coordinator is away
+        except BaftError:  # the next status reports that the coordinator is unreachable
             return {}
         names = [name for name in names if name not in self._jobs]
-        answers = await asyncio.gather(*map(places, names), return_exceptions=True)
+        answers = await asyncio.gather(*map(nodes_of, names), return_exceptions=True)
         return {name: nodes for name, nodes in zip(names, answers, strict=True) if isinstance(nodes, list) and nodes}
 
     async def _nodes(self) -> Sequence[NodeLease]:
         try:
             return await self._context.coordinator.nodes()
-        except Unreachable:  # since a moment ago: the next answer says so
+        except Unreachable:  # it has just become unreachable, which the next status reports
             return ()
 
     def _job(self, job: JobOnNode, nodes: Sequence[NodeLease], left: NodeLossStatus | None) -> JobStatus:
-        """`left`: see `what_is_left`."""
+        """Build the status of one job. `recoverable` is the result of `recoverable_state`."""
         view = job.view
         head = view.line[0] if view is not None and view.line else None
         committed: dict[str, int] = {}
@@ -268,7 +273,7 @@ class Inspector:
             saved_by = job.core.history.find(restored.epoch) if restored is not None else None
             failed = job.training.failed_start
             if failed and failed[0] == job.token and in_memory is None and restored and saved_by:
-                # The start opened an epoch and then failed to load, so the job is as the previous run left it.
+                # The attempt opened an epoch and then failed to load, so the job is as the previous run left it.
                 world = saved_by.world
                 if (previous := job.pacing.told) is not None:
                     reached = max(reached, previous.newest + 1)
@@ -277,26 +282,26 @@ class Inspector:
             for tier, newest in (("memory", in_memory), ("peer", view.peer), ("durable", view.durable)):
                 if newest is not None and (left is None or newest.step <= left.goes_on):
                     committed[tier] = newest.step
-        held = job.training.held_ms
-        known = _current_clients(job)
-        ranks = sorted({*known, *(rank for rank, table in job.core.tables.items() if table.slots)})
+        stall_ms = job.training.held_ms
+        clients = _current_clients(job)
+        ranks = sorted({*clients, *(rank for rank, table in job.core.tables.items() if table.slots)})
         statuses: list[ClientStatus] = []
         for rank in ranks:
-            client = known.get(rank)
+            client = clients.get(rank)
             slots = job.core.describe(rank)
-            if client is None:  # of another daemon's time; who still lives says hello within seconds
+            if client is None:  # the slots predate this daemon; a live trainer reconnects within seconds
                 pid = lock_holder(job.arena.lock_path(rank)) or 0
                 statuses.append(ClientStatus(rank=rank, pid=pid, state="joining" if pid else "dead", slots=slots))
             else:
                 statuses.append(
                     ClientStatus(rank=rank, pid=client.pid, state=client.state, step=client.step, slots=slots)
                 )
-        protector = self._protectors.get(job.name)
+        replicator = self._protectors.get(job.name)
         lost = {lease.facts.name for lease in nodes if not lease.alive}
-        keepers = [node for node in protector.keepers if node not in lost] if protector is not None else []
+        holders = [node for node in replicator.keepers if node not in lost] if replicator is not None else []
         parity = self._context.settings.redundancy == "parity"
-        if parity and protector is not None and len(keepers) < len(protector.keepers):
-            keepers = []  # what is left of it brings nothing back
+        if parity and replicator is not None and len(holders) < len(replicator.keepers):
+            holders = []  # the remaining parity cannot reconstruct anything
         return JobStatus(
             job=job.name,
             epoch=job.core.history.epoch,
@@ -307,15 +312,15 @@ class Inspector:
             counters=job.counters.as_dict(),
             last_skip=job.training.last_skip,
             durable_failure=self._durable.problem(job.name)[:4000] if self._durable is not None else "",
-            held_ms_median=statistics.median(held) if held else 0.0,
+            held_ms_median=statistics.median(stall_ms) if stall_ms else 0.0,
             slot_bytes=job.files.usage(),
             restored=restored.step if restored is not None else None,
             pacing=pacing_status(job),
             node_loss=left or node_loss(self._context, job, nodes),
             incomplete=incomplete(job),
-            copies_on=keepers,
+            copies_on=holders,
             parity=parity,
-            copies_problem=protector.problem[:4000] if protector is not None else "",
+            copies_problem=replicator.problem[:4000] if replicator is not None else "",
             copies_kept=sorted({copy.shard.rank for copy in job.copies}),
             copies_bytes=job.copies.nbytes,
             problems=[problem.message for problem in job_problems(job, self._durable)],
@@ -326,8 +331,11 @@ class Inspector:
     async def _find(
         self, name: str, away: list[str], absent: dict[str, None]
     ) -> tuple[dict[CheckpointId, KnownCheckpoint], History, JobView]:
-        """What there is of a job. A durable tier that cannot be read is said in `away`, and not asked again; nodes that
-        cannot be asked are added to `absent`."""
+        """Return a job's checkpoint locations, history and current view.
+
+        If the durable tier is unreadable, the error is appended to `durable_errors` and the tier is skipped from then
+        on. Nodes that cannot be queried are added to `unreachable`.
+        """
         found: dict[CheckpointId, KnownCheckpoint] = {}
         inventories = await self._memory(name, absent)
         tier = self._context.tier
@@ -337,7 +345,7 @@ class Inspector:
                 durable = await self._context.workers.asking(lambda: list(tier.list(name)))
             except (BaftError, OSError) as error:
                 away.append(str(error))
-                inventories = await self._memory(name, absent)  # that took seconds, in which a job goes on
+                inventories = await self._memory(name, absent)  # refresh: the job kept training during the timeout
         for inventory in with_parity(inventories):
             for held in inventory.shards:
                 if held.source.tier != "durable":
@@ -348,20 +356,20 @@ class Inspector:
         return found, await coordinator.history(name), await coordinator.view(name)
 
     async def _memory(self, name: str, absent: dict[str, None]) -> Sequence[Inventory]:
-        """What all nodes hold of a job in memory. See `_find`."""
+        """Return all nodes' in-memory inventories of a job. See `_locate`."""
         if self._context.coordinator.several_nodes:
             try:
-                found = await self._restorer.look(name, hold=False)
-                absent.update(dict.fromkeys(await self._restorer.out_of_reach(found)))
-                return found.inventories
-            except Unreachable as error:  # then the own node's must do
+                survey = await self._restorer.look(name, hold=False)
+                absent.update(dict.fromkeys(await self._restorer.out_of_reach(survey)))
+                return survey.inventories
+            except Unreachable as error:  # fall back to this node's inventory
                 self._context.log.warning("nodes_not_known", why=str(error))
         job = self._jobs.get(name)
         return [job.inventory()] if job is not None else []
 
     async def _rows(self, name: str, away: list[str], absent: dict[str, None]) -> list[CheckpointRow]:
         found, history, view = await self._find(name, away, absent)
-        rows = [self._row(name, checkpoint, what, history, view) for checkpoint, what in found.items()]
+        rows = [self._row(name, checkpoint, locations, history, view) for checkpoint, locations in found.items()]
         tier = self._context.tier
         if tier is not None and not away:
             try:
@@ -392,7 +400,7 @@ class Inspector:
         elif checkpoint in history.quarantined:
             state, reason = "quarantined", history.quarantined[checkpoint]
         elif epoch is not None and history.is_abandoned(checkpoint):
-            state, reason = "abandoned", "training went on from an earlier step"
+            state, reason = "abandoned", "training resumed from an earlier step"
         elif bad:
             state = "committed" if tiers else "quarantined"
             reason = "; ".join(f"rank {source.rank} ({source.tier}): {source.reason}" for source in bad)
@@ -422,32 +430,38 @@ class Inspector:
     # ------------------------------------------------------------------ verify
 
     async def _verify(self, peer: Peer, message: VerifyRequest) -> VerifyReply:
-        away: list[str] = []
-        absent: dict[str, None] = {}
-        found, history, view = await self._find(message.job, away, absent)
+        durable_errors: list[str] = []
+        unreachable: dict[str, None] = {}
+        found, history, view = await self._find(message.job, durable_errors, unreachable)
         chosen = sorted(
             checkpoint
             for checkpoint in found
             if message.step in (None, checkpoint.step) and message.epoch in (None, checkpoint.epoch)
         )
         if not chosen:
-            what = f"step {message.step} of job {message.job}" if message.step is not None else f"job {message.job}"
-            if away:
-                raise Degraded(f"nothing of {what} is in memory, and the durable tier could not be asked: {away[0]}")
-            raise UsageError(f"nothing of {what} is here.", hint="`baftd list` shows what there is.")
+            subject = f"step {message.step} of job {message.job}" if message.step is not None else f"job {message.job}"
+            if durable_errors:
+                raise Degraded(
+                    f"{subject} has no data in memory, and the durable tier could not be read: {durable_errors[0]}"
+                )
+            raise UsageError(
+                f"no checkpoint was found for {subject}.", hint="`baftd list` shows the available checkpoints."
+            )
         lines: list[str] = []
         good = True
         elsewhere: set[str] = set()
         for checkpoint in chosen:
-            here = {rank for rank in found[checkpoint].memory if self._own(message.job, rank, checkpoint) is not None}
-            nodes = found[checkpoint].nodes(without=here) - {self._context.node}
+            local_ranks = {
+                rank for rank in found[checkpoint].memory if self._own(message.job, rank, checkpoint) is not None
+            }
+            nodes = found[checkpoint].nodes(without=local_ranks) - {self._context.node}
             elsewhere.update(f"the memory of {node}" for node in nodes)
             if (kept := found[checkpoint].durable) is not None:
                 elsewhere.update(f"the durable directory of {node}" for _, node in kept.elsewhere)
         for number, checkpoint in enumerate(chosen):
             progress = Progress(id=message.id, what=str(checkpoint), done=number, total=len(chosen))
             self._context.server.send(peer, progress)
-            for ok, line in await self._verify_one(message.job, checkpoint, found[checkpoint], away):
+            for ok, line in await self._verify_one(message.job, checkpoint, found[checkpoint], durable_errors):
                 good = good and ok
                 lines.append(line)
         return VerifyReply(
@@ -455,9 +469,9 @@ class Inspector:
             ok=good,
             lines=lines,
             elsewhere=sorted(elsewhere),
-            durable_problem=away[0][:4000] if away else "",
+            durable_problem=durable_errors[0][:4000] if durable_errors else "",
             none_whole=not any(self._row(message.job, one, found[one], history, view).tiers for one in chosen),
-            absent=join_limited(list(absent))[:4000],
+            absent=join_limited(list(unreachable))[:4000],
         )
 
     def _own(self, name: str, rank: int, checkpoint: CheckpointId) -> Slot | None:
@@ -467,7 +481,7 @@ class Inspector:
     async def _verify_one(
         self, name: str, checkpoint: CheckpointId, what: KnownCheckpoint, away: list[str]
     ) -> list[tuple[bool, str]]:
-        """(whether it is whole, a line about it) for each shard on this node. `away`: see `_find`."""
+        """Return (is intact, report line) for each shard on this node. See `_locate` for `durable_errors`."""
         workers, job = self._context.workers, self._jobs.get(name)
         lines: list[tuple[bool, str]] = []
         bad: list[BadSource] = []
@@ -475,18 +489,18 @@ class Inspector:
             slot = self._own(name, rank, checkpoint)
             if job is None or slot is None or slot.shard is None:
                 continue
-            shard = slot.shard  # not what nodes tell each other: that comes without the digests of chunks
+            shard = slot.shard  # the inventories that nodes exchange have no chunk digests
             where = f"{checkpoint} rank {rank} memory {job.arena.slot_path(rank, slot.index)}"
             generation = slot.generation
             try:
-                seen = await workers.urgent(job.files.verify, rank, slot.index, workers.cancel)
-                problem = "" if seen.root_digest == shard.root_digest else "its bytes are not those of its digest"
+                verified = await workers.urgent(job.files.verify, rank, slot.index, workers.cancel)
+                problem = "" if verified.root_digest == shard.root_digest else "its data does not match its digest"
             except Degraded:
                 raise
             except (BaftError, OSError) as error:
                 problem = str(error)
             if slot.generation != generation or slot.shard != shard:
-                continue  # it was granted anew while it was read: the step is superseded
+                continue  # the slot was reused while it was being read, so the step is superseded
             lines.append(
                 (not problem, f"{'BAD  ' if problem else 'ok   '} {where} {problem or f'{shard.image_length} bytes'}")
             )
@@ -501,14 +515,14 @@ class Inspector:
             except Degraded as error:
                 if workers.cancel.is_set():
                     raise
-                away.append(str(error))  # what lies in memory is looked at all the same
-        place = self._context.node if durable and await own_store(self._context) else ""
+                away.append(str(error))  # still verify the checkpoints in memory
+        source_node = self._context.node if durable and await own_store(self._context) else ""
         for line in durable:
             lines.append((line.ok, f"{'ok   ' if line.ok else 'BAD  '} {checkpoint} durable {line.text}"))
             if not line.ok and line.rank is not None:
-                bad.append(BadSource(checkpoint, line.rank, "durable", place, line.text))
+                bad.append(BadSource(checkpoint, line.rank, "durable", source_node, line.text))
         for rank, node in what.durable.elsewhere if what.durable is not None else ():
-            text = f"rank {rank}: not read: it lies on node {node}, and `baftd verify` reads it there"
+            text = f"rank {rank}: not read: it is stored on node {node}; run `baftd verify` there"
             lines.append((True, f"away  {checkpoint} durable {text}"))
         token = (await self._context.coordinator.view(name)).token
         for source in bad:
@@ -521,7 +535,7 @@ class Inspector:
     async def _verify_durable(
         self, name: str, checkpoint: CheckpointId, known: DurableCheckpoint | None
     ) -> Sequence[VerifyLine]:
-        """Findings about a durable checkpoint; none for one that is only being written, or was removed meanwhile."""
+        """Verify a durable checkpoint. Return nothing if it is still being written or was removed meanwhile."""
         tier, workers = self._context.tier, self._context.workers
         if tier is None or known is None or known.state == "incomplete":
             return ()

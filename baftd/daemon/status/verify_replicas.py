@@ -1,4 +1,4 @@
-"""`baftd verify` for copies of other nodes' shards: each is read again; a bad one is dropped and made anew."""
+"""`baftd verify` for peer replicas: each is reread, and a corrupt one is dropped and fetched again."""
 
 from __future__ import annotations
 
@@ -28,49 +28,51 @@ __all__ = ["check_copies"]
 async def check_copies(
     context: Context, job: JobOnNode, checkpoint: CheckpointId, known: KnownCheckpoint
 ) -> list[tuple[bool, str]]:
-    """Read what this node keeps of a checkpoint: (whether it is good, a line that says so) for each copy."""
+    """Verify this node's replicas of a checkpoint. Return (is intact, report line) for each."""
     lines: list[tuple[bool, str]] = []
-    for copy in sorted(job.copies, key=lambda one: one.shard.rank):
-        if copy.shard.checkpoint != checkpoint:
+    for replica in sorted(job.copies, key=lambda one: one.shard.rank):
+        if replica.shard.checkpoint != checkpoint:
             continue
-        rank = copy.shard.rank
-        where = f"{checkpoint} rank {rank} copy {job.arena.copy_path(rank, copy.place)}"
-        job.copies.lend(copy)  # or the next one might be written over it
+        rank = replica.shard.rank
+        where = f"{checkpoint} rank {rank} copy {job.arena.copy_path(rank, replica.place)}"
+        job.copies.lend(replica)  # keep the next replica from overwriting it
         try:
             own = job.copies.own(checkpoint)
-            nbytes, problem = await context.workers.urgent(_read, job, copy, own, context.workers.cancel)
+            nbytes, problem = await context.workers.urgent(_read, job, replica, own, context.workers.cancel)
         except Degraded:
             raise
         except (BaftError, OSError) as error:
             nbytes, problem = 0, str(error)
         finally:
-            job.copies.returned(copy)
+            job.copies.returned(replica)
         if not problem:
             lines.append((True, f"ok    {where} {nbytes} bytes"))
-        elif job.copies.drop(copy):  # else it is of no use any more
+        elif job.copies.drop(replica):  # otherwise it has already been replaced
             job.log.error("bad_copy", rank=rank, step=checkpoint.step, why=problem)
-            lines.append((False, f"BAD   {where} {problem}; {await _renew(context, job, copy, known)}"))
+            lines.append((False, f"BAD   {where} {problem}; {await _renew(context, job, replica, known)}"))
     return lines
 
 
 def _read(job: JobOnNode, copy: Copy, own: Sequence[OwnShard], cancel: threading.Event) -> tuple[int, str]:
-    """Bytes that were read, and what is wrong. Chunks that lie in slots (`own`) are verified there. Blocks. Raises
-    `OSError`, `FormatError`, `Degraded` when `cancel` is set."""
+    """Return the bytes read and a description of any problem. Chunks in the local slots `own` are not reread.
+
+    Blocks. Raises `OSError`, `FormatError`, or `Degraded` if `cancel` is set.
+    """
     slots = job.copies.chunks(own)
-    kept = {number for first, end in copy.kept for number in range(first, end)}
+    stored = {number for first, end in copy.kept for number in range(first, end)}
     done = 0
     fd = job.copies.files.open(copy)
     try:
         for number, (offset, length) in enumerate(zip(accumulate(copy.lengths, initial=0), copy.lengths, strict=False)):
             digest = copy.shard.digests[DIGEST_BYTES * number : DIGEST_BYTES * (number + 1)]
             if cancel.is_set():
-                raise Degraded("the daemon ends.")
-            if number not in kept:
+                raise Degraded("the daemon is shutting down.")
+            if number not in stored:
                 if (digest, length) not in slots:
-                    return done, "rests on slots that are gone"
+                    return done, "depends on slots that no longer exist"
                 continue
             if xxhash.xxh3_128_digest(os.pread(fd, length, offset)) != digest:
-                return done, f"chunk {number} is not what its digest says"
+                return done, f"chunk {number} does not match its digest"
             done += length
     finally:
         os.close(fd)
@@ -78,23 +80,23 @@ def _read(job: JobOnNode, copy: Copy, own: Sequence[OwnShard], cancel: threading
 
 
 async def _renew(context: Context, job: JobOnNode, copy: Copy, known: KnownCheckpoint) -> str:
-    """Have a copy that was dropped made anew; what came of it, in words."""
+    """Fetch a dropped replica again, and describe the outcome."""
     shard, view = copy.shard, job.view
-    trains = any(client.alive and client.state == "training" for client in job.clients.of_job(job.name))
-    if trains and view is not None and view.copying is not None:
-        return f"dropped, and replaced by that of step {view.copying.step}, which is on its way"
+    is_training = any(client.alive and client.state == "training" for client in job.clients.of_job(job.name))
+    if is_training and view is not None and view.copying is not None:
+        return f"dropped; the replica of step {view.copying.step} is being transferred and will replace it"
     sources = {**known.copies.get(shard.rank, {}), **known.memory.get(shard.rank, {})}
     source = next((node for node in reversed(sources) if node != context.node), None)
     if source is None:
         return "dropped: no other node holds the shard"
-    order = StartCopies(shard.token, shard.checkpoint, (shard,), light=copy.place in LIGHT_PLACES)
-    message = keep_message(context, source, job.name, order)
+    command = StartCopies(shard.token, shard.checkpoint, (shard,), light=copy.place in LIGHT_PLACES)
+    message = keep_message(context, source, job.name, command)
     try:
-        while True:  # as long as bytes come: a transfer that stands still is an error
+        while True:  # a stalled transfer raises an error
             reply = await context.answer(source, message)
             if not isinstance(reply, Kept):
-                raise Unreachable(f"{type(reply).__name__} was answered.")
+                raise Unreachable(f"unexpected reply: {type(reply).__name__}.")
             if reply.complete:
-                return f"made anew from {source}"
+                return f"fetched again from {source}"
     except BaftError as error:
-        return f"dropped, and not made anew: {error.message}"
+        return f"dropped, and could not be fetched again: {error.message}"
