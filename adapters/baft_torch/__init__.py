@@ -80,8 +80,8 @@ def attach(
         stable: `fnmatch` patterns for the names of buffers that do not change between optimizer updates. These are
             copied in the background, like parameters. Other buffers are copied while `step()` blocks.
         group: Process group whose ranks are the job's ranks. None uses the default group, if there is one.
-        parallel: Parallelism degrees, such as `"tp=2,pp=2,dp=2,order=tp-cp-ep-dp-pp"`. None uses the setting. The
-            sharding of plain parameters is then read from Megatron's attributes: `tensor_model_parallel`,
+        parallel: Parallelism degrees, such as `"tp=2,pp=2,dp=2,order=tp-cp-ep-dp-pp"`. None uses the setting. With
+            degrees, the sharding of plain parameters is read from Megatron's attributes: `tensor_model_parallel`,
             `partition_dim`, `partition_stride`, and `allreduce=False` for experts. With pp > 1, pass the list of this
             rank's model chunks as `model`, or pass `schedule`.
         names: Function that maps a rank-local name (`"model.stage1.layers.0.weight"`) to a global name that identifies

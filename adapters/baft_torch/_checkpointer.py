@@ -256,20 +256,20 @@ class Checkpointer(LoopCheckpointer):
         return any(_holds_something(grad) for grad in grads)
 
     def _small(self) -> dict[str, object]:
-        small = self._state.small()
-        small["format"] = FORMAT
+        aux_state = self._state.small()
+        aux_state["format"] = FORMAT
         # Read the loader before the RNGs: some loaders draw random numbers in state_dict().
-        small.update(self._data.state())
-        small["extra"] = self._extra.state()
+        aux_state.update(self._data.state())
+        aux_state["extra"] = self._extra.state()
         if self._check_extras:
             self._check_extras = False
             with _rng.preserved(self._generators):
-                self._report(self._checks.extras(small["extra"]))
+                self._report(self._checks.extras(aux_state["extra"]))
         if custom := self._custom.state():
-            small["custom"] = custom
-        small["hyperparameters"] = self._hyperparameters.record
-        small["rng"] = self._data.cursor.saved_rng = _rng.capture(self._generators)
-        return small
+            aux_state["custom"] = custom
+        aux_state["hyperparameters"] = self._hyperparameters.record
+        aux_state["rng"] = self._data.cursor.saved_rng = _rng.capture(self._generators)
+        return aux_state
 
     def _small_in_between(self) -> dict[str, object]:
         """Capture the auxiliary state outside the snapshot schedule, without advancing any RNG.
@@ -307,21 +307,21 @@ class Checkpointer(LoopCheckpointer):
 
     def _load_image(self, image: Any) -> None:
         """Load the shard that this rank saved, without resharding."""
-        small = _known_format(image.small)
-        if not self._data.matches(small):
-            had = "a" if "loader" in small else "no"
+        aux_state = _known_format(image.small)
+        if not self._data.matches(aux_state):
+            had = "a" if "loader" in aux_state else "no"
             raise ModelMismatch(
                 f"data loader mismatch: the checkpoint was saved with {had} data loader attached, but this run differs."
             )
-        self._custom.prepare_load(small.get("custom", {}))
-        load(image, self._state, small)
-        for tree in self._state.optimizers[len(small["optimizers"]) :]:
+        self._custom.prepare_load(aux_state.get("custom", {}))
+        load(image, self._state, aux_state)
+        for tree in self._state.optimizers[len(aux_state["optimizers"]) :]:
             if not tree.state:
                 self._say_once("state_not_loaded", f"the checkpoint has no state for the wrapped {tree.kind}")
-        self._custom.load(small.get("custom", {}))
-        self._saved_hyperparameters = small.get("hyperparameters")
-        self._extra.load(small.get("extra", {}))
-        self._data.load(small, self._put_back(small["rng"]))
+        self._custom.load(aux_state.get("custom", {}))
+        self._saved_hyperparameters = aux_state.get("hyperparameters")
+        self._extra.load(aux_state.get("extra", {}))
+        self._data.load(aux_state, self._put_back(aux_state["rng"]))
         image.verify_rest()
 
     def _load_shards(self, shards: SavedShards) -> None:
@@ -341,7 +341,7 @@ class Checkpointer(LoopCheckpointer):
             loader=self._data.attached is not None,
             agreement=self._agreement,
         )
-        self._custom.prepare_load({name for small in aux_states.values() for name in small.get("custom", {})})
+        self._custom.prepare_load({name for aux_state in aux_states.values() for name in aux_state.get("custom", {})})
         plan.apply(self._state)
         self._custom.load(plan.common.custom)
         nearest = aux_states[self.rank % shards.world]

@@ -61,20 +61,20 @@ def common_state(
         data_mismatch: Why the saved data position is invalid in the new layout, or "" if it is valid.
     """
     shared = Common()
-    _each(shared, "extra", shared.extra, {rank: small.get("extra", {}) for rank, small in smalls.items()})
-    _each(shared, "custom", shared.custom, {rank: small.get("custom", {}) for rank, small in smalls.items()})
+    _each(shared, "extra", shared.extra, {rank: aux_state.get("extra", {}) for rank, aux_state in smalls.items()})
+    _each(shared, "custom", shared.custom, {rank: aux_state.get("custom", {}) for rank, aux_state in smalls.items()})
     states: dict[str, Any] = {}
     wanted = {rank: {k: v for k, v in items.items() if k in modules} for rank, items in saved_modules.items()}
     _each(shared, "modules", states, wanted)
     shared.modules = {modules[name]: state for name, state in states.items()}
-    rng = {rank: dict(small.get("rng", {})) for rank, small in smalls.items()}
+    rng = {rank: dict(aux_state.get("rng", {})) for rank, aux_state in smalls.items()}
     generators = {rank: items.pop("generators", {}) for rank, items in rng.items()}
     _each(shared, "rng", shared.rng, rng)
     named: dict[str, Any] = {}
     _each(shared, "rng", named, generators)
     if named:
         shared.rng["generators"] = named
-    loaders = {rank: small["loader"] for rank, small in smalls.items() if "loader" in small}
+    loaders = {rank: aux_state["loader"] for rank, aux_state in smalls.items() if "loader" in aux_state}
     if loaders:
         if not agreed(loaders):
             shared.leave("dataloader", "the value differs between the ranks that saved it")

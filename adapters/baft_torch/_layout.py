@@ -82,7 +82,7 @@ def base_name(name: str, stages: Collection[int]) -> str:
 class Held:
     """The shard of one tensor that a rank holds.
 
-    It is computed for every tensor, because resharding needs to know what to read. `declared` tells whether the ranges
+    It is computed for every tensor, since resharding needs to know what to read. `registered` tells whether the ranges
     are also registered with the daemon.
     """
 
@@ -93,7 +93,7 @@ class Held:
     declared: bool
     """True if the ranges go into the tensor entries, so that equal names and ranges imply equal elements.
 
-    If False, the tensor is saved as rank-local, and `shape` and `parts` only describe what this rank needs to load.
+    If False, the tensor is saved as rank-local, and `shape` and `chunks` only describe what this rank needs to load.
     """
     problem: str = ""
     """Why the tensor cannot be resharded, as a clause for a message, or "" if it can."""

@@ -116,11 +116,11 @@ class ModelTree:
         for holder in (module._parameters, module._buffers, module._modules):
             self._holders.append((holder, len(holder)))
         self._slots += [(module._modules, key, child) for key, child in module._modules.items()]
-        for key, held in module._parameters.items():
-            if held is None:
+        for key, spec in module._parameters.items():
+            if spec is None:
                 self._slots.append((module._parameters, key, None))
                 continue
-            parameter: torch.Tensor = held
+            parameter: torch.Tensor = spec
             name = self._name(root, inner + key, parameter)
             known = before.get(name)
             if known is not None and is_dtensor(known.tensor) and not is_dtensor(parameter):

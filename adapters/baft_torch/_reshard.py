@@ -124,7 +124,7 @@ def _mismatch(problems: Sequence[str], shards: Shards, rank: int, hint: str) -> 
 
 def _same_stages(smalls: Mapping[int, Mapping[str, Any]], state: TrainingState) -> bool:
     """Return True if both layouts have the same number of pipeline stages."""
-    stages = {stage for small in smalls.values() for stage in small.get("stages", ())}
+    stages = {stage for aux_state in smalls.values() for stage in aux_state.get("stages", ())}
     return bool(stages) and len(stages) == state.stage_count
 
 
@@ -173,16 +173,16 @@ def _plan_tied(plan: ReshardPlan, item: Item, state: TrainingState) -> list[str]
 
 
 def _live_target(saved: SavedState, item: Item, from_rank: int | None) -> Target:
-    live, held = item.live, item.held
+    live, spec = item.live, item.held
     if tuple(item.local.shape) != item.extent.shape:  # expanded dimensions are saved as one element
-        held = unsharded_spec(item.extent.shape, declared=False)
+        spec = unsharded_spec(item.extent.shape, declared=False)
     return Target.of(
         item.entry.name,
         lambda: live,
-        held.parts,
+        spec.parts,
         asked=saved.wanted_name(item.entry.name, item.base),
         dtype=item.entry.dtype,
-        shape=held.shape,
+        shape=spec.shape,
         itemsize=item.local.element_size(),
         from_rank=from_rank,
     )

@@ -275,8 +275,8 @@ def _said_apart(a: Place, b: Place) -> str:
 
 def _plan_free(plan: TreePlan, saved: SavedState, found: Mapping[str, list[SavedParam]], what: str) -> list[str]:
     """Plan the state that is not keyed by a parameter. It must be equal in all optimizers that held the parameters."""
-    held = dict.fromkeys((p.rank, p.optimizer) for params in found.values() for each in params for p in each.places)
-    values = {n: saved.smalls[rank]["optimizers"][i].get("free", {}) for n, (rank, i) in enumerate(held)}
+    spec = dict.fromkeys((p.rank, p.optimizer) for params in found.values() for each in params for p in each.places)
+    values = {n: saved.smalls[rank]["optimizers"][i].get("free", {}) for n, (rank, i) in enumerate(spec)}
     if not values:
         return []
     if not agreed(values):

@@ -193,8 +193,8 @@ class SavedState:
     def broadcast(self) -> dict[str, set[int]]:
         """Map the base name of each buffer that DistributedDataParallel broadcasts to the ranks that recorded this."""
         found: dict[str, set[int]] = {}
-        for rank, small in self.smalls.items():
-            for name in small.get("broadcast_buffers", ()):
+        for rank, aux_state in self.smalls.items():
+            for name in aux_state.get("broadcast_buffers", ()):
                 found.setdefault(self.base_of(name, rank), set()).add(rank)
         return found
 
