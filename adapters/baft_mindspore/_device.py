@@ -2,10 +2,10 @@
 
 At the step boundary, the copy stream waits for the compute stream, so that it sees the complete state. Without copy
 windows, it then copies everything concurrently with the next step. With copy windows (`gated`), each `anchor` enqueues
-a share of the bytes for the gap after the last launched kernel. At the staging barrier, the copier enqueues the remainder
-and makes the next update wait for the last copy. Volatile tensors and the samples for the mutation check are copied on
-the compute stream, before anything can modify them. `baft_client.adapter.device_budget` describes how bytes are divided
-among the gaps.
+a share of the bytes for the gap after the last launched kernel. At the staging barrier, the copier enqueues the
+remainder and makes the next update wait for the last copy. Volatile tensors and the samples for the mutation check are
+copied on the compute stream, before anything can modify them. `baft_client.adapter.device_budget` describes how bytes
+are divided among the gaps.
 
 Two features may be unavailable, which costs time but not correctness:
 

@@ -3,9 +3,9 @@
 At the step boundary, the copy stream waits for the compute stream, so that it sees the complete state. Without copy
 windows, it then copies all stable tensors while the next step computes. With copy windows (`gated`), it waits at each
 `anchor` for the kernels launched so far, and then copies up to the window's byte budget. The transfer thus runs in the
-idle gap that follows on the device, and the host never blocks. At the staging barrier, the copier enqueues the remaining
-bytes and makes the compute stream wait for the copy stream, so no update runs before the last byte is read. Volatile
-tensors are copied on the compute stream, so that no later kernel can modify them first.
+idle gap that follows on the device, and the host never blocks. At the staging barrier, the copier enqueues the
+remaining bytes and makes the compute stream wait for the copy stream, so no update runs before the last byte is read.
+Volatile tensors are copied on the compute stream, so that no later kernel can modify them first.
 
 Gap lengths can only be measured on the device. Timing events are recorded before and after each gap (`anchor`,
 `passed`) and read at a later step boundary. Once a step's gaps are known, each gets bytes in proportion to its length
