@@ -1,6 +1,9 @@
-"""What a training process links: session, I/O thread, copy engine. Knows no framework.
+"""Framework-independent trainer library: session, I/O thread and copy engine.
 
-`attach_arrays` is the whole of it for numpy; adapters of frameworks build on `Session`.
+Use `attach_arrays` to checkpoint NumPy arrays. Framework adapters build on `Session`.
+
+Each sub-package imports only from those before it: `process`, `engine`, `restore`, `source`, `windows`, `connection`,
+`snapshot`, `adapter`, `session`. The `loop` and `arrays` modules are on top.
 """
 
 from __future__ import annotations
@@ -27,10 +30,10 @@ _PLACES = {
 
 
 def __getattr__(name: str) -> object:
-    """Import on first use: the daemon and the command line import parts of this package without numpy."""
-    place = _PLACES.get(name)
-    if place is None:
+    """Import exports lazily, so that the daemon and the CLI can use parts of this package without NumPy."""
+    module = _PLACES.get(name)
+    if module is None:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     from importlib import import_module
 
-    return getattr(import_module(f"{__name__}.{place}"), name)
+    return getattr(import_module(f"{__name__}.{module}"), name)

@@ -1,4 +1,4 @@
-"""Types of the C extension; what it does is said in engine.py and native_engine.py, and in python_recorder.py."""
+"""Type stubs for the C extension. See `engine/base.py` and `windows/fallback.py` for the semantics."""
 
 from collections.abc import Callable, Sequence
 from typing import final

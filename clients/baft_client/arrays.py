@@ -1,21 +1,22 @@
-"""Checkpoints of plain numpy arrays.
+"""Checkpointing for plain NumPy arrays.
 
-with baft_client.attach_arrays("demo", {"w": w, "m": m}, extra=lambda: {"seed": seed}) as ckpt:
-    for step in range(ckpt.resume(), 1000):
-        gradient = ...
-        with ckpt.update():         # the arrays change in here and nowhere else
-            m *= 0.9
-            m += gradient
-            w -= 0.01 * m
-        ckpt.step()
+Example:
+    with baft_client.attach_arrays("demo", {"w": w, "m": m}, extra=lambda: {"seed": seed}) as ckpt:
+        for step in range(ckpt.resume(), 1000):
+            gradient = ...
+            with ckpt.update():         # modify the arrays only inside this block
+                m *= 0.9
+                m += gradient
+                w -= 0.01 * m
+            ckpt.step()
 
-Where the loop waits (for another rank, for data) it may say so; snapshots are then copied in these waits:
+If the loop blocks on another rank or on data, mark the wait as a window. Snapshots are then copied during such waits:
 
-        with ckpt.window():
-            neighbour.recv_into(buffer)
+    with ckpt.window():
+        neighbor.recv_into(buffer)
 
-With `parts` a rank says which part of a whole each array is. A later start may then have other ranks, or cut the
-wholes otherwise: `ckpt.resume(reshard=True)` reads what each array needs out of what all ranks saved.
+Pass `parts` to describe each array as a shard of a global array. A later run can then use another world size or
+sharding: `ckpt.resume(reshard=True)` assembles each local array from the shards that all ranks saved.
 """
 
 from __future__ import annotations
@@ -52,8 +53,8 @@ _DTYPES = {
 }  # fmt: skip
 
 _UNSAID = (
-    "Arrays that are parts of one whole, or equal on some ranks, must have been said to be so when they were saved: "
-    "attach_arrays(parts=...); to say it now, go on with the ranks that saved for a step with it."
+    "Sharded or replicated arrays must be described with attach_arrays(parts=...) when they are saved. To add that "
+    "now, resume with the original ranks, pass parts= and train for one step."
 )
 
 Extra = Mapping[str, object] | Callable[[], Mapping[str, object]] | None
@@ -61,14 +62,16 @@ Extra = Mapping[str, object] | Callable[[], Mapping[str, object]] | None
 
 @dataclass(frozen=True)
 class Part:
-    """Which part of a whole an array of this rank is. Ranks with equal ranges hold the same elements (replicas)."""
+    """The position of a local array within a global array. Ranks with equal ranges hold replicas."""
 
     shape: tuple[int, ...]
-    """Of the whole."""
+    """Shape of the global array."""
     ranges: tuple[tuple[int, int], ...]
-    """One (start, stop) a dimension; or a single one over the flattened whole, for an array of one dimension."""
+    """One (start, stop) pair per dimension. A 1-D local array may instead give one range of the flattened global
+    array.
+    """
     name: str = ""
-    """Of the whole, where it is not the array's: several arrays may be parts of one."""
+    """Name of the global array. Defaults to the local array's name. Several local arrays may share one global array."""
 
 
 def attach_arrays(
@@ -86,31 +89,37 @@ def attach_arrays(
     audit: int | None = None,
     **session: Any,
 ) -> ArrayCheckpointer:
-    """A checkpointer for arrays that are changed in place.
+    """Create a checkpointer for NumPy arrays that are updated in place.
 
     Args:
-        job: name of the training run.
-        arrays: C-contiguous, writable; the same objects throughout. They are restored in place.
-        parts: which part of a whole an array is, for those that are one. Any other belongs to its rank alone.
-        extra: small state beside them (seeds, counters), or what makes it; saved at each step.
-        load_extra: called by `resume()` with what was saved; without it read `extra_restored`.
-        volatile: names of arrays that also change between updates; copied at once in `step()`.
-        rank: overrides the launcher's variables, together with `world`.
-        world: number of ranks.
-        settings: None: read as the command line reads them.
-        strict: raise what is otherwise a skipped snapshot; None: as in the settings.
-        audit: compare every byte of every N-th snapshot; 0: never; None: as in the settings (automatic).
-        session: further arguments of `Session.attach`.
+        job: Name of the training job.
+        arrays: Writable, C-contiguous arrays by name. The same objects must be used for the whole run, because they are
+            restored in place.
+        parts: Position in a global array for each sharded or replicated array. Other arrays are private to this rank.
+        extra: Auxiliary state such as seeds and counters, or a function that returns it. It is saved with every
+            snapshot.
+        load_extra: Called by `resume()` with the saved auxiliary state. Alternatively, read `extra_restored`.
+        volatile: Names of arrays that also change between updates. `step()` copies them synchronously.
+        rank: Rank of this process. Together with `world`, overrides the launcher's environment variables.
+        world: Number of ranks.
+        settings: Settings to use. By default they are loaded the same way as for the CLI.
+        strict: Whether to raise an error instead of skipping a snapshot. Defaults to the `strict` setting.
+        audit: Compare every N-th snapshot with the arrays byte by byte; 0 disables audits. Defaults to the `audit`
+            setting (automatic).
+        **session: Additional arguments for `Session.attach`.
+
+    Returns:
+        The checkpointer. Call its `resume()` before the first step.
 
     Raises:
-        UnsupportedTensor: an array is not contiguous, not writable or not numeric; it is named.
-        UsageError: `parts` or `volatile` name what is no array, or an array is not of the shape of its part.
-        RankError, JobNameError, SettingsError: as `Session.attach`.
+        UnsupportedTensor: An array is not contiguous, not writable or not numeric.
+        UsageError: `parts` or `volatile` names an unknown array, or an array's shape does not match its part.
+        RankError, JobNameError, SettingsError: See `Session.attach`.
     """
     parts = parts or {}
-    for what, named in (("volatile", volatile), ("parts", parts)):
-        if unknown := set(named) - set(arrays):
-            raise UsageError(f"{what} names {sorted(unknown)}, which are not among the arrays.")
+    for argument, names in (("volatile", volatile), ("parts", parts)):
+        if unknown := set(names) - set(arrays):
+            raise UsageError(f"{argument} names {sorted(unknown)}, which are not among the arrays.")
     sources = [_source(name, array, name in volatile, parts.get(name)) for name, array in arrays.items()]
     stored = dict(zip(arrays, check_entries([source.entry for source in sources]), strict=True))
     attached = Session.attach(
@@ -122,7 +131,9 @@ def attach_arrays(
 def _source(name: str, array: npt.NDArray[Any], volatile: bool, part: Part | None) -> Source:
     tag = _DTYPES.get(array.dtype.name)
     if tag is None or not array.dtype.isnative:
-        raise UnsupportedTensor(f"array {name!r} has dtype {array.dtype}: not a native number.")
+        raise UnsupportedTensor(
+            f"array {name!r} has unsupported dtype {array.dtype}: expected a native-endian numeric type."
+        )
     if not array.flags.c_contiguous or not array.flags.writeable:
         raise UnsupportedTensor(
             f"array {name!r} is not {'writable' if array.flags.c_contiguous else 'C-contiguous'}.",
@@ -146,19 +157,25 @@ def _source(name: str, array: npt.NDArray[Any], volatile: bool, part: Part | Non
 
 
 def _pointer(array: npt.NDArray[Any]) -> ctypes.c_size_t:
-    """The field of an array that says where its data lies: `resize(refcheck=False)` and assigning `data` move it.
+    """Return a live view of the array's data pointer, which `resize(refcheck=False)` or assigning `data` can change.
 
-    It is the first behind the object header (numpy's ABI); read there it takes 0.1 us, through `array.ctypes.data`
-    2 us, which for 300 arrays at boundary and fence is most of a millisecond.
+    In NumPy's ABI the pointer is the first field after the object header. Reading it there takes 0.1 us, compared with
+    2 us through `array.ctypes.data`. For 300 arrays, read twice per step, that saves about a millisecond.
     """
     cell = ctypes.c_size_t.from_address(id(array) + object.__basicsize__)
     if cell.value != array.ctypes.data:
-        raise UnsupportedTensor("this numpy keeps an array's pointer elsewhere than where its ABI says.")
+        raise UnsupportedTensor(
+            "unsupported NumPy build: the array data pointer is not at the offset that its ABI specifies."
+        )
     return cell
 
 
 class ArrayCheckpointer:
-    """Checkpoints a set of arrays. As a context it finishes, or keeps the slots where it is left by an exception."""
+    """Checkpointer for a set of NumPy arrays. Create it with `attach_arrays`.
+
+    Call `resume()` once, modify the arrays inside `update()`, and call `step()` at the end of every step. As a context
+    manager it calls `finish()` on normal exit. After an exception it keeps the in-memory checkpoints for the next run.
+    """
 
     def __init__(
         self,
@@ -169,14 +186,14 @@ class ArrayCheckpointer:
         extra: Extra,
         load_extra: Callable[[dict[str, Any]], None] | None,
     ) -> None:
-        """Use `attach_arrays`."""
+        """Initialize the checkpointer. Use `attach_arrays` instead of calling this directly."""
         self.session = session
         self.extra_restored: dict[str, Any] = {}
-        """The small state of the step that `resume` restored."""
+        """Auxiliary state of the step that `resume` restored."""
         self.not_carried: tuple[str, ...] = ()
-        """Items of the small state that differed among the ranks that saved, and so belong to none of this start's."""
+        """Names of auxiliary-state items that resharding could not restore, because they differed between ranks."""
         self._log = get_logger("client").bind(job=session.job, rank=session.rank)
-        # Stable ones first: their identities are those that the fence reads again.
+        # Sort stable arrays first: `_recheck` returns the identities of that prefix.
         by_name = sorted(zip(arrays.items(), sources, strict=True), key=lambda one: one[1].entry.kind)
         sources = [source for _, source in by_name]
         self._in_order = [array for (_, array), _ in by_name]
@@ -195,20 +212,25 @@ class ArrayCheckpointer:
 
     @property
     def counters(self) -> Counters:
-        """What the session has done so far."""
+        """Snapshot statistics of the session."""
         return self.session.counters
 
     @property
     def windows(self) -> Windows:
-        """For a loop that wants more of windows than `window`: several sources, kinds of waits, other threads."""
+        """The full window API, for loops that need several window sources, kinds of wait or threads."""
         return self.session.windows
 
     def window(self, kind: EventKind = EventKind.WAIT_RECV) -> AbstractContextManager[None]:
-        """The loop waits within, so the snapshot in progress may be copied.
+        """Mark a blocking wait during which the snapshot in progress may be copied.
 
-        From the boundary after the first one on, snapshots are copied in these windows and no longer all the time:
-        open them at every step. What does not fit is copied as the daemon plans it (`baftd status`). `kind` is for its
-        reports.
+        Starting with the step after the first call, snapshots are copied in windows instead of continuously, so open
+        them in every step. The daemon's copy plan covers whatever does not fit (see `baftd status`).
+
+        Args:
+            kind: Kind of wait, used in the daemon's reports.
+
+        Returns:
+            A context manager to wrap around the wait.
         """
         self.session.windows.register("loop")
         return self.session.windows.waiting(kind)
@@ -216,19 +238,22 @@ class ArrayCheckpointer:
     def resume(
         self, *, fresh: bool = False, takeover: bool = False, reshard: bool = False, timeout: float | None = None
     ) -> int:
-        """Load the newest step that all ranks can restore; return the step to go on with.
+        """Load the newest checkpoint that all ranks can restore.
 
         Args:
-            fresh: begin at step 0 whatever is known.
-            takeover: do not wait for a predecessor that still runs.
-            reshard: the number of ranks, or the parts that they hold, may be others than those that saved. Where this
-                rank's are the same, nothing differs from an ordinary start.
-            timeout: seconds to wait for a daemon.
+            fresh: Start at step 0 and ignore existing checkpoints.
+            takeover: Fence a previous run of the job that is still alive instead of waiting for it.
+            reshard: Allow a world size or sharding that differs from the checkpoint's. Has no effect if this rank's
+                layout is unchanged.
+            timeout: Seconds to wait for the daemon. Defaults to the `connect_timeout` setting.
+
+        Returns:
+            The first step to run, or 0 for a new job.
 
         Raises:
-            ModelMismatch: the saved arrays are others; all differences are named.
-            LayoutError: with `reshard`: what this rank holds was not saved, or not so; all of it is named.
-            BaftError: as `Session.resume`.
+            ModelMismatch: The arrays do not match the checkpoint. The message lists all differences.
+            LayoutError: With `reshard`, the checkpoint does not cover this rank's arrays. The message lists all gaps.
+            BaftError: See `Session.resume`.
         """
         resumed = self.session.resume(fresh=fresh, takeover=takeover, reshard=reshard, timeout=timeout)
         try:
@@ -249,45 +274,65 @@ class ArrayCheckpointer:
         return resumed.step
 
     def _load(self, image: RestoredImage | WholeImage) -> None:
-        """What this very rank saved."""
+        """Load the shard that this rank saved."""
         load_same(image, self._by_stored_name)
         self.extra_restored = dict(cast(dict[str, Any], image.small))
 
     def _is_mine(self, shards: SavedShards) -> bool:
-        """Whether this rank's arrays are those that the same rank saved."""
+        """Return whether this rank's arrays match those that the same rank saved."""
         saved = shards.image(self.session.rank).entries
         return {name: source.entry for name, source in self._by_stored_name.items()} == saved
 
     def _load_parts(self, shards: SavedShards) -> None:
-        """Cut from what all ranks saved."""
-        smalls = smalls_of(shards)
+        """Reshard: assemble the local arrays from the shards of all ranks."""
+        aux_states = smalls_of(shards)
         try:
             load_parts(shards, self._sources, self.session.rank)
         except LayoutError as error:
             error.hint = error.hint or _UNSAID
             raise
-        self.extra_restored, self.not_carried = split_small(smalls)
+        self.extra_restored, self.not_carried = split_small(aux_states)
         if self.not_carried:
-            note = "each rank that saved had its own, and none of these belongs to a rank of this start"
+            note = "these items differed between the ranks that saved them, so they were not restored"
             self._log.warning("not_carried", items=", ".join(self.not_carried), note=note)
 
     @contextmanager
     def update(self) -> Iterator[None]:
-        """The arrays change within. What is left of the copy of the last step is finished first."""
+        """Wrap the code that modifies the arrays. Waits for the previous step's snapshot to be copied first.
+
+        Raises:
+            BaftError: In strict mode, an earlier snapshot failed.
+        """
         self.session.fence(self._updates)
         self._changed = True
         yield
         self._updates += 1
 
     def fence(self) -> Outcome:
-        """For loops that cannot use `update`: call it before the arrays change."""
+        """Wait for the snapshot in progress to be copied. Call this before modifying the arrays if `update` is
+        unsuitable.
+
+        Returns:
+            Whether the snapshot was sealed or torn, or that none was in progress.
+
+        Raises:
+            BaftError: In strict mode, an earlier snapshot failed.
+        """
         outcome = self.session.fence(self._updates)
         self._changed = True
         self._updates += 1
         return outcome
 
     def step(self) -> Outcome:
-        """A step is complete: its snapshot begins."""
+        """Mark the end of a training step and start its snapshot if one is due.
+
+        Returns:
+            Whether a snapshot began, was not due or was skipped.
+
+        Raises:
+            UsageError: Called before `resume()` or after `finish()`.
+            BaftError: In strict mode, an earlier snapshot failed.
+        """
         self._step += 1
         return self._boundary(force=False)
 
@@ -302,12 +347,12 @@ class ArrayCheckpointer:
         return outcome
 
     def _look(self) -> bool:
-        """Read address and bytes of every array again (numpy counts no versions); True where one of them changed."""
-        where, sizes = [cell.value for cell in self._pointers], [array.nbytes for array in self._in_order]
-        if where == self._where and sizes == self._sizes:
+        """Re-read each array's address and size, and return whether any changed. NumPy has no version counters."""
+        addresses, sizes = [cell.value for cell in self._pointers], [array.nbytes for array in self._in_order]
+        if addresses == self._where and sizes == self._sizes:
             return False
-        self._where, self._sizes = where, sizes
-        self._identities = list(zip(where, sizes, strict=True))
+        self._where, self._sizes = addresses, sizes
+        self._identities = list(zip(addresses, sizes, strict=True))
         return True
 
     def _recheck(self) -> list[tuple[int, ...]]:
@@ -319,7 +364,19 @@ class ArrayCheckpointer:
         return dict(extra() if callable(extra) else extra or {})
 
     def save(self, *, durable: bool = True, timeout: float | None = None, pin: str | None = None) -> Saved:
-        """Save the current step now, on all ranks. See `Session.save` for arguments and errors."""
+        """Save the current step now. Call this on all ranks at the same step.
+
+        Args:
+            durable: Wait for the durable tier. If False, wait only for the in-memory commit.
+            timeout: Seconds to wait for a reply or progress report from the daemon. Defaults to 600.
+            pin: Label to move to this checkpoint, which exempts it from retention.
+
+        Returns:
+            The step, tier and path of the checkpoint.
+
+        Raises:
+            BaftError: The step was not saved or not pinned. See `Session.save`.
+        """
         check_pin(pin, durable=durable)
         if pin is not None and self.session.taken(self._step):
             self.session.update_small(self._small())
@@ -327,23 +384,35 @@ class ArrayCheckpointer:
         return self.session.save(durable=durable, timeout=timeout, pin=pin)
 
     def finish(self, timeout: float | None = None) -> Saved | None:
-        """Training is complete: the last step is made durable, where there is a durable tier, and the slots go."""
+        """Finish the job: write the last step to the durable tier, if there is one, and free the slots.
+
+        Args:
+            timeout: Seconds to wait for a reply or progress report from the daemon. Defaults to 600.
+
+        Returns:
+            The final checkpoint, or None if finishing failed or the session had already ended.
+
+        Raises:
+            BaftError: In strict mode, finishing failed.
+        """
         self._take_last(timeout)
         return self.session.finish(timeout)
 
     def _take_last(self, timeout: float | None) -> None:
-        """Take now what the cadence left out or what found no slot or daemon: all ranks come here at the same step."""
+        """Snapshot the current step if it was not due or had no slot or daemon. All ranks call this at the same
+        step.
+        """
         step, session = self._step, self.session
         if not step or session.taken(step) or session.gone(step):
             return
         session.reach(timeout)
         if self._changed:
-            session.skip(step, "the arrays have changed since its boundary", force=True)
+            session.skip(step, "the arrays have changed since the step boundary", force=True)
         else:
             self._boundary(force=True)
 
     def close(self) -> None:
-        """End without finishing; the slots stay."""
+        """Disconnect without finishing the job. In-memory checkpoints are kept."""
         self.session.close()
 
     def __enter__(self) -> ArrayCheckpointer:

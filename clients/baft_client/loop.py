@@ -1,8 +1,8 @@
-"""What a training loop holds, whatever its framework: boundaries, fences, save and finish.
+"""Framework-independent base class for the checkpointer that a training loop calls.
 
-An adapter derives from `LoopCheckpointer` and says where the state lies (`_collect`, `_small`), when an update begins
-(`_updates`, and a call of `_before_update` from its hooks) and how to load. Nothing of ours reaches the user's loop,
-unless `strict`: then the next call raises it.
+An adapter subclasses `LoopCheckpointer`. It collects the state (`_collect`, `_aux_state`), loads it (`_load`), and
+reports optimizer updates through an `Updates` object and by calling `_before_update` from its hooks. Snapshot errors
+never reach the training loop, except in strict mode, where the next call raises them.
 """
 
 from __future__ import annotations
@@ -24,46 +24,54 @@ from baftd.telemetry import get_logger
 __all__ = ["LoopCheckpointer", "Updates"]
 
 FENCE_CHECK_STEPS = 100
-"""Steps at the start of a run in which writes after a manual `fence()` are looked for."""
+"""Number of steps at the start of a run that are checked for writes after a manual `fence()`."""
 
 Self = TypeVar("Self", bound="LoopCheckpointer")
 
 
 class Updates(Protocol):
-    """What an adapter's hooks know of updates."""
+    """Optimizer updates as observed by an adapter's hooks."""
 
     @property
     def updates(self) -> int:
-        """Updates begun since the job began, of all attached optimizers together."""
+        """Number of updates started since the beginning of the job, summed over all attached optimizers."""
 
     @property
     def hooked(self) -> bool:
-        """A hook has fired since `forget()`."""
+        """Whether a hook has fired since the last `forget()`."""
 
     @property
     def inside(self) -> bool:
-        """An update has begun and not ended: its optimizer is at work, or it raised."""
+        """Whether an update has started but not finished, because the optimizer is still running or raised."""
 
     def forget(self) -> None:
-        """A boundary: no hook has fired since."""
+        """Reset `hooked` at a step boundary."""
 
     def by_hand(self) -> None:
-        """An update of which only `fence()` told is over."""
+        """Count an update that was announced only by a manual `fence()`."""
 
     def resumed(self, updates: int) -> None:
-        """The state is loaded, and there were so many updates until then."""
+        """Set the update count after a checkpoint was loaded."""
 
 
 class LoopCheckpointer(ABC):
-    """Use it as a context manager: left normally it finishes the job, left by an exception every slot stays for the
-    next start.
+    """Base class of the PyTorch and MindSpore checkpointers.
 
-    Call `resume()` once, then `step()` at each boundary. No trouble with a snapshot reaches the training loop, unless
-    `strict`: then the next call raises it.
+    Call `resume()` once, then `step()` at the end of every training step. Snapshot errors are logged and never reach
+    the training loop, except in strict mode, where the next call raises them.
+
+    Use it as a context manager. A normal exit finishes the job. After an exception, the in-memory checkpoints are kept
+    for the next run.
     """
 
     def __init__(self, session: Session, updates: Updates, *, framework: str) -> None:
-        """`framework`: whose adapter speaks in the log."""
+        """Initialize the checkpointer.
+
+        Args:
+            session: An attached session that has not resumed yet.
+            updates: The adapter's view of optimizer updates.
+            framework: Name of the adapter's logger.
+        """
         self._session = session
         self._hooks = updates
         session.updates = lambda: updates.updates
@@ -72,11 +80,10 @@ class LoopCheckpointer(ABC):
         self._begun = False
         self._updates_at_boundary = 0
         self._moved = False
-        """There was an update between the last two boundaries."""
+        """Whether an optimizer ran between the last two step boundaries."""
         self._accumulation = AccumulationTracker()
         self._marks: object = None
-        """Of the tensors at the last boundary: where it took no snapshot, it may be taken after all while these are the
-        same."""
+        """Fingerprint of the tensors at the last step boundary. While it is unchanged, that step can still be saved."""
         self._fenced_by_hand = False
         self._versions_at_fence: list[tuple[int, ...]] | None = None
         self._pending: BaftError | None = None
@@ -86,60 +93,73 @@ class LoopCheckpointer(ABC):
         self._fenced = False
         self._not_carried: tuple[str, ...] = ()
 
-    # ------------------------------------------------------------ what an adapter says
+    # ------------------------------------------------------------ implemented by adapters
 
     @abstractmethod
     def _collect(self) -> Sequence[Source]:
-        """All tensors, where they lie now."""
+        """Return all tensors with their current addresses."""
 
     @abstractmethod
     def _identities(self) -> Iterable[tuple[int, ...]]:
-        """Identities of all stable sources, read again, in order."""
+        """Re-read the identities of all stable sources, in order."""
 
     @abstractmethod
     def _marks_now(self) -> object:
-        """Something that is another one when the state has changed, as far as that can be told cheaply."""
+        """Return a cheap, best-effort fingerprint that changes whenever the state changes."""
 
     @abstractmethod
     def _small(self) -> dict[str, object]:
-        """Everything else, as a typed tree."""
+        """Return the auxiliary (non-tensor) state as a state tree."""
 
     @abstractmethod
     def _load(self, resumed: Resumed) -> None:
-        """Bring the state back that `resumed` has."""
+        """Load the checkpoint in `resumed` into the training state."""
 
     @abstractmethod
     def _detach(self) -> None:
-        """Take hooks and all else away that was put into the user's objects."""
+        """Remove the hooks and anything else that was installed on the user's objects."""
 
     def _small_in_between(self) -> dict[str, object]:
-        """`_small` where the cadence takes no snapshot."""
+        """Return the auxiliary state for a step at which no snapshot is scheduled."""
         return self._small()
 
     def _unready(self) -> str:
-        """Why the state is not that of a boundary, beside what hooks know; empty if it is."""
+        """Return an adapter-specific reason why the state cannot be saved now, or an empty string."""
         return ""
 
-    def _passing(self) -> None:  # noqa: B027  most adapters have nothing to do there
-        """A boundary has been reached."""
+    def _passing(self) -> None:  # noqa: B027  optional hook
+        """Run adapter-specific work at every step boundary."""
 
     def _end_copy(self) -> Outcome:
-        """Complete the snapshot under way, and say that the windows of this step are over."""
+        """Complete the snapshot in progress and close this step's windows."""
         return self._session.fence(self._hooks.updates)
 
-    # ------------------------------------------------------------ what a loop calls
+    # ------------------------------------------------------------ training loop API
 
     def resume(
         self, *, fresh: bool = False, takeover: bool = False, reshard: bool = False, timeout: float | None = None
     ) -> int:
-        """Meet all ranks, load the newest checkpoint that every rank can have, and return the first step to run.
+        """Rendezvous with all ranks and load the newest checkpoint that every rank can restore.
 
-        0: the job begins. `fresh`: begin at 0 whatever is known. `takeover`: do not wait for a predecessor that still
-        runs. `reshard`: the saved ranks may have been others, or laid out in another way: tensors are cut anew for this
-        layout, and `not_carried` names what belonged to the saved ranks alone. Where nothing has changed it does
-        nothing, so it may always be given. Give it on all ranks.
+        Args:
+            fresh: Start at step 0 and ignore existing checkpoints.
+            takeover: Fence a previous run of the job that is still alive instead of waiting for it.
+            reshard: Allow a world size or layout that differs from the checkpoint's. Tensors are resharded, and
+                `not_carried` lists the per-rank state that could not be restored. It has no effect if the layout is
+                unchanged, so it is always safe to pass. Pass it on all ranks.
+            timeout: Seconds to wait for the daemon. Defaults to the `connect_timeout` setting.
 
-        Raises NothingRestorable, Unreachable, TryAgain, RankError, ModelMismatch, VerificationFailed.
+        Returns:
+            The first step to run, or 0 for a new job.
+
+        Raises:
+            NothingRestorable: The job had made progress, but none of its checkpoints can be restored.
+            Unreachable: The daemon did not respond in time.
+            TryAgain: A previous run of the job is still training.
+            RankError: The world size or rank conflicts with what the daemon has registered.
+            ModelMismatch: The state does not match the checkpoint.
+            VerificationFailed: The checkpoint is corrupt.
+            UsageError: `resume()` was already called.
         """
         if self._step is not None:
             raise UsageError("resume() was called twice.")
@@ -147,9 +167,9 @@ class LoopCheckpointer(ABC):
         if resumed.image is not None or resumed.shards is not None:
             try:
                 self._load(resumed)
-            except Exception as problem:
-                with suppress(BaftError):  # it says of all ranks what this one knows better
-                    self._session.restored(ok=False, reason=str(problem) or type(problem).__name__)
+            except Exception as error:
+                with suppress(BaftError):  # the local error is more specific than the job-wide one
+                    self._session.restored(ok=False, reason=str(error) or type(error).__name__)
                 raise
         self._session.restored(ok=True)
         self._step = resumed.step
@@ -158,7 +178,14 @@ class LoopCheckpointer(ABC):
         return resumed.step
 
     def step(self) -> None:
-        """The boundary: the state of step k is complete, and no part of step k + 1 has begun."""
+        """Mark the end of a training step and start its snapshot if one is due.
+
+        Call this when the state of step k is complete and before any part of step k + 1 has begun.
+
+        Raises:
+            UsageError: Called before `resume()`.
+            BaftError: In strict mode, a snapshot failed.
+        """
         self._raise_pending()
         if self._step is None:
             raise UsageError("step() was called before resume().", hint="Call ckpt.resume() once, before the loop.")
@@ -166,7 +193,7 @@ class LoopCheckpointer(ABC):
         self._raise_pending()
 
     def _pass(self, step: int) -> None:
-        """The boundary of `step`. What goes wrong is kept for `_raise_pending`."""
+        """Process the boundary of `step`, deferring errors to `_raise_pending`."""
         self._step = step
         self._since_resume += 1
         try:
@@ -176,11 +203,17 @@ class LoopCheckpointer(ABC):
         self._marks = self._marks_now()
 
     def fence(self) -> None:
-        """Say that the next statement may change parameters or optimizer state. Attached optimizers say so
-        themselves; an update by other means (a captured graph, an optimizer without hooks) needs this call.
+        """Wait for the snapshot in progress, so that the next statement may change parameters or optimizer state.
+
+        Attached optimizers do this automatically. Call it before any other kind of update, such as a captured graph or
+        an optimizer without hooks.
 
         The change must still come before `step()` in the loop body. A change after `step()`, such as a late EMA update,
-        is not in that step's checkpoint, and a resumed run does not repeat it."""
+        is not in that step's checkpoint, and a resumed run does not repeat it.
+
+        Raises:
+            BaftError: In strict mode, a snapshot failed.
+        """
         self._versions_at_fence = None
         self._before_update()
         if 0 < self._since_resume <= FENCE_CHECK_STEPS and not self._hooks.hooked:
@@ -190,23 +223,39 @@ class LoopCheckpointer(ABC):
 
     @contextmanager
     def paused(self) -> Iterator[None]:
-        """For code that swaps weights and puts them back (evaluation with averaged ones): the snapshot under way is
-        completed first, and none begins within."""
+        """Suspend snapshots while weights are temporarily swapped, for example to evaluate with averaged weights.
+
+        The snapshot in progress is completed first. The block must restore the original weights.
+
+        Raises:
+            BaftError: In strict mode, a snapshot failed.
+        """
         self._before_update()
         same = self._marks_now() == self._marks
         with self._session.paused():
             yield
-        if same:  # what was swapped has been put back
+        if same:  # the block has restored the swapped weights
             self._marks = self._marks_now()
         self._raise_pending()
 
     def save(self, *, durable: bool = True, timeout: float | None = None, pin: str | None = None) -> str:
-        """Make the state of the last boundary durable now; returns its directory. Call it on all ranks, right after
-        `step()`. `durable=False` waits for the commit in memory only, and returns "". `pin` is a label, such as "best",
-        that moves to this checkpoint and exempts it from retention. With `pin`, `extra` and the RNG state are saved as
-        they are at this call, so that the checkpoint includes the metric that earned it the label.
+        """Save the last completed step now. Call this on all ranks, right after `step()`.
 
-        Raises UsageError without a durable tier, Degraded where the step was skipped, Unreachable without a daemon.
+        Args:
+            durable: Wait for the durable tier. If False, wait only for the in-memory commit.
+            timeout: Seconds to wait for a reply or progress report from the daemon. Defaults to 600.
+            pin: A label, such as "best", that moves to this checkpoint and exempts it from retention. With `pin`,
+                `extra` and the RNG state are saved as they are at this call, so that the checkpoint includes the metric
+                that earned it the label.
+
+        Returns:
+            The checkpoint's directory, or an empty string if `durable` is False.
+
+        Raises:
+            UsageError: No durable tier is configured, or `pin` is invalid.
+            Degraded: The step's snapshot was skipped.
+            Fenced: A newer run of the job has taken over.
+            Unreachable: The daemon did not respond in time.
         """
         check_pin(pin, durable=durable)
         if pin is not None and self._session.taken(self.steps):
@@ -215,7 +264,14 @@ class LoopCheckpointer(ABC):
         return self._session.save(durable=durable, timeout=timeout, pin=pin).path
 
     def finish(self, timeout: float | None = None) -> None:
-        """The job is done: make its last step durable, where there is a durable tier, and then free the slots."""
+        """Finish the job: write the last step to the durable tier, if there is one, and free the slots.
+
+        Args:
+            timeout: Seconds to wait for a reply or progress report from the daemon. Defaults to 600.
+
+        Raises:
+            BaftError: In strict mode, the last step could not be saved.
+        """
         if self._step is not None:
             self._force(timeout)
             self._session.finish(timeout)
@@ -225,7 +281,7 @@ class LoopCheckpointer(ABC):
                 self._raise_pending()
 
     def close(self) -> None:
-        """Take hooks away and leave the daemon; slots stay. Safe to call again."""
+        """Remove the hooks and disconnect from the daemon, keeping in-memory checkpoints. Safe to call twice."""
         if self._closed:
             return
         self._closed = True
@@ -246,7 +302,7 @@ class LoopCheckpointer(ABC):
         finally:
             self.close()
 
-    # ------------------------------------------------------------ what a loop may ask
+    # ------------------------------------------------------------ properties
 
     @property
     def job(self) -> str:
@@ -255,7 +311,7 @@ class LoopCheckpointer(ABC):
 
     @property
     def rank(self) -> int:
-        """Of this process."""
+        """Rank of this process."""
         return self._session.rank
 
     @property
@@ -265,37 +321,39 @@ class LoopCheckpointer(ABC):
 
     @property
     def incarnation(self) -> str:
-        """128 bits, in hexadecimal, that tell this start of the job from every other."""
+        """Attempt ID: 128 bits in hexadecimal that identify this run of the job."""
         return self._session.incarnation
 
     @property
     def steps(self) -> int:
-        """Boundaries passed since the job began; 0 before `resume()`."""
+        """Number of steps completed since the beginning of the job, or 0 before `resume()`."""
         return self._step or 0
 
     @property
     def updates(self) -> int:
-        """Updates begun since the job began, of all attached optimizers together."""
+        """Number of updates started since the beginning of the job, summed over all attached optimizers."""
         return self._hooks.updates
 
     @property
     def not_carried(self) -> tuple[str, ...]:
-        """After a `resume(reshard=True)` into another layout: small state that differed among the ranks that saved it,
-        so that no rank of the new layout could have it, and that begins anew ("rng", "extra.<name>" ...). Empty
-        otherwise."""
+        """Auxiliary state that `resume(reshard=True)` could not restore, such as "rng" or "extra.<name>".
+
+        These items differed between the ranks that saved them, so they keep their initial values in the new layout.
+        Empty if the layout did not change.
+        """
         return self._not_carried
 
     @property
     def counters(self) -> Counters:
-        """What has been copied, sealed, skipped and torn."""
+        """Statistics on copied, sealed, skipped and torn snapshots."""
         return self._session.counters
 
-    # ------------------------------------------------------------ boundary and fence
+    # ------------------------------------------------------------ step boundary and staging barrier
 
     def _boundary(self, *, force: bool = False) -> None:
         assert self._step is not None
         session, hooks = self._session, self._hooks
-        if not force:  # a fence would say that the state changes, and a step that is still open is dead with that
+        if not force:  # the barrier would abort the step that a forced snapshot is about to retry
             self._fence_quietly()
         began = perf_counter()
         if self._fenced_by_hand and not hooks.hooked:
@@ -313,7 +371,7 @@ class LoopCheckpointer(ABC):
         if not due and not session.undeclared:
             session.pass_by(self._step)
             return
-        reason = "an optimizer's update began and did not end" if interrupted else self._unready()
+        reason = "an optimizer update started but did not finish" if interrupted else self._unready()
         if reason and not due:
             session.pass_by(self._step)
             return
@@ -331,10 +389,12 @@ class LoopCheckpointer(ABC):
         except BaftError as problem:
             self._skip(str(problem), problem, force=force)
             return
-        except Exception as problem:  # noqa: BLE001  raised by a state_dict() of the user's
-            where = traceback.extract_tb(problem.__traceback__)[-1]
-            what = f"reading the state failed at {where.filename}:{where.lineno}: {type(problem).__name__}: {problem}"
-            self._skip(what, UsageError(what), force=force)
+        except Exception as problem:  # noqa: BLE001  raised by a user's state_dict()
+            frame = traceback.extract_tb(problem.__traceback__)[-1]
+            message = (
+                f"reading the state failed at {frame.filename}:{frame.lineno}: {type(problem).__name__}: {problem}"
+            )
+            self._skip(message, UsageError(message), force=force)
             return
         outcome = session.boundary(
             self._step, hooks.updates, sources, small,
@@ -343,7 +403,7 @@ class LoopCheckpointer(ABC):
         self._begun = outcome.kind is OutcomeKind.BEGAN
 
     def _before_update(self) -> None:
-        """An update is about to begin. Called from hooks in the user's loop: raises nothing."""
+        """Run the staging barrier before an update. Called from hooks in the user's loop, so it never raises."""
         self._fence_quietly()
         before, self._versions_at_fence = self._versions_at_fence, None
         if before is not None and before != list(self._identities()):
@@ -354,13 +414,13 @@ class LoopCheckpointer(ABC):
             )
 
     def _fence_quietly(self) -> None:
-        """Complete the snapshot under way, and say that the windows of this step are over. Raises nothing."""
+        """Complete the snapshot in progress and close this step's windows. Never raises."""
         if self._fenced and not self._begun:
             return
         self._begun, self._fenced = False, True
         try:
             outcome = self._end_copy()
-        except BaftError as problem:  # strict: of an earlier call, so this one has fenced nothing yet
+        except BaftError as problem:  # a deferred strict-mode error: the barrier itself has not run yet
             self._trouble(problem)
             with suppress(BaftError):
                 self._end_copy()
@@ -375,25 +435,25 @@ class LoopCheckpointer(ABC):
             )
 
     def _force(self, timeout: float | None) -> None:
-        """Make sure that the state of the last boundary is sealed, whatever the cadence, while it is still there."""
+        """Seal a snapshot of the last step, even if none was scheduled, provided that the state is unchanged."""
         session, step = self._session, self.steps
         session.require_snapshot()
         if self._since_resume and not session.taken(step) and not session.gone(step):
             session.reach(timeout)
             if self._has_changed():
-                self._skip("the state has changed since its boundary", force=True)
+                self._skip("the state has changed since the step boundary", force=True)
             else:
                 self._boundary(force=True)
         self._fence_quietly()
         self._raise_pending()
 
     def _has_changed(self) -> bool:
-        """Whether parameters, optimizer state or buffers may be others than at the last boundary."""
+        """Return whether parameters, optimizer state or buffers may have changed since the last step boundary."""
         hooks = self._hooks
         updated = hooks.inside or hooks.updates != self._updates_at_boundary or self._fenced_by_hand
         return updated or self._marks_now() != self._marks
 
-    # ------------------------------------------------------------ trouble
+    # ------------------------------------------------------------ error reporting
 
     def _skip(
         self, reason: str, problem: BaftError | None = None, *, force: bool = False, expected: bool = False
@@ -410,7 +470,7 @@ class LoopCheckpointer(ABC):
             self._pending = problem
 
     def _say_once(self, event: str, reason: str) -> None:
-        """One warning for each kind of reason: numbers in it do not make it another one."""
+        """Log one warning per distinct reason, ignoring any digits in it."""
         kind = "".join(c for c in f"{event} {reason}" if not c.isdigit())
         if kind not in self._said:
             self._said.add(kind)

@@ -1,18 +1,19 @@
-"""A rank's session with the daemon of its node: what every adapter is built on. Knows no framework.
+"""A rank's session with its node's daemon: the framework-independent API that all adapters build on.
 
     session = Session.attach("gpt")
-    resumed = session.resume()              # rendezvous of all ranks; load resumed.image; then
+    resumed = session.resume()              # rendezvous of all ranks
+    ...load resumed.image...
     session.restored()
     for step in range(resumed.step, n):
         ...forward and backward...
-        session.fence()                     # before the update: the copy of the last boundary must be over
+        session.fence()                     # staging barrier: finish copying the previous step
         ...update...
         session.boundary(step + 1, updates, sources, small)
     session.finish()
 
-Weak by default: `boundary` and `fence` never raise because of the daemon, a full disk or a torn snapshot. They skip,
-count, and warn once for each kind of reason. With `strict=True` the next call raises what was skipped over.
-A job that stays unprotected is reported repeatedly (`baft_client.connection.health`).
+By default, `boundary` and `fence` never raise because of the daemon, a full disk or a torn snapshot. They skip the
+snapshot, count it, and warn once per kind of reason. With `strict=True`, the next call raises the error. A job that
+stays unprotected is reported repeatedly (see `baft_client.connection.health`).
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ from baftd.wire.messages import Ending, Finish, Leave, PinReply, PinRequest, Sav
 __all__ = ["Session", "check_pin"]
 
 SAVE_TIMEOUT = 600.0
-"""Seconds without a word from the daemon after which `save` and `finish` give up."""
+"""Seconds without a message from the daemon after which `save` and `finish` time out."""
 LEAVE_TIMEOUT = 2.0
 
 
@@ -65,19 +66,21 @@ def check_pin(pin: str | None, *, durable: bool) -> None:
 
 
 def log_finished(log: Logger, saved: Saved, step: int) -> None:
-    """Log what is kept after `step` steps. Notes say why it is less than was asked for."""
+    """Log the final checkpoint of a run that ended at `step`. Warn if less was saved than requested."""
     if saved.step < step:
-        lost = f"step {step} has no snapshot: what was trained since step {saved.step} is not kept"
+        lost = f"step {step} has no snapshot: progress since step {saved.step} is not saved"
         saved.note = f"{lost}; {saved.note}" if saved.note else lost
-    say = log.warning if saved.note else log.info
-    say("finished", step=saved.step, tier=saved.tier, path=saved.path, note=saved.note)
+    emit = log.warning if saved.note else log.info
+    emit("finished", step=saved.step, tier=saved.tier, path=saved.path, note=saved.note)
 
 
 class Session:
-    """One rank's session. All methods belong to one thread, the training thread.
+    """One rank's session with the daemon. Create it with `attach`.
 
-    An adapter that knows more says it in the attributes of `Described`, grants windows with `windows` (or
-    `clock_windows`) and puts down what happens in a step with `recorder`.
+    Call methods from the training thread only, unless their docstring says otherwise.
+
+    Before the first step boundary, an adapter may set `device`, `stages`, `coordinates`, `schedule` and `updates`.
+    During training it opens copy windows through `windows` or `clock_windows` and records events with `recorder`.
     """
 
     def __init__(
@@ -92,7 +95,7 @@ class Session:
         engine_hooks: EngineHooks | None = None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        """Use `attach`. `witnesses` and `engine_hooks` are for tests: no setting can name them."""
+        """Initialize the session. Use `attach` instead. `witnesses` and `engine_hooks` exist only for tests."""
         self._rank_info = Described()
         self.job, self.rank, self.world = identity.job, identity.rank, identity.world
         self.incarnation = identity.incarnation
@@ -104,7 +107,7 @@ class Session:
         self._identity = identity
         self._log = get_logger("client").bind(job=self.job, rank=self.rank)
         self._layout = Layout(identity, prefer=self._prefer, witnesses=witnesses, hooks=engine_hooks)
-        # A fenced start may write nothing: the engine is stopped at once, by the I/O thread.
+        # A fenced attempt must not write, so the I/O thread cancels the copy immediately.
         self._standing = Standing(identity, on_fenced=self._layout.cancel, on_lost=self._rank_lost)
         self._link = IoThread(
             settings.socket, self._standing, clock=clock, signals=sigterm.listen(fork_hooks.living),
@@ -115,9 +118,9 @@ class Session:
         self._skips = Skips(self._standing, self._counters, strict=strict, post=self._link.post)
         self._phase: Literal["attached", "restoring", "training", "over", "forked"] = "attached"
         self.recorder = Recorder()
-        """What happens between two boundaries."""
+        """Records the events of each step."""
         self.windows = Windows(self.recorder)
-        """Spans in which the training thread waits anyway."""
+        """Copy windows: periods in which the training thread is blocked anyway."""
         self._periods = Periods(self.rank, self.recorder, self.windows, tell=self._link.tell)
         self._snapshots = Snapshotting(
             identity, settings, self._rank_info, layout=self._layout, standing=self._standing, link=self._link,
@@ -125,14 +128,14 @@ class Session:
             clock=clock,
         )  # fmt: skip
         self.clock_windows = ClockWindows(self._snapshots, self._layout, self.windows, self._periods, log=self._log)
-        """The same by the clock, where a step is one opaque launch."""
+        """Timed copy windows, for steps that run as one opaque launch."""
         self._reporter = ProblemReporter(self._log)
         self._step = self._resumed_step = 0
         self._lost_at = -1
-        """The newest boundary when another rank's death was heard of; else -1."""
+        """The latest step when another rank was reported dead, or -1."""
         self._pausing = 0
         self._in_vain = False
-        """`reach` has waited, and no daemon came."""
+        """Whether `reach` just timed out waiting for the daemon."""
 
     # ------------------------------------------------------------------------------------ set by adapters
 
@@ -181,7 +184,7 @@ class Session:
     def updates(self, value: Callable[[], int] | None) -> None:
         self._rank_info.updates = value
 
-    # ------------------------------------------------------------------------------------ joining
+    # ------------------------------------------------------------------------------------ startup
 
     @classmethod
     def attach(
@@ -199,36 +202,42 @@ class Session:
         witnesses: frozenset[str] = ALL_WITNESSES,
         engine_hooks: EngineHooks | None = None,
     ) -> Session:
-        """Say who this process is and start looking for the daemon, without waiting for it.
+        """Create a session and start connecting to the daemon in the background.
 
         Args:
-            job: name of the training run.
-            rank: overrides the launcher's variables, together with `world`.
-            world: number of ranks.
-            incarnation: 32 hex digits that all ranks of this start share; an adapter broadcasts them over its group.
-            settings: None: read as the command line reads them.
-            strict: raise at the next call what is otherwise skipped; None: as in the settings.
-            framework: for `baftd status`.
-            audit: compare every byte of every N-th snapshot; 0: never; None: as in the settings (automatic).
-            engine: "auto", "native" or "python"; None: as in the settings.
-            witnesses: for tests.
-            engine_hooks: for tests.
+            job: Name of the training job.
+            rank: Rank of this process. Together with `world`, overrides the launcher's environment variables.
+            world: Number of ranks.
+            incarnation: Attempt ID: 32 hex digits shared by all ranks of this run. Adapters broadcast it over their
+                process group.
+            settings: Settings to use. By default they are loaded the same way as for the CLI.
+            strict: Whether a skipped snapshot makes the next call raise. Defaults to the `strict` setting.
+            framework: Framework name to show in `baftd status`.
+            audit: Compare every N-th snapshot with the state byte by byte; 0 disables audits. Defaults to the `audit`
+                setting (automatic).
+            engine: Copy engine: "auto", "native" or "python". Defaults to the `engine` setting.
+            witnesses: Mutation checks to run. For tests only.
+            engine_hooks: Fault injection for the copy engine. For tests only.
+
+        Returns:
+            The session. Call `resume` next.
 
         Raises:
-            RankError: rank or world size missing, disagreeing, out of range; several ranks that share no incarnation.
-            JobNameError: the job cannot be a directory.
-            SettingsError: a setting makes no sense.
+            RankError: The rank or world size is missing, inconsistent or out of range, or the ranks share no attempt
+                ID.
+            JobNameError: The job name is not a valid directory name.
+            SettingsError: A setting is invalid.
         """
         check_job_name(job)
         settings = settings if settings is not None else load_settings()
-        who = find_rank(os.environ, rank=rank, world=world, incarnation=incarnation)
-        shared = find_incarnation(os.environ, who.world, given=incarnation, random_bytes=secrets.token_bytes)
+        rank_info = find_rank(os.environ, rank=rank, world=world, incarnation=incarnation)
+        attempt_id = find_incarnation(os.environ, rank_info.world, given=incarnation, random_bytes=secrets.token_bytes)
         strict = settings.strict if strict is None else strict
         identity = Identity(
             job=job,
-            rank=who.rank,
-            world=who.world,
-            incarnation=shared,
+            rank=rank_info.rank,
+            world=rank_info.world,
+            incarnation=attempt_id,
             pid=os.getpid(),
             pid_start=start_time(os.getpid()) or 0,
             framework=framework,
@@ -243,8 +252,10 @@ class Session:
             witnesses=witnesses,
             engine_hooks=engine_hooks,
         )
-        level = "info" if who.launched else "warning"
-        session._log.event("attached", level=level, world=who.world, source=who.source, socket=str(settings.socket))
+        level = "info" if rank_info.launched else "warning"
+        session._log.event(
+            "attached", level=level, world=rank_info.world, source=rank_info.source, socket=str(settings.socket)
+        )
         session._link.start()
         fork_hooks.register(session)
         return session
@@ -252,21 +263,25 @@ class Session:
     def resume(
         self, *, fresh: bool = False, takeover: bool = False, reshard: bool = False, timeout: float | None = None
     ) -> Resumed:
-        """Meet all ranks of this start, and learn where training goes on.
+        """Rendezvous with all ranks and get the checkpoint to resume from. Load it, then call `restored`.
 
         Args:
-            fresh: begin at step 0 whatever is known; also begins without a daemon, and joins it when there is one.
-            takeover: fence a live predecessor instead of waiting for it.
-            reshard: this start may have other ranks, or another layout, than the one that saved: `Resumed.shards` then
-                has what all of them saved, to be cut anew. One rank that says so speaks for all.
-            timeout: seconds to wait for a daemon; None: `connect_timeout` of the settings.
+            fresh: Start at step 0 and ignore existing checkpoints. If no daemon is running, start without one and join
+                it when it appears.
+            takeover: Fence a previous run of the job that is still alive instead of waiting for it.
+            reshard: Allow a world size or layout that differs from the checkpoint's. `Resumed.shards` then provides the
+                shards of all ranks. If one rank passes it, it applies to all.
+            timeout: Seconds to wait for the daemon. Defaults to the `connect_timeout` setting.
+
+        Returns:
+            The step to resume from and a reader for its state.
 
         Raises:
-            Unreachable: no daemon in time (and not `fresh`), or it fell silent.
-            TryAgain: a live predecessor still trains.
-            NothingRestorable: the job has been further, and nothing of it can be restored.
-            VerificationFailed: the image that the plan names is damaged.
-            RankError: the daemon knows another world size, or another process with this rank.
+            Unreachable: No daemon was found in time (unless `fresh`), or it stopped responding.
+            TryAgain: A previous run of the job is still training.
+            NothingRestorable: The job had made progress, but none of its checkpoints can be restored.
+            VerificationFailed: The selected shard is corrupt.
+            RankError: The daemon has registered another world size, or another process with this rank.
         """
         self._check_usable()
         if self._phase != "attached":
@@ -279,18 +294,23 @@ class Session:
         return resumed
 
     def restored(self, ok: bool = True, reason: str = "") -> None:
-        """Say that the state was loaded, and wait until every rank has said so; or say why it was not.
+        """Report the result of loading the checkpoint. On success, wait until all ranks have loaded it.
 
-        `Resumed.image` and `Resumed.shards` are closed by it.
+        This closes `Resumed.image` and `Resumed.shards`.
+
+        Args:
+            ok: Whether this rank loaded its state.
+            reason: Why loading failed, if `ok` is False.
 
         Raises:
-            BaftError: another rank could not load; the daemon says which.
-            Unreachable: no answer in time.
+            UsageError: Called before `resume`.
+            Unreachable: The daemon did not respond in time.
+            BaftError: Another rank failed to load. The message names the rank.
         """
         if self._phase == "training" and self._standing.alone:
             return
         if self._phase != "restoring":
-            raise UsageError("restored() belongs after resume().")
+            raise UsageError("restored() must be called after resume().")
         self._joining.restored(ok, reason)
         if ok:
             self._phase = "training"
@@ -298,36 +318,38 @@ class Session:
     # ------------------------------------------------------------------------------------ every step
 
     def due(self, step: int) -> bool:
-        """Whether `boundary(step)` would want a snapshot; an adapter need not collect its sources where not."""
+        """Return whether `boundary(step)` would take a snapshot. If not, an adapter need not collect its sources."""
         return self._phase == "training" and not self._pausing and not self.fenced and self._standing.due(step)
 
     @property
     def undeclared(self) -> bool:
-        """Whether `boundary` wants the sources though no snapshot is `due`: the daemon knows nothing of the job yet."""
+        """Whether the layout is still unregistered, so that `boundary` needs the sources even if no snapshot is due."""
         return self._phase == "training" and not self._pausing and not self.fenced and self._snapshots.undeclared
 
     def taken(self, step: int) -> bool:
-        """Whether a snapshot of `step` was begun and has not been dropped since. Where not, `boundary(force=True)` may
-        still take it, as long as the state has not changed."""
+        """Return whether a snapshot of `step` was started and has not been dropped.
+
+        If not, `boundary(force=True)` can still take it, as long as the state has not changed.
+        """
         return self._snapshots.taken == step
 
     def gone(self, step: int) -> bool:
-        """This rank has said that it has no snapshot of `step`: nothing brings it back."""
+        """Return whether this rank has reported `step` as skipped, after which it can no longer be saved."""
         return self._standing.gone >= step
 
     @property
     def fenced(self) -> bool:
-        """A newer start of the job has taken over: no snapshot of this process is kept any more."""
+        """Whether a newer run of the job has taken over. A fenced process saves no more snapshots."""
         return bool(self._standing.fenced)
 
     @property
     def counters(self) -> Counters:
-        """What the session has done so far."""
-        counters, standing = self._counters, self._standing
-        counters.reconnects = max(0, standing.went_up - 1)
-        counters.refused = standing.refused
-        counters.committed_memory = standing.committed.get("memory", 0)
-        counters.committed_durable = standing.committed.get("durable", 0)
+        """Snapshot statistics of this session."""
+        counters, state = self._counters, self._standing
+        counters.reconnects = max(0, state.went_up - 1)
+        counters.refused = state.refused
+        counters.committed_memory = state.committed.get("memory", 0)
+        counters.committed_durable = state.committed.get("durable", 0)
         return counters
 
     def boundary(
@@ -341,29 +363,34 @@ class Session:
         force: bool = False,
         gathered: float = 0.0,
     ) -> Outcome:
-        """A step is complete: begin its snapshot, where the cadence takes it. The first one after `resume` declares the
-        layout even where it does not.
+        """Mark the end of a step and start its snapshot if one is due.
 
-        Volatile sources and `small` are copied before this returns; stable ones by the engine until the fence.
+        The first call after `resume` registers the layout with the daemon even if no snapshot is due. Volatile sources
+        and `small` are copied before this returns. The engine copies stable sources in the background until `fence`.
 
         Args:
-            step: boundaries passed since the job began, this one included.
-            updates: optimizer updates since the job began.
-            sources: all tensors of this rank, in a fixed order. A changed tree is declared anew, which blocks.
-            small: everything else, as a typed tree.
-            recheck: reads the identities of all stable sources again, in order; None: each source's `witness`.
-            force: whatever the cadence says, and waiting some seconds for a slot; also for a step that found no slot or
-                no daemon and whose state has not changed since (`save`, `finish`: all ranks at the same step).
-            gathered: seconds that the caller has just spent on collecting all this: they held training, too.
+            step: Number of steps completed since the beginning of the job, including this one.
+            updates: Number of optimizer updates since the beginning of the job.
+            sources: All tensors of this rank, in a fixed order. If the set changes, the call blocks to register it.
+            small: Auxiliary (non-tensor) state as a state tree.
+            recheck: Re-reads the identities of all stable sources, in order. Defaults to each source's `witness`.
+            force: Ignore the snapshot schedule and wait a few seconds for a slot. This also retries a step that had no
+                slot or no daemon, if its state is unchanged. All ranks must force the same step, as `save` and `finish`
+                do.
+            gathered: Seconds that the caller spent collecting the arguments. They count as stall time.
+
+        Returns:
+            An outcome of kind BEGAN, NOT_DUE or SKIPPED.
 
         Raises:
-            BaftError: with `strict`, what a former call skipped over.
+            UsageError: Called before `restored` or after the session ended.
+            BaftError: In strict mode, an earlier snapshot failed.
         """
         if self._phase == "forked":
             return Outcome(OutcomeKind.SKIPPED, step, "forked: this is a child of the training process", code="forked")
         self._check_usable()
         if self._phase != "training":
-            raise UsageError("a boundary came before resume() and restored(), or after finish().")
+            raise UsageError("a step ended before resume() and restored() were called, or after finish().")
         if force:
             self._skips.reopen(step)
         self._skips.close_open()
@@ -381,15 +408,18 @@ class Session:
         )
 
     def pass_by(self, step: int) -> None:
-        """A boundary that is not `due`, for an adapter that has collected nothing for it.
+        """Mark the end of a step that is not `due`, without collecting its state.
+
+        Args:
+            step: Number of steps completed, including this one.
 
         Raises:
-            BaftError: with `strict`, what a former call skipped over.
+            BaftError: In strict mode, an earlier snapshot failed.
         """
         if self._phase == "training":
             self._skips.close_open()
             self._skips.raise_pending()
-            why = "word of a cadence that takes it came at the last moment"
+            why = "the snapshot schedule that includes this step arrived too late"
             self._pass(step, lambda began: self._skips.skip(step, "cadence", why))
 
     def _pass(
@@ -402,13 +432,15 @@ class Session:
         gathered: float = 0.0,
         expected_skip: bool = False,
     ) -> Outcome:
-        """A boundary: one period ends, another begins. `begin` is called where the cadence takes the step, `declare`
-        where it does not and nothing is declared yet."""
+        """Process a step boundary: close the current timing period and open the next.
+
+        Calls `begin` if a snapshot is due. Otherwise calls `declare` if the layout is not registered yet.
+        """
         began, began_ns = self._clock() - gathered, time.monotonic_ns() - int(gathered * 1e9)
         snapshots = self._snapshots
         self._check_gate()
         if snapshots.snapshot is not None:
-            snapshots.guard(self._step, lambda: snapshots.seal(None))  # no fence came: the copy must be over by now
+            snapshots.guard(self._step, lambda: snapshots.seal(None))  # no barrier ran in this step
         granted = snapshots.close_period(step)
         self._step = step
         self._counters.boundaries += 1
@@ -425,12 +457,12 @@ class Session:
             self._counters.held_seconds += self._clock() - began
         if self._pausing:
             self._periods.apart = True
-        heard = self._link.state is LinkState.UP and not self.fenced
-        token = self._standing.token if heard else None
+        connected = self._link.state is LinkState.UP and not self.fenced
+        token = self._standing.token if connected else None
         self._periods.turn(step, began_ns, granted, snapshots.plan, token, self._standing.cadence)
         snapshots.post_begun()
         if snapshots.snapshot is not None and 0 <= self._lost_at >= step - 1:
-            self._hurry_beside()  # the news came before the last boundary that this rank will see
+            self._hurry_beside()  # a rank died during this step, so there may be no further barrier
         if not force:  # save() and finish() report their own result
             self._report_problems()
         sigterm.pause_if_ending(self)
@@ -452,43 +484,54 @@ class Session:
         self._snapshots.require()
 
     def reach(self, timeout: float | None = None) -> None:
-        """Before a forced boundary: wait for a daemon that is away, at most `timeout` seconds and `connect_timeout`.
+        """Wait for an unreachable daemon to come back before a forced snapshot.
 
-        `save` and `finish` wait for it anyway, and could then keep only what was taken before.
+        `save` and `finish` would wait for it anyway, but could then only keep an older snapshot.
+
+        Args:
+            timeout: Maximum wait in seconds. The `connect_timeout` setting always applies.
         """
         if self._phase == "training" and not self.fenced and self._standing.token is not None:
             self._in_vain = False
             if self._link.state is not LinkState.UP:
-                self._log.warning("waiting", phase="the daemon is away", step=self._step, why=self._link.last_error)
+                self._log.warning(
+                    "waiting", phase="the daemon is unreachable", step=self._step, why=self._link.last_error
+                )
                 self._in_vain = not self._link.wait_up(self._patience(timeout))
 
     def _patience(self, timeout: float | None) -> float:
-        """Seconds to wait for a daemon that is away."""
+        """Return how many seconds to wait for an unreachable daemon."""
         wait = self.settings.connect_timeout
         return wait if timeout is None else min(wait, timeout)
 
     def _token(self, timeout: float | None) -> WireToken:
-        """To save or finish with. What `reach` has just waited for in vain is not waited for again."""
-        in_vain, self._in_vain = self._in_vain, False
-        wait = 0.0 if in_vain else self._patience(timeout)
+        """Wait for the daemon and return the fencing token for `save` or `finish`.
+
+        Does not wait again if `reach` has just timed out. Raises `Fenced` or `Unreachable`.
+        """
+        timed_out, self._in_vain = self._in_vain, False
+        wait = 0.0 if timed_out else self._patience(timeout)
         if self._standing.fenced:
             raise Fenced(f"job {self.job}, rank {self.rank}: {self._standing.fenced}.")
         if self._standing.token is None:
-            raise self._link.unreachable("no token")
+            raise self._link.unreachable("no fencing token")
         if not self._link.wait_up(wait):
             raise self._link.unreachable(f"no answer within {wait:g} s" if wait else "still no answer")
         return self._standing.token
 
     def fence(self, updates: int | None = None) -> Outcome:
-        """The state is about to change: finish the copy of the last boundary, compare the witnesses, seal.
+        """Run the staging barrier: finish copying the snapshot in progress, check it for mutations and seal it.
 
-        Cheap and idempotent where nothing is in progress.
+        Call this before the state changes. It is cheap and idempotent when no snapshot is in progress.
 
         Args:
-            updates: the optimizer's update counter now; a snapshot of another count is torn.
+            updates: Current optimizer update count. A snapshot that began at another count is torn.
+
+        Returns:
+            An outcome of kind SEALED, TORN, SKIPPED or NOTHING.
 
         Raises:
-            BaftError: with `strict`, what a former call skipped over.
+            BaftError: In strict mode, an earlier snapshot failed.
         """
         sigterm.pause_if_ending(self)
         self._skips.close_open()
@@ -498,16 +541,19 @@ class Session:
         return self._snapshots.guard(self._step, lambda: self._snapshots.fence(updates))
 
     def _check_gate(self) -> None:
-        """Whatever was copied beside a launch whose gate did not fire may have been changed by its update."""
+        """Drop a snapshot that overlapped a launch whose update gate did not fire: the update may have changed it."""
         if self.clock_windows.missed():
-            self.cancel("the gate in front of the update did not fire")
+            self.cancel("the gate before the optimizer update did not fire")
 
     def skip(self, step: int, reason: str, *, force: bool = False, expected: bool = False) -> None:
-        """No snapshot of `step`, for a reason of the caller's; drops one in progress of the same step.
+        """Skip the snapshot of `step`, or drop it if it is in progress. This aborts the step for the whole job.
 
-        The step is dead for the whole job. Does nothing for a step that the cadence does not take, unless `force`: at
-        `save` and `finish` other ranks may take it all the same, and would wait for this one. An `expected` skip,
-        such as one during gradient accumulation, does not count towards a stall.
+        Args:
+            step: The step to skip.
+            reason: Explanation for the log and the daemon.
+            force: Report the skip even if no snapshot is due. At `save` and `finish`, other ranks may take the step
+                regardless and would wait for this rank.
+            expected: The skip is normal, for example during gradient accumulation, and does not count toward a stall.
         """
         if self._phase != "training":
             return
@@ -522,14 +568,16 @@ class Session:
             )
 
     def cancel(self, reason: str) -> None:
-        """Drop the snapshot in progress, if there is one."""
+        """Drop the snapshot in progress, if any, and report it as skipped with `reason`."""
         if self._snapshots.snapshot is not None and (snapshot := self._snapshots.drop()) is not None:
             self._skips.skip(snapshot.step, "cancelled", reason, begun=snapshot)
 
     @contextmanager
     def paused(self) -> Iterator[None]:
-        """For code that changes weights for a while (EMA evaluation): what is being copied is finished first, and
-        boundaries within are skipped."""
+        """Suspend snapshots while weights are temporarily changed, for example for EMA evaluation.
+
+        The snapshot in progress is completed first. Steps that end inside the block are skipped.
+        """
         self.fence()
         self._periods.apart = True
         self._pausing += 1
@@ -541,39 +589,50 @@ class Session:
 
     def _check_usable(self) -> None:
         if self._phase in ("over", "forked"):
-            why = "is over" if self._phase == "over" else "belongs to the parent of this forked process"
+            why = "has ended" if self._phase == "over" else "belongs to the parent of this forked process"
             raise UsageError(f"the session of job {self.job}, rank {self.rank}, {why}.")
 
-    # ------------------------------------------------------------------------------------ ending
+    # ------------------------------------------------------------------------------------ saving and shutdown
 
     def settle(self, timeout: float) -> bool:
-        """Wait until the newest sealed snapshot is committed(memory) and a slot is granted for the next one.
+        """Wait until the newest sealed snapshot is committed in memory and a slot is granted for the next one.
 
-        For tests and short programs: a training loop never needs to. False: not within `timeout` seconds.
+        Intended for tests and short programs. A training loop does not need it.
+
+        Args:
+            timeout: Maximum wait in seconds.
+
+        Returns:
+            False if the wait timed out.
         """
         deadline = self._clock() + timeout
-        standing = self._standing
-        with standing.changed:
-            return standing.changed.wait_for(
+        state = self._standing
+        with state.changed:
+            return state.changed.wait_for(
                 lambda: (
-                    standing.committed.get("memory", 0) >= self._snapshots.last_sealed
-                    and (standing.granted > 0 or self._layout.writer is None)
+                    state.committed.get("memory", 0) >= self._snapshots.last_sealed
+                    and (state.granted > 0 or self._layout.writer is None)
                 ),
                 max(0.0, deadline - self._clock()),
             )
 
     def save(self, *, durable: bool = True, timeout: float | None = None, pin: str | None = None) -> Saved:
-        """Make the newest boundary durable now (`durable=False`: wait for its commit in memory).
+        """Save the last completed step now. Call this on all ranks at the same step.
 
-        All ranks call it at the same step. The result has the checkpoint's path. `pin` is a label that moves to this
-        checkpoint and exempts it from retention.
+        Args:
+            durable: Wait for the durable tier. If False, wait only for the in-memory commit.
+            timeout: Seconds to wait for a reply or progress report from the daemon. Defaults to 600.
+            pin: Label to move to this checkpoint, which exempts it from retention.
+
+        Returns:
+            The step, tier and path of the checkpoint.
 
         Raises:
-            Unreachable: no daemon, or no answer for `timeout` seconds (600).
-            Degraded: this step was not saved.
-            Fenced: a newer start of the job has taken over.
-            UsageError: there is no durable tier, or `pin` is invalid.
-            BaftError: the step was saved but could not be pinned.
+            Unreachable: The daemon is not running or did not respond in time.
+            Degraded: The step was not saved.
+            Fenced: A newer run of the job has taken over.
+            UsageError: No durable tier is configured, or `pin` is invalid.
+            BaftError: The step was saved but could not be pinned.
         """
         check_pin(pin, durable=durable)
         self._check_usable()
@@ -606,33 +665,40 @@ class Session:
 
     def _wait_for_commit(self, timeout: float) -> None:
         """Wait until the current step is committed in memory. Raise as soon as that has become impossible."""
-        standing, step, deadline = self._standing, self._step, self._clock() + timeout
+        state, step, deadline = self._standing, self._step, self._clock() + timeout
 
         def committed() -> bool:
-            return max(self._resumed_step, standing.committed.get("memory", 0)) >= step
+            return max(self._resumed_step, state.committed.get("memory", 0)) >= step
 
         def failure() -> str:
             if self._snapshots.last_sealed != step:
                 skipped, reason = self._skips.last_skip
                 return reason if skipped == step and reason else "no snapshot of it was taken"
-            return standing.aborted[1] if standing.aborted is not None and standing.aborted[0] == step else ""
+            return state.aborted[1] if state.aborted is not None and state.aborted[0] == step else ""
 
-        with standing.changed:
-            standing.changed.wait_for(lambda: committed() or self.fenced or failure(), timeout)
+        with state.changed:
+            state.changed.wait_for(lambda: committed() or self.fenced or failure(), timeout)
             if self.fenced:
-                raise Fenced(f"job {self.job}, rank {self.rank}: step {step} was not saved: {standing.fenced}.")
+                raise Fenced(f"job {self.job}, rank {self.rank}: step {step} was not saved: {state.fenced}.")
             if not committed():
                 reason = failure() or f"it was not committed within {timeout:g} s"
                 raise Degraded(f"job {self.job}, rank {self.rank}: step {step} was not saved: {reason.rstrip('.')}.")
         self.settle(min(FORCE_WAIT, deadline - self._clock()))  # so that the next step finds a slot
 
     def finish(self, timeout: float | None = None) -> Saved | None:
-        """Training is complete: the last step is made durable, where a durable tier is on, and the slots are freed.
+        """Finish the job: write the last step to the durable tier, if there is one, and free the slots.
 
-        Waits for all ranks. Weak by default: where it fails, that is logged as an error and None is returned.
+        Waits for all ranks.
+
+        Args:
+            timeout: Seconds to wait for a reply or progress report from the daemon. Defaults to 600.
+
+        Returns:
+            The final checkpoint. None if the session had already ended, or if finishing failed, which is logged as an
+            error.
 
         Raises:
-            BaftError: with `strict`.
+            BaftError: In strict mode, finishing failed.
         """
         if self._phase in ("over", "forked"):
             return None
@@ -669,18 +735,24 @@ class Session:
             self._skips.refused(Degraded(f"job {self.job}: final step {saved.step} is only in memory: {saved.note}"))
 
     def leave(self, reason: str = "") -> None:
-        """End without finishing: the newest snapshot is completed, within `exit_wait`, and every slot stays. Waits two
-        seconds for the daemon at most; never raises."""
+        """End the session without finishing the job. In-memory checkpoints are kept.
+
+        Completes the snapshot in progress within `exit_wait`, then waits at most two seconds for the daemon. Snapshot
+        and daemon errors are suppressed.
+
+        Args:
+            reason: Explanation to send to the daemon.
+        """
         if self._phase in ("over", "forked"):
             return
         try:
             with contextlib.suppress(BaftError):
                 self._skips.close_open()
                 self._check_gate()
-                self.hurry()  # the state is still that of the last boundary, where no update has begun
+                self.hurry()  # the snapshot is still valid unless an update has begun
                 try:
                     sigterm.wait_if_told(self)
-                finally:  # a signal's handler may have raised
+                finally:  # a signal handler may have raised
                     if self._link.state is LinkState.UP:
                         message = Leave(token=self._standing.token, rank=self.rank, reason=reason[:4096])
                         self._link.request(message, LEAVE_TIMEOUT)
@@ -688,9 +760,9 @@ class Session:
             self._end()
 
     def close(self) -> None:
-        """`leave` where the session is not over yet. Safe to call twice."""
+        """Call `leave` unless the session has already ended. Safe to call twice."""
         self.leave("closed")
-        fork_hooks.forget(self)  # once more: where another thread has ended it, the signals are still ours
+        fork_hooks.forget(self)  # if another thread ended the session, the signal handlers are still installed
 
     def _end(self) -> None:
         self._phase = "over"
@@ -702,51 +774,56 @@ class Session:
         self._standing.release()
         fork_hooks.forget(self)
 
-    # ------------------------------------------------------------------------------------ the process may end
+    # ------------------------------------------------------------------------------------ termination
 
     @property
     def exit_wait(self) -> float:
-        """Seconds for which a process that ends early may be held."""
+        """Maximum number of seconds by which an early exit may be delayed to save the newest step."""
         return self.settings.exit_wait
 
     def tell(self) -> None:
-        """Let the daemon know that this process was told to end. Raises nothing."""
+        """Notify the daemon that this process received SIGTERM. Safe to call from any thread, and never raises."""
         token = self._standing.token
         if self._phase == "training" and token is not None:
             self._link.tell(lambda: Told(token=token, rank=self.rank), now=True)
 
     def hurry(self) -> None:
-        """Complete and seal the snapshot in progress now, from any thread. Raises nothing."""
+        """Complete and seal the snapshot in progress now. Safe to call from any thread, and never raises."""
         if self._phase == "training":
             self._snapshots.guard(self._step, lambda: self._snapshots.hurry(self.exit_wait))
 
     def wait_safe(self, timeout: float) -> None:
-        """Return when what was sealed is safe: see `Ending`. Where the daemon is away the slots' own headers say it.
-        Raises nothing."""
+        """Wait up to `timeout` seconds for the daemon to secure the last sealed snapshot (see the `Ending` message).
+
+        Returns immediately if the daemon is unreachable, because the slot headers already record what was sealed. Safe
+        to call from any thread, and never raises.
+        """
         token, step = self._standing.token, self._snapshots.last_sealed
         if self._phase != "training" or token is None or self._link.state is not LinkState.UP or self.fenced:
             return
         try:
             reply = self._link.request(Ending(token=token, rank=self.rank, step=step), timeout, patient=False)
         except BaftError as error:
-            self._log.warning("not_safe", step=step, why=str(error), note="what was sealed lies in memory")
+            self._log.warning("not_safe", step=step, why=str(error), note="sealed snapshots remain in memory")
         else:
             kept = {"tier": reply.tier, "path": reply.path} if isinstance(reply, Saved) else {"tier": "memory"}
             self._log.info("safe", step=reply.step if isinstance(reply, Saved) else step, **kept)
 
     def _rank_lost(self) -> None:
-        """Another rank has died: this process will be ended, or waits for it for ever. In the I/O thread."""
+        """Seal the snapshot after another rank died, since this process will be killed or hang. Runs in the I/O
+        thread.
+        """
         self._lost_at = self._step
         self._hurry_beside()
 
     def _hurry_beside(self) -> None:
-        """`hurry`, while this thread goes on."""
+        """Run `hurry` in a new thread."""
         threading.Thread(target=self.hurry, name="baft-hurry", daemon=True).start()
 
     # ------------------------------------------------------------------------------------ forks
 
     def abandon_in_child(self) -> None:
-        """In a forked child: drop everything inherited, speak to nobody, let the child live. Takes no lock."""
+        """Release inherited resources in a forked child, without contacting the daemon or taking any lock."""
         self._phase = "forked"
         self._snapshots.abandon_in_child()
         self._link.abandon_in_child()

@@ -1,4 +1,4 @@
-"""What a framework's adapter hands to a session at a boundary, and what it gets back."""
+"""Types that adapters exchange with a `Session`."""
 
 from __future__ import annotations
 
@@ -19,47 +19,47 @@ __all__ = ["Counters", "Outcome", "OutcomeKind", "Resumed", "Source"]
 
 @dataclass(slots=True, eq=False)
 class Source:
-    """One tensor of the training state, where it lies now.
+    """One tensor of the training state and its current address.
 
-    Make the object once and keep it: from boundary to boundary only `address`, `identity` and `keep` change, and
-    a session recognises an unchanged tree by the identity of the `entry` objects (300 of them in some 10 us).
+    Create the object once and reuse it. Only `address`, `identity` and `keep` change between steps, and the session
+    recognizes an unchanged layout by the identity of the `entry` objects (about 10 us for 300 tensors).
 
-    A stable tensor is read by pointer until the fence, so `keep` must own the *storage* (for torch
-    `tensor.untyped_storage()`; holding the tensor does not survive `p.data = other`). A volatile one is copied
-    within `boundary()`, before it returns.
+    A stable tensor is read through its pointer until `Session.fence`, so `keep` must own the *storage*. In PyTorch, use
+    `tensor.untyped_storage()`: a reference to the tensor does not survive `p.data = other`. A volatile tensor is copied
+    before `Session.boundary` returns.
     """
 
     entry: TensorEntry
-    """Name, dtype, shape, bytes and kind: what is saved and how it is declared."""
+    """Name, dtype, shape, size and kind (stable or volatile), as registered with the daemon."""
     address: int
-    """Of the first of `entry.nbytes` contiguous bytes; ignored where nbytes is 0."""
+    """Address of `entry.nbytes` contiguous bytes. Ignored for an empty tensor."""
     keep: object
-    """Owns the memory at `address`; held from begin to seal."""
+    """Owner of the memory at `address`. The session holds a reference until the snapshot is sealed."""
     itemsize: int = 1
-    """Bytes of one element: the canary takes whole elements."""
+    """Element size in bytes. The canary check samples whole elements."""
     identity: tuple[int, ...] = ()
-    """Witness (b): storage pointer, storage size, version counter at the boundary; empty for none."""
+    """Storage pointer, storage size and version counter at the step boundary, for the mutation check. May be empty."""
     witness: Callable[[], tuple[int, ...]] | None = None
-    """Reads `identity` again at the fence; None: not compared (or `boundary(recheck=)` reads all at once)."""
+    """Re-reads `identity` at the staging barrier. If None, it is checked only through `boundary(recheck=)`."""
     device: bool = False
-    """The tensor lies on a device: the session's `DeviceCopier` copies it, and nothing else reads `address`."""
+    """Whether the tensor is in accelerator memory. If so, only the session's `DeviceCopier` reads `address`."""
 
 
 class OutcomeKind(str, Enum):
-    """What a boundary or a fence did."""
+    """The kind of result of `Session.boundary` or `Session.fence`."""
 
     BEGAN = "began"
-    """boundary: the snapshot is being copied."""
+    """From `boundary`: the snapshot is being copied."""
     NOT_DUE = "not_due"
-    """boundary: the job's cadence does not take this step."""
+    """From `boundary`: the snapshot schedule does not include this step."""
     SKIPPED = "skipped"
-    """boundary: no snapshot of this step, for `reason`; the daemon is told."""
+    """The step has no snapshot; see `Outcome.reason`."""
     SEALED = "sealed"
-    """fence: the slot holds state(step) and the daemon is told."""
+    """From `fence`: the slot holds the step's complete state, and the daemon is notified."""
     TORN = "torn"
-    """fence: a witness disagreed about tensor `name`; the snapshot was dropped."""
+    """From `fence`: the snapshot was dropped because the state changed during the copy, or the copy timed out."""
     NOTHING = "nothing"
-    """fence: no snapshot was in progress."""
+    """From `fence`: no snapshot was in progress."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,18 +69,22 @@ class Outcome:
     kind: OutcomeKind
     step: int = 0
     reason: str = ""
+    """Human-readable explanation of a SKIPPED or TORN outcome. Branch on `code`, not on this text."""
     name: str = ""
+    """Name of the tensor that changed during the copy, if known."""
     code: str = field(default="", compare=False)
     """Machine-readable cause of a SKIPPED or TORN outcome, such as "no_slot", "late" or "torn". Empty otherwise."""
 
     def __bool__(self) -> bool:
-        """True when it went as hoped: begun, sealed, or nothing was asked for."""
+        """Return False if the snapshot was skipped or torn."""
         return self.kind not in (OutcomeKind.SKIPPED, OutcomeKind.TORN)
 
 
 @dataclass
 class Counters:
-    """What a session has done so far. `skipped` counts by kind of reason."""
+    """Snapshot statistics of a session. `skipped` is keyed by the kind of reason; `declares` counts layout
+    registrations.
+    """
 
     boundaries: int = 0
     began: int = 0
@@ -91,34 +95,34 @@ class Counters:
     declares: int = 0
     reconnects: int = 0
     refused: int = 0
-    """Begins, seals and skips that the daemon refused; each is in the log."""
+    """Number of Begin, Seal and Skip messages that the daemon rejected. Each is logged."""
     committed_memory: int = 0
-    """Newest step known committed at the memory tier."""
+    """Newest step known to be committed in memory."""
     committed_durable: int = 0
     held_seconds: float = 0.0
-    """Time the training thread was held by all boundaries and fences."""
+    """Total stall time of the training thread in `boundary` and `fence`."""
     last_held_ms: float = 0.0
-    """The same for the newest sealed snapshot alone."""
+    """Stall time of the newest sealed snapshot, in milliseconds."""
     bytes_copied: int = 0
 
 
 @dataclass(frozen=True)
 class Resumed:
-    """Where training goes on."""
+    """Result of `Session.resume`: the step to resume from and a reader for its state."""
 
     step: int
-    """Boundaries passed: the first step to run. 0: from the beginning."""
+    """Number of completed steps, which is also the first step to run. 0 for a new job."""
     updates: int
     epoch: int
-    """Of this start of the job; 0 when it began without a daemon (`fresh=True`)."""
+    """Fencing epoch of this run. 0 if it started without a daemon (`fresh=True`)."""
     image: RestoredImage | WholeImage | None
-    """What to load; None: nothing, the job begins, or `shards` has it."""
+    """Reader for this rank's saved state. None for a new job, or if `shards` is set."""
     tier: str = ""
     passed_over: tuple[str, ...] = ()
-    """One sentence for each newer step that could not be used."""
+    """For each newer checkpoint that was skipped, a sentence that explains why."""
     seconds: float = 0.0
-    """Spent by the daemon in planning, fetching and verifying."""
+    """Time that the daemon spent planning, fetching and verifying."""
     durable: bool = False
-    """A durable tier is on."""
+    """Whether a durable tier is configured."""
     shards: SavedShards | None = None
-    """The shards of all ranks that saved, where a rank of this start said `reshard`: what to load is cut from them."""
+    """Reader for the shards of all saving ranks. Set if any rank of this run passed `reshard=True`."""

@@ -1,7 +1,7 @@
-"""How the bytes of tensors on a device are shared out among the gaps in which they travel.
+"""Distribution of device-to-host copies over the idle gaps of a step.
 
-`Remainder` knows what is left to copy, `Gaps` how much of it each gap of a step takes. Both only count: streams, events
-and copies are those of the adapters.
+`RemainingBytes` tracks what is left to copy, and `GapEstimator` decides how much each gap gets. Both only do the
+accounting. The adapters own the streams, events and copies.
 """
 
 from __future__ import annotations
@@ -13,26 +13,26 @@ from statistics import median
 __all__ = ["PIECE", "Gaps", "Remainder"]
 
 PIECE = 1 << 20
-"""Bytes: a gap's part ends at a multiple of it within a tensor, so that no copy is tiny."""
+"""Tensors are split at multiples of this many bytes, to avoid tiny copies."""
 REMEMBERED = 5
-"""Lengths of each gap that are kept; the middle one counts."""
+"""Number of measurements kept per gap. Their median is used."""
 
 
 class Remainder:
-    """What is left to copy of some tensors, in their order."""
+    """The bytes of an ordered list of tensors that have not been copied yet."""
 
     def __init__(self, sizes: Sequence[int], piece: int) -> None:
-        """`sizes`: bytes of each tensor; `piece`: see PIECE."""
+        """Track tensors of `sizes` bytes, which may be split at multiples of `piece`."""
         self.left = sum(sizes)
-        """Bytes that nobody has taken."""
+        """Number of bytes not taken yet."""
         self._sizes = sizes
         self._piece = piece
         self._at = self._done = 0
 
     def take(self, budget: int | None) -> Iterator[tuple[int, int, int]]:
-        """Ranges (tensor, begin, end) of up to `budget` bytes together; None: of all.
+        """Yield (tensor, begin, end) ranges that total at most `budget` bytes, or all of them if `budget` is None.
 
-        A range counts as taken when the next one is asked for: one whose copy raises stays in what is left.
+        A range counts as taken only when the next one is requested, so a range whose copy raises is not lost.
         """
         while self._at < len(self._sizes):
             size, begin = self._sizes[self._at], self._done
@@ -47,23 +47,26 @@ class Remainder:
 
 
 class Gaps:
-    """How long the gaps of a step are, by their number in it, as the device has measured them."""
+    """The lengths of a step's idle gaps as measured on the device, indexed by their position in the step."""
 
     def __init__(self) -> None:
         self._lengths: dict[int, deque[float]] = {}
 
     def learn(self, seen: Iterable[tuple[int, float]]) -> None:
-        """Gaps (number, length) that have gone by since the last call, in any unit that stays the same."""
+        """Record the (index, length) of each gap since the last call. Lengths may use any consistent unit."""
         newest = -1
         for number, length in seen:
             self._lengths.setdefault(number, deque(maxlen=REMEMBERED)).append(length)
             newest = max(newest, number)
-        if newest >= 0:  # a step with fewer gaps: what is known of others is of no use
+        if newest >= 0:  # forget gaps that the latest step no longer had
             self._lengths = {number: known for number, known in self._lengths.items() if number <= newest}
 
     def share(self, number: int, left: int, piece: int) -> int | None:
-        """Bytes for a gap: of the `left` ones as much as it has of the time that is left, in whole pieces; all for the
-        last one. None: its length is not known yet."""
+        """Return how many of the `left` bytes to copy in gap `number`, or None if its length is unknown.
+
+        The result is proportional to the gap's share of the remaining idle time, rounded up to a multiple of `piece`.
+        The last gap gets everything.
+        """
         if number not in self._lengths:
             return None
         coming = {other: median(known) for other, known in self._lengths.items() if other >= number}

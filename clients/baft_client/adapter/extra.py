@@ -1,4 +1,4 @@
-"""The user's own objects in a checkpoint: schedulers, scalers, counters."""
+"""User objects that are saved with a checkpoint, such as schedulers, scalers and counters."""
 
 from __future__ import annotations
 
@@ -25,24 +25,31 @@ class ExtraState:
         to_tree: Callable[[object, str], object],
         from_tree: Callable[[object], Any],
     ) -> None:
-        """Reads every value once: UsageError or StateTreeError, with the path, for what cannot be saved.
+        """Read every value once to check that it can be saved.
 
-        `to_tree(value, path)` makes plain data of a framework's types, `from_tree` the reverse."""
+        Args:
+            values: The objects, by name.
+            to_tree: Called as `to_tree(value, path)` to convert framework types to plain data.
+            from_tree: The inverse of `to_tree`.
+
+        Raises:
+            UsageError, StateTreeError: A value cannot be saved. The message gives its path.
+        """
         self._values = dict(values)
         self._to_tree = to_tree
         self._from_tree = from_tree
         for name, value in self._values.items():
             if not isinstance(name, str):
-                raise UsageError(f"extra has the key {name!r}, which is not text.")
+                raise UsageError(f"extra has the key {name!r}, which is not a string.")
             if not isinstance(value, dict) and not _has_state(value):
                 raise UsageError(
                     f"extra[{name!r}] is a {type(value).__name__}, which has no state_dict() and load_state_dict().",
-                    hint="A number would not be read again at the next step: keep it in a dict.",
+                    hint="A plain value would not be read again at the next step: keep it in a dict.",
                 )
         validate(self.state())
 
     def state(self) -> dict[str, object]:
-        """All values as plain data."""
+        """Return all values as plain data."""
         return {
             name: self._to_tree(value if isinstance(value, dict) else value.state_dict(), f"extra.{name}")
             for name, value in self._values.items()
@@ -50,16 +57,23 @@ class ExtraState:
 
     @property
     def names(self) -> set[str]:
-        """Of all values."""
+        """Names of all values."""
         return set(self._values)
 
     def load(self, saved: Mapping[str, Any], *, partly: bool = False) -> None:
-        """Give every object its state back. ModelMismatch if the names are not those that were saved; `partly`: some
-        may be missing, and keep the state that they have."""
-        now = self.names
-        if set(saved) - now or (now - set(saved) and not partly):
-            missing = [f"{name} was saved and is not attached" for name in sorted(set(saved) - now)]
-            added = [f"{name} is attached and was not saved" for name in sorted(now - set(saved))]
+        """Load the saved state into every object.
+
+        Args:
+            saved: The saved state, by name.
+            partly: Allow names to be missing from `saved`. Those objects keep their current state.
+
+        Raises:
+            ModelMismatch: The attached names differ from the saved ones.
+        """
+        attached = self.names
+        if set(saved) - attached or (attached - set(saved) and not partly):
+            missing = [f"{name} was saved and is not attached" for name in sorted(set(saved) - attached)]
+            added = [f"{name} is attached and was not saved" for name in sorted(attached - set(saved))]
             raise ModelMismatch(f"extra differs from the checkpoint's: {'; '.join(missing + added)}.")
         for name, state in saved.items():
             value, loaded = self._values[name], self._from_tree(state)

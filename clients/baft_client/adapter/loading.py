@@ -1,4 +1,4 @@
-"""Loading a checkpoint in place, into memory that sources point at."""
+"""In-place loading of a checkpoint into the memory of `Source` objects."""
 
 from __future__ import annotations
 
@@ -19,29 +19,29 @@ __all__ = ["Put", "copy_tensor", "in_host_memory", "load_parts", "load_same", "s
 
 
 Put: TypeAlias = Callable[[int, int, Callable[[int], None]], None]
-"""`put(address, nbytes, read)` has `read(host address)` bring saved bytes to a source's address."""
+"""`put(address, nbytes, read)` fills a source at `address`. It calls `read(host_address)` to get the saved bytes."""
 
 
 def in_host_memory(address: int, nbytes: int, read: Callable[[int], None]) -> None:
-    """The `Put` of sources that lie there: nothing is in between."""
+    """Implement `Put` for sources in host memory, which need no staging buffer."""
     read(address)
 
 
 def load_same(
     image: RestoredImage | WholeImage, sources: Mapping[str, Source], put: Put = in_host_memory, *, partly: bool = False
 ) -> None:
-    """Copy what this very rank saved, and verify all of it.
+    """Load and verify the shard that this rank saved.
 
     Args:
-        image: of the step.
-        sources: by stored name; row-major, and where their addresses say.
-        put: how bytes come there.
-        partly: the image may hold other tensors, too, which nobody takes.
+        image: Reader for the shard.
+        sources: Row-major destination tensors, by stored name.
+        put: Transfers the bytes to each source.
+        partly: Allow the shard to contain tensors that are not in `sources`.
 
     Raises:
-        ModelMismatch: a tensor is missing, extra, reshaped, of another type or another part; all are named, and no byte
-            is written.
-        VerificationFailed: bytes are not what their digests say.
+        ModelMismatch: Tensors are missing or unexpected, or differ in shape, dtype or range. The message lists all of
+            them, and nothing is written.
+        VerificationFailed: The data does not match its digests.
     """
     saved = {name: entry for name, entry in image.entries.items() if name in sources or not partly}
     check_same({name: source.entry for name, source in sources.items()}, saved, image.step)
@@ -52,43 +52,43 @@ def load_same(
 
 
 def copy_tensor(image: RestoredImage | WholeImage, name: str, nbytes: int, address: int) -> None:
-    """Copy and verify one saved tensor. Errors as `RestoredImage.copy_into`."""
+    """Copy and verify one saved tensor. Raises the same errors as `ShardReader.copy_into`."""
     image.copy_into(name, address, nbytes)
 
 
 def load_parts(shards: SavedShards, sources: Sequence[Source], rank: int, put: Put = in_host_memory) -> None:
-    """Cut what each source holds out of what all ranks saved. The sources are row-major; `put` as for `load_same`.
+    """Assemble each row-major source from the shards of all ranks. `put` transfers the bytes to each source.
 
     Raises:
-        LayoutError: something was not saved, or not so; all of it is named, and no byte is written.
-        VerificationFailed: a chunk is not what its digest says.
+        LayoutError: The checkpoint does not cover the sources. The message lists all gaps, and nothing is written.
+        VerificationFailed: A chunk does not match its digest.
     """
     wanted: list[Wanted] = []
     addresses: list[int] = []
     for source in sources:
         entry, address = source.entry, source.address
-        whole = entry.shape if entry.global_shape is None else entry.global_shape
-        for one in Wanted.of(entry.name, entry.dtype, whole, entry.ranges, source.itemsize):
-            # The boxes of one tensor follow each other in it: several there are only of a flattened range.
-            wanted.append(one)
+        global_shape = entry.shape if entry.global_shape is None else entry.global_shape
+        for request in Wanted.of(entry.name, entry.dtype, global_shape, entry.ranges, source.itemsize):
+            # A flattened range yields several boxes, which are consecutive in the source's memory.
+            wanted.append(request)
             addresses.append(address)
-            address += one.nbytes
+            address += request.nbytes
     for fill, address in zip(plan_reads(shards.saved(), wanted, rank=rank), addresses, strict=True):
         put(address, fill.wanted.nbytes, partial(shards.read, fill))
 
 
 def smalls_of(shards: SavedShards) -> dict[int, dict[str, Any]]:
-    """The small state of every rank that saved. Raises FormatError for one that is no dict."""
-    smalls: dict[int, dict[str, Any]] = {}
+    """Return the auxiliary state of every saving rank. Raises `FormatError` if one is not a dict."""
+    states: dict[int, dict[str, Any]] = {}
     for rank in range(shards.world):
-        smalls[rank] = shards.small(rank)
-        if not isinstance(smalls[rank], dict):
-            raise FormatError(f"the small state of rank {rank} is a {type(smalls[rank]).__name__}, not a dict.")
-    return smalls
+        states[rank] = shards.small(rank)
+        if not isinstance(states[rank], dict):
+            raise FormatError(f"the auxiliary state of rank {rank} is a {type(states[rank]).__name__}, not a dict.")
+    return states
 
 
 def check_same(mine: Mapping[str, TensorEntry], saved: Mapping[str, TensorEntry], step: int) -> None:
-    """Raise ModelMismatch naming every tensor that is missing, extra, reshaped, of another type or another part."""
+    """Raise `ModelMismatch` listing every tensor that is missing, unexpected, or differs in shape, dtype or range."""
     problems = [f"{name}: not in the checkpoint" for name in mine if name not in saved]
     problems += [f"{name}: only in the checkpoint" for name in saved if name not in mine]
     for name in (name for name in mine if name in saved):
@@ -102,12 +102,14 @@ def check_same(mine: Mapping[str, TensorEntry], saved: Mapping[str, TensorEntry]
     if problems:
         hint = "Start with the model that was saved, or use another job name for the new model."
         if any(entry.ranges is not None for entry in (*mine.values(), *saved.values())):
-            hint += " resume(reshard=True) cuts them anew where only the parts of the ranks are others."
-        raise ModelMismatch(f"step {step} holds other tensors than these: {'; '.join(problems)}.", hint=hint)
+            hint += " If only the sharding has changed, use resume(reshard=True)."
+        raise ModelMismatch(
+            f"the tensors do not match the checkpoint of step {step}: {'; '.join(problems)}.", hint=hint
+        )
 
 
 def _part(entry: TensorEntry) -> str:
-    """Which part of a whole an entry is, in words."""
+    """Format the position of an entry within its global tensor."""
     if entry.ranges is None or entry.global_shape is None:
-        return "the rank's own"
+        return "a rank-local tensor"
     return f"part {said(entry.ranges)} of {entry.global_shape}"

@@ -1,4 +1,4 @@
-"""The state of the random number generators that every training program has: Python's and NumPy's global ones."""
+"""Capture and restore the global random number generators of Python and NumPy."""
 
 from __future__ import annotations
 
@@ -13,17 +13,17 @@ __all__ = ["capture", "restore"]
 
 
 def capture() -> dict[str, Any]:
-    """Both states as plain data. Drawn from nothing: calling it changes no generator."""
+    """Return both generator states as plain data, without advancing them."""
     version, words, gauss = random.getstate()
     return {
-        # 625 words below 2**32: as bytes they cost a tenth of a tuple of numbers
+        # 625 32-bit words: as bytes they cost a tenth of a tuple of ints.
         "python": (version, array("I", words).tobytes(), gauss),
         "numpy": np.random.get_state(legacy=False),
     }
 
 
 def restore(state: Mapping[str, Any]) -> None:
-    """Set both to what `capture` saw. Raises KeyError, TypeError or ValueError for what it cannot have made."""
+    """Restore the states returned by `capture`. Raises KeyError, TypeError or ValueError for a malformed state."""
     version, words, gauss = state["python"]
     random.setstate((version, tuple(np.frombuffer(words, dtype=np.uint32).tolist()), gauss))
     np.random.set_state(state["numpy"])

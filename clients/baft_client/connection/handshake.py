@@ -1,4 +1,4 @@
-"""How a session joins its job: wait for a daemon, meet the other ranks, load what the plan names, say so."""
+"""Session startup: connect to the daemon, rendezvous with the other ranks, open the checkpoint and confirm the load."""
 
 from __future__ import annotations
 
@@ -24,18 +24,18 @@ from baftd.wire.messages import Message, Progress, Restored, Resume, ResumePlan,
 __all__ = ["Joining", "Teller", "ask"]
 
 ALONE_AFTER = 0.5
-"""Seconds that `resume(fresh=True)` looks for a daemon before it begins without one."""
+"""Seconds that `resume(fresh=True)` waits for a daemon before it starts without one."""
 TELL_AFTER = 5.0
-"""Seconds after which a process that waits says for what."""
+"""Seconds after which a waiting process logs what it is waiting for."""
 FAILED_TIMEOUT = 5.0
-"""Seconds that a rank which could not load waits for the daemon to hear of it."""
+"""Seconds that a rank waits for the daemon to acknowledge a failed load."""
 
 _AnswerT = TypeVar("_AnswerT", bound=Message)
 _OpenT = TypeVar("_OpenT", RestoredImage, SavedShards)
 
 
 class Joining:
-    """The part of a session's life before its first step."""
+    """The part of a session that runs before the first step."""
 
     def __init__(
         self,
@@ -46,7 +46,7 @@ class Joining:
         prefer: Literal["auto", "native", "python"],
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        """`prefer`: which engine copies out of the slot."""
+        """Initialize the handshake. `prefer` selects the engine that copies out of the slot."""
         self.plan: ResumePlan | None = None
         self._settings = settings
         self._standing = standing
@@ -58,16 +58,16 @@ class Joining:
         self._log = get_logger("client").bind(job=standing.identity.job, rank=standing.identity.rank)
 
     def resume(self, *, fresh: bool, takeover: bool, reshard: bool, timeout: float | None) -> Resumed:
-        """See `Session.resume`."""
+        """Request the resume plan and open its checkpoint. Implements `Session.resume`."""
         wait = self._settings.connect_timeout if timeout is None else timeout
-        me = self._standing.identity
+        identity = self._standing.identity
         if not self._reach(ALONE_AFTER if fresh and timeout is None else wait):
             error = self._standing.refusal or self._link.unreachable(f"no answer within {wait:g} s")
             if not fresh or not isinstance(error, Unreachable):
                 raise error
             self._begin_alone()
             return Resumed(step=0, updates=0, epoch=0, image=None)
-        message = Resume(job=me.job, rank=me.rank, fresh=fresh, takeover=takeover, reshard=reshard)
+        message = Resume(job=identity.job, rank=identity.rank, fresh=fresh, takeover=takeover, reshard=reshard)
         plan = ask(self._link, message, self._patience(wait), ResumePlan, log=self._log)
         self._standing.adopt(plan.token)
         self.plan = plan
@@ -78,12 +78,14 @@ class Joining:
         if plan.shards:
             self._open = opened = self._load(lambda engine: self._shards(plan, engine))
             if plan.divided:
-                image = opened.image(me.rank)
+                image = opened.image(identity.rank)
             else:
                 shards = opened
         elif plan.source is not None:
             source = plan.source
-            self._open = image = self._load(lambda engine: RestoredImage(source, engine, job=me.job, rank=me.rank))
+            self._open = image = self._load(
+                lambda engine: RestoredImage(source, engine, job=identity.job, rank=identity.rank)
+            )
         self._log.info("resuming", step=plan.step, epoch=plan.token.epoch, tier=plan.tier, seconds=plan.seconds)
         return Resumed(
             step=plan.step,
@@ -98,42 +100,44 @@ class Joining:
         )
 
     def _patience(self, wait: float) -> float:
-        """Seconds without a word that a rendezvous may take."""
+        """Return how many seconds the rendezvous may go without a message from the daemon."""
         return max(wait, self._settings.restore_wait, self._settings.rendezvous_timeout)
 
     def _reach(self, wait: float) -> bool:
-        """Wait for a daemon. An answer that no waiting will change ends it early."""
+        """Wait for a daemon and return whether one connected. Raises immediately if it rejects this process for
+        good.
+        """
         began = self._clock()
         deadline = began + wait
-        told = False
+        warned = False
         while not self._link.wait_up(min(0.1, max(0.0, deadline - self._clock()))):
             if isinstance(self._standing.refusal, UsageError | ProtocolError | Fenced):
                 raise self._standing.refusal
             if self._clock() >= deadline:
                 return False
-            if not told and self._clock() - began >= TELL_AFTER:
-                told = True
+            if not warned and self._clock() - began >= TELL_AFTER:
+                warned = True
                 phase = f"no daemon answers at {self._link.path} yet"
                 self._log.warning("waiting", phase=phase, waited=TELL_AFTER, deadline=wait)
         return True
 
     def _begin_alone(self) -> None:
-        note = "training begins without it, and joins when it is there"
+        note = "training starts without a daemon and joins one when it appears"
         self._log.warning("no_daemon", socket=str(self._link.path), note=note)
         self._standing.alone = True
         self._announce("starting from step 0")
 
     def _announce(self, text: str) -> None:
         """Print the resume line on rank 0. It bypasses `logging`, whose default level hides informational records."""
-        me = self._standing.identity
-        if me.rank == 0:
+        identity = self._standing.identity
+        if identity.rank == 0:
             try:
-                print(f"baftd: job {me.job}: {text}", file=sys.stderr, flush=True)
+                print(f"baftd: job {identity.job}: {text}", file=sys.stderr, flush=True)
             except (OSError, ValueError) as error:
                 self._log.warning("stderr_unwritable", line=text, why=str(error))
 
     def _load(self, opened: Callable[[CopyEngine], _OpenT]) -> _OpenT:
-        """Open what the plan names; the others hear of it when that fails."""
+        """Open the checkpoint. On failure, notify the other ranks through the daemon."""
         self._engine = load_engine(None, prefer=self._prefer)
         try:
             return opened(self._engine)
@@ -142,15 +146,15 @@ class Joining:
             raise
 
     def _shards(self, plan: ResumePlan, engine: CopyEngine) -> SavedShards:
-        me = self._standing.identity
-        if plan.world != me.world:
-            self._log.info("another_world", saved_by=plan.world, starting=me.world, step=plan.step)
-        return SavedShards(plan.shards, engine, job=me.job, world=plan.world, step=plan.step)
+        identity = self._standing.identity
+        if plan.world != identity.world:
+            self._log.info("another_world", saved_by=plan.world, starting=identity.world, step=plan.step)
+        return SavedShards(plan.shards, engine, job=identity.job, world=plan.world, step=plan.step)
 
     def restored(self, ok: bool, reason: str) -> None:
-        """See `Session.restored`."""
+        """Report the result of the load. Implements `Session.restored`."""
         if self.plan is None:
-            raise UsageError("restored() belongs after resume().")
+            raise UsageError("restored() must be called after resume().")
         summary = "starting from step 0"
         if self._open is not None:
             age = _format_age(self._open.saved_at, time.time())
@@ -159,15 +163,15 @@ class Joining:
         plan, rank = self.plan, self._standing.identity.rank
         message = Restored(token=plan.token, rank=rank, step=plan.step, ok=ok, reason=reason[:4096])
         if ok:
-            patience = self._patience(self._settings.connect_timeout)
-            self._link.request(message, patience, on_progress=Teller(self._log))
+            timeout = self._patience(self._settings.connect_timeout)
+            self._link.request(message, timeout, on_progress=Teller(self._log))
             self._announce(summary)
             return
-        with contextlib.suppress(BaftError):  # the caller has a better error than "a rank could not load"
+        with contextlib.suppress(BaftError):  # the caller's own error is more specific
             self._link.request(message, FAILED_TIMEOUT)
 
     def close(self) -> None:
-        """Unmap the images, join the engine's thread. Safe to call twice."""
+        """Unmap the shards and join the engine thread. Safe to call twice."""
         if self._open is not None:
             self._open.close()
             self._open = None
@@ -176,7 +180,7 @@ class Joining:
             self._engine = None
 
     def abandon_in_child(self) -> None:
-        """In a forked child: unmap; there is no engine here to stop."""
+        """Unmap the shards in a forked child, which has no engine thread to stop."""
         if self._open is not None:
             self._open.close()
             self._open = None
@@ -194,21 +198,26 @@ def _format_age(saved_at: int | None, now: float) -> str:
 
 
 def ask(link: IoThread, message: Message, timeout: float, kind: type[_AnswerT], *, log: Logger) -> _AnswerT:
-    """Request an answer of one type; progress is logged.
+    """Send a request, log its progress and return the reply, which must be of type `kind`.
 
     Raises:
-        ProtocolError: the daemon answered with something else.
-        BaftError: as `IoThread.request`.
+        ProtocolError: The reply has another type.
+        BaftError: See `IoThread.request`.
     """
     reply = link.request(message, timeout, on_progress=Teller(log))
     if not isinstance(reply, kind):
-        raise ProtocolError(f"the daemon answered {type(message).__name__} with {type(reply).__name__}.", field="type")
+        raise ProtocolError(
+            f"unexpected reply to {type(message).__name__} from the daemon: expected {kind.__name__}, got "
+            f"{type(reply).__name__}.",
+            field="type",
+        )
     return reply
 
 
 class Teller:
-    """Logs what the daemon is doing meanwhile. What a start waits for longer than a moment is a warning, once: nobody
-    should have to guess why a job does not begin."""
+    """Logs the daemon's progress reports. Warns once per phase about a long wait, so that a stuck start is
+    explained.
+    """
 
     def __init__(self, log: Logger) -> None:
         self._log = log
@@ -219,12 +228,12 @@ class Teller:
         if not isinstance(progress, ResumeProgress):
             self._log.info("waiting", phase=progress.what, done=progress.done, total=progress.total)
             return
-        # What is only being fetched goes on by itself, and has no deadline.
-        news = progress.deadline > 0 and progress.waited >= TELL_AFTER and progress.phase != self._warned
-        if news:
+        # Fetching needs no intervention and has no deadline, so it is never a warning.
+        should_warn = progress.deadline > 0 and progress.waited >= TELL_AFTER and progress.phase != self._warned
+        if should_warn:
             self._warned = progress.phase
-        say = self._log.warning if news else self._log.info
-        say(
+        emit = self._log.warning if should_warn else self._log.info
+        emit(
             "waiting",
             phase=progress.phase,
             missing=",".join(map(str, progress.missing[:16])) or None,

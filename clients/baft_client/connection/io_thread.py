@@ -1,8 +1,8 @@
-"""The one thread of a training process that talks to the daemon.
+"""The trainer's I/O thread, which handles all communication with the daemon.
 
-It owns the socket, sleeps in poll, and never lets the training thread wait for the network: messages are handed
-over through memory (a deque and an eventfd). Away daemons are a state, not an error: it connects again with growing
-pauses, says hello, and sends once more what has not been acknowledged.
+The thread owns the socket and sleeps in poll. The training thread hands messages over through a deque and an eventfd,
+so it never blocks on the network. An unreachable daemon is not an error: the thread reconnects with exponential
+backoff, repeats the handshake and resends unacknowledged messages.
 """
 
 from __future__ import annotations
@@ -42,10 +42,10 @@ from baftd.wire.messages import (
     Welcome,
 )
 
-# os.eventfd_write gives the GIL away: the I/O thread would take it and hold the training thread up for its whole turn
-# (0.5 ms measured), at the one moment when the training thread is counted as held. Written with the GIL in hand, the
-# other thread's turn comes when the training thread next lets go of it by itself. Read likewise: each time the I/O
-# thread gives the GIL away it may wait 5 ms for it beside a training loop of plain Python.
+# os.eventfd_write releases the GIL. The I/O thread would take it and stall the training thread for a whole iteration
+# (0.5 ms measured), inside the section that counts as stall time. Writing with the GIL held defers that until the
+# training thread releases it anyway. Reads hold the GIL too: after each release, the I/O thread may wait 5 ms to get it
+# back from a pure-Python training loop.
 _write_holding_gil = ctypes.PyDLL(None).write
 _write_holding_gil.argtypes = (ctypes.c_int, ctypes.c_char_p, ctypes.c_size_t)
 _write_holding_gil.restype = ctypes.c_ssize_t
@@ -59,20 +59,20 @@ __all__ = ["Handler", "IoThread", "LinkState", "close_inherited_sockets"]
 PING_EVERY = 1.0
 """Seconds between heartbeats."""
 SILENCE = 5.0
-"""Seconds without a word from the daemon after which the connection is given up and made anew."""
+"""Seconds without a message from the daemon after which the thread reconnects."""
 FIRST_PAUSE = 0.05
 LAST_PAUSE = 2.0
-"""Seconds between attempts to connect: doubled from the first to the last, with jitter."""
+"""Bounds of the reconnect delay in seconds. The delay doubles after each attempt, with jitter."""
 MAX_OWED = 64
-"""Unacknowledged messages kept for a daemon that is away; beyond it the oldest skip is dropped."""
+"""Maximum number of unacknowledged messages to keep. Beyond it, the oldest `Skip` is dropped."""
 MAX_TOLD = 8
-"""Messages that `tell` lets lie before it wakes the thread for them."""
+"""Number of queued messages above which `send_best_effort` wakes the thread."""
 PATIENCE, MOST_PATIENCE = 0.01, 0.01
-"""Part of a training step, and seconds at most, for which messages without an answer may lie."""
+"""One-way messages are buffered for this fraction of the step time, up to this many seconds."""
 
 
 class LinkState(Enum):
-    """How it stands with the daemon."""
+    """State of the connection: unreachable (AWAY), handshake in progress (GREETING), connected (UP) or closed."""
 
     AWAY = "away"
     GREETING = "greeting"
@@ -81,31 +81,31 @@ class LinkState(Enum):
 
 
 class Handler(ABC):
-    """What a session does with events. All methods run in the I/O thread and must not block."""
+    """Callbacks for connection events. All methods run in the I/O thread and must not block."""
 
     @abstractmethod
     def make_hello(self) -> Hello:
-        """The first message of every connection."""
+        """Build the first message of a connection."""
 
     @abstractmethod
     def welcomed(self, welcome: Welcome) -> None:
-        """The daemon took the hello; owed messages and open requests are sent after this returned."""
+        """Handle a successful handshake. Unacknowledged messages and pending requests are resent afterward."""
 
     @abstractmethod
     def turned_away(self, error: BaftError) -> None:
-        """The daemon refused the hello."""
+        """Handle a handshake that the daemon rejected."""
 
     @abstractmethod
     def received(self, reply: Reply) -> None:
-        """A message that answers no request."""
+        """Handle a message that is not the reply to a request."""
 
     @abstractmethod
     def went_away(self, why: str) -> None:
-        """A connection that was up is gone."""
+        """Handle the loss of an established connection."""
 
     @abstractmethod
     def failed(self, error: BaseException) -> None:
-        """Something unexpected happened in the I/O thread; it goes on with a new connection."""
+        """Handle an unexpected exception in the I/O thread, which keeps running."""
 
     def make_ping(self) -> Ping:
         """Build the next heartbeat."""
@@ -116,7 +116,7 @@ class Handler(ABC):
 
 
 class _Request:
-    """A request whose answer somebody waits for."""
+    """A pending request. `heard` counts the progress reports and replies received for it."""
 
     __slots__ = ("done", "error", "heard", "message", "on_progress", "reply")
 
@@ -130,7 +130,7 @@ class _Request:
 
 
 class _Told:
-    """A message that is sent once or not at all, and made where it is sent."""
+    """A message that is sent at most once. `make` builds it in the I/O thread."""
 
     __slots__ = ("make",)
 
@@ -139,7 +139,7 @@ class _Told:
 
 
 class IoThread:
-    """Connection to one daemon. `post` and `request` are for the training thread, everything else is the thread's."""
+    """The connection to the daemon and the thread that serves it."""
 
     def __init__(
         self,
@@ -153,17 +153,27 @@ class IoThread:
         signals: int = -1,
         signalled: Callable[[], None] = lambda: None,
     ) -> None:
-        """`clock` gives monotonic seconds, `jitter` numbers from 0 to 1. `signals`: a descriptor that can be read when
-        a signal has come; then `signalled` is called in the thread."""
+        """Initialize the connection without starting the thread.
+
+        Args:
+            socket_path: The daemon's Unix socket.
+            handler: Receives connection events.
+            clock: Returns monotonic seconds.
+            jitter: Returns random numbers between 0 and 1.
+            ping_every: Seconds between heartbeats.
+            silence: Seconds without a message after which to reconnect.
+            signals: A descriptor that becomes readable when a signal arrives, or -1.
+            signalled: Called in the I/O thread when `signals` is readable.
+        """
         self.path = check_socket_path(socket_path)
         self.state = LinkState.AWAY
         self.last_error = f"there is no socket {self.path}"
-        """Why the daemon is away, in a few words."""
+        """Short description of why the daemon is unreachable."""
         self.dropped = 0
-        """Messages of `tell` that a daemon that reads too slowly did not get."""
+        """Number of best-effort messages dropped because the daemon was reading too slowly."""
         self._handler = handler
         self._clock = clock
-        self._jitter = jitter or random.Random().random  # those of the module belong to training
+        self._jitter = jitter or random.Random().random  # do not advance the trainer's global RNG
         self._ping_every = ping_every
         self._silence = silence
         self._signals = signals
@@ -172,9 +182,9 @@ class IoThread:
         self._inbox: deque[Message | _Request | _Told] = deque()
         self._patience = 0.0
         self._lying_until = 0.0
-        """When messages that lie in the inbox are sent; 0: none lies there."""
+        """When the buffered messages must be sent, or 0 if there are none."""
         self._hurry = False
-        """Somebody waits for an answer."""
+        """Whether a request is queued, so that the inbox must be sent without delay."""
         self._up = threading.Event()
         self._stop = False
         self._drop_link = False
@@ -196,26 +206,29 @@ class IoThread:
     # ------------------------------------------------------------ for the training thread
 
     def start(self) -> None:
-        """Start the thread. It connects by itself."""
+        """Start the thread, which connects in the background."""
         self._thread.start()
 
     def period(self, seconds: float) -> None:
-        """Say how long a training step takes. What is posted lies for a hundredth of that: fence and boundary follow
-        one another and have much to say, and then the next step begins. A thread that packed it at that very moment
-        would hold the GIL, and where cores are few a core, that training wants."""
+        """Set the step time. Posted messages are buffered for 1% of it.
+
+        The staging barrier and the step boundary post several messages just before the next step begins. Encoding them
+        at that moment would take the GIL, and on a small host a core, away from training.
+        """
         self._patience = min(MOST_PATIENCE, PATIENCE * seconds)
 
     def post(self, message: Message) -> None:
-        """Send a message that has no answer, soon; kept and sent again until `acknowledge` drops it."""
+        """Queue a one-way message. It is resent after each reconnect until `acknowledge` drops it."""
         self._inbox.append(message)
         self._wake()
 
     def tell(self, make: Callable[[], Message], *, now: bool = False) -> None:
-        """Send a message that is of use only now: where the daemon is away it is dropped, and it is never sent again.
+        """Queue a message that is sent at most once, and dropped if the daemon is unreachable.
 
-        It goes with whatever wakes the thread next (the next `post`, a heartbeat): the thread is not woken for it, to
-        want the GIL while the training thread computes, unless it shall go `now`. `make` is called in the thread, once,
-        if it is sent."""
+        Unless `now` is set, the message waits for the thread's next wakeup (a `post` or a heartbeat), so that the
+        thread does not compete with training for the GIL. `make` is called in the I/O thread, and only if the message
+        is sent.
+        """
         self._inbox.append(_Told(make))
         if now or len(self._inbox) > MAX_TOLD:
             self._wake()
@@ -228,17 +241,17 @@ class IoThread:
         on_progress: Callable[[Progress | ResumeProgress], None] | None = None,
         patient: bool = True,
     ) -> Reply:
-        """Send `message` and wait for its answer, over reconnects too.
+        """Send `message` and wait for its reply, across reconnects.
 
         Args:
-            message: sent again after a reconnect: the daemon takes requests as idempotent.
-            timeout: seconds without any part of the answer; each `Progress` starts them anew.
-            on_progress: called in the I/O thread.
-            patient: False: a daemon that has gone is not waited for.
+            message: The request. It is resent after a reconnect; the daemon treats requests as idempotent.
+            timeout: Seconds to wait for the reply. Each progress report restarts the timer.
+            on_progress: Called in the I/O thread for each progress report.
+            patient: If False, fail as soon as the daemon is unreachable.
 
         Raises:
-            Unreachable: no answer in time, or this link is closed.
-            BaftError: what the daemon answered.
+            Unreachable: The request timed out, or the connection is closed.
+            BaftError: The daemon replied with an error.
         """
         request = _Request(message, on_progress)
         self._inbox.append(request)
@@ -252,31 +265,31 @@ class IoThread:
             if self._clock() >= deadline or gone:
                 within = "" if gone else f" within {timeout:g} s"
                 request.error = self.unreachable(f"no answer to {_kind(message)}{within}")
-                request.done.set()  # the thread drops it when it sees it next
+                request.done.set()  # the I/O thread discards it later
         if request.error is not None:
             raise request.error
         assert request.reply is not None
         return request.reply
 
     def unreachable(self, what: str) -> Unreachable:
-        """The error for a daemon that does not answer; names the socket."""
+        """Build the error for an unresponsive daemon, including its socket path."""
         why = "" if self.state is LinkState.UP else f" ({self.last_error})"
         return Unreachable(
             f"{what} from the daemon at {self.path}{why}.",
-            hint="Start it with `baftd start`, or name its directory with BAFTD_RUN_DIR.",
+            hint="Start it with `baftd start`, or set BAFTD_RUN_DIR to its run directory.",
         )
 
     def wait_up(self, timeout: float) -> bool:
-        """Wait for a daemon; False when there is none within `timeout` seconds."""
+        """Wait up to `timeout` seconds for a connection and return whether there is one."""
         return self._up.wait(timeout)
 
     def reconnect(self) -> None:
-        """Give the connection up and greet anew."""
+        """Drop the connection and repeat the handshake."""
         self._drop_link = True
         self._wake()
 
     def close(self, timeout: float = 2.0) -> None:
-        """End the thread and close the socket; open requests fail. Safe to call twice."""
+        """Stop the thread and close the socket. Pending requests fail. Safe to call twice."""
         self._stop = True
         self._wake()
         if self._thread.is_alive() and threading.current_thread() is not self._thread:
@@ -286,7 +299,7 @@ class IoThread:
             self._wake_fd = -1
 
     def abandon_in_child(self) -> None:
-        """In a forked child: close what was inherited and never speak again. Takes no lock."""
+        """Close the inherited descriptors in a forked child and disable the connection. Takes no lock."""
         self.state = LinkState.CLOSED
         self._stop = True
         if self._wake_fd >= 0:
@@ -302,11 +315,11 @@ class IoThread:
     # ------------------------------------------------------------ for the handler, in the I/O thread
 
     def acknowledge(self, settled: Callable[[Message], bool]) -> None:
-        """Drop owed messages for which `settled` says so."""
+        """Stop resending the messages for which `settled` returns True."""
         self._owed = deque(message for message in self._owed if not settled(message))
 
     def ask(self, message: Message, then: Callable[[Reply | BaftError], None]) -> None:
-        """Send a request from the I/O thread; `then` gets the answer there."""
+        """Send a request from the I/O thread. `then` is called there with the reply or the error."""
         request = _Call(message, then)
         self._inbox.append(request)
         self._hurry = True
@@ -317,7 +330,7 @@ class IoThread:
     def _run(self) -> None:
         # Python runs signal handlers in the main thread; the kernel must not wake this one for them.
         signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
-        # On busy cores a thread that wakes up would push the training thread off its core, to wait for the GIL there.
+        # On a busy host, a waking thread would preempt the training thread only to wait for the GIL.
         with contextlib.suppress(OSError):
             os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
         self._poller.register(self._wake_fd, zmq.POLLIN)
@@ -326,7 +339,7 @@ class IoThread:
         while not self._stop:
             try:
                 self._turn()
-            except Exception as error:  # noqa: BLE001 - whatever it is, training goes on: a new connection is tried
+            except Exception as error:  # noqa: BLE001 - never interrupt training; reconnect instead
                 self._disconnect(f"{type(error).__name__}: {error}")
                 self._handler.failed(error)
         self._drain_inbox()
@@ -336,7 +349,7 @@ class IoThread:
             self._context.term()
             self._context = None
         for request in [*self._requests.values(), *self._take_requests()]:
-            request.error = self.unreachable(f"no answer to {_kind(request.message)}: the session is closed,")
+            request.error = self.unreachable(f"no answer to {_kind(request.message)} (the session is closed)")
             request.done.set()
 
     def _take_requests(self) -> list[_Request]:
@@ -347,7 +360,7 @@ class IoThread:
     def _turn(self) -> None:
         if self._drop_link:
             self._drop_link = False
-            self._disconnect("the daemon asked for a new hello")
+            self._disconnect("a new handshake was requested")
         if self._socket is None and self._clock() >= self._retry_at:
             self._connect()
         events = dict(self._poller.poll(self._poll_ms()))
@@ -373,7 +386,7 @@ class IoThread:
         return max(0, min(1000, int((due - self._clock()) * 1000) + 1))
 
     def _let_lie(self) -> bool:
-        """Whether what is in the inbox has time."""
+        """Return whether sending the queued messages can wait."""
         now = self._clock()
         if not self._inbox or self._hurry or not self._patience or now >= self._lying_until > 0:
             self._lying_until, self._hurry = 0.0, False
@@ -401,7 +414,7 @@ class IoThread:
     def _tell_now(self, told: _Told) -> None:
         try:
             message = told.make()
-        except Exception as error:  # noqa: BLE001 - what has no answer and is not needed must not cost the connection
+        except Exception as error:  # noqa: BLE001 - an optional message must not break the connection
             self._handler.failed(error)
         else:
             self._send(message, or_drop=True)
@@ -409,7 +422,7 @@ class IoThread:
     def _owe(self, message: Message) -> None:
         self._owed.append(message)
         if len(self._owed) > MAX_OWED:
-            # A long outage makes a skip a step; they must not push out a seal, whose step may yet be committed.
+            # A long outage produces one Skip per step. They must not evict a Seal, whose step can still be committed.
             oldest = next((owed for owed in self._owed if isinstance(owed, Skip)), self._owed[0])
             self._owed.remove(oldest)
 
@@ -421,8 +434,8 @@ class IoThread:
             self._context = zmq.Context()
         link = self._context.socket(zmq.DEALER)
         link.linger = 0
-        # A new connection is a new hello: ZeroMQ must not make one by itself. (Never, -1, would also drop what the
-        # daemon said just before it hung up.)
+        # Every connection needs a new handshake, so ZeroMQ must not reconnect by itself. Disabling reconnects with -1
+        # would also drop the messages that the daemon sent just before it disconnected.
         link.reconnect_ivl = 3_600_000
         link.sndhwm = 1024
         link.rcvhwm = 1024
@@ -467,9 +480,10 @@ class IoThread:
         while self._monitor is not None and self._monitor.poll(0):
             event = recv_monitor_message(self._monitor)
             if event["event"] != zmq.EVENT_MONITOR_STOPPED:
-                # What the daemon said before it hung up is still to be read.
+                # First read the messages that the daemon sent before it disconnected.
                 self._receive()
-                self._disconnect("nobody listens on the socket" if self.state is not LinkState.UP else "it hung up")
+                connected = self.state is LinkState.UP
+                self._disconnect("it closed the connection" if connected else "nothing is listening on the socket")
 
     def _receive(self) -> None:
         while self._socket is not None:
@@ -481,7 +495,7 @@ class IoThread:
             try:
                 reply = codec.decode_reply(frames)
             except ProtocolError as error:
-                self._disconnect(f"it speaks another language: {error}", quietly=False)
+                self._disconnect(f"protocol mismatch: {error}", quietly=False)
                 self._handler.turned_away(error)
                 return
             self._dispatch(reply)
@@ -497,7 +511,7 @@ class IoThread:
         if request is not None:
             self._answer(request, reply)
         elif isinstance(reply, ErrorReply) and reply.field == "hello":
-            self._disconnect("it forgot this process")
+            self._disconnect("it no longer has a session for this process")
         elif isinstance(reply, Pong):
             self._handler.on_pong(reply)
         else:
@@ -543,7 +557,7 @@ class IoThread:
             return
         now = self._clock()
         if now - self._heard_at >= self._silence:
-            self._disconnect(f"silent for {self._silence:g} s")
+            self._disconnect(f"no response for {self._silence:g} s")
         elif now - self._pinged_at >= self._ping_every:
             self._pinged_at = now
             if self.state is LinkState.UP:
@@ -558,13 +572,13 @@ class IoThread:
             if or_drop:
                 self.dropped += 1
             else:
-                self._disconnect("it reads nothing")
+                self._disconnect("it is not reading messages")
         except BaftError as error:
             self._handler.failed(error)
 
 
 class _Call(_Request):
-    """A request made by the I/O thread itself."""
+    """A request whose reply is passed to a callback in the I/O thread."""
 
     __slots__ = ("then",)
 
@@ -580,8 +594,8 @@ def _kind(message: Message) -> str:
 def close_inherited_sockets(path: Path) -> None:
     """Close every Unix socket of this process that is connected to `path`.
 
-    For a forked child: ZeroMQ's connection has no name there, and as long as the child held it the daemon would
-    take a dead trainer for a live one.
+    A forked child has no handle on ZeroMQ's connection. As long as the child kept it open, the daemon would consider a
+    dead trainer alive.
     """
     wanted = os.fsencode(path)
     for name in os.listdir("/proc/self/fd"):

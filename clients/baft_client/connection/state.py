@@ -1,6 +1,6 @@
-"""What the daemon has told this rank: token, granted slots, cadence, fates of its snapshots.
+"""Session state received from the daemon: fencing token, slot grants, snapshot schedule and commits.
 
-Messages arrive in the I/O thread; the training thread reads under one lock that is held for microseconds.
+The I/O thread updates it. The training thread reads it under a lock that is held for microseconds.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from baft_client.connection.health import StallDetector
 from baft_client.connection.io_thread import Handler, IoThread
 from baftd import __version__
-from baftd.checkpoint.model import cadence as facts
+from baftd.checkpoint.model import cadence as model
 from baftd.errors import BaftError, Fenced
 from baftd.memory.processes import RecordLock
 from baftd.telemetry import get_logger
@@ -51,7 +51,7 @@ __all__ = ["Identity", "Standing"]
 
 @dataclass(frozen=True)
 class Identity:
-    """Who this process says it is."""
+    """The identity that this process presents to the daemon. `incarnation` is the attempt ID."""
 
     job: str
     rank: int
@@ -64,26 +64,31 @@ class Identity:
 
 
 class Standing(Handler):
-    """The session's handler of messages. Attributes are read by the training thread; `changed` tells of each change."""
+    """Applies the daemon's messages to the session's state. `changed` guards it and is notified of every change."""
 
     def __init__(
         self, identity: Identity, *, on_fenced: Callable[[], None], on_lost: Callable[[], None] = lambda: None
     ) -> None:
-        """`on_fenced`: this process may write nothing any more; `on_lost`: another rank has died. Called in the I/O
-        thread."""
+        """Initialize the state. Both callbacks run in the I/O thread.
+
+        Args:
+            identity: Identity of this process.
+            on_fenced: Called when this process must stop writing.
+            on_lost: Called when another rank has died.
+        """
         self.identity = identity
         self.changed = threading.Condition()
         self.token: WireToken | None = None
         self.fenced: str = ""
-        """Why this process may write nothing any more; empty: it may."""
+        """Why this process was fenced and must not write, or an empty string."""
         self.refusal: BaftError | None = None
-        """The daemon's answer to the last hello, where it was an error."""
+        """The error with which the daemon rejected the last handshake, if any."""
         self.must_declare = False
-        """The daemon does not know the layout (any more)."""
+        """Whether the layout must be registered again because the daemon does not have it."""
         self.no_grant = ""
-        """Why no slot is granted, in the daemon's words."""
+        """The daemon's explanation of why no slot is granted."""
         self.plan: CopyPlan | None = None
-        """The newest copy plan for the declared layout; in force from the next boundary on. It outlives an outage."""
+        """The newest copy plan for the registered layout. It applies from the next step and survives outages."""
         self.committed: dict[str, int] = {}
         self.progress = StallDetector()
         """Guarded by `changed`."""
@@ -91,27 +96,27 @@ class Standing(Handler):
         """The newest step that can no longer be committed, and the reason."""
         self._daemon_problems: list[Problem] = []
         self.refused = 0
-        """Messages without an answer that the daemon refused."""
+        """Number of one-way messages that the daemon rejected."""
         self.outages = 0
         self.went_up = 0
         self.alone = False
-        """Training began without a daemon (`fresh=True`): join as soon as there is one."""
+        """Whether training started without a daemon (`fresh=True`) and should join one when it appears."""
         self.link: IoThread | None = None
         self.failures = 0
         self._on_fenced = on_fenced
         self._on_lost = on_lost
         self._grants: OrderedDict[int, Grant] = OrderedDict()
         self._used: dict[int, int] = {}
-        self._cadence: facts.Cadence | None = None
+        self._cadence: model.Cadence | None = None
         self._outdated: CopyPlan | None = None
-        """The plan that was there when a layout was about to be declared."""
+        """The plan that was current when the latest layout registration began."""
         self._planned = 0
-        """Generation of the newest plan of this connection and layout: a daemon that was restarted counts anew."""
+        """Generation of the newest plan for this connection and layout. A restarted daemon resets the count."""
         self._reached = self._forced = self._open = 0
         self.gone = -1
-        """The newest step of which this rank has said that it has no snapshot: it cannot be taken any more."""
+        """The newest step that this rank has reported as skipped. It can no longer be saved."""
         self.late_cadences = 0
-        """Times that a cadence was heard of after steps that it takes and that this rank had left out."""
+        """Number of times that a schedule arrived after this rank had passed a step that it includes."""
         self._lock: RecordLock | None = None
         self._locked = (0, 0)
         self._log = get_logger("client").bind(job=identity.job, rank=identity.rank)
@@ -126,23 +131,25 @@ class Standing(Handler):
         return self._daemon_problems if stall is None else [Problem("no_commit", stall.message), *self._daemon_problems]
 
     def due(self, step: int) -> bool:
-        """Whether the job's cadence takes `step`, which may lie ahead. Before any cadence is known: yes."""
+        """Return whether the snapshot schedule includes `step`, which may be a future step. True without a schedule."""
         with self.changed:
             return self._cadence is None or self._cadence.due(step)
 
     def every(self, step: int) -> int:
-        """One step in so many is due at `step`, by the job's cadence."""
+        """Return the scheduled snapshot interval at `step`, in steps."""
         known = self._cadence
         return 1 if known is None else known.at(step).every
 
     @property
     def cadence(self) -> tuple[int, int, int]:
-        """(from_step, every, probe) that this rank goes by; every 0: it has heard of none."""
+        """This rank's snapshot schedule as (from_step, every, probe). `every` is 0 if none has been received."""
         known = self._cadence
         return (0, 0, 0) if known is None else (known.from_step, known.every, known.probe)
 
     def takes(self, step: int, *, force: bool = False) -> bool:
-        """The same at the boundary of `step`, or `force`: what is left out here is left out for good."""
+        """Record that the rank reached `step` and return whether to snapshot it. Unlike with `due`, the decision is
+        final.
+        """
         with self.changed:
             missed = 0 if force and self._open == step else self._open
             self._reached, self._open = step, 0
@@ -153,7 +160,7 @@ class Standing(Handler):
         return due
 
     def take_grant(self, timeout: float = 0.0) -> Grant | None:
-        """The oldest granted slot, waited for `timeout` seconds; it is used up whatever becomes of the snapshot."""
+        """Take the oldest slot grant, waiting up to `timeout` seconds. It is consumed even if the snapshot fails."""
         with self.changed:
             if timeout:
                 self.changed.wait_for(lambda: bool(self._grants) or bool(self.fenced), timeout)
@@ -164,7 +171,7 @@ class Standing(Handler):
             return grant
 
     def pause(self, seconds: float) -> None:
-        """Wait for news from the daemon, of whatever kind."""
+        """Wait up to `seconds` for any update from the daemon."""
         with self.changed:
             self.changed.wait(seconds)
 
@@ -174,13 +181,17 @@ class Standing(Handler):
         return len(self._grants)
 
     def declaring(self) -> None:
-        """A layout is about to be declared: the plan that is there now is for the former one. What comes from here on
-        may be for the new one, and before the training thread has mapped its slots."""
+        """Mark the current copy plan as stale before a layout is registered.
+
+        A plan for the new layout may arrive before the training thread has mapped the new slots, and must be kept.
+        """
         with self.changed:
             self._outdated, self._planned = self.plan, 0
 
     def declared(self, reply: Declared) -> None:
-        """A layout was agreed: older grants are for slots that are going away."""
+        """Apply the reply to a layout registration. Older grants are discarded, because their slots are being
+        replaced.
+        """
         with self.changed:
             self._grants.clear()
             self._used.clear()
@@ -196,20 +207,20 @@ class Standing(Handler):
         self._say_missed(missed)
 
     def adopt(self, token: WireToken) -> None:
-        """The rendezvous gave a token."""
+        """Store the fencing token from the rendezvous."""
         with self.changed:
             self.token = token
             self._reached = self._forced = self._open = 0
             self.changed.notify_all()
 
     def release(self) -> None:
-        """Give the record lock up."""
+        """Release the record lock."""
         if self._lock is not None:
             self._lock.release()
             self._lock = None
 
     def abandon_in_child(self) -> None:
-        """In a forked child: forget everything; the parent's lock is not the child's. Takes no lock."""
+        """Reset the state in a forked child, which does not own the parent's record lock. Takes no lock."""
         self.changed = threading.Condition()
         self._grants = OrderedDict()
         self.fenced = "this is a forked child of the training process"
@@ -220,18 +231,18 @@ class Standing(Handler):
     # ------------------------------------------------------------ in the I/O thread
 
     def make_hello(self) -> Hello:
-        me = self.identity
+        identity = self.identity
         return Hello(
-            job=me.job,
-            rank=me.rank,
-            world=me.world,
-            incarnation=me.incarnation,
-            pid=me.pid,
-            pid_start=me.pid_start,
-            framework=me.framework,
+            job=identity.job,
+            rank=identity.rank,
+            world=identity.world,
+            incarnation=identity.incarnation,
+            pid=identity.pid,
+            pid_start=identity.pid_start,
+            framework=identity.framework,
             client_version=__version__,
             token=self.token,
-            strict=me.strict,
+            strict=identity.strict,
         )
 
     def make_ping(self) -> Ping:
@@ -251,19 +262,21 @@ class Standing(Handler):
             self.went_up += 1
             self.refusal = None
             self._planned = 0
-            # The daemon grants anew after a hello; what it granted before it may not remember.
+            # The daemon issues new grants after a handshake and may have forgotten the old ones.
             self._grants.clear()
             self.changed.notify_all()
         if again:
             self._log.info("daemon_back", node=welcome.node, daemon=welcome.daemon_version)
         if welcome.fenced:
-            self._fence("a newer start of the job has taken over")
+            self._fence("a newer run of the job has taken over")
         elif self.alone and self.token is None:
             self._join_late()
 
     def _hold_lock(self, path: str) -> None:
-        """Hold the record lock that tells of this process's death. The file is opened once: closing any descriptor
-        of it would drop the lock."""
+        """Acquire the record lock whose release tells the daemon that this process has died.
+
+        The file is opened only once, because closing any descriptor for it would release the lock.
+        """
         if not path:
             return
         try:
@@ -273,13 +286,13 @@ class Standing(Handler):
             self.release()
             lock = RecordLock(path)
             if not lock.acquire():
-                why = "another process holds it, such as an earlier start that still runs"
+                why = "another process holds it, such as an earlier run that is still alive"
                 self._log.warning("no_record_lock", path=path, why=why)
                 return
             self._lock = lock
             self._locked = (found.st_dev, found.st_ino)
         except (OSError, BaftError) as error:
-            # The daemon still has the pidfd and heartbeats to know our death by.
+            # The daemon can still detect this process's death through its pidfd and heartbeats.
             self._log.warning("no_record_lock", path=path, why=str(error))
 
     def turned_away(self, error: BaftError) -> None:
@@ -297,7 +310,7 @@ class Standing(Handler):
             self.outages += 1
             self._grants.clear()
             self.changed.notify_all()
-        self._log.warning("daemon_away", why=why, note="training goes on without snapshots until it is back")
+        self._log.warning("daemon_away", why=why, note="training continues without snapshots until it is back")
 
     def failed(self, error: BaseException) -> None:
         self.failures += 1
@@ -309,7 +322,7 @@ class Standing(Handler):
             return
         token = getattr(reply, "token", None)
         if token is not None and token != self.token:
-            # A fence carries the newer token; everything else of another start is not for us.
+            # A Fence carries the newer token. Ignore all other messages for another attempt.
             if isinstance(reply, Fence) and self.token is not None and token.epoch > self.token.epoch:
                 self._fence(reply.reason)
             return
@@ -342,32 +355,34 @@ class Standing(Handler):
             self.link.acknowledge(lambda message: _step_of(message) <= step)
 
     def _take_cadence(self, said: Cadence) -> int | None:
-        """The newest step that other ranks take by it and that this one has passed without a snapshot, if any."""
-        cadence = facts.Cadence(
-            said.from_step, said.every, said.probe, tuple(facts.Cadence(*earlier) for earlier in said.earlier)
+        """Install a schedule. Return the newest step in it that this rank has already passed without a snapshot, if
+        any.
+        """
+        cadence = model.Cadence(
+            said.from_step, said.every, said.probe, tuple(model.Cadence(*earlier) for earlier in said.earlier)
         )
-        known, self._cadence = self._cadence, cadence
-        missed = None if known is None else cadence.missed(known, self._reached)
+        previous, self._cadence = self._cadence, cadence
+        missed = None if previous is None else cadence.missed(previous, self._reached)
         if missed is not None and missed == self._reached != self._forced:
-            self._open = missed  # its state is still there: `save` and `finish` may take it
-            assert known is not None
-            missed = cadence.missed(known, self._reached - 1)
+            self._open = missed  # the state is still intact, so `save` or `finish` can take it
+            assert previous is not None
+            missed = cadence.missed(previous, self._reached - 1)
         return missed if missed != self._forced else None
 
     def close_open(self) -> None:
-        """The state is about to change: a step that word of the cadence came too late for is dead now."""
+        """Abort the step that was missed because of a late schedule, since the state is about to change."""
         if self._open:
             with self.changed:
                 missed, self._open = self._open, 0
             self._say_missed(missed or None)
 
     def _say_missed(self, step: int | None) -> None:
-        """A step that only some ranks hold must not stay open: this one says that it has none."""
+        """Report a missed step as skipped, so that the other ranks' snapshots of it do not stay pending."""
         if step is None or self.token is None or self.link is None or self.fenced:
             return
         self.late_cadences += 1
-        why = f"cadence: word of it came after step {step}, which it takes"
-        self._log.warning("cadence_heard_late", step=step, note="this step and those before it cannot be complete")
+        why = f"cadence: the snapshot schedule that includes step {step} arrived too late"
+        self._log.warning("cadence_heard_late", step=step, note="this step and earlier ones cannot be committed")
         self.gone = max(self.gone, step)
         self.link.post(Skip(token=self.token, rank=self.identity.rank, step=step, reason=why))
 
@@ -394,7 +409,9 @@ class Standing(Handler):
             self._grants.clear()
             self.changed.notify_all()
         self._log.warning(
-            "fenced", why=reason, note="this process writes no snapshot any more; it may go on, its work is not kept"
+            "fenced",
+            why=reason,
+            note="this process takes no more snapshots; it may continue, but its work is not saved",
         )
         self._on_fenced()
 
@@ -402,26 +419,26 @@ class Standing(Handler):
 
     def _join_late(self) -> None:
         assert self.link is not None
-        link, me = self.link, self.identity
+        link, identity = self.link, self.identity
 
-        def planned(reply: Reply | BaftError) -> None:
+        def on_plan(reply: Reply | BaftError) -> None:
             if isinstance(reply, ResumePlan):
                 token = reply.token
                 link.ask(
-                    Restored(token=token, rank=me.rank, step=0, ok=True, reason=""),
-                    lambda answer: joined(answer, token),
+                    Restored(token=token, rank=identity.rank, step=0, ok=True, reason=""),
+                    lambda answer: on_joined(answer, token),
                 )
             else:
-                self._log.warning("cannot_join", why=str(reply), note="training goes on without snapshots")
+                self._log.warning("cannot_join", why=str(reply), note="training continues without snapshots")
 
-        def joined(reply: Reply | BaftError, token: WireToken) -> None:
+        def on_joined(reply: Reply | BaftError, token: WireToken) -> None:
             if isinstance(reply, Ack):
                 self.adopt(token)
                 self._log.info("joined", epoch=token.epoch)
             else:
-                self._log.warning("cannot_join", why=str(reply), note="training goes on without snapshots")
+                self._log.warning("cannot_join", why=str(reply), note="training continues without snapshots")
 
-        link.ask(Resume(job=me.job, rank=me.rank, fresh=True), planned)
+        link.ask(Resume(job=identity.job, rank=identity.rank, fresh=True), on_plan)
 
 
 def _step_of(message: Message) -> int:

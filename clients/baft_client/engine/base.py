@@ -1,21 +1,23 @@
-"""The copy engine: carries a rank's tensors into its slot beside the training thread.
+"""Interface of the copy engine, which copies a rank's tensors into a slot concurrently with training.
 
-    table = engine.prepare(segments)              once for each layout
-    engine.start(address, capacity, table)        at a boundary: arms the copy, returns at once
-    engine.open_window(budget)                    a window: at most so many bytes, as fast as they go
-    engine.close_window(outside)                  its end: nothing, or that many bytes a second, until the next
-    engine.timed(windows)                         or windows by the clock, which nobody has to open
-    engine.open()                                 or all the time, where no windows are known
-    engine.flush(deadline)                        at the fence: the rest, at full speed
-    engine.digests_of()                           16 bytes for each chunk, for `Seal`
-    engine.copied(), engine.spans()               what was copied where, and when
-    engine.cancel()                               instead: no source is touched after it returns
+    table = engine.prepare(segments)          once per layout
+    engine.start(address, capacity, table)    at the step boundary: arm the copy and return
+    engine.open_window(budget)                copy up to `budget` bytes at full speed
+    engine.close_window(outside)              stop, or copy at `outside` bytes/s until the next window
+    engine.timed(windows)                     alternative: windows that open at given times
+    engine.open()                             alternative: copy continuously
+    engine.flush(deadline)                    at the staging barrier: copy the rest at full speed
+    engine.chunk_digests()                    16 bytes per chunk, for the `Seal` message
+    engine.copied(), engine.spans()           copy statistics and timeline
+    engine.cancel()                           abort; no source is read after it returns
 
-Two implementations of one interface, load_engine.py picks: native_engine.py (one pthread, no GIL, from the
-extension `baft_client._engine`) and python_engine.py (a Python thread, the fallback).
+The *gate* is the engine's current permission to copy: closed, open, inside a window, or rate-limited between windows.
 
-The caller holds every source storage from `start` until `flush` has returned True or `cancel` has returned.
-Addresses are plain integers; an engine trusts them as a C program would.
+`factory.load_engine` chooses between two implementations: `native` (a pthread in the `baft_client._engine` extension,
+which never takes the GIL) and `fallback` (a Python thread).
+
+The caller must keep all source storage alive from `start` until `flush` returns True or `cancel` returns. Addresses are
+plain integers and are not validated.
 """
 
 from __future__ import annotations
@@ -50,51 +52,51 @@ __all__ = [
 ]
 
 NO_LIMIT = (1 << 64) - 1
-"""Budget of a window that may take all there is."""
+"""Budget of an unlimited window."""
 SPANS = 1024
-"""Spans that an engine keeps for `spans()`; what comes beyond is counted and lost."""
+"""Maximum number of spans buffered for `spans()`. Further spans are dropped and counted."""
 
 
 @dataclass(frozen=True)
 class Segment:
-    """A contiguous range of source bytes and its place in the image."""
+    """A contiguous range of source bytes and its offset in the serialized shard."""
 
     source: int
     """Address of the first byte."""
     offset: int
-    """Of the destination, in bytes from the destination address given to `start`."""
+    """Byte offset from the destination address that is passed to `start`."""
     nbytes: int
     itemsize: int = 1
-    """Bytes of one element: the canary samples whole elements."""
+    """Element size in bytes. The canary samples whole elements."""
 
 
 class EngineState(enum.IntEnum):
-    """What the engine does now (also a word of the control page)."""
+    """State of the engine. It is also published in the control page."""
 
     IDLE = 0
-    """Nothing armed."""
+    """No copy is armed."""
     WAITING = 1
-    """Armed; the gate is closed, the window's budget is used up, or the pace makes it wait."""
+    """A copy is armed, but the gate is closed, the window's budget is spent, or the rate limit applies."""
     COPYING = 2
     DONE = 3
     """All bytes of the armed table are in the slot."""
     PAUSED = 4
-    """Stopped for a fork of this process."""
+    """Paused while this process forks."""
     HELD = 5
-    """Stopped at a chunk boundary by a test's hook."""
+    """Stopped at a chunk boundary by a test hook."""
     ABSENT = 6
-    """No thread: stopped, or this is a forked child."""
+    """There is no thread: the engine was stopped, or this is a forked child."""
 
 
 @dataclass(frozen=True)
 class EngineHooks:
-    """What a test may inject by constructor argument; no setting can name it.
+    """Fault injection for tests. It cannot be enabled through settings.
 
-    With either, the calling thread does not help in `flush`, so that chunks are copied in order.
+    If either hook is set, the calling thread does not help in `flush`, so that chunks are copied in order.
     """
 
     throttle: int = 0
-    """Bytes a second at most, in `flush` too; 0: unlimited."""
+    """Rate limit in bytes per second, which also applies to `flush`. 0 means unlimited."""
     hold: bool = False
     """Stop before chunk number `ControlPage.hold_at` until that field is raised (state HELD)."""
 
@@ -108,180 +110,188 @@ class SegmentTable(Protocol):
 
     @property
     def total(self) -> int:
-        """Bytes of all segments."""
+        """Total size of the segments in bytes."""
 
     @property
     def chunks(self) -> int:
-        """Number of digests: each segment has ceil(nbytes / CHUNK), an empty one none."""
+        """Number of digests: ceil(nbytes / CHUNK) per segment."""
 
     def update(self, addresses: npt.NDArray[np.uint64]) -> None:
-        """Set the source address of every segment (uint64, shape (count,)); UsageError while a copy of it runs."""
+        """Set all source addresses from a uint64 array of shape (count,). Raises `UsageError` during a copy."""
 
 
 class CopyEngine(Protocol):
-    """What a session may ask of an engine. Not for several threads at once, except `cancel` and the properties."""
+    """A copy engine. Only `cancel` and the properties are thread-safe."""
 
     name: Literal["native", "python"]
     digests: bool
-    """False: it copies without digests (`digests_of` is empty) and the daemon digests."""
+    """Whether the engine computes digests. If not, `chunk_digests` is empty and the daemon computes them."""
 
     @property
     def state(self) -> EngineState:
-        """What it does now; ABSENT after `stop` and in a forked child."""
+        """Current state. ABSENT after `stop` and in a forked child."""
 
     @property
     def busy(self) -> bool:
-        """A thread is inside a block at this moment: after closing, whether the window still has its effect."""
+        """Whether a thread is copying a block right now, which can be the case just after a window closes."""
 
     def prepare(self, segments: Sequence[Segment]) -> SegmentTable:
-        """A table for `start`, `canary` and `compare`. UsageError for overlapping destinations or bad sizes."""
+        """Build a table for `start`, `canary` and `compare`. Raises `UsageError` for overlaps or invalid sizes."""
 
     def start(self, destination: int, capacity: int, table: SegmentTable) -> None:
-        """Arm a copy of `table` to address `destination` (of `capacity` writable bytes) and return at once.
+        """Arm a copy of `table` to `capacity` writable bytes at `destination`. Does not block or change the gate.
 
-        The gate is left as it is. UsageError if a copy is unfinished, the table does not fit, or the engine is ABSENT.
+        Raises:
+            UsageError: A copy is unfinished, the table does not fit, or the engine is ABSENT.
         """
 
     def open(self) -> None:
-        """Open the gate for all the time, not as a window: the armed copy runs, at the pace set."""
+        """Open the gate indefinitely, so that the armed copy runs without windows."""
 
     def open_window(self, budget: int = NO_LIMIT) -> None:
-        """Begin a window: the armed copy runs at full speed until `budget` bytes of it are copied in this window.
+        """Open a window in which up to `budget` bytes are copied at full speed. Does not block.
 
-        Returns at once. A budget is never exceeded; less than 4 KiB of it may stay unused, since blocks are not cut
-        finer. Windows are numbered from 0 from `start` on, also those with nothing to copy and those with budget 0
-        (which wake nobody). A window that is open already ends.
+        The budget is never exceeded, but up to 4 KiB of it may stay unused because blocks are not split more finely.
+        Windows are numbered from 0 after `start`, including those with nothing to copy or a zero budget (which do not
+        wake the thread). A window that is already open is closed first.
         """
 
     def close_window(self, outside: int = 0) -> None:
-        """Close the gate, or go on at `outside` bytes a second until the next window. Returns at once.
+        """Close the gate, or continue at `outside` bytes per second until the next window. Does not block.
 
-        The thread stops (or takes up that pace) within 256 KiB; after `open` the Python engine within 1 MiB. Windows of
-        `timed` stay in force.
+        The change takes effect within 256 KiB, or within 1 MiB for the Python engine after `open`. Timed windows stay
+        in effect.
         """
 
     def timed(self, windows: Sequence[tuple[int, int, int]]) -> None:
-        """Windows by the clock for the armed copy: (begin, end, bytes), times in ns of CLOCK_MONOTONIC.
+        """Schedule windows for the armed copy, each as (begin, end, bytes) with times in CLOCK_MONOTONIC ns.
 
-        The copying thread carries them out by itself, whatever the gate says; a window of `open_window` goes first
-        while it has bytes left. `start`, `flush` and `cancel` end them; a second call replaces them. Ignored
-        while no copy is armed. UsageError when they overlap, are not in order of time, or end before they begin.
+        The copy thread runs them regardless of the gate, but a window from `open_window` takes priority while it has
+        budget left. `start`, `flush` and `cancel` clear them, and another call replaces them. Ignored if no copy is
+        armed.
+
+        Raises:
+            UsageError: The windows overlap, are out of order, or end before they begin.
         """
 
     def flush(self, deadline: float) -> bool:
-        """Copy the rest at full speed, whatever gate and pace say; the GIL is released.
+        """Copy the rest at full speed, ignoring the gate and rate limit, then close the gate. Releases the GIL.
 
-        True: every byte is in the slot; the gate is closed. False: `deadline` seconds passed (the gate is closed,
-        the copy still armed), the copy was cancelled meanwhile, or the engine is ABSENT. True at once when
-        nothing is armed or left.
+        Returns:
+            True if every byte is in the slot or no copy is armed. False if `deadline` seconds passed (the copy stays
+            armed), the copy was canceled meanwhile, or the engine is ABSENT.
         """
 
     def cancel(self) -> None:
-        """Give the armed copy up and close the gate. No source or slot byte is touched after it returned."""
+        """Abort the armed copy and close the gate. No source or slot memory is accessed after this returns."""
 
     def progress(self) -> int:
-        """Bytes of the armed copy that are in the slot."""
+        """Return how many bytes of the armed copy are in the slot."""
 
     def copied(self) -> tuple[int, int, int]:
-        """Bytes of the newest copy that were copied in windows, outside of them, and in `flush`.
+        """Return the bytes of the latest copy that were copied inside windows, outside windows, and in `flush`.
 
-        They stay after the copy is done or cancelled; `start` sets them to 0.
+        The counts remain valid after the copy finishes or is canceled. `start` resets them.
         """
 
     def spans(self) -> bytes:
-        """When it was copying, since the last call: records of `baftd.pipeline.events`, by time of their beginning.
+        """Return the periods of copying since the last call, as `baftd.pipeline.events` records sorted by start.
 
-        Kind COPY_INSIDE, COPY_OUTSIDE or COPY_FENCE; stage -1; micro the number of the window, of one of `timed`
-        -2 - its index there, else -1; amount in bytes. A span ends where the window does, after 5 ms without a block,
-        and after 20 ms where a pace holds it. Who sees that a copy is DONE finds all spans of it. Those of `flush`
-        overlap: two threads copy then.
+        The kind is COPY_INSIDE, COPY_OUTSIDE or COPY_FENCE, `stage` is -1 and `amount` is in bytes. `micro` is the
+        window number, or -2 - index for a timed window, or -1 outside windows. A span ends with its window, after 5 ms
+        without a block, or after 20 ms of rate-limited copying. Once the state is DONE, all spans of the copy are
+        available. Spans from `flush` can overlap because two threads copy.
         """
 
     @property
     def spans_lost(self) -> int:
-        """Spans for which there was no room (`SPANS`), since the engine began."""
+        """Total number of spans dropped because the buffer was full."""
 
     def digests_of(self) -> bytes:
-        """16 bytes (xxh3-128) for each chunk in order of the segments; UsageError before the copy is done."""
+        """Return the 16-byte xxh3-128 digest of each chunk, in segment order. Raises `UsageError` until the copy is
+        done.
+        """
 
     def canary(self, table: SegmentTable) -> bytes:
-        """A record of equal size for each segment, made of up to 16 elements of it, first and last included."""
+        """Return a fixed-size fingerprint per segment, computed from up to 16 elements including the first and last."""
 
     def compare(self, table: SegmentTable, destination: int) -> tuple[int, int] | None:
-        """First (segment, byte in it) whose source differs from the copy at `destination`; None: all equal."""
+        """Return the first (segment, byte offset) at which a source differs from its copy at `destination`, or None."""
 
     def copy_digest(self, source: int, destination: int, nbytes: int, *, threads: int = 1) -> bytes:
-        """Copy now, in the calling thread, and return the chunks' digests (16 bytes each)."""
+        """Copy a range synchronously and return the 16-byte digest of each chunk."""
 
     def digest(self, address: int, nbytes: int, *, threads: int = 1) -> bytes:
-        """Digests of the chunks of a range (16 bytes each)."""
+        """Return the 16-byte digest of each chunk of a range."""
 
     def stop(self) -> None:
-        """Cancel, end the thread and join it. Done by itself before the interpreter exits."""
+        """Cancel the copy and join the thread. Called automatically at interpreter exit."""
 
 
 class Gate(Protocol):
-    """The part of `CopyEngine` that windows need. Harmless from any thread, and where nothing is armed."""
+    """The part of `CopyEngine` that windows use. Safe to call from any thread, even if no copy is armed."""
 
     def open_window(self, budget: int, /) -> None:
-        """Copy up to `budget` bytes. Counts windows from 0 on, like the period."""
+        """Copy up to `budget` bytes. Windows are numbered from 0 in each step."""
 
     def close_window(self, outside: int, /) -> None:
-        """Stop within 256 KiB; with `outside` go on at that many bytes a second."""
+        """Stop within 256 KiB, or continue at `outside` bytes per second if that is nonzero."""
 
 
 class Anchor(Protocol):
-    """The part of `DeviceCopier` that windows need."""
+    """The part of `DeviceCopier` that windows use."""
 
     def anchor(self, ordinal: int, budget: int) -> None:
-        """Copy up to `budget` bytes behind the operation that was launched last. Does not wait; raises nothing."""
+        """Enqueue a copy of up to `budget` bytes after the last launched operation. Never blocks or raises."""
 
     def passed(self, ordinal: int) -> None:
-        """What the host waited for in that window has been launched: the device's gap ends behind it."""
+        """Mark the end of window `ordinal`: the device's idle gap ends with the operation that was just launched."""
 
 
 def pack_segments(segments: Sequence[Segment]) -> npt.NDArray[np.uint64]:
-    """Segments as rows (source, offset, nbytes, itemsize), checked: what both engines prepare tables from."""
+    """Validate segments and return them as rows of (source, offset, nbytes, itemsize)."""
     rows = np.array([(s.source, s.offset, s.nbytes, s.itemsize) for s in segments], dtype=np.uint64).reshape(
         len(segments), 4
     )
     for index, s in enumerate(segments):
         if s.itemsize < 1 or s.nbytes % s.itemsize:
-            raise UsageError(f"segment {index}: {s.nbytes} bytes are no whole number of {s.itemsize}-byte elements.")
+            raise UsageError(f"segment {index}: size {s.nbytes} is not a multiple of the element size {s.itemsize}.")
         if s.source == 0 and s.nbytes:
             raise UsageError(f"segment {index}: {s.nbytes} bytes at address 0.")
     filled = rows[rows[:, 2] > 0]
     order = np.argsort(filled[:, 1], kind="stable")
     begins, ends = filled[order, 1], filled[order, 1] + filled[order, 2]
     if (ends < begins).any() or (ends[:-1] > begins[1:]).any():
-        raise UsageError("two segments have overlapping places in the image.")
+        raise UsageError("two segments have overlapping destinations.")
     return rows
 
 
 def check_timed(windows: Sequence[tuple[int, int, int]]) -> npt.NDArray[np.uint64]:
-    """Windows by the clock as rows (begin, end, bytes) of uint64, else UsageError."""
+    """Return timed windows as uint64 rows of (begin, end, bytes). Raises `UsageError` if they are invalid."""
     try:
         flat = array("Q", (value for begin, end, nbytes in windows for value in (begin, end, nbytes)))
     except (OverflowError, ValueError, TypeError) as error:
-        raise UsageError(f"windows by the clock are (begin, end, bytes), whole numbers from 0: {error}.") from error
+        raise UsageError(
+            f"timed windows must be (begin, end, bytes) tuples of non-negative integers: {error}."
+        ) from error
     rows = np.frombuffer(flat, dtype=np.uint64).reshape(-1, 3)
     wrong = rows[:, 1] <= rows[:, 0]
     wrong[1:] |= rows[1:, 0] < rows[:-1, 1]
     if wrong.any():
         index = int(np.argmax(wrong))
-        raise UsageError(f"window {index} by the clock ends before it begins, or begins within the one before it.")
+        raise UsageError(f"timed window {index} ends before it begins, or overlaps the previous window.")
     return rows
 
 
 def check_addresses(addresses: npt.NDArray[np.uint64], count: int) -> npt.NDArray[np.uint64]:
-    """`addresses` as a contiguous uint64 array of `count`, else UsageError."""
+    """Return `addresses` as a contiguous array. Raises `UsageError` unless it holds `count` uint64 values."""
     if addresses.dtype != np.uint64 or addresses.shape != (count,):
         raise UsageError(f"addresses are {addresses.dtype}{addresses.shape}, not uint64({count},).")
     return np.ascontiguousarray(addresses)
 
 
 def first_difference(before: bytes, after: bytes, count: int) -> int:
-    """Index of the first segment whose canary differs; -1: none. `count` is the number of segments."""
+    """Return the index of the first of `count` segments whose canary differs, or -1."""
     if before == after:
         return -1
     if len(before) != len(after) or count < 1:

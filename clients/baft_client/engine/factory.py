@@ -1,4 +1,4 @@
-"""Which copy engine a process gets, and that none outlives the interpreter."""
+"""Selection of the copy engine, and shutdown of all engines at interpreter exit."""
 
 from __future__ import annotations
 
@@ -27,10 +27,17 @@ def load_engine(
     nice: int = 0,
     hooks: EngineHooks | None = None,
 ) -> CopyEngine:
-    """Start an engine gated by `control` (None: by a private page).
+    """Start a copy engine.
 
-    "auto" takes the native one where the extension was built, else the Python one, which says so once;
-    "native" raises UsageError where it was not built. `nice` is added to the thread's niceness (native only).
+    Args:
+        control: Control page that holds the gate. If None, the engine uses a private page.
+        prefer: "auto" uses the native engine if the extension was built. Otherwise it warns once and uses the Python
+            engine.
+        nice: Added to the thread's niceness (native engine only).
+        hooks: Fault injection for tests.
+
+    Raises:
+        UsageError: `prefer` is unknown, or is "native" and the extension was not built.
     """
     global _said_python
     if prefer not in ("auto", "native", "python"):
@@ -41,7 +48,9 @@ def load_engine(
             hint="Install a C compiler and libxxhash-dev and install baftd again, or set engine to auto.",
         )
     if hooks is not None and hooks.hold and control is None:
-        raise UsageError("EngineHooks(hold=True) needs a control page: its hold_at says where to stop.")
+        raise UsageError(
+            "EngineHooks(hold=True) needs a control page, whose hold_at field selects the chunk to stop at."
+        )
     engine: CopyEngine
     if native.AVAILABLE and prefer != "python":
         engine = native.NativeEngine(control, nice=nice, hooks=hooks)
@@ -51,7 +60,7 @@ def load_engine(
             _log.warning(
                 "python_engine",
                 why=native.WHY_NOT,
-                note="copies in a Python thread, slowly while the trainer computes in Python",
+                note="falling back to a Python copy thread, which is slow while the trainer holds the GIL",
                 next="install a C compiler and libxxhash-dev, then install baftd again",
             )
         engine = PythonEngine(control, hooks=hooks)
@@ -64,6 +73,6 @@ _engines: weakref.WeakSet[CopyEngine] = weakref.WeakSet()
 
 @atexit.register
 def _stop_all() -> None:
-    """Join every copying thread while the tensors it reads still exist."""
+    """Join all copy threads while the tensors that they read still exist."""
     for engine in list(_engines):
         engine.stop()

@@ -1,10 +1,9 @@
-"""The fallback copy engine: a Python thread, for where the C extension is missing.
+"""Pure-Python copy engine, used when the C extension is missing.
 
-It keeps every promise of `CopyEngine`, more slowly: between two blocks the thread needs the GIL, which a trainer
-busy in Python hands over after 5 ms only (a copy of 256 MiB then takes seconds instead of 30 ms). Each block is
-copied by `memmove` and digested by python-xxhash, both without the GIL; what may be copied when is in
-python_windows.py. Its progress goes by message only: the
-control page is left alone, but for a test that holds it at a chunk boundary.
+It implements all of `CopyEngine`, but more slowly. The thread needs the GIL between blocks, and a trainer that is busy
+in Python releases it only every 5 ms, so copying 256 MiB can take seconds instead of 30 ms. Each block is copied with
+`memmove` and hashed with python-xxhash, both without the GIL. `fallback_gate` decides when blocks may be copied. The
+control page records only whether the copy is complete, unless a test uses the hold hook.
 """
 
 from __future__ import annotations
@@ -42,30 +41,30 @@ from baftd.pipeline.events import EventKind
 __all__ = ["PythonEngine", "PythonTable", "digest_chunks"]
 
 _FLUSHED = 1 << 20
-"""Bytes of a block in `flush`."""
+"""Block size in `flush`, in bytes."""
 _SAMPLES = 16
 
 
 def _memory(address: int, nbytes: int) -> memoryview:
-    """The bytes at `address`."""
+    """Return a view of the bytes at `address`."""
     return memoryview((ctypes.c_char * nbytes).from_address(address)).cast("B")
 
 
 def digest_chunks(address: int, nbytes: int, *, threads: int = 1) -> bytes:
-    """xxh3-128 of every chunk of a range, 16 bytes each."""
+    """Return the 16-byte xxh3-128 digest of each chunk of a range."""
 
-    def one(at: int) -> bytes:
+    def digest_chunk(at: int) -> bytes:
         digest: bytes = xxhash.xxh3_128_digest(_memory(address + at, min(CHUNK, nbytes - at)))
         return digest
 
     if threads < 2 or nbytes <= CHUNK:
-        return b"".join(one(at) for at in range(0, nbytes, CHUNK))
+        return b"".join(digest_chunk(at) for at in range(0, nbytes, CHUNK))
     with ThreadPoolExecutor(threads) as pool:
-        return b"".join(pool.map(one, range(0, nbytes, CHUNK)))
+        return b"".join(pool.map(digest_chunk, range(0, nbytes, CHUNK)))
 
 
 class PythonTable:
-    """Segments as numpy rows (source, offset, nbytes, itemsize)."""
+    """A segment table stored as NumPy rows of (source, offset, nbytes, itemsize)."""
 
     def __init__(self, segments: Sequence[Segment]) -> None:
         self.rows = pack_segments(segments)
@@ -77,7 +76,7 @@ class PythonTable:
             for index, s in enumerate(segments)
             for at in range(0, s.nbytes, CHUNK)
         ]
-        """Chunks: (segment, first byte in it, length)."""
+        """All chunks in copy order, as (segment, offset in the segment, length)."""
         self.users = 0
         self._samples: list[npt.NDArray[np.uint8]] | None = None
         self._picks = [_pick(s.nbytes // s.itemsize) for s in segments]
@@ -88,16 +87,16 @@ class PythonTable:
         return len(self.order)
 
     def update(self, addresses: npt.NDArray[np.uint64]) -> None:
-        """New source addresses; UsageError while a copy of the table runs."""
+        """Set the source addresses. Raises `UsageError` while the table is being copied."""
         addresses = check_addresses(addresses, self.count)
         if self.users:
-            raise UsageError("the sources of a segment table cannot change now: a copy of it runs.")
+            raise UsageError("cannot change the sources of a segment table: a copy is in progress.")
         if not np.array_equal(self.rows[:, 0], addresses):
             self.rows[:, 0] = addresses
             self._samples = None
 
     def samples(self) -> Iterator[bytes]:
-        """The sampled elements of each segment."""
+        """Yield the sampled elements of each segment."""
         if self._samples is None:
             self._samples = [
                 np.frombuffer(_memory(int(source), int(nbytes)), dtype=np.uint8).reshape(-1, int(itemsize))
@@ -110,7 +109,7 @@ class PythonTable:
 
 
 def _pick(elements: int) -> npt.NDArray[np.intp]:
-    """Indices of up to 16 elements, evenly spread, first and last included."""
+    """Return up to 16 evenly spaced element indices, including the first and last."""
     m = min(elements, _SAMPLES)
     if elements <= _SAMPLES:
         return np.arange(m, dtype=np.intp)
@@ -119,15 +118,17 @@ def _pick(elements: int) -> npt.NDArray[np.intp]:
 
 def _python(table: SegmentTable) -> PythonTable:
     if not isinstance(table, PythonTable):
-        raise UsageError(f"a {type(table).__name__} is not for the Python engine; use its own prepare().")
+        raise UsageError(
+            f"the Python engine cannot use a {type(table).__name__}; build the table with its own prepare()."
+        )
     return table
 
 
 class PythonEngine:
-    """`CopyEngine` on a Python thread. Its methods are described there.
+    """A `CopyEngine` that runs in a Python thread. See the protocol for the full contract of each method.
 
-    Whoever copies a block holds `_turn` meanwhile; `_changed` guards everything else. `_turn` may be taken while
-    `_changed` is not held, never the other way round for long: whoever holds it copies one block.
+    A thread holds `_block_lock` while it copies one block, and `_changed` guards all other state. Never acquire
+    `_block_lock` while holding `_changed`.
     """
 
     name: Literal["native", "python"] = "python"
@@ -144,7 +145,7 @@ class PythonEngine:
         self._spans = Spans()
         self._not_before = self._pace = self._copies = 0
         self._changes = 0
-        """Counts what the thread must look at again, so that it does not sleep over one."""
+        """Incremented on every state change, so that the thread does not miss a wakeup."""
         self._unpaced = False
         self._table: PythonTable | None = None
         self._destination = 0
@@ -170,7 +171,7 @@ class PythonEngine:
 
     @property
     def state(self) -> EngineState:
-        """What it does now."""
+        """Current state."""
         if self._absent:
             return EngineState.ABSENT
         if self._table is None:
@@ -185,28 +186,32 @@ class PythonEngine:
 
     @property
     def busy(self) -> bool:
-        """A thread is inside a block."""
+        """Whether a thread is copying a block."""
         return self._copying
 
     def prepare(self, segments: Sequence[Segment]) -> PythonTable:
-        """A table of numpy rows."""
+        """Build a segment table."""
         return PythonTable(segments)
 
     def start(self, destination: int, capacity: int, table: SegmentTable) -> None:
         """Arm a copy."""
-        mine = _python(table)
+        python_table = _python(table)
         if self._absent or self._left:
-            raise UsageError(f"the copy engine ({self.state.name}) cannot start: it is stopped or has a copy left.")
-        if mine.extent > capacity:
-            raise UsageError(f"the segments end at byte {mine.extent}, the destination at {capacity}.")
+            raise UsageError(
+                f"the copy engine ({self.state.name}) cannot start: it is stopped or has an unfinished copy."
+            )
+        if python_table.extent > capacity:
+            raise UsageError(
+                f"the segments end at byte {python_table.extent}, but the destination has only {capacity} bytes."
+            )
         with self._changed:
-            self._table, self._destination = mine, destination
+            self._table, self._destination = python_table, destination
             self._chunk = self._at = self._copied = 0
             self._digests = []
             self._held = False
             self._copies += 1
             self._grants.arm()
-            mine.users += bool(mine.chunks)
+            python_table.users += bool(python_table.chunks)
             self._tell_total(0)
             if self._hooks.hold and self._control is not None:
                 self._publish(self.state)
@@ -221,7 +226,7 @@ class PythonEngine:
                 self._notify()
 
     def open_window(self, budget: int = NO_LIMIT) -> None:
-        """Begin a window."""
+        """Open a window."""
         if not self._absent:
             with self._changed:
                 self._grants.open_window(budget)
@@ -229,7 +234,7 @@ class PythonEngine:
                     self._notify()
 
     def close_window(self, outside: int = 0) -> None:
-        """End it."""
+        """Close the window."""
         if not self._absent:
             with self._changed:
                 self._grants.close_window(outside)
@@ -237,7 +242,7 @@ class PythonEngine:
                     self._notify()
 
     def timed(self, windows: Sequence[tuple[int, int, int]]) -> None:
-        """Windows by the clock."""
+        """Schedule timed windows."""
         rows = check_timed(windows)
         if not self._absent:
             with self._changed:
@@ -246,7 +251,7 @@ class PythonEngine:
                     self._notify()
 
     def flush(self, deadline: float) -> bool:
-        """Copy the rest in the calling thread: the engine's would have to fight for the GIL."""
+        """Copy the rest in the calling thread, because the engine's thread would have to compete for the GIL."""
         if self._absent:
             return False
         table, until = self._table, time.monotonic() + deadline
@@ -269,7 +274,7 @@ class PythonEngine:
                 self._notify()
 
     def cancel(self) -> None:
-        """Give the copy up."""
+        """Abort the copy."""
         if self._absent:
             return
         with self._changed:
@@ -278,21 +283,21 @@ class PythonEngine:
             self._tell_total(0)
             self._grants.rest()
             self._notify()
-        with self._turn:  # a block that was under way is over now, and nobody begins another
+        with self._turn:  # wait for the block in flight; no further block starts
             if table is not None and left and table.users:
                 table.users -= 1
 
     def progress(self) -> int:
-        """Bytes in the slot."""
+        """Return the number of bytes in the slot."""
         return self._copied if self._table is not None and not self._absent else 0
 
     def copied(self) -> tuple[int, int, int]:
-        """Bytes in windows, outside, in flush."""
+        """Return the bytes copied inside windows, outside windows, and in `flush`."""
         inside, outside, fence = self._grants.copied.values()
         return inside, outside, fence
 
     def spans(self) -> bytes:
-        """When it was copying."""
+        """Return the periods of copying since the last call."""
         if self._absent:
             return b""
         with self._changed:
@@ -300,41 +305,41 @@ class PythonEngine:
 
     @property
     def spans_lost(self) -> int:
-        """Spans without room."""
+        """Number of spans dropped because the buffer was full."""
         return self._spans.lost
 
     def digests_of(self) -> bytes:
-        """Digests of the finished copy."""
+        """Return the chunk digests of the finished copy."""
         if self._table is None or self._left or self._absent:
             raise UsageError("no digests: the copy is not done.")
         return b"".join(self._digests)
 
     def canary(self, table: SegmentTable) -> bytes:
-        """8 bytes for each segment."""
+        """Return an 8-byte fingerprint per segment."""
         return b"".join(xxhash.xxh3_64_digest(sample) for sample in _python(table).samples())
 
     def compare(self, table: SegmentTable, destination: int) -> tuple[int, int] | None:
-        """First (segment, byte) that differs."""
-        mine = _python(table)
-        for index, begin, length in mine.order:
-            source, offset = int(mine.rows[index, 0]), int(mine.rows[index, 1])
-            one = np.frombuffer(_memory(source + begin, length), dtype=np.uint8)
-            other = np.frombuffer(_memory(destination + offset + begin, length), dtype=np.uint8)
-            if not np.array_equal(one, other):
-                return index, begin + int(np.argmax(one != other))
+        """Return the first (segment, byte offset) that differs, or None."""
+        python_table = _python(table)
+        for index, begin, length in python_table.order:
+            source, offset = int(python_table.rows[index, 0]), int(python_table.rows[index, 1])
+            original = np.frombuffer(_memory(source + begin, length), dtype=np.uint8)
+            copy = np.frombuffer(_memory(destination + offset + begin, length), dtype=np.uint8)
+            if not np.array_equal(original, copy):
+                return index, begin + int(np.argmax(original != copy))
         return None
 
     def copy_digest(self, source: int, destination: int, nbytes: int, *, threads: int = 1) -> bytes:
-        """Copy now."""
+        """Copy a range synchronously and return its chunk digests."""
         ctypes.memmove(destination, source, nbytes)
         return digest_chunks(source, nbytes, threads=threads)
 
     def digest(self, address: int, nbytes: int, *, threads: int = 1) -> bytes:
-        """Digest now."""
+        """Return the chunk digests of a range."""
         return digest_chunks(address, nbytes, threads=threads)
 
     def stop(self) -> None:
-        """End and join the thread."""
+        """Stop and join the thread."""
         if self._absent:
             return
         self.cancel()
@@ -351,7 +356,7 @@ class PythonEngine:
         self._changed.notify_all()
 
     def _wait_time(self) -> float:
-        """Seconds until the next look: some time hence for a pace or a window by the clock, 1 ms for a hook."""
+        """Return the seconds to sleep: until the rate limit or a timed window allows a block, or 1 ms for a hook."""
         wake = self._grants.wake
         return max(0.0, min((wake - time.monotonic_ns()) * 1e-9, 1.0)) if wake else 0.001
 
@@ -362,7 +367,7 @@ class PythonEngine:
             self._control.set("engine", state)
 
     def _tell_total(self, nbytes: int) -> None:
-        """Whoever looks into the slot of a process that has died must know whether its copy was over."""
+        """Publish whether the copy is complete, which the daemon needs to salvage the slot if this process dies."""
         if self._control is not None and not self._control.closed:
             self._control.set("bytes_copied", nbytes)
             self._control.set("bytes_total", nbytes)
@@ -372,12 +377,12 @@ class PythonEngine:
         return self._left and not self._paused and not self._quit and (self._flushing or not self._grants.idle)
 
     def _paced(self, grant: Grant, now: int) -> bool:
-        """Whether throttle and pace let the block of `grant` begin; else the grants' `wake` says when."""
+        """Return whether the rate limits allow the block to start. If not, set the gate's `wake` time."""
         pace = min((p for p in (self._hooks.throttle, grant.pace) if p), default=0)
         if not pace:
             self._unpaced = True
             return True
-        # A window leaves its pace no credit, and what was copied before it is not forgotten.
+        # Time spent in a window earns no credit, and a delay owed from before the window still applies.
         if pace != self._pace or (self._unpaced and self._not_before < now):
             self._not_before = now
         self._pace, self._unpaced = pace, False
@@ -388,7 +393,7 @@ class PythonEngine:
         return True
 
     def _next_block(self, table: PythonTable, now: int, *, fence: bool) -> Grant | None:
-        """What may be copied at `now` of the chunk under way; None: nothing."""
+        """Return the next block of the current chunk that may be copied at `now`, or None."""
         want = table.order[self._chunk][2] - self._at
         if fence:
             self._grants.wake = 0
@@ -399,7 +404,7 @@ class PythonEngine:
         return grant if grant is not None and self._paced(grant, now) else None
 
     def _step(self, *, fence: bool) -> bool:
-        """Copy one block if that is allowed now; False: it is not (gate, budget, pace, hook, fork)."""
+        """Copy one block. Return False if the gate, budget, rate limit, test hook or a fork prevents that."""
         with self._turn:
             with self._changed:
                 table = self._table
@@ -422,15 +427,15 @@ class PythonEngine:
                 if at == 0:
                     self._hash = xxhash.xxh3_128()
                 self._copying = True
-            place = begin + at
-            self._hash.update(_memory(source + place, n))
-            ctypes.memmove(self._destination + offset + place, source + place, n)
+            position = begin + at
+            self._hash.update(_memory(source + position, n))
+            ctypes.memmove(self._destination + offset + position, source + position, n)
             with self._changed:
                 self._copying = False
                 self._spans.add(grant, copy, now, time.monotonic_ns())
                 self._grants.copied[grant.kind] += n
                 if self._table is not table:
-                    return True  # cancelled meanwhile
+                    return True  # canceled meanwhile
                 self._at += n
                 self._copied += n
                 if self._at == length:
@@ -449,19 +454,19 @@ _living: weakref.WeakSet[PythonEngine] = weakref.WeakSet()
 
 
 def _run(reference: weakref.ref[PythonEngine], changed: threading.Condition) -> None:
-    """The thread: holds no reference while it sleeps, so that a forgotten engine can end."""
+    """Run the copy thread. It holds no reference while it sleeps, so that an unused engine can be collected."""
     signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
     while True:
         engine = reference()
         if engine is None or engine._quit:
             return
         seen = engine._changes
-        mine = not engine._flushing and engine._step(fence=False)
+        copied = not engine._flushing and engine._step(fence=False)
         with changed:
             sleep = None
-            if not mine and seen == engine._changes:
+            if not copied and seen == engine._changes:
                 if engine._flushing or not engine._may_copy() or not (engine._grants.wake or engine._held):
-                    sleep = 1.0  # whatever ends this state notifies
+                    sleep = 1.0  # any change that ends this state notifies the condition
                 else:
                     sleep = engine._wait_time()
             del engine
@@ -473,7 +478,7 @@ def _pause_all() -> None:
     for engine in list(_living):
         engine._paused = True
     for engine in list(_living):
-        # Within a block the thread holds `_turn`; a fork does not wait longer than that, nor for ever.
+        # Wait for the block in flight, with a timeout so that a fork cannot hang.
         if engine._turn.acquire(timeout=2.0):
             engine._turn.release()
 

@@ -1,7 +1,7 @@
-"""What the Python engine may copy when, and the record of it: windows with a budget, paces, windows by the clock.
+"""Gating and copy statistics for the Python engine: window budgets, rate limits and timed windows.
 
-The native engine has the same in `_windows.c`; `CopyEngine` says what both promise. Neither class has a lock: the
-engine holds its own.
+`csrc/_windows.c` is the native equivalent, and `CopyEngine` defines the contract. These classes have no locks and rely
+on the engine's.
 """
 
 from __future__ import annotations
@@ -19,39 +19,39 @@ from baftd.pipeline.events import Event, EventKind, pack_event
 __all__ = ["BLOCK", "Grant", "Grants", "Spans"]
 
 BLOCK = 256 << 10
-"""Bytes between two looks at a window, or at a pace."""
+"""Bytes copied between checks of the window or rate limit."""
 _WHOLE = 1 << 20
-"""The same where the gate is open all the time: each look costs the GIL, 5 ms where the trainer computes in Python."""
+"""Block size while the gate is fully open. It is larger because each check can wait 5 ms for the GIL."""
 _FINEST = 4096
-"""Blocks are not cut finer at the end of a budget."""
+"""Granularity of the last block within a budget."""
 _PAUSE = 5_000_000
-"""ns between two blocks of one span, at most."""
+"""Maximum gap between two blocks of one span, in ns."""
 _LONG = 20_000_000
-"""ns; a paced copy is told in pieces of this length."""
+"""Maximum length of a span of rate-limited copying, in ns."""
 
 
 class Grant(NamedTuple):
-    """What the next block may be."""
+    """Permission to copy one block."""
 
     kind: EventKind
     window: int
-    """Its number; of one by the clock -2 - its index; -1: none."""
+    """The window number, or -2 - index for a timed window, or -1 outside windows."""
     serial: int
-    """Tells windows of one number apart."""
+    """Distinguishes windows that have the same number."""
     nbytes: int
     pace: int
-    """Bytes a second; 0: any."""
+    """Rate limit in bytes per second. 0 means unlimited."""
 
 
 class Grants:
-    """Which block may be copied now, and as what."""
+    """Decides whether a block may be copied now, and which window it counts against."""
 
     def __init__(self) -> None:
         self.mode = Gate.CLOSED
         self.pace = 0
-        """After `open`, bytes a second; 0: unlimited."""
+        """Rate limit after `open` in bytes per second, set only by tests. 0 means unlimited."""
         self.wake = 0
-        """When to ask again (ns of CLOCK_MONOTONIC) after a refusal; 0: when something changes."""
+        """When to retry after a denial, in CLOCK_MONOTONIC ns. 0 means after the next state change."""
         self.copied = {EventKind.COPY_INSIDE: 0, EventKind.COPY_OUTSIDE: 0, EventKind.COPY_FENCE: 0}
         self._outside = 0
         self._budget = self._spent = 0
@@ -60,52 +60,52 @@ class Grants:
         self._timed_at = self._timed_spent = self._lists = 0
 
     def arm(self) -> None:
-        """A copy begins: windows are numbered anew."""
+        """Start a new copy and restart the window numbering."""
         self._timed = None
         self._first = self._serial
         self.copied = dict.fromkeys(self.copied, 0)
 
     def open_window(self, budget: int) -> None:
-        """Begin one."""
+        """Open a window of `budget` bytes."""
         self.mode, self._budget, self._spent = Gate.WINDOW, budget, 0
         self._serial += 1
 
     def close_window(self, outside: int) -> None:
-        """End it."""
+        """Close the window and continue at `outside` bytes per second."""
         self._outside = outside
         self.mode = Gate.OUTSIDE if outside else Gate.CLOSED
 
     def set_timed(self, rows: npt.NDArray[np.uint64]) -> None:
-        """Windows by the clock, from the first one."""
+        """Replace the timed windows."""
         self._timed = rows
         self._timed_at = self._timed_spent = 0
         self._lists += 1
 
     def rest(self) -> None:
-        """Gate closed, no window by the clock."""
+        """Close the gate and clear the timed windows."""
         self._timed = None
         self.mode = Gate.CLOSED
 
     @property
     def idle(self) -> bool:
-        """Nothing may be copied, now or later, until something changes."""
+        """Whether nothing may be copied until the gate changes."""
         return self.mode == Gate.CLOSED and self._timed is None
 
     def look(self, now: int, want: int) -> Grant | None:
-        """What a block of up to `want` bytes may be at `now`; None: nothing, and `wake` is set."""
+        """Grant a block of up to `want` bytes at time `now`. If none is allowed, set `wake` and return None."""
         self.wake = 0
         if self.mode == Gate.WINDOW:
             n = _cut(self._budget, self._spent, min(want, BLOCK))
             if n:
                 return Grant(EventKind.COPY_INSIDE, self._serial - self._first - 1, self._serial, n, 0)
-        by_clock = self._look_at_clock(now, min(want, BLOCK))
-        if by_clock is not None:
-            return by_clock
+        timed = self._look_at_clock(now, min(want, BLOCK))
+        if timed is not None:
+            return timed
         if self.mode == Gate.OPEN:
             return Grant(EventKind.COPY_OUTSIDE, -1, 0, min(want, BLOCK if self.pace else _WHOLE), self.pace)
-        # Many short windows that are granted nothing must not keep what is copied outside of them from going on.
-        beside = self.mode == Gate.OUTSIDE or (self.mode == Gate.WINDOW and not self._budget)
-        if beside and self._outside:
+        # Frequent zero-budget windows must not starve the rate-limited copy between windows.
+        between_windows = self.mode == Gate.OUTSIDE or (self.mode == Gate.WINDOW and not self._budget)
+        if between_windows and self._outside:
             return Grant(EventKind.COPY_OUTSIDE, -1, 0, min(want, BLOCK), self._outside)
         return None
 
@@ -135,13 +135,13 @@ class Grants:
 
 
 def _cut(budget: int, spent: int, want: int) -> int:
-    """What a block of `want` bytes may take of a budget."""
+    """Return how many of `want` bytes fit in the rest of a budget."""
     left = max(0, budget - spent)
     return want if budget == NO_LIMIT or want <= left else left // _FINEST * _FINEST
 
 
 class Spans:
-    """When blocks were copied, block after block of one window as one span."""
+    """Records when blocks were copied, merging consecutive blocks of one window into a span."""
 
     def __init__(self) -> None:
         self.lost = 0
@@ -149,7 +149,7 @@ class Spans:
         self._key = (0, 0)
 
     def add(self, grant: Grant, copy: int, begin: int, end: int) -> None:
-        """The block of `grant` was copied from `begin` to `end`, as a part of copy number `copy`."""
+        """Record that a block of copy number `copy` was copied from `begin` to `end`."""
         key = (grant.serial, copy)
         last = self._events[-1] if self._events else None
         if (
@@ -166,6 +166,6 @@ class Spans:
             self.lost += 1
 
     def take(self) -> bytes:
-        """Records of all spans so far, which go."""
+        """Remove all spans and return them as packed records."""
         events, self._events = self._events, deque()
         return b"".join(map(pack_event, events))

@@ -1,4 +1,4 @@
-"""The copy engine proper: a Python face for the C extension `baft_client._engine`."""
+"""The native copy engine: a Python wrapper for the C extension `baft_client._engine`."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ __all__ = ["AVAILABLE", "WHY_NOT", "NativeEngine", "NativeTable"]
 
 
 class NativeTable:
-    """Segments in C memory."""
+    """A segment table in C memory."""
 
     def __init__(self, segments: Sequence[Segment]) -> None:
         self.native = _engine.Table(pack_segments(segments).tobytes())
@@ -47,7 +47,7 @@ class NativeTable:
 
     @property
     def total(self) -> int:
-        """Bytes of all segments."""
+        """Total size of the segments in bytes."""
         return self.native.total
 
     @property
@@ -56,22 +56,24 @@ class NativeTable:
         return self.native.chunks
 
     def update(self, addresses: npt.NDArray[np.uint64]) -> None:
-        """New source addresses; UsageError while a copy of the table runs."""
+        """Set the source addresses. Raises `UsageError` while the table is being copied."""
         addresses = check_addresses(addresses, self.native.count)
         try:
             self.native.update(addresses.ctypes.data, len(addresses))
         except RuntimeError as error:
-            raise UsageError(f"the sources of a segment table cannot change now: {error}.") from error
+            raise UsageError(f"cannot change the sources of a segment table: {error}.") from error
 
 
 def _native(table: SegmentTable) -> _engine.Table:
     if not isinstance(table, NativeTable):
-        raise UsageError(f"a {type(table).__name__} is not for the native engine; use its own prepare().")
+        raise UsageError(
+            f"the native engine cannot use a {type(table).__name__}; build the table with its own prepare()."
+        )
     return table.native
 
 
 class NativeEngine:
-    """`CopyEngine` on a pthread. Its methods are described there."""
+    """A `CopyEngine` that runs in a pthread. See the protocol for the full contract of each method."""
 
     name: Literal["native", "python"] = "native"
 
@@ -79,20 +81,20 @@ class NativeEngine:
         hooks = hooks or EngineHooks()
         self.digests: bool = _engine.digests
         self.native = _engine.Engine(control.fd if control else -1, nice, hooks.throttle, hooks.hold)
-        """Has `open_window` and `close_window` too, and `Windows` calls them there."""
+        """The C object. `Windows` calls its `open_window` and `close_window` directly."""
 
     @property
     def state(self) -> EngineState:
-        """What it does now."""
+        """Current state."""
         return EngineState(self.native.state)
 
     @property
     def busy(self) -> bool:
-        """A thread is inside a block."""
+        """Whether a thread is copying a block."""
         return self.native.busy
 
     def prepare(self, segments: Sequence[Segment]) -> NativeTable:
-        """A table in C memory."""
+        """Build a segment table."""
         return NativeTable(segments)
 
     def start(self, destination: int, capacity: int, table: SegmentTable) -> None:
@@ -107,67 +109,67 @@ class NativeEngine:
         self.native.open()
 
     def open_window(self, budget: int = NO_LIMIT) -> None:
-        """Begin a window."""
+        """Open a window."""
         self.native.open_window(budget)
 
     def close_window(self, outside: int = 0) -> None:
-        """End it."""
+        """Close the window."""
         self.native.close_window(outside)
 
     def timed(self, windows: Sequence[tuple[int, int, int]]) -> None:
-        """Windows by the clock."""
+        """Schedule timed windows."""
         rows = check_timed(windows)
         self.native.timed(rows.ctypes.data, len(rows))
 
     def flush(self, deadline: float) -> bool:
-        """Copy the rest, the calling thread helping."""
+        """Copy the rest, with help from the calling thread."""
         return self.native.flush(deadline, True)
 
     def cancel(self) -> None:
-        """Give the copy up."""
+        """Abort the copy."""
         self.native.cancel()
 
     def progress(self) -> int:
-        """Bytes in the slot."""
+        """Return the number of bytes in the slot."""
         return self.native.progress
 
     def copied(self) -> tuple[int, int, int]:
-        """Bytes in windows, outside, in flush."""
+        """Return the bytes copied inside windows, outside windows, and in `flush`."""
         return self.native.copied()
 
     def spans(self) -> bytes:
-        """When it was copying."""
+        """Return the periods of copying since the last call."""
         return self.native.spans()
 
     @property
     def spans_lost(self) -> int:
-        """Spans without room."""
+        """Number of spans dropped because the buffer was full."""
         return self.native.spans_lost
 
     def digests_of(self) -> bytes:
-        """Digests of the finished copy."""
+        """Return the chunk digests of the finished copy."""
         try:
             return self.native.digests()
         except RuntimeError as error:
             raise UsageError(f"no digests: {error}.") from error
 
     def canary(self, table: SegmentTable) -> bytes:
-        """8 bytes for each segment."""
+        """Return an 8-byte fingerprint per segment."""
         return _engine.canary(_native(table))
 
     def compare(self, table: SegmentTable, destination: int) -> tuple[int, int] | None:
-        """First (segment, byte) that differs."""
+        """Return the first (segment, byte offset) that differs, or None."""
         return _engine.compare(_native(table), destination)
 
     def copy_digest(self, source: int, destination: int, nbytes: int, *, threads: int = 1) -> bytes:
-        """Copy now."""
+        """Copy a range synchronously and return its chunk digests."""
         digests = _engine.bulk(source, destination, nbytes, threads)
         return digests if self.digests else digest_chunks(source, nbytes)
 
     def digest(self, address: int, nbytes: int, *, threads: int = 1) -> bytes:
-        """Digest now."""
+        """Return the chunk digests of a range."""
         return _engine.bulk(address, 0, nbytes, threads) if self.digests else digest_chunks(address, nbytes)
 
     def stop(self) -> None:
-        """End and join the thread."""
+        """Stop and join the thread."""
         self.native.stop()

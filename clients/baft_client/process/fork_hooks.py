@@ -1,8 +1,8 @@
-"""What happens to sessions when the process forks or ends. By SIGTERM: see `termination`.
+"""Fork and exit hooks for sessions. See `sigterm` for termination by signal.
 
-A forked child (a data loader's worker) inherits descriptors and mappings but no thread: its sessions are made inert at
-once, so that neither lock nor connection outlives the trainer in it. At the end of the process sessions leave, and
-their threads are joined before the interpreter goes.
+A forked child, such as a data loader worker, inherits descriptors and mappings but no threads. Its sessions are
+disabled immediately, so that it cannot keep a lock or connection alive after the trainer dies. At process exit, all
+sessions leave and their threads are joined before the interpreter shuts down.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ __all__ = ["forget", "living", "register"]
 
 
 class Living(sigterm.Ends, Protocol):
-    """What can be registered."""
+    """The session methods that the hooks call."""
 
     def abandon_in_child(self) -> None:
-        """Called in a forked child."""
+        """Release inherited resources in a forked child."""
 
     def leave(self, reason: str = "") -> None:
-        """Called when the process ends."""
+        """End the session at process exit."""
 
 
 _living: weakref.WeakSet[Living] = weakref.WeakSet()
@@ -32,12 +32,12 @@ _hooked = False
 
 
 def living() -> list[Living]:
-    """Sessions of this process."""
+    """Return the active sessions of this process."""
     return list(_living)
 
 
 def register(session: Living) -> None:
-    """Look after `session` until `forget`."""
+    """Apply the fork and exit hooks to `session` until it is unregistered."""
     global _hooked
     _living.add(session)
     if not _hooked:
@@ -47,7 +47,7 @@ def register(session: Living) -> None:
 
 
 def forget(session: Living) -> None:
-    """The session is over, and its threads are."""
+    """Unregister a session whose threads have stopped."""
     _living.discard(session)
     if not _living:
         sigterm.release()
@@ -62,4 +62,4 @@ def _in_child() -> None:
 
 def _at_exit() -> None:
     for session in list(_living):
-        session.leave("the process ends")
+        session.leave("the process is exiting")

@@ -1,4 +1,4 @@
-"""Who this process is in the job, by the process group of its framework."""
+"""Rank, world size and attempt ID, taken from the framework's process group."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ __all__ = ["GroupIdentity", "agree"]
 
 
 class GroupIdentity(NamedTuple):
-    """Rank and world (None: to be read from the launcher's variables) and incarnation (None: to be drawn or read)."""
+    """Rank, world size and attempt ID (`incarnation`). A value of None is resolved later from the environment."""
 
     rank: int | None
     world: int | None
@@ -25,28 +25,28 @@ class GroupIdentity(NamedTuple):
 def agree(
     mine: int, size: int, share: Callable[[bytes], bytes], *, rank: int | None, world: int | None
 ) -> GroupIdentity:
-    """Rank `mine` of a group of `size`, and 128 random bits that its rank 0 has drawn for all.
+    """Check the arguments of `attach()` against the process group and agree on a random 128-bit attempt ID.
 
     Args:
-        mine: what the group says.
-        size: what the group says.
-        share: gives every rank the 16 bytes that rank 0 has (a broadcast, which every rank must join).
-        rank: what attach() was told; None: nothing.
-        world: the same.
+        group_rank: This process's rank in the group.
+        size: Size of the group.
+        broadcast: Returns rank 0's 16 bytes on every rank. All ranks must take part.
+        rank: The rank passed to `attach()`, if any.
+        world: The world size passed to `attach()`, if any.
 
     Raises:
-        RankError: attach() was told something else than the group says.
-        UsageError: the ranks were given different incarnations.
+        RankError: `rank` or `world` disagrees with the process group.
+        UsageError: The ranks were given different attempt IDs.
     """
-    for what, given, said in (("rank", rank, mine), ("world", world, size)):
-        if given is not None and given != said:
-            raise RankError(f"attach({what}={given}) disagrees with the process group, which says {what} {said}.")
+    for name, given, actual in (("rank", rank, mine), ("world", world, size)):
+        if given is not None and given != actual:
+            raise RankError(f"attach({name}={given}) disagrees with the process group, which says {name} {actual}.")
     override = os.environ.get(INCARNATION_VARIABLE)
     own = check_incarnation(override) if override else secrets.token_hex(16)
     agreed = share(bytes.fromhex(own)).hex()
     if override and override != agreed:
         raise UsageError(
             f"{INCARNATION_VARIABLE} differs between ranks: {override} on rank {mine}, {agreed} on rank 0.",
-            hint="Set it to one value on all ranks of a start, or leave it out: the process group agrees on one.",
+            hint="Set it to the same value on all ranks of a run, or unset it so that the process group generates one.",
         )
     return GroupIdentity(mine, size, agreed)

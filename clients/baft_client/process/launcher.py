@@ -1,7 +1,7 @@
-"""Which rank of how many this process is, and which start of the job it belongs to.
+"""Detection of this process's rank, world size and attempt ID from the launcher's environment.
 
-Rank and world size are what the launcher says in the environment, checked against each other; they are never
-guessed. A rank taken for 0 by mistake would write over another rank's checkpoint.
+The variables of different launchers are cross-checked, and missing values are never guessed: a process that wrongly
+assumed rank 0 would overwrite another rank's checkpoint.
 """
 
 from __future__ import annotations
@@ -23,15 +23,15 @@ _SLURM_INTERACTIVE_STEP = "4294967290"
 
 @dataclass(frozen=True)
 class Launcher:
-    """Variables of one launcher. The first name that is set counts; `outer` may start another launcher."""
+    """The environment variables of one launcher. In `rank` and `world`, the first variable that is set is used."""
 
     name: str
     rank: tuple[str, ...]
     world: tuple[str, ...]
     outer: bool = False
-    """It commonly starts one process a node which launches the ranks: what it says then is not the rank."""
+    """Whether it often starts one process per node that runs another launcher, so that its rank may not apply."""
     inner: str = ""
-    """A variable that proves that this launcher started this very process."""
+    """A variable whose presence proves that this launcher started this process directly."""
 
 
 LAUNCHERS: tuple[Launcher, ...] = (
@@ -43,34 +43,34 @@ LAUNCHERS: tuple[Launcher, ...] = (
     Launcher("MindSpore", ("RANK_ID", "MS_NODE_ID"), ("RANK_SIZE", "MS_WORKER_NUM"), inner="MS_NODE_ID"),
     Launcher("Slurm", ("SLURM_PROCID",), ("SLURM_STEP_NUM_TASKS", "SLURM_NTASKS", "SLURM_NPROCS"), outer=True),
 )
-"""Checked in this order; all that are set must agree, but for an outer launcher of the one that started us."""
+"""Checked in this order. All launchers that are present must agree, except an outer one that ran an inner one."""
 
 
 @dataclass(frozen=True)
 class RankInfo:
-    """This process among those of its job."""
+    """The rank and world size of this process."""
 
     rank: int
     world: int
     source: str
-    """Where the numbers came from, for the log: "torchrun (RANK, WORLD_SIZE)", "attach(rank=, world=)" ..."""
+    """Origin of the values for the log, such as "torchrun (RANK, WORLD_SIZE)" or "attach(rank=, world=)"."""
     launched: bool
-    """False: nothing said so, rank 0 of 1 was assumed."""
+    """False if no launcher was detected and rank 0 of 1 was assumed."""
 
 
 def find_rank(
     environ: Mapping[str, str], *, rank: int | None = None, world: int | None = None, incarnation: str | None = None
 ) -> RankInfo:
-    """Rank and world size from the arguments, else from the launcher's variables, else rank 0 of 1.
+    """Return the rank and world size from the arguments, or else from the launcher, or else rank 0 of 1.
 
     Args:
-        environ: variables of the process.
-        rank: given by the caller; needs `world` too.
-        world: number of ranks, given by the caller.
-        incarnation: the ID that the caller shares between its ranks, if any.
+        environ: The process environment.
+        rank: Explicit rank. Requires `world`.
+        world: Explicit world size. Requires `rank`.
+        incarnation: The attempt ID that the caller shares between its ranks, if any.
 
     Raises:
-        RankError: only one of the two is given or set, a value is no number or out of range, launchers disagree.
+        RankError: Only one of the two values is set, a value is invalid, or launchers disagree.
     """
     if rank is not None or world is not None:
         if rank is None or world is None:
@@ -91,9 +91,9 @@ def find_rank(
     for _, other in found[1:]:
         if (other.rank, other.world) != (first.rank, first.world):
             raise RankError(
-                f"the environment disagrees about this process: {first.source} says rank {first.rank} of "
-                f"{first.world}, {other.source} says rank {other.rank} of {other.world}.",
-                hint="Unset the variables that a launcher left behind, or give attach(rank=, world=).",
+                f"conflicting launcher variables: {first.source} says rank {first.rank} of {first.world}, "
+                f"{other.source} says rank {other.rank} of {other.world}.",
+                hint="Unset the stale launcher variables, or pass attach(rank=, world=).",
             )
     return first
 
@@ -121,10 +121,11 @@ def _ask(launcher: Launcher, environ: Mapping[str, str]) -> tuple[Launcher, Rank
     if launcher.name == "MindSpore":
         if environ.get("MS_ROLE", "MS_WORKER") != "MS_WORKER":
             raise RankError(
-                f"this process is no rank: MS_ROLE is {environ['MS_ROLE']}.", hint="Attach in the worker processes."
+                f"this process is not a worker: MS_ROLE is {environ['MS_ROLE']}.",
+                hint="Attach in the worker processes.",
             )
         if rank_name == "MS_NODE_ID" and not environ["MS_NODE_ID"].strip().isdecimal():
-            rank_name = None  # a free name: the rank is known to MindSpore's group only
+            rank_name = None  # an arbitrary node name: only MindSpore's process group knows the rank
     if rank_name is None and world_name is None:
         return None
     if rank_name is None or world_name is None:
@@ -134,15 +135,15 @@ def _ask(launcher: Launcher, environ: Mapping[str, str]) -> tuple[Launcher, Rank
             return None  # SLURM_NTASKS alone describes an allocation, not this process
         raise RankError(
             f"the environment is incomplete: {launcher.name} sets {have}={environ[have or '']} but {lack} is missing.",
-            hint="Set it, or give attach(rank=, world=); a rank is never taken for 0.",
+            hint="Set it, or pass attach(rank=, world=); a missing rank does not default to 0.",
         )
     numbers = []
     for name in (rank_name, world_name):
         text = environ[name].strip()
         if not text.isascii() or not text.isdecimal():
             raise RankError(
-                f"{name}={environ[name]!r} is not a whole number from 0 on (of {launcher.name}).",
-                hint="Correct it, or give attach(rank=, world=).",
+                f"{name}={environ[name]!r} is not a non-negative integer (set by {launcher.name}).",
+                hint="Correct it, or pass attach(rank=, world=).",
             )
         numbers.append(int(text))
     source = f"{launcher.name} ({rank_name}, {world_name})"
@@ -151,16 +152,17 @@ def _ask(launcher: Launcher, environ: Mapping[str, str]) -> tuple[Launcher, Rank
 
 def _checked(rank: int, world: int, source: str, *, launched: bool) -> RankInfo:
     if not 1 <= world <= MAX_WORLD:
-        raise RankError(f"a world of {world} ranks makes no sense ({source}).", hint=f"Use 1 to {MAX_WORLD}.")
+        raise RankError(f"invalid world size {world} ({source}).", hint=f"Use 1 to {MAX_WORLD}.")
     if not 0 <= rank < world:
         raise RankError(
-            f"rank {rank} is not one of 0 to {world - 1} ({source}).", hint="Ranks count from 0 over all nodes."
+            f"rank {rank} is outside the range 0 to {world - 1} ({source}).",
+            hint="Ranks count from 0 across all nodes.",
         )
     return RankInfo(rank=rank, world=world, source=source, launched=launched)
 
 
 def draw_incarnation(random_bytes: Callable[[int], bytes] = secrets.token_bytes) -> str:
-    """128 random bits in hexadecimal: a new start of a job."""
+    """Return a new attempt ID: 128 random bits in hexadecimal."""
     return random_bytes(16).hex()
 
 
@@ -171,11 +173,11 @@ def find_incarnation(
     given: str | None = None,
     random_bytes: Callable[[int], bytes] = secrets.token_bytes,
 ) -> str:
-    """Which start of the job this is: `given` (broadcast by an adapter), the variable, or drawn for a single rank.
+    """Return the attempt ID from the environment, or else `given`, or else a new one for a single-rank job.
 
     Raises:
-        RankError: several ranks and nothing that they share; no launcher variable tells one start from the next.
-        UsageError: not 32 lower-case hexadecimal digits.
+        RankError: There are several ranks and no shared ID. No launcher variable reliably identifies an attempt.
+        UsageError: The ID is not 32 lowercase hexadecimal digits.
     """
     if environ.get(INCARNATION_VARIABLE):
         return check_incarnation(environ[INCARNATION_VARIABLE].strip())
@@ -184,7 +186,7 @@ def find_incarnation(
     if world == 1:
         return draw_incarnation(random_bytes)
     raise RankError(
-        f"{world} ranks must agree which start of the job this is, and nothing tells them.",
-        hint=f"Set {INCARNATION_VARIABLE} to the output of `openssl rand -hex 16` for all ranks, new at each start of "
-        "the job; or attach after the framework's process group exists.",
+        f"the {world} ranks need a shared attempt ID that identifies this run of the job, but none was provided.",
+        hint=f"Set {INCARNATION_VARIABLE} to the output of `openssl rand -hex 16` on all ranks, with a new value for "
+        "each run, or attach after the framework's process group is initialized.",
     )

@@ -1,13 +1,13 @@
-"""The end of the process by SIGTERM: the newest step is brought to safety first, then it ends as it would have.
+"""SIGTERM handling: save the newest step, then let the signal take its normal effect.
 
-Launchers end the ranks that survive a death so, and schedulers a whole job that has to make way. A rank is then
-often in a collective that never ends, where Python runs no handler: so the I/O threads of all sessions listen to the
-descriptor that Python writes to at each signal, and a thread of its own does what is to be done.
+Launchers send SIGTERM to the surviving ranks when one dies, and schedulers send it on preemption. The rank is then
+often blocked in a collective, where Python cannot run signal handlers. The I/O threads therefore watch Python's signal
+wakeup descriptor, and a dedicated thread does the work.
 
-Where the program handles SIGTERM itself, its handler decides what comes of the process: the step is sealed early, and
-nothing else changes for a loop that goes on. Where it does not, the signal would have ended the process at once; it
-does so when the step is safe, `exit_wait` later at the latest. Meanwhile training goes no further than to its next
-fence or boundary.
+If the program has its own SIGTERM handler, that handler decides whether the process exits. The snapshot is sealed
+early, and a loop that continues is otherwise unaffected. Without a handler, the process is terminated as soon as the
+step is safe, or after `exit_wait` at the latest. Until then, training stops at its next staging barrier or step
+boundary.
 """
 
 from __future__ import annotations
@@ -28,38 +28,38 @@ from baftd.telemetry import get_logger
 __all__ = ["Ends", "in_child", "listen", "pause_if_ending", "release", "wait_if_told", "woken"]
 
 STUBBORN = 1.0
-"""Seconds after which a process that the signal did not end goes on: the first one of a container ignores it."""
+"""Seconds after which a process that survived SIGTERM continues. PID 1 in a container ignores the signal."""
 
 
 class Ends(Protocol):
-    """A session, as the end of its process sees it. Methods may be called in any thread, and raise nothing."""
+    """The session methods used on termination. They may be called from any thread and never raise."""
 
     @property
     def exit_wait(self) -> float:
-        """Seconds for which the process may be held."""
+        """Maximum number of seconds by which the exit may be delayed."""
 
     def tell(self) -> None:
-        """Let the daemon know that the process was told to end."""
+        """Notify the daemon that the process received SIGTERM."""
 
     def hurry(self) -> None:
         """Seal the newest step now."""
 
     def wait_safe(self, timeout: float) -> None:
-        """Return when the daemon has what was sealed."""
+        """Wait until the daemon has secured the sealed snapshot."""
 
 
 class _Process:
-    """What this process has installed. Handlers belong to the main thread."""
+    """The signal handling state of this process. Only the main thread may install or remove handlers."""
 
     def __init__(self, sessions: Callable[[], Iterable[Ends]]) -> None:
         self.sessions = sessions
         self.read = self.write = -1
         self.done: threading.Event | None = None
-        """Set when the thread that brings the newest step to safety has ended. None: there was none."""
+        """Set when the thread that saves the newest step has finished. None if it was never started."""
         self.ending = False
-        """The signal will end the process when the newest step is safe."""
+        """Whether the signal will terminate the process once the newest step is safe."""
         self.over = threading.Event()
-        """It did not."""
+        """Set if the re-raised signal did not terminate the process."""
 
 
 _process: _Process | None = None
@@ -67,8 +67,13 @@ _lock = threading.RLock()
 
 
 def listen(sessions: Callable[[], Iterable[Ends]]) -> int:
-    """Hear of SIGTERM from now on. Returns a descriptor that can be read when a signal has come: then call `woken`.
-    -1: there is none (this is not the main thread, or somebody else listens), and only a handler tells."""
+    """Start listening for SIGTERM.
+
+    Returns:
+        A descriptor that becomes readable when a signal arrives; the caller must then call `handle_wakeup`. -1 if it
+        could not be installed, because this is not the main thread or another wakeup descriptor is in use. Only the
+        Python handler detects the signal in that case.
+    """
     global _process
     if _process is None:
         _process = _Process(sessions)
@@ -79,7 +84,7 @@ def listen(sessions: Callable[[], Iterable[Ends]]) -> int:
         before = signal.set_wakeup_fd(write, warn_on_full_buffer=False)
         if before < 0:
             _process.read, _process.write = read, write
-        else:  # an event loop's
+        else:  # an event loop already owns the wakeup descriptor
             signal.set_wakeup_fd(before, warn_on_full_buffer=False)
             os.close(read)
             os.close(write)
@@ -89,7 +94,7 @@ def listen(sessions: Callable[[], Iterable[Ends]]) -> int:
 
 
 def release() -> None:
-    """No session is left: SIGTERM does what it did before."""
+    """Restore the original SIGTERM behavior after the last session has ended."""
     process = _process
     if process is None or threading.current_thread() is not threading.main_thread() or process.ending:
         return
@@ -102,7 +107,7 @@ def _close(process: _Process) -> None:
     if process.read < 0:
         return
     before = signal.set_wakeup_fd(-1)
-    if before not in (-1, process.write):  # somebody has put their own in its place
+    if before not in (-1, process.write):  # other code has replaced the wakeup descriptor
         signal.set_wakeup_fd(before, warn_on_full_buffer=False)
     for descriptor in (process.read, process.write):
         os.close(descriptor)
@@ -110,7 +115,7 @@ def _close(process: _Process) -> None:
 
 
 def in_child() -> None:
-    """In a forked child: its signals are none of the parent's, and it ends at once, as children are used to."""
+    """Restore the default SIGTERM behavior in a forked child, and stop sharing the parent's wakeup descriptor."""
     global _process, _lock
     process, _process, _lock = _process, None, threading.RLock()
     if process is not None:
@@ -121,17 +126,17 @@ def in_child() -> None:
 
 
 def woken() -> None:
-    """The descriptor can be read: some signal has come. For any thread."""
+    """Read the wakeup descriptor and start the shutdown if SIGTERM arrived. Safe to call from any thread."""
     process = _process
     if process is None or process.read < 0:
         return
-    with _lock, contextlib.suppress(OSError):  # another session's thread was quicker
+    with _lock, contextlib.suppress(OSError):  # another session's thread may have read it first
         if signal.SIGTERM in os.read(process.read, 4096):
             _begin(process)
 
 
 def _handle(number: int, frame: FrameType | None) -> None:
-    """Instead of the default action."""
+    """Handle SIGTERM in place of the default action."""
     if _process is not None:
         _begin(_process)
 
@@ -140,10 +145,10 @@ def _begin(process: _Process) -> None:
     with _lock:
         process.ending = process.ending or signal.getsignal(signal.SIGTERM) is _handle
         if process.done is not None and not process.done.is_set():
-            return  # told again
+            return  # a shutdown is already in progress
         done = threading.Event()
-        # In the main thread another signal's handler may raise at any call, as a loader's does for each worker that was
-        # told to end as well. `Thread.start` would be left by that, its thread running or not.
+        # In the main thread, another signal's handler can raise at any call, as a data loader's does for each
+        # terminated worker. That could interrupt `Thread.start` and leave it unknown whether the thread is running.
         process.done = done
         start_new_thread(_run, (process, done))
 
@@ -160,43 +165,42 @@ def _end(process: _Process) -> None:
     sessions = list(process.sessions())
     until = time.monotonic() + max((session.exit_wait for session in sessions), default=0.0)
     for session in sessions:
-        session.tell()  # first: sealing may take seconds, and the daemon may have been told to end as well
+        session.tell()  # first, because sealing can take seconds and the daemon may be terminating too
     for session in sessions:
         session.hurry()
     for session in sessions:
         session.wait_safe(max(0.0, until - time.monotonic()))
     if process.ending:
-        # signal.signal is for the main thread, which may never come back.
+        # signal.signal works only in the main thread, which may be blocked forever.
         ctypes.CDLL(None).signal(int(signal.SIGTERM), None)
         os.kill(os.getpid(), signal.SIGTERM)
         time.sleep(STUBBORN)
-        get_logger("client").warning("not_ended", why="SIGTERM does not end this process", note="it goes on")
+        get_logger("client").warning("not_ended", why="SIGTERM did not terminate this process", note="it continues")
         process.ending = False
         process.over.set()
 
 
 def wait_if_told(session: Ends) -> None:
-    """For a process that ends by itself: where a handler of its own has made it, the newest step may still be on its
-    way to safety.
+    """Wait for a shutdown in progress, for a process that exits from its own SIGTERM handler.
 
-    Other signals' handlers may raise meanwhile: the first such error is raised when the wait is over."""
+    If other signal handlers raise during the wait, the first such exception is re-raised afterward.
+    """
     until, raised = time.monotonic() + session.exit_wait + STUBBORN, None
     while (left := until - time.monotonic()) > 0:
         try:
-            woken()  # the I/O thread may not have come to it, nor this one to its handler
-            with _lock:  # another thread may just begin
+            woken()  # the I/O thread and the Python handler may not have seen the signal yet
+            with _lock:  # another thread may be starting the shutdown
                 done = _process.done if _process is not None else None
             if done is None or done.wait(left):
                 break
-        except Exception as error:  # noqa: BLE001 - KeyboardInterrupt is for this very wait
+        except Exception as error:  # noqa: BLE001 - KeyboardInterrupt still interrupts the wait
             raised = raised or error
     if raised is not None:
         raise raised
 
 
 def pause_if_ending(session: Ends) -> None:
-    """For the training thread, where the state is about to change or has just changed: go no further if the process is
-    to end."""
+    """Block the training thread if the process is terminating. Called just before and after the state changes."""
     process = _process
     if process is not None and process.ending:
         session.hurry()

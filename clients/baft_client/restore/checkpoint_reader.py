@@ -1,14 +1,14 @@
-"""All shards of a saved step, open at once: what a start with another number of ranks, or another layout, reads from.
+"""Reader for all shards of a checkpoint, used to resume with another world size or layout.
 
     resumed = session.resume(reshard=True)
     shards = resumed.shards
-    fills = plan_reads(shards.saved(), wanted, rank=session.rank)    # or names all that is missing
+    fills = plan_reads(shards.saved(), wanted, rank=session.rank)    # raises if any range is missing
     for fill in fills:
-        shards.read(fill, address)                                  # exactly the bytes that are wanted
+        shards.read(fill, address)                                   # reads only the requested bytes
 
-The daemon has verified every image before it named it. Headers and small states are compared with their digests again
-when they are opened, and so is every chunk of which at least an eighth is read, once, when it is read first. Where less
-of it is wanted (a few columns of a large matrix) the daemon is believed: nothing is read for the sake of the rest.
+The daemon has already verified every shard. Headers and auxiliary state are verified again on open. A chunk is verified
+again on its first read if at least an eighth of it is requested. Sparser reads, such as a few columns of a large
+matrix, rely on the daemon's check.
 """
 
 from __future__ import annotations
@@ -36,37 +36,39 @@ __all__ = ["SavedShards", "split_small"]
 
 
 class SavedShards:
-    """The images of all ranks that saved a step. Not for several threads at once."""
+    """The open shards of all ranks that saved one step. Not thread-safe."""
 
     def __init__(self, shards: Sequence[RankImage], engine: CopyEngine, *, job: str, world: int, step: int) -> None:
-        """Map all slots, read their headers and small states.
+        """Map all slots and read their headers and auxiliary state.
 
         Args:
-            shards: where the daemon says that they lie, one for each rank.
-            engine: copies and digests.
-            job: whose images they must be.
-            world: ranks that saved.
-            step: that they must be of.
+            shards: Location of each rank's shard, as reported by the daemon.
+            engine: Engine that copies and hashes the data.
+            job: Expected job name.
+            world: Expected number of saving ranks.
+            step: Expected step.
 
         Raises:
-            FormatError: an image is missing, is of another step, or is not what it claims to be.
-            VerificationFailed: a header or small state differs from its digest.
+            FormatError: A shard is missing, malformed or from another step.
+            VerificationFailed: A header or auxiliary state does not match its digest.
         """
         self.bytes_read = 0
-        """Copied out of the images so far."""
+        """Number of bytes copied out of the shards so far."""
         self._images: dict[int, RestoredImage] = {}
         missing = sorted(set(range(world)) - {shard.rank for shard in shards})
         if missing or len(shards) != world:
-            raise FormatError(f"{len(shards)} images came for step {step} of {world} ranks; missing: {missing[:16]}.")
+            raise FormatError(f"expected {world} shards for step {step}, got {len(shards)}; missing: {missing[:16]}.")
         try:
             for shard in sorted(shards, key=lambda shard: shard.rank):
                 image = RestoredImage(shard.image, engine, job=job, rank=shard.rank)
                 self._images[shard.rank] = image
                 if (image.world, image.step) != (world, step):
-                    it = f"step {image.step} of {image.world} ranks"
-                    raise FormatError(f"{shard.image.path} holds {it}, not step {step} of {world}.")
+                    found = f"step {image.step} of {image.world} ranks"
+                    raise FormatError(f"{shard.image.path} holds {found}, not step {step} of {world}.")
                 if image.plan != self._images[min(self._images)].plan:
-                    raise FormatError(f"{shard.image.path} was saved under another plan than other ranks' shards.")
+                    raise FormatError(
+                        f"{shard.image.path} was saved under a different deduplication plan than the other shards."
+                    )
         except BaseException:
             self.close()
             raise
@@ -78,7 +80,7 @@ class SavedShards:
 
     @property
     def step(self) -> int:
-        """Boundary at which the state was taken."""
+        """Step at which the checkpoint was taken."""
         return self._images[0].step
 
     @property
@@ -88,43 +90,45 @@ class SavedShards:
 
     @property
     def updates(self) -> int:
-        """Optimizer updates by then."""
+        """Number of optimizer updates at that step."""
         return self._images[0].updates
 
     def image(self, rank: int) -> RestoredImage | WholeImage:
-        """What one rank held when it saved. KeyError for another rank.
+        """Return a reader for the full state that `rank` held. Raises `KeyError` for an unknown rank.
 
-        Where replicated ranges were divided among their holders, it is read out of all images."""
+        If the checkpoint is deduplicated, the reader also uses the shards of other ranks.
+        """
         image = self._images[rank]
         return WholeImage(self, image, rank) if image.plan else image
 
     def entries(self, rank: int) -> Mapping[str, TensorEntry]:
-        """Stored name -> entry of one rank's image."""
+        """Return the entries of one rank's shard, keyed by stored name."""
         return self._images[rank].entries
 
     def small(self, rank: int) -> Any:
-        """The small state that a rank saved, decoded anew at each call. FormatError: it is no typed tree."""
+        """Decode and return a rank's auxiliary state. Raises `FormatError` if it is not a valid state tree."""
         return self._images[rank].small
 
     def small_bytes(self, rank: int) -> bytes:
-        """The same, encoded."""
+        """Return a rank's encoded auxiliary state."""
         return self._images[rank].small_bytes
 
     def saved(self, *, base: Callable[[str], str] = str, exact: bool = False) -> SavedSet:
-        """All tensors by name; the arguments as for `SavedSet.of`."""
+        """Return an index of all saved tensors by name. The arguments are passed to `SavedSet.of`."""
         saved = {rank: image.entries.items() for rank, image in self._images.items()}
         return SavedSet.of(saved, self.same_bytes, base=base, exact=exact)
 
     def same_bytes(self, a: SavedTensor, b: SavedTensor, box: Box | None = None) -> bool:
-        """Whether two saved tensors are equal in `box` of the whole tensor (None: in all that they have, stored alike).
+        """Return whether two saved tensors are equal within `box` of the global tensor.
 
-        Where the digests of their chunks say so, nothing is read.
+        If `box` is None, they must have the same storage layout and contents. No data is read if the chunk digests
+        decide the result.
         """
-        one, other = self._images[a.rank], self._images[b.rank]
-        alike = _form(a.entry) == _form(b.entry)
-        if alike and one.digests(a.stored_name) == other.digests(b.stored_name):
+        first, second = self._images[a.rank], self._images[b.rank]
+        same_layout = _form(a.entry) == _form(b.entry)
+        if same_layout and first.digests(a.stored_name) == second.digests(b.stored_name):
             return True
-        if box is None or (alike and volume(box) == prod(a.entry.shape)):
+        if box is None or (same_layout and volume(box) == prod(a.entry.shape)):
             return False
         return self._view(a, box).tobytes() == self._view(b, box).tobytes()
 
@@ -138,10 +142,10 @@ class SavedShards:
     # ------------------------------------------------------------------------------------ reading
 
     def read(self, fill: Fill, address: int) -> None:
-        """Copy a wanted box to the contiguous, row-major buffer of `fill.wanted.nbytes` bytes at `address`.
+        """Copy the requested box to the contiguous, row-major buffer of `fill.wanted.nbytes` bytes at `address`.
 
         Raises:
-            VerificationFailed: a chunk is not what its digest says; tensor, rank and range are named.
+            VerificationFailed: A chunk does not match its digest. The message names the tensor, rank and range.
         """
         if fill.wanted.nbytes:
             shape = tuple(stop - start for start, stop in fill.wanted.box)
@@ -150,25 +154,25 @@ class SavedShards:
             self.read_array(fill, flat.reshape(shape))
 
     def read_array(self, fill: Fill, target: npt.NDArray[Any]) -> None:
-        """Copy a wanted box into an array of its shape, whose items have its item size, with any strides.
+        """Copy the requested box into an array with the same shape and item size. The array may have any strides.
 
         Raises:
-            UsageError: the array does not fit.
-            VerificationFailed: as `read`.
+            UsageError: The array has another shape or item size.
+            VerificationFailed: A chunk does not match its digest.
         """
         wanted = fill.wanted
         shape = tuple(stop - start for start, stop in wanted.box)
         if target.shape != shape or target.itemsize != wanted.itemsize:
             raise UsageError(
-                f"{said(wanted.box)} of tensor {wanted.name!r} has shape {shape} of {wanted.itemsize}-byte elements, "
-                f"the array {target.shape} of {target.itemsize}-byte ones."
+                f"{said(wanted.box)} of tensor {wanted.name!r} has shape {shape} with {wanted.itemsize}-byte "
+                f"elements, but the array has shape {target.shape} with {target.itemsize}-byte elements."
             )
         for read in fill.reads:
-            cut: list[Any] = [
+            index: list[Any] = [
                 slice(start - low, stop - low) for (start, stop), (low, _) in zip(read.box, wanted.box, strict=True)
             ]
-            cut.append(...)  # of a 0-dimensional array, too, a view and not its element
-            self._copy(read, geometry(read, wanted), target[tuple(cut)])
+            index.append(...)  # yields a view instead of a scalar for a 0-dimensional array
+            self._copy(read, geometry(read, wanted), target[tuple(index)])
 
     def _copy(self, read: Read, region: Geometry, part: npt.NDArray[Any]) -> None:
         source = read.source
@@ -179,7 +183,7 @@ class SavedShards:
             raise VerificationFailed(f"{where}: {error.message}", hint=error.hint) from error
         self.bytes_read += part.nbytes
 
-    # ------------------------------------------------------------------------------------ ending
+    # ------------------------------------------------------------------------------------ cleanup
 
     def close(self) -> None:
         """Unmap all slots. Safe to call twice."""
@@ -196,15 +200,15 @@ class SavedShards:
 
 
 def _form(entry: TensorEntry) -> tuple[object, ...]:
-    """What two entries have in common if equal bytes mean equal elements at equal places."""
+    """Return the fields that must match for equal bytes to imply equal tensors."""
     return entry.dtype, entry.shape, entry.strides, entry.global_shape, entry.ranges
 
 
 def split_small(trees: Mapping[int, Mapping[str, object]]) -> tuple[dict[str, object], tuple[str, ...]]:
-    """The items that all ranks saved with equal bytes, and the names of the others, sorted.
+    """Return the items that are identical on all ranks, and the sorted names of the remaining items.
 
-    What differs among ranks (random numbers, a position in the data) belongs to each of them, and none of it can be
-    given to a rank of another layout.
+    State that differs between ranks, such as RNG state or a data position, cannot be assigned to a rank of another
+    layout.
     """
     first = trees[min(trees)]
     names = sorted({name for tree in trees.values() for name in tree})

@@ -1,7 +1,7 @@
-"""What a rank held when a step was saved of which each replicated byte was saved by one rank only.
+"""Reader for one rank's state in a deduplicated checkpoint, where each replicated byte was saved by only one rank.
 
-It is loaded like the image of one rank (`restore.RestoredImage`). The small state, and what nobody else held, come from
-the rank's own image; everything else is read out of the images of those that saved it.
+It has the same loading interface as `ShardReader`. Auxiliary state and unreplicated tensors come from the rank's own
+shard. Everything else is read from the shards of the ranks that saved it.
 """
 
 from __future__ import annotations
@@ -43,17 +43,20 @@ class ShardSet(Protocol):
 
 
 class WholeImage:
-    """The state to load. Tensors are asked for under the names that they would be stored under if nothing was divided.
-    Closed with the shards that it reads from."""
+    """Reads a rank's full state from a deduplicated checkpoint.
+
+    Tensors have the stored names that they would have without deduplication. The reader is valid until its `ShardSet`
+    is closed.
+    """
 
     def __init__(self, shards: ShardSet, own: RestoredImage, rank: int) -> None:
-        """`own`: the image of `rank`, one of `shards`."""
+        """Initialize the reader. `own` is the shard of `rank` within `shards`."""
         self._shards = shards
         self._own = own
         self._rank = rank
         self._stored = {entry: name for name, entry in own.entries.items()}
         self.entries: dict[str, TensorEntry] = dict(zip(check_entries(own.held), own.held, strict=True))
-        """Stored name -> entry, of all that the rank held."""
+        """Entries of all tensors that the rank held, keyed by stored name."""
 
     @property
     def stored_names(self) -> tuple[str, ...]:
@@ -62,12 +65,12 @@ class WholeImage:
 
     @property
     def step(self) -> int:
-        """Boundary at which the state was taken."""
+        """Step at which the checkpoint was taken."""
         return self._own.step
 
     @property
     def updates(self) -> int:
-        """Optimizer updates by then."""
+        """Number of optimizer updates at that step."""
         return self._own.updates
 
     @property
@@ -77,17 +80,17 @@ class WholeImage:
 
     @property
     def small(self) -> object:
-        """The small state, decoded anew at each call. FormatError: it is no typed tree."""
+        """The auxiliary state, decoded on each access. Raises `FormatError` if it is not a valid state tree."""
         return self._own.small
 
     @property
     def small_bytes(self) -> bytes:
-        """The small state as it was saved."""
+        """The encoded auxiliary state."""
         return self._own.small_bytes
 
     @cached_property
     def _saved(self) -> SavedSet:
-        # By the names that tensors were declared under: those that one rank only gave them mean nothing to another.
+        # Index by registered name only. Aliases are local to a rank.
         return SavedSet.of(
             {
                 rank: [(name, replace(entry, aliases=())) for name, entry in self._shards.entries(rank).items()]
@@ -97,17 +100,17 @@ class WholeImage:
         )
 
     def copy_into(self, name: str, address: int, nbytes: int) -> None:
-        """Copy a tensor to memory of the caller's and verify it on the way.
+        """Copy a tensor to the caller's memory and verify it during the copy.
 
         Args:
-            name: as stored.
-            address: of at least `nbytes` writable bytes, C-contiguous (or with the strides of the entry).
-            nbytes: must be the tensor's.
+            name: Stored name of the tensor.
+            address: Start of at least `nbytes` writable bytes, C-contiguous or with the entry's strides.
+            nbytes: Expected size of the tensor.
 
         Raises:
-            ModelMismatch: there is no such tensor, or it has another size.
-            LayoutError: the shards do not hold all of it; the missing range is named.
-            VerificationFailed: bytes are not what their digest says; the destination may hold them nevertheless.
+            ModelMismatch: The tensor does not exist or has another size.
+            LayoutError: The shards do not cover the tensor. The message names the missing range.
+            VerificationFailed: The data does not match its digest. The destination may already contain it.
         """
         entry = self.entries.get(name)
         if entry is None:
@@ -127,12 +130,12 @@ class WholeImage:
             self._shards.read_array(fill, np.ndarray(entry.shape, item, memory, strides=strides))
 
     def array(self, name: str) -> npt.NDArray[np.uint8]:
-        """A tensor's bytes as a fresh array (uint8, shape (nbytes,)), verified. Errors as `copy_into`."""
+        """Return a verified copy of a tensor as a flat uint8 array. Raises the same errors as `copy_into`."""
         entry = self.entries.get(name)
         out = np.empty(0 if entry is None else entry.nbytes, dtype=np.uint8)
         self.copy_into(name, int(out.ctypes.data), out.nbytes)
         return out
 
     def verify_rest(self) -> None:
-        """Verify the rest of the rank's own image. What was read of others has been. VerificationFailed."""
+        """Verify the unread part of the rank's own shard. Raises `VerificationFailed` on a mismatch."""
         self._own.verify_rest()

@@ -1,6 +1,6 @@
-"""What `resume()` hands out: a verified image in a pinned slot, copied out and checked while it is copied.
+"""Reader for one serialized shard in a slot that the daemon holds for the restore.
 
-Nothing restored aliases the slot: bytes leave it only by being copied to memory of the caller's.
+Data is verified while it is copied to the caller's memory. Restored tensors never alias the slot.
 """
 
 from __future__ import annotations
@@ -27,32 +27,32 @@ from baftd.wire.messages import SlotImage
 __all__ = ["RestoredImage"]
 
 SPARSE = 8
-"""Bytes that are digested at most for each one that is copied."""
+"""Maximum number of bytes to hash for each byte that is copied."""
 
 _UNITS = {1: "u1", 2: "u2", 4: "u4", 8: "u8", 16: "c16"}
-"""Size of an element -> a type by which it is copied."""
+"""The NumPy type used to copy elements of each size."""
 
 
 class RestoredImage:
-    """The state to load. Not for several threads at once.
+    """Reads and verifies one rank's shard. Not thread-safe.
 
-    Tensors are asked for under the name in which they are stored: `entry.name`, or `name@start:stop,...` where
-    several ranges of one tensor were saved (`stored_names` has them all).
+    Tensors are addressed by stored name: `entry.name`, or `name@start:stop,...` if several ranges of one tensor were
+    saved. `stored_names` lists them.
     """
 
     def __init__(self, source: SlotImage, engine: CopyEngine, *, job: str, rank: int, threads: int = 0) -> None:
         """Map the slot and read its header.
 
         Args:
-            source: where the daemon says the image lies.
-            engine: copies and digests.
-            job: whose image it must be.
-            rank: the same.
-            threads: for large tensors; 0: as many as this process may run on, at most 4.
+            source: Location of the shard, as reported by the daemon.
+            engine: Engine that copies and hashes the data.
+            job: Expected job name.
+            rank: Expected rank.
+            threads: Number of threads for large tensors. 0 uses one per available CPU, up to 4.
 
         Raises:
-            FormatError: the image is not what it claims to be, or is another job's.
-            VerificationFailed: its header or small state differ from their digests.
+            FormatError: The shard is malformed or belongs to another job or rank.
+            VerificationFailed: The header or auxiliary state does not match its digest.
         """
         self._engine = engine
         self._threads = threads or min(4, len(os.sched_getaffinity(0)))
@@ -67,15 +67,17 @@ class RestoredImage:
     def _open(self, source: SlotImage, job: str, rank: int) -> None:
         slot = self._slot
         if source.offset != IMAGE_OFFSET or source.length > slot.capacity:
-            raise FormatError(f"slot {slot.path} has {slot.capacity} bytes of image, not {source.length}.")
+            raise FormatError(
+                f"slot {slot.path} has a capacity of {slot.capacity} bytes, but the shard has {source.length}."
+            )
         data_offset = header_length(slot.pread(0, 8))
         if data_offset > source.length:
-            raise FormatError(f"the image in {slot.path} ends inside its header.")
+            raise FormatError(f"the shard in {slot.path} is truncated inside its header.")
         header = slot.pread(0, data_offset)
         self.parsed: ParsedImage = parse_image_header(header)
         if self.parsed.length != source.length:
             raise FormatError(
-                f"the image in {slot.path} has {self.parsed.length} bytes, the daemon says {source.length}."
+                f"the shard in {slot.path} has {self.parsed.length} bytes, but the daemon reported {source.length}."
             )
         if (self.parsed.job, self.parsed.rank) != (job, rank):
             raise FormatError(
@@ -84,9 +86,9 @@ class RestoredImage:
         chunks = self.parsed.all_chunks()
         self._known = source.chunk_digests
         if self._known and len(self._known) != DIGEST_BYTES * len(chunks):
-            raise FormatError(f"{len(self._known)} bytes of digests came for {len(chunks)} chunks of {slot.path}.")
+            raise FormatError(f"got {len(self._known)} bytes of digests for the {len(chunks)} chunks of {slot.path}.")
         if self._known and root_digest(self._known, source.length) != self._root:
-            raise VerificationFailed(f"the digests of {slot.path} are not those that its root digest covers.")
+            raise VerificationFailed(f"the chunk digests of {slot.path} do not match its root digest.")
         self._seen = self.parsed.digest_table(self.parsed.small_length)
         self._done = np.zeros(len(chunks), dtype=bool)
         self._by_name = {placement.stored_name: placement for placement in self.parsed.placements}
@@ -95,22 +97,22 @@ class RestoredImage:
             self._settle("padding", pad.first_chunk, slot.pread(pad.offset, pad.nbytes), pad.nbytes)
         self._settle("the header", 0, header, len(header))
         small = slot.pread(self.parsed.small_offset, self.parsed.small_length)
-        self._settle("the small state", self.parsed.small_first_chunk, small, len(small))
+        self._settle("the auxiliary state", self.parsed.small_first_chunk, small, len(small))
         self._small_bytes = small
 
     @property
     def stored_names(self) -> tuple[str, ...]:
-        """Names of all tensors, in image order."""
+        """Names of all tensors, in storage order."""
         return tuple(self._by_name)
 
     @property
     def entries(self) -> dict[str, TensorEntry]:
-        """Stored name -> entry."""
+        """Tensor entries, keyed by stored name."""
         return {name: placement.entry for name, placement in self._by_name.items()}
 
     @property
     def step(self) -> int:
-        """Boundary at which the state was taken."""
+        """Step at which the checkpoint was taken."""
         return self.parsed.step
 
     @property
@@ -120,17 +122,17 @@ class RestoredImage:
 
     @property
     def updates(self) -> int:
-        """Optimizer updates by then."""
+        """Number of optimizer updates at that step."""
         return self.parsed.updates
 
     @property
     def plan(self) -> bytes:
-        """Under which replicated ranges were divided among their holders; empty: it is all that its rank held."""
+        """ID of the deduplication plan. Empty if the shard contains everything that its rank held."""
         return self.parsed.plan
 
     @property
     def held(self) -> tuple[TensorEntry, ...]:
-        """What the rank held, as it declared it."""
+        """Entries of all tensors that the rank registered, including those that other ranks saved."""
         return self.parsed.declared
 
     @property
@@ -140,29 +142,25 @@ class RestoredImage:
 
     @property
     def small(self) -> object:
-        """The small state, decoded anew at each call.
-
-        Raises:
-            FormatError: it is no typed tree.
-        """
+        """The auxiliary state, decoded on each access. Raises `FormatError` if it is not a valid state tree."""
         return state_tree.decode(self._small_bytes)
 
     @property
     def small_bytes(self) -> bytes:
-        """The small state as it was saved."""
+        """The encoded auxiliary state."""
         return self._small_bytes
 
     def copy_into(self, name: str, address: int, nbytes: int) -> None:
-        """Copy a tensor to memory of the caller's and verify it on the way.
+        """Copy a tensor to the caller's memory and verify it during the copy.
 
         Args:
-            name: as stored.
-            address: of at least `nbytes` writable bytes, C-contiguous (or with the strides of the entry).
-            nbytes: must be the tensor's.
+            name: Stored name of the tensor.
+            address: Start of at least `nbytes` writable bytes, C-contiguous or with the entry's strides.
+            nbytes: Expected size of the tensor.
 
         Raises:
-            ModelMismatch: there is no such tensor, or it has another size.
-            VerificationFailed: its bytes are not what their digest says; the destination holds them nevertheless.
+            ModelMismatch: The tensor does not exist or has another size.
+            VerificationFailed: The data does not match its digest. The destination already contains it.
         """
         placement = self._placement(name)
         if placement.nbytes != nbytes:
@@ -174,26 +172,26 @@ class RestoredImage:
             self._record(f"tensor {name!r}", placement.first_chunk, digests)
 
     def array(self, name: str) -> npt.NDArray[np.uint8]:
-        """A tensor's bytes as a fresh array (uint8, shape (nbytes,)), verified. Errors as `copy_into`."""
+        """Return a verified copy of a tensor as a flat uint8 array. Raises the same errors as `copy_into`."""
         placement = self._placement(name)
         out = np.empty(placement.nbytes, dtype=np.uint8)
         self.copy_into(name, int(out.ctypes.data), placement.nbytes)
         return out
 
     def copy_region(self, name: str, region: Geometry, target: npt.NDArray[Any]) -> None:
-        """Copy a part of a tensor, and nothing else of it; the chunks that it touches are verified, each once.
+        """Copy a region of a tensor, verifying each chunk that it touches once.
 
-        They are not where less than an eighth of them is wanted, so that no more than eight bytes are looked at for
-        one that is needed, and not where the daemon gave no digests of chunks: it has verified the image itself.
+        Verification is skipped if less than an eighth of those chunks is requested, or if the daemon sent no chunk
+        digests. The daemon has already verified the shard.
 
         Args:
-            name: as stored.
-            region: which elements (its target half is ignored).
-            target: writable, of the region's shape and any strides; its items are the elements.
+            name: Stored name of the tensor.
+            region: The elements to copy. Its target offset and strides are ignored.
+            target: Writable array with the region's shape and element size, and any strides.
 
         Raises:
-            ModelMismatch: there is no such tensor.
-            VerificationFailed: a chunk is not what its digest says; the target may hold some of its bytes.
+            ModelMismatch: The tensor does not exist.
+            VerificationFailed: A chunk does not match its digest. The target may contain some of its bytes.
         """
         placement = self._placement(name)
         self._check_open()
@@ -207,20 +205,20 @@ class RestoredImage:
             return
         spans = list(_spans(region, target.itemsize))
         touched = [(start // CHUNK, -(-stop // CHUNK)) for start, stop in spans]
-        looked_at = sum(min(last * CHUNK, placement.nbytes) - first * CHUNK for first, last in touched)
-        if looked_at <= SPARSE * target.nbytes:
+        touched_bytes = sum(min(last * CHUNK, placement.nbytes) - first * CHUNK for first, last in touched)
+        if touched_bytes <= SPARSE * target.nbytes:
             for first, last in touched:
                 self._verify(placement, first, last)
         source = self.region(name, region, target.itemsize)
         np.copyto(_as_units(target), _as_units(source), casting="no")
 
     def region(self, name: str, region: Geometry, itemsize: int) -> npt.NDArray[np.void]:
-        """A view of a part of a tensor in the slot, not verified; keep it no longer than the image is open."""
+        """Return an unverified view of a region in the slot. The view is invalid once the reader is closed."""
         placement = self._placement(name)
         self._check_open()
         inside = [(count - 1) * step for count, step in zip(region.shape, region.source_strides, strict=True)]
         if region.source_offset < 0 or region.source_offset + sum(inside) + itemsize > placement.nbytes:
-            raise UsageError(f"a region of tensor {name!r} lies outside of its {placement.nbytes} bytes.")
+            raise UsageError(f"a region of tensor {name!r} extends outside its {placement.nbytes} bytes.")
         return np.ndarray(
             region.shape,
             np.dtype((np.void, itemsize)),
@@ -230,7 +228,7 @@ class RestoredImage:
         )
 
     def digests(self, name: str) -> bytes:
-        """Digests of the tensor's chunks, 16 bytes each: the daemon's, or made now where it gave none."""
+        """Return the tensor's 16-byte chunk digests, computing them if the daemon sent none."""
         placement = self._placement(name)
         start = DIGEST_BYTES * placement.first_chunk
         if self._known:
@@ -239,7 +237,7 @@ class RestoredImage:
         return bytes(self._seen[start : start + DIGEST_BYTES * placement.chunk_count])
 
     def _copy_run(self, placement: Placement, start: int, address: int, nbytes: int) -> None:
-        """Copy contiguous bytes of a tensor: whole chunks are digested on the way, by several threads."""
+        """Copy a contiguous byte range of a tensor. Full chunks are hashed during the copy, by several threads."""
         stop = start + nbytes
         first, last = -(-start // CHUNK), stop // CHUNK if stop < placement.nbytes else placement.chunk_count
         head, tail = min(first * CHUNK, stop), max(min(last * CHUNK, stop), min(first * CHUNK, stop))
@@ -254,7 +252,7 @@ class RestoredImage:
             self._record(f"tensor {placement.stored_name!r}", placement.first_chunk + first, digests)
 
     def _verify(self, placement: Placement, first: int, last: int) -> None:
-        """Compare chunks `first` to `last` - 1 of a tensor with their digests, those that have not been yet."""
+        """Verify the chunks in [first, last) of a tensor that have not been verified yet."""
         done = self._done[placement.first_chunk + first : placement.first_chunk + last]
         if done.all():
             return
@@ -272,18 +270,18 @@ class RestoredImage:
         return placement
 
     def verify_rest(self) -> None:
-        """Verify what was not copied, and with it the whole image against its root digest.
+        """Verify all remaining chunks, then the root digest of the shard.
 
         Raises:
-            VerificationFailed: naming the tensor where the daemon gave digests of chunks.
+            VerificationFailed: A digest does not match. The message names the tensor if the daemon sent chunk digests.
         """
         self._check_open()
         for placement in self.parsed.placements:
             self._verify(placement, 0, placement.chunk_count)
         if root_digest(self._seen, self.parsed.length) != self._root:
             raise VerificationFailed(
-                f"step {self.step} in {self._slot.path} is not what its root digest says.",
-                hint="It will be passed over at the next start.",
+                f"step {self.step} in {self._slot.path} does not match its root digest.",
+                hint="The next run will skip this checkpoint.",
             )
 
     def _settle(self, what: str, first_chunk: int, data: bytes, nbytes: int) -> None:
@@ -295,19 +293,19 @@ class RestoredImage:
         start, stop = DIGEST_BYTES * first_chunk, DIGEST_BYTES * first_chunk + len(digests)
         if self._known and digests != self._known[start:stop]:
             raise VerificationFailed(
-                f"{what} of step {self.step} in {self._slot.path} is not what its digest says.",
-                hint="It will be passed over at the next start.",
+                f"{what} of step {self.step} in {self._slot.path} does not match its digest.",
+                hint="The next run will skip this checkpoint.",
             )
         self._seen[start:stop] = digests
         self._done[first_chunk : first_chunk + len(digests) // DIGEST_BYTES] = True
 
     def placement(self, name: str) -> Placement:
-        """Where a tensor lies in the image. KeyError for an unknown name."""
+        """Return the position of a tensor in the shard. Raises `KeyError` for an unknown name."""
         return self._by_name[name]
 
     def _check_open(self) -> None:
         if self._slot.fd < 0:
-            raise UsageError("the restored image is closed: restored() was called already.")
+            raise UsageError("the shard reader is closed: restored() was already called.")
 
     def close(self) -> None:
         """Unmap the slot. Safe to call twice."""
@@ -323,7 +321,7 @@ class RestoredImage:
 
 
 def _contiguous(region: Geometry, itemsize: int) -> bool:
-    """Whether the elements of a region follow each other in the saved tensor, in row-major order."""
+    """Return whether a region is contiguous and row-major in the saved tensor."""
     expected = itemsize
     for count, stride in zip(reversed(region.shape), reversed(region.source_strides), strict=True):
         if count != 1 and stride != expected:
@@ -333,7 +331,7 @@ def _contiguous(region: Geometry, itemsize: int) -> bool:
 
 
 def _spans(region: Geometry, itemsize: int) -> Iterator[tuple[int, int]]:
-    """Ranges of a tensor's bytes that hold all of a region and skip every gap of more than a chunk."""
+    """Yield byte ranges that cover a region, leaving out every gap larger than a chunk."""
     far: list[range] = []
     near = itemsize
     for count, stride in zip(region.shape, region.source_strides, strict=True):
@@ -347,11 +345,13 @@ def _spans(region: Geometry, itemsize: int) -> Iterator[tuple[int, int]]:
 
 
 def _gaps(done: npt.NDArray[np.bool_]) -> Iterator[tuple[int, int]]:
-    """Ranges of indices where `done` is False."""
+    """Yield the index ranges in which `done` is False."""
     edges = np.flatnonzero(np.diff(np.concatenate(([True], done, [True]))))
     yield from edges.reshape(-1, 2).tolist()
 
 
 def _as_units(array: npt.NDArray[Any]) -> npt.NDArray[Any]:
-    """The same memory as plain numbers of the same size: numpy copies those fast whatever the strides, every bit."""
+    """View an array as a numeric type of the same item size, which NumPy copies quickly and exactly with any
+    strides.
+    """
     return array.view(_UNITS.get(array.itemsize, array.dtype))

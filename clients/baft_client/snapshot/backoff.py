@@ -1,10 +1,10 @@
-"""Steps at which all ranks find a slot, where steps are shorter than a daemon needs to grant the next one.
+"""Backoff that keeps ranks snapshotting the same steps when steps are faster than the daemon's slot grants.
 
-A step is worth something only if every rank takes it. A rank that gets its slots late takes one step in a few, others
-take other ones, and the more ranks there are the rarer is a step that all have: of many ranks none ever. So a rank that
-misses slots while nothing is committed takes every second step only, then every fourth, and so on. These numbers divide
-one another: what the slowest rank takes all take, and by then all have a slot. Of the others the daemon is told
-nothing: a word for each would be what keeps it late, for ever. Pure: told the time.
+A step is useful only if every rank snapshots it. If grants arrive late, each rank catches different steps, and with
+many ranks no step is ever complete. A rank that misses slots while nothing is committed therefore takes only every
+second step, then every fourth, and so on. The intervals are powers of two, so the steps of the slowest rank are common
+to all ranks, and all have a slot by then. The steps in between are not reported, because one message per step would
+keep the daemon overloaded. This module does no I/O and reads no clock.
 """
 
 from __future__ import annotations
@@ -12,34 +12,38 @@ from __future__ import annotations
 __all__ = ["LONGEST", "Meeting"]
 
 LONGEST = 1.0
-"""Seconds from one step that is taken to the next, at most: a longer wait for a slot has other reasons."""
+"""Maximum backoff interval in seconds. A longer wait for a slot has some other cause."""
 MISSES = 3
-"""Steps without a slot, and nothing committed since, after which fewer are taken."""
+"""Number of missed slots without a commit after which the interval doubles."""
 CALM = 4
-"""Commits without a miss after which more are taken again."""
+"""Number of commits without a miss after which the interval halves."""
 
 
 class Meeting:
-    """Of one rank. Steps are counted among those that the job's cadence takes."""
+    """The backoff state of one rank. Only steps in the job's snapshot schedule are counted."""
 
     def __init__(self, ranks: int) -> None:
-        """`ranks`: of the job. One that is alone meets nobody: it takes every step for which it finds a slot."""
+        """Initialize for a job with `ranks` ranks. A single rank never backs off."""
         self._alone = ranks == 1
         self.every = 1
-        """One step in so many is taken: a power of two."""
+        """Current interval in scheduled steps. Always a power of two."""
         self._missed = self._commits = self._committed = 0
         self._last: float | None = None
         self._pace = 0.0
 
     def takes(self, number: int, committed: int, now: float) -> bool:
-        """Whether to take the step, the `number`-th of the cadence.
+        """Return whether to snapshot this step.
 
-        committed: the newest step known to be committed. now: monotonic seconds."""
+        Args:
+            number: Index of the step within the snapshot schedule.
+            committed: The newest step known to be committed.
+            now: Monotonic seconds.
+        """
         if self._last is not None:
             gap = now - self._last
             self._pace = self._pace + (gap - self._pace) / 8 if self._pace else gap
         self._last = now
-        if self.every > 1 and self.every * self._pace > 2 * LONGEST:  # the cadence takes fewer steps than before
+        if self.every > 1 and self.every * self._pace > 2 * LONGEST:  # the schedule has become sparser
             self.every //= 2
         if committed != self._committed:
             self._committed, self._missed, self._commits = committed, 0, self._commits + 1
@@ -48,7 +52,7 @@ class Meeting:
         return number % self.every == 0
 
     def missed(self) -> None:
-        """The step was to be taken, and there was no slot for it."""
+        """Record that a snapshot was due but no slot was available."""
         self._commits, self._missed = 0, self._missed + 1
         if self._missed >= MISSES and not self._alone and 2 * self.every * self._pace <= LONGEST:
             self.every, self._missed = 2 * self.every, 0

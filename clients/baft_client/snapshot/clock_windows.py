@@ -1,19 +1,18 @@
-"""Clock-anchored windows: for steps that are one opaque launch, where nobody can say when a stage waits.
+"""Timed copy windows, for steps that run as one opaque launch in which waits cannot be observed.
 
     clock = session.clock_windows
     for step in ...:
-        clock.step_begin()        right before the launch
-        launch()                  forward, backward and update in one piece; a gate in front of the update calls
-                                  clock.gate_fired()
+        clock.step_begin()        # immediately before the launch
+        launch()                  # forward, backward and update; a gate before the update calls clock.gate_fired()
         session.boundary(...)
 
-The plan (`CopyPlan.timed`) says when after the boundary the engine copies how many bytes; the copying thread keeps the
-time by itself. Since the update lies within the launch this is right only behind a gate in front of the update that
-ends the copy, and only a gate that has been *seen to fire* is believed. Without one everything is copied before the
-launch, while training waits, and that is said once.
+`CopyPlan.timed` specifies when, relative to the step boundary, the engine copies how many bytes. The copy thread keeps
+time itself. The update is part of the launch, so this is safe only if a gate before the update finishes the copy. A
+gate is trusted only after it has been *observed to fire*. Without a trusted gate, training blocks while the snapshot is
+copied before the launch, and one warning is logged.
 
-A launch beside a copy whose gate stays silent costs that snapshot (nobody knows what the update overwrote), and the
-gate is not believed again until it has been seen again.
+If the gate does not fire during a launch that overlaps a copy, the snapshot is dropped, because the update may have
+changed it. The gate is then untrusted until it fires again.
 """
 
 from __future__ import annotations
@@ -36,11 +35,11 @@ if TYPE_CHECKING:
 __all__ = ["ClockWindows"]
 
 USUAL = 9
-"""Steps over which the usual time from boundary to launch is taken."""
+"""Number of steps used to estimate the typical delay from step boundary to launch."""
 
 
 class ClockWindows:
-    """One rank's clock-anchored windows. Made by the session."""
+    """The timed windows of one rank. Created by the session."""
 
     def __init__(
         self,
@@ -52,9 +51,9 @@ class ClockWindows:
         log: Logger,
         now: Callable[[], int] = time.monotonic_ns,
     ) -> None:
-        """`now` gives ns of CLOCK_MONOTONIC."""
+        """Initialize the windows. `now` returns CLOCK_MONOTONIC ns."""
         self.believed = False
-        """The gate has been seen to fire, in the last launch too."""
+        """Whether the gate is trusted, because it fired in the last launch."""
         self._snapshots = snapshots
         self._layout = layout
         self._windows = windows
@@ -62,17 +61,21 @@ class ClockWindows:
         self._log = log
         self._now = now
         self._launched = False
-        """A launch is under way whose gate has not fired yet,"""
+        """Whether a launch is in progress whose gate has not fired yet."""
         self._beside = False
-        """and a copy with it."""
+        """Whether a copy is running concurrently with that launch."""
         self._delays: deque[int] = deque(maxlen=USUAL)
         self._learning = True
-        """No launch has ended since the beginning: nobody can know yet whether a gate fires."""
+        """True until a launch ends without its gate firing. No warning is logged before that."""
         self._said = False
 
     def step_begin(self) -> bool:
-        """The step is launched next. True: the copy goes on beside it, in the plan's windows. False: there is nothing
-        to copy, or no gate is known to fire, and the copy has been finished here."""
+        """Prepare for the launch of a step.
+
+        Returns:
+            True if the copy continues during the launch, in the plan's windows. False if there is nothing to copy, or
+            if the gate is untrusted and this call has finished the copy.
+        """
         delay = self._now() - self._periods.begun
         self._delays.append(delay)
         self._launched = True
@@ -83,12 +86,12 @@ class ClockWindows:
             if not self._said and not self._learning:
                 self._said = True
                 note = "each snapshot is copied before the launch, while training waits"
-                self._log.warning("no_gate", why="no gate in front of the update has been seen to fire", note=note)
+                self._log.warning("no_gate", why="no gate has fired before the optimizer update", note=note)
             updates = snapshots.snapshot.updates
             snapshots.guard(snapshots.snapshot.step, lambda: snapshots.seal(updates))
             return False
         self._beside = True
-        # Planned from the boundary on, for a step that is launched as soon after it as usual.
+        # The plan assumes the typical delay between boundary and launch. Shift it by this step's deviation.
         start = self._periods.begun + delay - int(median(self._delays))
         snapshots.guard(self._periods.step, lambda: self._set(start))
         return snapshots.snapshot is not None
@@ -102,9 +105,11 @@ class ClockWindows:
         return Outcome(OutcomeKind.NOTHING, self._periods.step)
 
     def gate_fired(self, updates: int | None = None) -> Outcome:
-        """Called by the gate in front of the update, in whatever thread it runs while the training thread waits for the
-        launch, before the first byte changes. Ends the copy as `Session.fence` does, and shows that the gate works.
-        Raises nothing."""
+        """Finish the copy as `Session.fence` does, and mark the gate as trusted. Never raises.
+
+        The gate calls this before the update changes any state. It may run in any thread while the training thread
+        waits for the launch.
+        """
         if self._launched:
             self.believed = True
         self._launched = self._beside = False
@@ -112,26 +117,32 @@ class ClockWindows:
         return snapshots.guard(self._periods.step, lambda: snapshots.fence(updates))
 
     def called_off(self) -> None:
-        """The launch had no update (it never began, or an overflow made it leave the update out): a gate that stayed
-        silent says nothing, and the state is still that of the boundary."""
+        """Record that the launch had no update, because it never started or skipped the update after an overflow.
+
+        The state is unchanged, and the gate stays trusted even though it did not fire.
+        """
         self._launched = self._beside = False
 
     def distrust(self, why: str) -> None:
-        """The gate did something that nobody should build on: until it is seen to fire in a later launch, snapshots are
-        copied before the launch. Said once."""
+        """Stop trusting the gate until it fires in a later launch, and warn once.
+
+        Until then, snapshots are copied before the launch.
+        """
         self.believed = False
         if not self._said:
             self._said = True
             self._log.warning("no_gate", why=why, note="the next snapshot is copied before the launch")
 
     def missed(self) -> bool:
-        """Asked by the session at fence and boundary: whether a launch ran beside the copy in progress and its gate
-        stayed silent. The gate is then believed no more."""
-        beside, silent = self._beside, self._launched
+        """Return whether a launch overlapped the copy without firing its gate.
+
+        The session calls this at the staging barrier and the step boundary. A gate that did not fire becomes untrusted.
+        """
+        overlapped, gate_missed = self._beside, self._launched
         self._launched = self._beside = False
-        self._learning = self._learning and not silent
-        if not silent:
+        self._learning = self._learning and not gate_missed
+        if not gate_missed:
             return False
         if self.believed:
             self.believed = self._said = False
-        return beside
+        return overlapped

@@ -1,4 +1,7 @@
-"""Snapshots: begun at a boundary, copied in windows, sealed at the fence. The middle of a session."""
+"""The snapshot controller: starts a snapshot at the step boundary and seals it at the staging barrier.
+
+A *period* is the time between two step boundaries of a rank.
+"""
 
 from __future__ import annotations
 
@@ -30,11 +33,11 @@ from baftd.wire.messages import Begin, CopyPlan, Declared, Grant, ScheduleSaid, 
 __all__ = ["Described", "ScheduleSaid", "Snapshotting"]
 
 FLUSH_TIMEOUT = 60.0
-"""Seconds a fence waits for the rest of a copy, beside a second for each 200 MB."""
+"""Seconds that the staging barrier waits for the rest of a copy, plus one second per 200 MB."""
 DECLARE_AGAIN = 30.0
-"""Seconds between attempts to declare a layout that the daemon could not make room for."""
+"""Seconds before a layout registration that the daemon rejected is retried."""
 FORCE_WAIT = 5.0
-"""Seconds that a forced boundary waits for a slot, and before that for what other ranks declare."""
+"""Seconds that a forced snapshot waits for other ranks to register, and then again for a slot."""
 
 
 def _flush_timeout(nbytes: int) -> float:
@@ -43,22 +46,22 @@ def _flush_timeout(nbytes: int) -> float:
 
 @dataclass(eq=False)
 class Described:
-    """What an adapter says of its rank, before the first boundary."""
+    """Information about a rank that the adapter provides before the first step boundary."""
 
     device: DeviceCopier | None = None
-    """Where sources live on a device."""
+    """Copier for sources in accelerator memory."""
     stages: tuple[int, ...] = ()
     """Pipeline stages that this rank holds."""
     coordinates: dict[str, int] = field(default_factory=dict)
-    """Place of the rank on each named axis."""
+    """Coordinate of the rank on each named mesh axis."""
     schedule: ScheduleSaid | None = None
     """The pipeline schedule that the rank runs."""
     updates: Callable[[], int] | None = None
-    """Optimizer updates so far, for any thread."""
+    """Returns the number of optimizer updates so far. May be called from any thread."""
 
 
 class Snapshotting:
-    """The snapshot in progress and what leads to the next one. Belongs to the thread that trains, but for `hurry`."""
+    """Manages the snapshot in progress. Only `hurry` may be called outside the training thread."""
 
     def __init__(
         self,
@@ -76,18 +79,18 @@ class Snapshotting:
         audit: int,
         clock: Callable[[], float],
     ) -> None:
-        """`audit`: see `AuditPolicy`; `clock` gives monotonic seconds."""
+        """Initialize the controller. `audit` configures the `AuditPolicy`, and `clock` returns monotonic seconds."""
         self.snapshot: Snapshot | None = None
-        """In progress."""
+        """The snapshot in progress."""
         self.taken = -1
-        """Step of the newest snapshot that was begun and not dropped."""
+        """Step of the newest snapshot that was started and not dropped."""
         self._small = b""
         """The encoded auxiliary state of that snapshot."""
         self.last_sealed = 0
         self.plan: CopyPlan | None = None
-        """The copy plan in force in this period; None: none yet."""
+        """The copy plan for this period, or None if none has been received."""
         self.declare_again = 0.0
-        """When a layout may be declared again that was refused."""
+        """Earliest time at which a rejected registration may be retried."""
         self._identity = identity
         self._settings = settings
         self._described = described
@@ -101,35 +104,38 @@ class Snapshotting:
         self._audit = AuditPolicy(audit, settings.overhead_budget)
         self._clock = clock
         self._grant: Grant | None = None
-        """Taken for a snapshot that has not begun yet."""
+        """The grant taken for a snapshot that has not started yet."""
         self._begun: Begin | None = None
-        """The message of a snapshot that has begun, until it is posted."""
+        """The `Begin` message of the current snapshot, until it is posted."""
         self._armed = False
-        """A snapshot was begun in this period."""
+        """Whether a snapshot was started in this period."""
         self._declare_error: BaftError | None = None
         self._early = True
-        """The layout may be declared before the first snapshot is due."""
+        """Whether to register the layout before the first snapshot is due."""
         self._sources: tuple[str, ...] = ()
-        """Those whose windows were to come in this period."""
+        """The window sources that were registered for this period."""
         self._came = True
-        """They came in the former period, or it is not known yet whether they do."""
+        """Whether windows opened in the previous period. Also True right after the sources change."""
         self._allowance = Allowance()
         self._meeting = Meeting(identity.world)
         self._forced = False
-        """Somebody waits for the snapshot in progress: its fence takes the time that it needs."""
+        """Whether a caller needs the snapshot in progress, which exempts its barrier from the stall budget."""
         self._turn = threading.RLock()
-        """Held by whoever begins, ends or drops a snapshot."""
+        """Held while a snapshot is started, sealed or dropped."""
         self._log = get_logger("client").bind(job=identity.job, rank=identity.rank)
 
-    # ------------------------------------------------------------ a period
+    # ------------------------------------------------------------ periods
 
     def close_period(self, step: int) -> Sequence[int]:
-        """The boundary of `step`: no window is open from here on, and what the former period copied is put down.
-        Returns the budgets of its windows."""
+        """End the period at the boundary of `step`: close its windows and record its copy statistics.
+
+        Returns:
+            The budgets of the period's windows.
+        """
         granted, sources = self._windows.end(), self._windows.sources
         self._came, self._sources = bool(granted) or sources != self._sources, sources
-        if 0 <= self._periods.step != step:  # forced at the same step: the period goes on
-            plan = self._standing.plan  # of the period that begins
+        if 0 <= self._periods.step != step:  # a forced snapshot of the same step continues the period
+            plan = self._standing.plan  # the plan for the next period
             budget = 0.0 if plan is None else plan.budget
             length = time.monotonic_ns() - self._periods.begun
             self._allowance.passed(length, budget, apart=self._periods.apart)
@@ -141,7 +147,7 @@ class Snapshotting:
         return granted
 
     def open_period(self) -> None:
-        """The next period begins, under the newest copy plan."""
+        """Start the next period with the newest copy plan."""
         plan = self.plan = self._standing.plan
         if plan is None:
             self._windows.begin((), NO_LIMIT, 0)
@@ -161,11 +167,11 @@ class Snapshotting:
         began: float,
         force: bool,
     ) -> Outcome:
-        """Begin a snapshot. Arguments as of `Session.boundary`, and:
+        """Start a snapshot. See `Session.boundary` for the other arguments.
 
         Args:
-            began: when the boundary began, by the session's clock.
-            force: wait some seconds for a slot.
+            began: Start time of the step boundary, on the session's clock.
+            force: Wait a few seconds for a slot.
         """
         token, skip = self._standing.token, self._skips.skip
         if token is None or (self._link.state is not LinkState.UP and self._standing.granted == 0):
@@ -185,15 +191,23 @@ class Snapshotting:
         sources, recheck = self._layout.saved(sources, recheck)
         number, committed = step // self._standing.every(step), self._standing.committed.get("memory", 0)
         if not force and not self._meeting.takes(number, committed, began):
-            why = f"slots come later than steps; until they do not, one step in {self._meeting.every} is taken"
-            return skip(step, "no_slot", why, Degraded, told=False)  # a word for each would keep the daemon late
+            why = (
+                f"slot grants are slower than steps; taking one snapshot every {self._meeting.every} steps until "
+                "they catch up"
+            )
+            return skip(step, "no_slot", why, Degraded, told=False)  # avoid overloading the daemon
         grant = self._grant = self._standing.take_grant(FORCE_WAIT if force else 0.0)
         if grant is None:
             self._meeting.missed()
             why = self._standing.no_grant or "the daemon has granted no slot yet"
             return skip(step, "no_slot", why, Degraded, final=False)
         if not writer.owns(grant.slot):
-            return skip(step, "no_slot", f"slot {grant.slot} was granted but never declared", ProtocolError)
+            return skip(
+                step,
+                "no_slot",
+                f"slot {grant.slot} was granted but is not part of the registered layout",
+                ProtocolError,
+            )
         pace = self._pace()
         self._armed = True
         with self._turn:
@@ -214,7 +228,7 @@ class Snapshotting:
             )
             self._grant = None
             copied = not self._audit.blocking or writer.flush(_flush_timeout(writer.nbytes))
-            if self._standing.fenced:  # meanwhile: the I/O thread may have looked before the engine was armed
+            if self._standing.fenced:  # the I/O thread may have handled the fencing before the engine was armed
                 self.drop()
                 return skip(step, "fenced", self._standing.fenced, Fenced)
             if not copied:
@@ -234,59 +248,67 @@ class Snapshotting:
 
     @property
     def undeclared(self) -> bool:
-        """Whether `declare_early` is wanted now."""
+        """Whether `register_early` should be called now."""
         if not self._early or self._layout.writer is not None:
             return False
         return self._standing.token is not None and self._link.state is LinkState.UP
 
     def declare_early(self, step: int, sources: Sequence[Source], small: object) -> None:
-        """Agree on a layout at a boundary that takes no snapshot, so that slots which do not fit are told of now, not
-        hours later, and the daemon knows of the job. Tried once: a refusal is repeated where a snapshot is due, and
-        raised by a strict session at its next call."""
+        """Register the layout at a step without a snapshot.
+
+        This makes the job known to the daemon, and reports insufficient memory now instead of hours later. A failure is
+        not retried until a snapshot is due. A strict session raises it at its next call.
+        """
         token, self._early = self._standing.token, False
         assert token is not None
         problem: Exception | None
         try:
             problem = self._declare(token, sources, len(state_tree.encode(small)))
-        except Exception as error:  # noqa: BLE001 - nothing of ours reaches the training loop, and no snapshot is lost
+        except Exception as error:  # noqa: BLE001 - never raise into the training loop
             problem = error
         if isinstance(problem, TryAgain):
-            self._early = True  # other ranks have not declared yet
+            self._early = True  # other ranks have not registered yet
         elif problem is not None:
-            note = "no snapshot can be taken as it is; tried again when the first one is due"
+            note = "snapshots cannot be taken yet; registration is retried when the first one is due"
             why = f"{type(problem).__name__}: {problem}"
             self._log.warning("not_declared", step=step, why=why, note=note)
             if not isinstance(problem, BaftError):
                 job, rank = self._identity.job, self._identity.rank
-                problem = BaftError(f"job {job}, rank {rank}, step {step}: the layout is not declared: {why}")
+                problem = BaftError(f"job {job}, rank {rank}, step {step}: layout registration failed: {why}")
             self._skips.refused(problem)
 
     def _pace(self) -> int | None:
-        """Bytes a second outside of windows, 0 for none; None: the engine copies all the time at full speed.
+        """Return the copy rate outside windows in bytes per second, or None to copy continuously at full speed.
 
-        Without a plan windows carry the copy where some come: a source whose windows stay away must not put every copy
-        off to the fence."""
+        Without a plan, windows are used only if some actually open. Otherwise a window source that never fires would
+        defer every copy to the staging barrier.
+        """
         if self.plan is not None:
             return self.plan.outside
         return 0 if self._windows.sources and self._came else None
 
     def post_begun(self) -> None:
-        """Tell the daemon of the snapshot that has begun. Apart from `begin`: the I/O thread that is woken for it takes
-        what else the boundary has to say along."""
+        """Notify the daemon of the new snapshot.
+
+        This is separate from `begin` so that one wakeup of the I/O thread sends all messages of the step boundary.
+        """
         message, self._begun = self._begun, None
         if message is not None:
             self._link.post(message)
 
     def _declare(self, token: WireToken, sources: Sequence[Source], small_bytes: int) -> BaftError | None:
-        """Agree on a layout, which blocks. None: it stands. TryAgain: other ranks have not declared yet."""
+        """Register the layout, blocking until the daemon replies. Return the error, if any.
+
+        `TryAgain` means that other ranks have not registered yet.
+        """
         if self._link.state is not LinkState.UP:
             return self._link.unreachable("no answer")
         if self._declare_error is not None and self._clock() < self.declare_again:
             return self._declare_error
         if self._layout.writer is not None and small_bytes > self._layout.small_room:
-            note = "slots are laid out anew"
+            note = "the slots are being reallocated"
             self._log.warning("small_state_grew", bytes=small_bytes, had=self._layout.small_room, note=note)
-        timeout, described = self._settings.declare_timeout, self._described
+        timeout, rank_info = self._settings.declare_timeout, self._described
         self._standing.declaring()
         try:
             reply = self._layout.declare(
@@ -294,32 +316,32 @@ class Snapshotting:
                 sources,
                 small_bytes,
                 ask=lambda message: ask(self._link, message, timeout, Declared, log=self._log),
-                device=described.device,
-                stages=described.stages,
-                coordinates=described.coordinates,
-                schedule=described.schedule,
+                device=rank_info.device,
+                stages=rank_info.stages,
+                coordinates=rank_info.coordinates,
+                schedule=rank_info.schedule,
             )
         except BaftError as error:
             if not isinstance(error, TryAgain):
                 self._declare_error, self.declare_again = error, self._clock() + DECLARE_AGAIN
-            self._standing.must_declare |= isinstance(error, NoRoom)  # slots of the former layout may have made room
+            self._standing.must_declare |= isinstance(error, NoRoom)  # the old slots may have been freed
             return error
         self._declare_error = None
         self._counters.declares += 1
         self._standing.declared(reply)
         self._periods.apart = True
-        self.open_period()  # the former plan was for other bytes
+        self.open_period()  # the previous plan was for another layout
         return None
 
     # ------------------------------------------------------------ seal
 
     def seal(self, updates: int | None) -> Outcome:
-        """Finish the copy in progress, compare the witnesses, mark the slot and tell the daemon."""
+        """Finish the copy, run the mutation checks, seal the slot and notify the daemon."""
         began, began_ns = self._clock(), time.monotonic_ns()
         self._windows.end()
         with self._turn:
             snapshot = self.snapshot
-            if snapshot is None:  # `hurry` has done it meanwhile
+            if snapshot is None:  # `hurry` has already sealed it
                 self._periods.fenced(began_ns, left=0, waited=0)
                 return Outcome(OutcomeKind.NOTHING, self.last_sealed)
             limited = self.plan is not None and self.plan.budget > 0.0 and not self._forced
@@ -345,8 +367,10 @@ class Snapshotting:
         self._forced = True
 
     def hurry(self, within: float) -> Outcome:
-        """The process may end before it comes to its fence: do what that would do, in any thread, within so many
-        seconds. Until the fence the state is that of the boundary, and the fence waits for this."""
+        """Seal the snapshot from any thread, within `within` seconds, in case the process exits before its barrier.
+
+        This is safe because the state cannot change before the barrier, and the barrier waits for this call.
+        """
         with self._turn:
             snapshot, updates = self.snapshot, self._described.updates
             if snapshot is None:
@@ -354,7 +378,7 @@ class Snapshotting:
             return self._seal(snapshot, None if updates is None else updates(), self._clock(), within)
 
     def _seal(self, snapshot: Snapshot, updates: int | None, began: float, most: float | None) -> Outcome:
-        """`most`: seconds that the rest of the copy may take, where it is limited. With `_turn` held."""
+        """Seal `snapshot`, limiting the remaining copy to `time_limit` seconds if given. Requires `_lock`."""
         writer, token = self._layout.writer, self._standing.token
         assert writer is not None
         if self._standing.fenced or token is None:
@@ -372,13 +396,13 @@ class Snapshotting:
             self.taken = -1
             # An audit that the user did not ask for must not stop a script whose snapshot was correct.
             return self._skips.torn(snapshot, result, fatal=not (result.intact and self._audit.automatic))
-        held = snapshot.held + now - began
+        stall = snapshot.held + now - began
         self.last_sealed = snapshot.step
         self._counters.sealed += 1
         self._counters.bytes_copied += writer.nbytes
-        self._counters.last_held_ms = held * 1e3
+        self._counters.last_held_ms = stall * 1e3
         self._layout.page(
-            fence=snapshot.step, held_ns=int(held * 1e9), held_total_ns=int(self._counters.held_seconds * 1e9)
+            fence=snapshot.step, held_ns=int(stall * 1e9), held_total_ns=int(self._counters.held_seconds * 1e9)
         )
         self._link.post(
             Seal(
@@ -391,7 +415,7 @@ class Snapshotting:
                 image_length=snapshot.header.image_length,
                 small_length=snapshot.header.small_length,
                 digests=result.digests,
-                held_ms=held * 1e3,
+                held_ms=stall * 1e3,
                 copy_ms=(now - snapshot.began) * 1e3,
             )
         )
@@ -411,7 +435,7 @@ class Snapshotting:
             )  # fmt: skip
 
     def fence(self, updates: int | None) -> Outcome:
-        """The state is about to change: `seal`, where something is in progress."""
+        """Run the staging barrier: close the windows and seal the snapshot in progress, if any."""
         if self.snapshot is not None:
             return self.seal(updates)
         began = time.monotonic_ns()
@@ -419,23 +443,23 @@ class Snapshotting:
         self._periods.fenced(began, left=0, waited=0)
         return Outcome(OutcomeKind.NOTHING, max(0, self._periods.step))
 
-    # ------------------------------------------------------------ give up
+    # ------------------------------------------------------------ abort
 
     def drop(self) -> Snapshot | None:
-        """Give the copy in progress up, whatever its state. Returns the snapshot that it was of."""
+        """Abort the snapshot in progress, if any, and return it."""
         with self._turn:
             snapshot, self.snapshot, self._begun, self.taken = self.snapshot, None, None, -1
             self._windows.disarm()
             self._layout.cancel()
             if snapshot is not None and self._layout.writer is not None and not self._standing.fenced:
-                self._layout.writer.forget(snapshot)  # an older start may write nothing, not even this
+                self._layout.writer.forget(snapshot)  # skipped when fenced: a fenced attempt must not write at all
         return snapshot
 
     def guard(self, step: int, work: Callable[[], Outcome]) -> Outcome:
-        """Run a part of a boundary or fence so that no failure of ours reaches the training loop."""
+        """Run `work`, turning any exception into a skipped snapshot so that it does not reach the training loop."""
         try:
             return work()
-        except Exception as error:  # noqa: BLE001 - weak by default: counted, logged, raised at the next call if strict
+        except Exception as error:  # noqa: BLE001 - logged, and raised later in strict mode
             begun = self.snapshot or self._grant
             self._grant = None
             with contextlib.suppress(BaftError):
@@ -443,7 +467,7 @@ class Snapshotting:
             return self._skips.failed(step, error, begun)
 
     def abandon_in_child(self) -> None:
-        """In a forked child: there is nothing to copy, and no engine. Takes no lock."""
+        """Discard the snapshot in a forked child, which has no engine thread. Takes no lock."""
         self.snapshot = self._grant = self._begun = None
         self._turn = threading.RLock()
         self._windows.forget()

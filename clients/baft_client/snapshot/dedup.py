@@ -1,4 +1,4 @@
-"""The part of its tensors that a rank saves, where replicated ranges are divided among the ranks that hold them."""
+"""Selection of the tensor ranges that a rank saves when replicated ranges are deduplicated."""
 
 from __future__ import annotations
 
@@ -15,12 +15,14 @@ from baftd.wire.messages import Share
 __all__ = ["Cutting", "Recheck"]
 
 Recheck: TypeAlias = "Callable[[], Iterable[tuple[int, ...]]]"
-"""Reads the identities of all stable sources again, in order."""
+"""Re-reads the identities of all stable sources, in order."""
 
 
 @dataclass
 class _Piece:
-    """place: of the source in what the rank holds. source: what is saved of it; None: all of it."""
+    """A byte range of the rank's source number `index`. `source` describes the range, or is None for the full
+    tensor.
+    """
 
     place: int
     source: Source | None = None
@@ -28,48 +30,50 @@ class _Piece:
 
 
 class Cutting:
-    """Makes of all sources of a rank those that it saves. Only addresses and witnesses are taken anew at a boundary."""
+    """Maps a rank's sources to the ranges that it saves. Only addresses and identities are refreshed at each step."""
 
     def __init__(self, held: Sequence[TensorEntry], shares: Sequence[Share]) -> None:
-        """`held`: what was declared, `shares`: the daemon's answer. Raises ProtocolError for one that does not fit."""
+        """Match the registered entries (`held`) with the daemon's assignment. Raises `ProtocolError` if it is
+        invalid.
+        """
         self._held = list(held)
         self._pieces: list[_Piece] = []
         for share in shares:
             if share.entry >= len(held):
-                what = f"the daemon has this rank save tensor {share.entry} of {len(held)}."
-                raise ProtocolError(what, field="shares")
+                message = f"the daemon assigned tensor index {share.entry}, but this rank has only {len(held)} tensors."
+                raise ProtocolError(message, field="shares")
             piece = _Piece(share.entry)
             if share.ranges is not None:
                 entry, piece.offset = cut_entry(held[share.entry], tuple(share.ranges))
                 piece.source = Source(entry, 0, None)
             self._pieces.append(piece)
-        stable = [place for place, entry in enumerate(held) if entry.kind == "stable"]
-        number = {place: i for i, place in enumerate(stable)}
+        stable = [index for index, entry in enumerate(held) if entry.kind == "stable"]
+        number = {index: i for i, index in enumerate(stable)}
         self._count = len(stable)
         self._stable = [number[piece.place] for piece in self._pieces if piece.place in number]
 
     def same_tree(self, sources: Sequence[Source]) -> bool:
-        """Whether these are the tensors that were declared."""
+        """Return whether `sources` are the registered tensors."""
         return [source.entry for source in sources] == self._held
 
     def of(self, sources: Sequence[Source]) -> list[Source]:
-        """What the rank saves of its sources, where they lie now."""
+        """Return the sources to save, with their current addresses."""
         found: list[Source] = []
         for piece in self._pieces:
-            whole, part = sources[piece.place], piece.source
+            full, part = sources[piece.place], piece.source
             if part is not None:
-                part.address, part.keep, part.itemsize = whole.address + piece.offset, whole.keep, whole.itemsize
-                part.identity, part.witness = whole.identity, whole.witness
-            found.append(whole if part is None else part)
+                part.address, part.keep, part.itemsize = full.address + piece.offset, full.keep, full.itemsize
+                part.identity, part.witness = full.identity, full.witness
+            found.append(full if part is None else part)
         return found
 
     def recheck(self, recheck: Recheck | None) -> Recheck | None:
-        """Of what reads the identities of all stable sources: what reads those that are saved."""
+        """Restrict a `Recheck` function to the sources that this rank saves."""
         if recheck is None:
             return None
 
-        def of_saved() -> list[tuple[int, ...]]:
+        def recheck_saved() -> list[tuple[int, ...]]:
             now = list(recheck())
             return [now[number] for number in self._stable] if len(now) == self._count else []
 
-        return of_saved
+        return recheck_saved

@@ -1,4 +1,4 @@
-"""The declared layout of a session: agreed with the daemon, mapped, and handed to a copy engine."""
+"""Registration of a rank's tensor layout with the daemon, and the slots and copy engine that belong to it."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ __all__ = ["Layout", "wire_entry"]
 
 
 class Layout:
-    """Engine, control page and slots of one session. Belongs to the training thread, but for `cancel`."""
+    """The engine, control page and slots of one session. Only `cancel` may be called outside the training thread."""
 
     def __init__(
         self,
@@ -35,11 +35,11 @@ class Layout:
         witnesses: frozenset[str],
         hooks: EngineHooks | None,
     ) -> None:
-        """`prefer`: which engine; `witnesses` and `hooks`: for tests."""
+        """Initialize an unregistered layout. `prefer` selects the engine; `witnesses` and `hooks` are for tests."""
         self.writer: ShardWriter | None = None
         self.small_room = 0
         self.cutting: Cutting | None = None
-        """Where replicated ranges are divided: what of the tensors this rank saves."""
+        """Selects the ranges that this rank saves, if the checkpoint is deduplicated."""
         self._identity = identity
         self._prefer = prefer
         self._witnesses = witnesses
@@ -49,13 +49,13 @@ class Layout:
         self._control_file = (0, 0)
 
     def fits(self, sources: Sequence[Source], small_bytes: int) -> bool:
-        """Whether these tensors and a small state of this size can go into the slots as they are."""
+        """Return whether these tensors and `small_bytes` of auxiliary state fit the current slots."""
         if self.writer is None or small_bytes > self.small_room:
             return False
         return (self.cutting or self.writer).same_tree(sources)
 
     def saved(self, sources: Sequence[Source], recheck: Recheck | None) -> tuple[Sequence[Source], Recheck | None]:
-        """What the rank saves of these sources, and what reads the identities of its stable ones again."""
+        """Return the sources that this rank saves and the matching `Recheck` function."""
         if self.cutting is None:
             return sources, recheck
         return self.cutting.of(sources), self.cutting.recheck(recheck)
@@ -72,15 +72,15 @@ class Layout:
         coordinates: Mapping[str, int] | None = None,
         schedule: ScheduleSaid | None = None,
     ) -> Declared:
-        """Agree on a layout and map its slots. What was mapped before is unmapped.
+        """Register the layout and map its slots, replacing any previous mapping.
 
-        `stages`, `coordinates` and `schedule`: of this rank, where they are known; they are told to the daemon.
+        `stages`, `coordinates` and `schedule` describe this rank to the daemon, if known.
 
         Raises:
-            NoRoom: the slots do not fit; the message holds the sum.
-            TryAgain: the ranks divide what they hold, and some have not declared it yet; nothing has changed.
-            BaftError: the daemon refused, or it is away.
-            OSError: a slot or the control page cannot be opened.
+            NoRoom: There is not enough memory for the slots. The message gives the total.
+            TryAgain: Deduplication needs all layouts, and some ranks have not registered yet. Nothing was changed.
+            BaftError: The daemon rejected the layout or is unreachable.
+            OSError: A slot or the control page cannot be opened.
         """
         message = Declare(
             token=token,
@@ -90,27 +90,27 @@ class Layout:
             numa_node=numa_node(),
             stages=list(stages),
             coordinates=dict(coordinates or {}),
-            uncut=[place for place, source in enumerate(sources) if source.device],
+            uncut=[index for index, source in enumerate(sources) if source.device],
             schedule=schedule,
         )
         reply = ask(message)
-        me = self._identity
-        held = [source.entry for source in sources]
-        cutting = Cutting(held, reply.shares) if reply.plan else None
-        saved = sources if cutting is None else cutting.of(sources)
+        identity = self._identity
+        entries = [source.entry for source in sources]
+        dedup = Cutting(entries, reply.shares) if reply.plan else None
+        saved = sources if dedup is None else dedup.of(sources)
         layout = plan_image(
-            [source.entry for source in saved], reply.small_room, job=me.job, rank=me.rank, world=me.world,
-            plan=reply.plan, held=held,
+            [source.entry for source in saved], reply.small_room, job=identity.job, rank=identity.rank,
+            world=identity.world, plan=reply.plan, held=entries,
         )  # fmt: skip
         if self.writer is not None:
             self.writer.close()
             self.writer = None
-        self.cutting = cutting
+        self.cutting = dedup
         engine = self._take_control(Path(reply.control_path), token)
         files: dict[int, SlotFile] = {}
         try:
-            for place in reply.slots:
-                files[place.slot] = SlotFile.open_rw(place.path)
+            for slot in reply.slots:
+                files[slot.slot] = SlotFile.open_rw(slot.path)
             self.writer = ShardWriter(layout, saved, engine, files, device=device, witnesses=self._witnesses)
         except BaseException:
             for file in files.values():
@@ -122,7 +122,7 @@ class Layout:
         return reply
 
     def _take_control(self, path: Path, token: WireToken) -> CopyEngine:
-        """Map the control page, and have an engine that is gated by it."""
+        """Map the control page and return an engine that is gated by it."""
         found = path.stat()
         engine = self._engine
         if engine is None or self._control_file != (found.st_dev, found.st_ino):
@@ -134,22 +134,22 @@ class Layout:
         return engine
 
     def page(self, **words: int) -> None:
-        """Write words of the control page, where there is one."""
+        """Write fields of the control page, if it is mapped."""
         if self._control is not None:
             for name, value in words.items():
                 self._control.set(name, value)
 
     def copied(self) -> Copied | None:
-        """How the bytes of the newest snapshot came into the slot; None: nothing is declared."""
+        """Return the copy statistics of the newest snapshot, or None if no layout is registered."""
         return None if self.writer is None else self.writer.copied()
 
     def timed(self, windows: Sequence[tuple[int, int, int]]) -> None:
-        """Have the engine copy by the clock, as `CopyEngine.timed`."""
+        """Schedule timed windows. See `CopyEngine.timed`."""
         if self._engine is not None:
             self._engine.timed(windows)
 
     def cancel(self) -> None:
-        """Stop the engine's copy, from any thread."""
+        """Cancel the engine's copy. Safe to call from any thread."""
         engine = self._engine
         if engine is not None:
             engine.cancel()
@@ -163,14 +163,14 @@ class Layout:
             self._control = None
 
     def close(self) -> None:
-        """Unmap the slots, join the engine's thread. Safe to call twice."""
+        """Unmap the slots and join the engine thread. Safe to call twice."""
         if self.writer is not None:
             self.writer.close()
             self.writer = None
         self._drop_engine()
 
     def abandon_in_child(self) -> None:
-        """In a forked child: unmap and close what was inherited; there is no engine here to stop."""
+        """Unmap and close inherited resources in a forked child, which has no engine thread to stop."""
         if self.writer is not None:
             self.writer.unmap()
             self.writer = None
@@ -181,7 +181,7 @@ class Layout:
 
 
 def numa_node() -> int:
-    """The NUMA node whose CPUs this process may run on; -1 where there is one node only, or several are allowed."""
+    """Return the NUMA node that this process is bound to, or -1 if it spans several or the host has only one."""
     allowed = os.sched_getaffinity(0)
     nodes: dict[int, set[int]] = {}
     for path in Path("/sys/devices/system/node").glob("node[0-9]*/cpulist"):
@@ -196,7 +196,7 @@ def numa_node() -> int:
 
 
 def wire_entry(entry: TensorEntry) -> Entry:
-    """A tensor entry as it is declared."""
+    """Convert a tensor entry to its wire format."""
     return Entry(
         name=entry.name,
         dtype=entry.dtype,

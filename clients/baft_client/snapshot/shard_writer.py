@@ -1,7 +1,7 @@
-"""Filling a slot: everything between the boundary and the seal that needs no daemon.
+"""Writing a snapshot into a slot. Nothing here communicates with the daemon.
 
-One `ShardWriter` serves one declared layout. `begin` runs at the boundary and returns as soon as the copy of the
-stable tensors is armed; `seal` runs at the fence, when the state is about to change.
+A `ShardWriter` serves one registered layout. `begin` runs at the step boundary and returns once the copy of the stable
+tensors is armed. `seal` runs at the staging barrier, just before the state changes.
 """
 
 from __future__ import annotations
@@ -31,45 +31,52 @@ from baftd.memory.slot_file import SlotFile
 __all__ = ["ALL_WITNESSES", "DeviceCopier", "Sealed", "ShardWriter", "Snapshot", "Torn"]
 
 ALL_WITNESSES = frozenset({"updates", "identity", "canary"})
-"""Names of the three witnesses of every snapshot; `audit` is the fourth, for some (`baft_client.snapshot.audit`)."""
+"""The mutation checks that run on every snapshot. Some snapshots are also audited (`baft_client.snapshot.audit`)."""
 
 
 class DeviceCopier(Protocol):
-    """Copies sources that live on a device (`Source.device`) into mapped slots, on a stream of its own."""
+    """Copies sources in accelerator memory (`Source.device`) into mapped slots, on a dedicated stream."""
 
     def slots(self, ranges: Sequence[tuple[int, int]]) -> None:
-        """(address, bytes) of every mapped image; called again when they change, with [] before they are unmapped."""
+        """Register the (address, size) of every mapped slot. Called again on changes, and with [] before unmapping."""
 
     def start(self, jobs: Sequence[tuple[Source, int]], *, gated: bool = False) -> None:
-        """At the boundary: (source, destination address). Returns at once. `gated`: stable sources wait for windows."""
+        """Start copying (source, destination address) pairs without blocking. If `gated`, stable ones wait for
+        windows.
+        """
 
     def anchor(self, ordinal: int, budget: int) -> None:
-        """A window, the period's number `ordinal`: copy up to `budget` bytes behind the operation that was launched
-        last, on the copies' own stream. Returns at once, raises nothing; does nothing where no copy is gated."""
+        """Open window `ordinal`: enqueue up to `budget` bytes on the copy stream, after the last launched operation.
+
+        Never blocks or raises. Does nothing unless a gated copy is in progress.
+        """
 
     def passed(self, ordinal: int) -> None:
-        """That window is over on the host: on the device its gap ends behind what was launched since. Raises
-        nothing."""
+        """Close window `ordinal`: on the device, its gap ends with the work launched since it opened. Never raises."""
 
     def rest(self) -> None:
-        """At the fence: enqueue what no window took, and order later work on the device behind it. Returns at once."""
+        """Enqueue the remaining copies at the staging barrier and order later device work after them. Does not
+        block.
+        """
 
     def flush(self, deadline: float) -> bool:
-        """At the fence, after `rest`: wait for the copies; False when `deadline` seconds passed."""
+        """Wait for the enqueued copies. Return False if that takes more than `deadline` seconds."""
 
     def copied(self) -> tuple[int, int, int]:
-        """Bytes of the newest copy that were enqueued in windows, outside of them, and at the fence."""
+        """Return the bytes of the latest copy that were enqueued inside windows, outside windows, and at the
+        barrier.
+        """
 
     def cancel(self) -> None:
-        """Give the copies up: no slot byte is touched after it returned."""
+        """Abort the copies. No slot memory is accessed after this returns."""
 
     def check(self) -> str | None:
-        """Name of a source that changed since `start`; None for none."""
+        """Return the name of a source that has changed since `start`, or None."""
 
 
 @dataclass
 class Snapshot:
-    """A snapshot in progress. Holds every source storage until it is sealed or dropped."""
+    """A snapshot in progress. It keeps all source storage alive until it is sealed or dropped."""
 
     step: int
     updates: int
@@ -77,7 +84,7 @@ class Snapshot:
     generation: int
     header: SlotHeader
     digests: bytearray
-    """One digest a chunk, those of the stable tensors still zero; all of them are when the daemon digests."""
+    """One digest per chunk. Those of stable tensors are zero until the seal, and unused if the daemon computes them."""
     sources: Sequence[Source]
     keep: list[object]
     identities: list[tuple[int, ...]]
@@ -85,34 +92,35 @@ class Snapshot:
     recheck: Callable[[], Iterable[tuple[int, ...]]] | None
     began: float
     audited: list[bytes] | None = None
-    """Digests of the stable sources as they were at the boundary, where this snapshot is audited."""
+    """Digests of the stable sources at the step boundary, if this snapshot is audited."""
     audit_seconds: float = 0.0
     held: float = 0.0
-    """Seconds the training thread has spent on it so far."""
+    """Time that the training thread has spent on this snapshot so far."""
     left: int = 0
-    """Bytes that were not copied yet when the fence began,"""
+    """Bytes that were still uncopied when the staging barrier began."""
     waited: int = 0
-    """and ns until they were."""
+    """Time that the barrier waited for those bytes."""
 
 
 @dataclass(frozen=True)
 class Sealed:
-    """The slot holds the state, and the witnesses agree."""
+    """Result of a successful seal: the slot holds the state and all mutation checks passed."""
 
     digests: bytes
 
 
 @dataclass(frozen=True)
 class Torn:
-    """The state changed under the copy, or the copy did not finish in time.
+    """Result of a failed seal: the state changed during the copy, or the copy timed out.
 
-    `witness`: updates, identity, canary, audit; late for a copy that did not finish."""
+    `check` names the failed mutation check ("updates", "identity", "canary" or "audit"), or is "late" for a timeout.
+    """
 
     witness: str
     name: str
     detail: str
     intact: bool = False
-    """The write came after the copy, so the slot did hold the state of the boundary."""
+    """Whether the write happened after the copy, so that the slot did hold the correct state."""
 
 
 @dataclass
@@ -121,11 +129,11 @@ class _Slot:
     address: int
     view: npt.NDArray[np.uint8]
     clean: bool = field(default=False)
-    """Padding between tensors is known to be zero."""
+    """Whether the padding between tensors is known to be zero."""
 
 
 class ShardWriter:
-    """Machinery of one layout: slots mapped, segments prepared, places of digests computed."""
+    """Writes snapshots of one layout into its mapped slots."""
 
     def __init__(
         self,
@@ -140,7 +148,7 @@ class ShardWriter:
         """Map the slots and prepare the engine.
 
         Raises:
-            UsageError: a source cannot be copied, a slot is too small for the layout.
+            UsageError: A source cannot be copied, or a slot is too small for the layout.
         """
         self.layout = layout
         self.entries: list[TensorEntry] = [source.entry for source in sources]
@@ -153,7 +161,7 @@ class ShardWriter:
             if file.capacity < layout.capacity:
                 raise UsageError(f"slot {file.path} has {file.capacity} bytes, the layout needs {layout.capacity}.")
             self._slots[number] = _Slot(file, file.address, file.image())
-        places = layout.by_index
+        placements = layout.by_index
         copied = [i for i, source in enumerate(sources) if source.entry.nbytes and not source.device]
         self._stable = [i for i in copied if sources[i].entry.kind == "stable"]
         self._volatile = [i for i in copied if sources[i].entry.kind == "volatile"]
@@ -161,19 +169,19 @@ class ShardWriter:
         self._all_stable = [i for i, source in enumerate(sources) if source.entry.kind == "stable"]
         if self._on_device and device is None:
             name = sources[self._on_device[0]].entry.name
-            raise UsageError(f"tensor {name!r} lies on a device, and nothing was given that copies from there.")
+            raise UsageError(f"tensor {name!r} is in accelerator memory, but the session has no device copier.")
         self._table = engine.prepare(
             [
-                Segment(sources[i].address, places[i].offset, places[i].nbytes, max(1, sources[i].itemsize))
+                Segment(sources[i].address, placements[i].offset, placements[i].nbytes, max(1, sources[i].itemsize))
                 for i in self._stable
             ]
         )
-        self._stable_digests = _runs([(places[i].first_chunk, places[i].chunk_count) for i in self._stable])
+        self._stable_digests = _runs([(placements[i].first_chunk, placements[i].chunk_count) for i in self._stable])
         self._addresses = [sources[i].address for i in self._stable]
         self._digests = engine.digests and not self._on_device
         self._header_chunks = layout.chunks(0)[: layout.header_chunks]
         self._gated = False
-        """The device copies in windows only."""
+        """Whether the device copies only inside windows."""
         if device is not None:
             # Drivers register whole pages, and the image starts inside one on hosts with pages larger than 4 KiB.
             padded = [(slot, slot.address % mmap.PAGESIZE) for slot in self._slots.values()]
@@ -181,19 +189,19 @@ class ShardWriter:
 
     @property
     def nbytes(self) -> int:
-        """Bytes of all tensors."""
+        """Total size of the tensors in bytes."""
         return self.layout.small_offset - self.layout.data_offset
 
     def same_tree(self, sources: Sequence[Source]) -> bool:
-        """Whether these are the tensors that were declared. Cheap where the entries are the same objects."""
+        """Return whether `sources` are the registered tensors. Cheap if the entries are the same objects."""
         return [source.entry for source in sources] == self.entries
 
     def owns(self, slot: int) -> bool:
-        """Whether the slot is one of this layout's."""
+        """Return whether the slot belongs to this layout."""
         return slot in self._slots
 
     def prefault(self, slot: int) -> None:
-        """Fill the page table for a slot, so that the first copy into it does not."""
+        """Populate the slot's page tables, so that the first copy does not take page faults."""
         self._files[slot].prefault()
 
     def begin(
@@ -213,24 +221,25 @@ class ShardWriter:
         windows: bool = False,
         audit: bool = False,
     ) -> Snapshot:
-        """Mark the slot FILLING, copy what is volatile, arm the engine for what is stable.
+        """Mark the slot FILLING, copy the volatile tensors, and arm the engine for the stable ones.
 
         Args:
-            slot: a granted one, and
-            generation: under which it was granted.
-            token: who writes.
-            step: boundary.
-            updates: optimizer updates so far.
-            sources: the declared tensors, at their present addresses.
-            small: the encoded small state; fits the room.
-            recheck: see `Session.boundary`.
-            writer: pid and start time.
-            now: the session's clock.
-            pace: bytes a second that the engine copies outside of windows, 0 for none; None: no windows and no limit.
-            windows: windows come that open what lies on a device; where none do, it is copied at once.
-            audit: remember what every stable byte is now, for `seal` to compare with. Reads the whole state.
+            slot: A granted slot.
+            generation: Generation of the grant.
+            token: Fencing token of this attempt.
+            step: The step to snapshot.
+            updates: Number of optimizer updates so far.
+            sources: The registered tensors with their current addresses.
+            small: Encoded auxiliary state. It must fit the reserved space.
+            recheck: See `Session.boundary`.
+            writer: PID and start time of this process.
+            now: Current time on the session's clock.
+            pace: Copy rate outside windows in bytes per second, or 0 to copy only in windows. If None, copy
+                continuously at full speed.
+            windows: Whether windows will open for device tensors. If not, they are copied immediately.
+            audit: Hash all stable tensors now, for `seal` to compare. This reads the entire state.
         """
-        layout, place = self.layout, self._slots[slot]
+        layout, target = self.layout, self._slots[slot]
         header = SlotHeader(
             state=SlotState.FILLING,
             generation=generation,
@@ -246,7 +255,7 @@ class ShardWriter:
             writer_pid=writer[0],
             writer_start=writer[1],
         )
-        place.file.fill(generation)
+        target.file.fill(generation)
         snapshot = Snapshot(
             step=step,
             updates=updates,
@@ -272,9 +281,9 @@ class ShardWriter:
                 self._addresses = addresses
             if "canary" in self._witnesses:
                 snapshot.canary = self._engine.canary(self._table)
-            # Closed before it is armed: a gate that was left open must not let the first blocks through.
+            # Close the gate before arming, in case it was left open.
             self._engine.close_window()
-            self._engine.start(place.address, layout.capacity, self._table)
+            self._engine.start(target.address, layout.capacity, self._table)
             if pace is None:
                 self._engine.open()
             elif pace:
@@ -282,28 +291,30 @@ class ShardWriter:
         if self._on_device and self._device is not None:
             offsets = layout.by_index
             self._gated = pace is not None and windows
-            jobs = [(sources[i], place.address + offsets[i].offset) for i in self._on_device]
+            jobs = [(sources[i], target.address + offsets[i].offset) for i in self._on_device]
             self._device.start(jobs, gated=self._gated)
-        self._fill_small(place, snapshot, token, small)
-        self._copy_volatile(place, snapshot)
-        self._mark_boundary(place, snapshot)
+        self._fill_small(target, snapshot, token, small)
+        self._copy_volatile(target, snapshot)
+        self._mark_boundary(target, snapshot)
         return snapshot
 
     def replace_small(self, snapshot: Snapshot, small: bytes) -> None:
         """Replace the auxiliary state of a snapshot that is not sealed yet. `small` must fit the reserved space."""
         self.forget(snapshot)  # The daemon must not salvage a half-written slot.
-        place, length = self._slots[snapshot.slot], self.layout.image_length(len(small))
+        target, length = self._slots[snapshot.slot], self.layout.image_length(len(small))
         snapshot.header = replace(snapshot.header, image_length=length, small_length=len(small))
-        self._fill_small(place, snapshot, snapshot.header.token, small)
-        self._mark_boundary(place, snapshot)
+        self._fill_small(target, snapshot, snapshot.header.token, small)
+        self._mark_boundary(target, snapshot)
 
     def flush(self, deadline: float) -> bool:
         """Finish copying the tensors in host memory now. Return False if that takes over `deadline` seconds."""
         return not self._stable or self._engine.flush(deadline)
 
     def _mark_boundary(self, place: _Slot, snapshot: Snapshot) -> None:
-        """Write the slot's header, and say in it that all is there which only this rank has of the step: if the process
-        dies before the seal, the daemon can complete the slot from replicas."""
+        """Write the slot header with a mark that all rank-local data is present.
+
+        If the process dies before the seal, the daemon can then complete the slot from other ranks' replicas.
+        """
         mark = NO_DIGEST
         if all(snapshot.sources[i].entry.kind == "stable" for i in self._on_device):
             mark = boundary_digest(snapshot.digests, snapshot.header.image_length)
@@ -328,22 +339,23 @@ class ShardWriter:
         )
 
     def _copy_volatile(self, place: _Slot, snapshot: Snapshot) -> None:
-        places = self.layout.by_index
+        placements = self.layout.by_index
         for i in self._volatile:
-            source, where = snapshot.sources[i], places[i]
-            found = self._engine.copy_digest(source.address, place.address + where.offset, where.nbytes)
-            start = DIGEST_BYTES * where.first_chunk
-            snapshot.digests[start : start + DIGEST_BYTES * where.chunk_count] = found
+            source, placement = snapshot.sources[i], placements[i]
+            found = self._engine.copy_digest(source.address, place.address + placement.offset, placement.nbytes)
+            start = DIGEST_BYTES * placement.first_chunk
+            snapshot.digests[start : start + DIGEST_BYTES * placement.chunk_count] = found
 
     def seal(self, snapshot: Snapshot, *, updates: int | None, deadline: float) -> Sealed | Torn:
-        """Finish the copy, compare the witnesses, and mark the slot SEALED.
+        """Finish the copy, run the mutation checks and mark the slot SEALED.
 
         Args:
-            snapshot: in progress.
-            updates: the update counter now; None where nobody counts.
-            deadline: seconds the rest of the copy may take.
+            snapshot: The snapshot in progress.
+            updates: Current optimizer update count, or None if it is not tracked.
+            deadline: Seconds allowed for the rest of the copy.
 
-        On Torn the engine has been cancelled and the slot stays FILLING.
+        Returns:
+            `Sealed` on success. On `Torn`, the copy has been canceled and the slot stays FILLING.
         """
         problem = self._finish(snapshot, deadline) or self._compare(snapshot, updates)
         if problem is not None:
@@ -355,8 +367,8 @@ class ShardWriter:
         if self._digests:
             if self._stable:
                 found = self._engine.digests_of()
-                for place, begin, end in self._stable_digests:
-                    snapshot.digests[place : place + end - begin] = found[begin:end]
+                for offset, begin, end in self._stable_digests:
+                    snapshot.digests[offset : offset + end - begin] = found[begin:end]
             digests = bytes(snapshot.digests)
             root = root_digest(digests, snapshot.header.image_length)
         header = snapshot.header.with_state(SlotState.SEALED, root_digest=root)
@@ -385,11 +397,11 @@ class ShardWriter:
                 snapshot.waited = time.monotonic_ns() - began
 
     def gates(self) -> tuple[CopyEngine | None, DeviceCopier | None]:
-        """What carries the snapshot in progress in windows: the engine for what lies in memory, the device's copier."""
+        """Return the engine and the device copier that windows must open for this snapshot. Either may be None."""
         return self._engine if self._stable else None, self._device if self._on_device and self._gated else None
 
     def copied(self) -> Copied:
-        """How the bytes of the newest snapshot came into the slot, so far."""
+        """Return the copy statistics of the newest snapshot so far."""
         found = Copied(self._table.total, *self._engine.copied(), self._engine.spans()) if self._stable else Copied()
         if not self._on_device or self._device is None:
             return found
@@ -404,7 +416,7 @@ class ShardWriter:
 
     def _compare(self, snapshot: Snapshot, updates: int | None) -> Torn | None:
         if "updates" in self._witnesses and updates is not None and updates != snapshot.updates:
-            detail = f"{updates} updates at the fence, {snapshot.updates} at the boundary"
+            detail = f"{updates} updates at the staging barrier, {snapshot.updates} at the step boundary"
             return Torn("updates", "", detail)
         if "identity" in self._witnesses and (torn := self._compare_identities(snapshot)) is not None:
             return torn
@@ -424,26 +436,29 @@ class ShardWriter:
         return torn
 
     def _compare_all(self, snapshot: Snapshot) -> Torn | None:
-        """The audit. What was written after the copy differs from the slot; what was written before it is in both, and
-        differs from what the boundary saw."""
-        place = self._slots[snapshot.slot]
-        found = self._engine.compare(self._table, place.address)
+        """Compare every byte of the snapshot.
+
+        A write after the copy makes the source differ from the slot. A write before the copy is present in both, and is
+        detected through the digests taken at the step boundary.
+        """
+        target = self._slots[snapshot.slot]
+        found = self._engine.compare(self._table, target.address)
         changed = self._first_changed_before_copy(snapshot)
         if found is not None:
-            detail = f"byte {found[1]} is not what was copied"
+            detail = f"byte {found[1]} differs from the copy"
             return Torn("audit", self._stable_name(found[0]), detail, intact=changed is None)
         if changed is not None:
-            return Torn("audit", self._stable_name(changed), "what was copied is not what the boundary saw")
+            return Torn("audit", self._stable_name(changed), "the copy differs from the state at the step boundary")
         return None
 
     def _first_changed_before_copy(self, snapshot: Snapshot) -> int | None:
         """Return the index of the first stable tensor whose copy differs from its value at the boundary."""
         if self._engine.digests and self._engine.digests_of() == b"".join(snapshot.audited or ()):
             return None
-        place, places = self._slots[snapshot.slot], self.layout.by_index
+        target, placements = self._slots[snapshot.slot], self.layout.by_index
         for index, before in enumerate(snapshot.audited or ()):
-            where = places[self._stable[index]]
-            if self._engine.digest(place.address + where.offset, where.nbytes) != before:
+            placement = placements[self._stable[index]]
+            if self._engine.digest(target.address + placement.offset, placement.nbytes) != before:
                 return index
         return None
 
@@ -468,14 +483,14 @@ class ShardWriter:
         return self.entries[self._stable[index]].name
 
     def forget(self, snapshot: Snapshot) -> None:
-        """It is given up: whoever finds the slot shall not complete it."""
-        place = self._slots.get(snapshot.slot)
-        if place is not None:
+        """Clear the slot's salvage mark, so that the daemon does not complete a dropped snapshot."""
+        target = self._slots.get(snapshot.slot)
+        if target is not None:
             with contextlib.suppress(OSError):
-                place.file.write_header(snapshot.header)
+                target.file.write_header(snapshot.header)
 
     def cancel(self) -> None:
-        """Give the copy up; no source and no slot is touched after this returned."""
+        """Abort the copy. No source or slot memory is accessed after this returns."""
         self._engine.cancel()
         if self._device is not None:
             self._device.cancel()
@@ -495,14 +510,20 @@ class ShardWriter:
 
 
 def _runs(chunks: Iterable[tuple[int, int]]) -> list[tuple[int, int, int]]:
-    """Where the digests that an engine gives in one piece belong: (place in the image's table, begin, end), in bytes.
-    `chunks`: (first, count) of each tensor, in the engine's order."""
+    """Map the engine's contiguous digests into the shard's digest table.
+
+    Args:
+        chunks: (first chunk, chunk count) of each tensor, in the engine's order.
+
+    Returns:
+        Runs of (table offset, begin, end), all in bytes.
+    """
     runs: list[tuple[int, int, int]] = []
     at = 0
     for first, count in chunks:
-        place, end = first * DIGEST_BYTES, at + count * DIGEST_BYTES
-        if runs and runs[-1][0] + runs[-1][2] - runs[-1][1] == place:
-            place, at, _ = runs.pop()
-        runs.append((place, at, end))
+        offset, end = first * DIGEST_BYTES, at + count * DIGEST_BYTES
+        if runs and runs[-1][0] + runs[-1][2] - runs[-1][1] == offset:
+            offset, at, _ = runs.pop()
+        runs.append((offset, at, end))
         at = end
     return runs

@@ -1,4 +1,4 @@
-"""Boundaries without a snapshot: each is counted and told to the daemon, each kind is warned of once."""
+"""Reporting of skipped snapshots. Each is counted and sent to the daemon, with one warning per kind."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ MUTATION_HINT = (
 
 
 class Skips:
-    """What a session does instead of raising into the training loop."""
+    """Records snapshot failures instead of raising them into the training loop."""
 
     def __init__(self, standing: Standing, counters: Counters, *, strict: bool, post: Callable[[Skip], None]) -> None:
-        """`strict`: keep the error for `raise_pending`; `post` sends to the daemon."""
+        """Initialize the reporter. If `strict`, errors are kept for `raise_pending`. `post` sends to the daemon."""
         self._standing = standing
         self._counters = counters
         self._strict = strict
@@ -50,18 +50,19 @@ class Skips:
         told: bool = True,
         expected: bool = False,
     ) -> Outcome:
-        """There is no snapshot of `step`.
+        """Record that `step` has no snapshot, which aborts it for the whole job.
 
         Args:
-            step: the boundary; the step is dead for the whole job.
-            kind: one word, counted.
-            reason: a sentence for people.
-            error: what a strict session raises at its next call; a class is made into an error from the reason.
-            torn: the state changed under the copy.
-            begun: the snapshot that was in progress, or the grant that was used up for it.
-            final: False where the step may still be taken before the state changes: the daemon is told by `close_open`.
-            told: False: the daemon learns of it from what this rank says next.
-            expected: the skip is part of normal training and does not count towards a stall.
+            step: The skipped step.
+            kind: One-word code under which the skip is counted.
+            reason: Human-readable explanation.
+            error: What a strict session raises at its next call. A class is instantiated with the reason.
+            torn: The state changed during the copy.
+            begun: The snapshot that was in progress, or the grant that it consumed.
+            final: If False, the step can be retried until the state changes. `abort_retryable_step` then notifies the
+                daemon.
+            notify: If False, the daemon infers the skip from this rank's next message.
+            expected: The skip is part of normal training and does not count toward a stall.
         """
         self.last_skip = (step, reason)
         if not expected:
@@ -71,12 +72,18 @@ class Skips:
         counted[kind] = counted.get(kind, 0) + 1
         if self._outages != self._standing.outages:
             self._outages = self._standing.outages
-            self._warned.discard("no_daemon")  # every outage is told of, once
+            self._warned.discard("no_daemon")  # warn once per outage
         if kind in self._warned:
             self._log.debug("skipped", step=step, kind=kind, why=reason)
         else:
             self._warned.add(kind)
-            self._log.warning("skipped", step=step, kind=kind, why=reason, note="more of this kind are only counted")
+            self._log.warning(
+                "skipped",
+                step=step,
+                kind=kind,
+                why=reason,
+                note="further skips of this kind are counted but not logged",
+            )
         token = self._standing.token
         if told and token is not None and not self._standing.fenced:
             message = Skip(
@@ -89,9 +96,9 @@ class Skips:
             else:
                 self._open = (message, kind)
         if self._strict and error is not None and self._pending is None:
-            me = self._standing.identity
+            identity = self._standing.identity
             if isinstance(error, type):
-                error = error(f"job {me.job}, rank {me.rank}, step {step}: no snapshot ({kind}): {reason}")
+                error = error(f"job {identity.job}, rank {identity.rank}, step {step}: no snapshot ({kind}): {reason}")
             self._pending = error
         return Outcome(OutcomeKind.SKIPPED, step, f"{kind}: {reason}", code=kind)
 
@@ -103,12 +110,12 @@ class Skips:
             return Outcome(OutcomeKind.TORN, step, f"late: {torn.detail}", code="late")
         self._counters.torn += 1
         where = f" in tensor {torn.name!r}" if torn.name else ""
-        reason = f"{torn.witness}: the state changed between boundary and fence{where}: {torn.detail}. {MUTATION_HINT}"
+        reason = f"{torn.witness}: the state changed during the snapshot copy{where}: {torn.detail}. {MUTATION_HINT}"
         self.skip(step, "torn", reason, TornSnapshot if fatal else None, torn=True, begun=snapshot)
         return Outcome(OutcomeKind.TORN, step, reason, torn.name, code="torn")
 
     def close_open(self) -> None:
-        """The state is about to change: a step that could still have been taken is dead now."""
+        """Report the pending retryable skip to the daemon, because the state is about to change."""
         if self._open is not None:
             message, self._open = self._open[0], None
             self._say(message)
@@ -118,7 +125,7 @@ class Skips:
         self._post(message)
 
     def reopen(self, step: int) -> None:
-        """`step` is tried once more: forget that it was skipped, if that is still open."""
+        """Withdraw the skip of `step` for a retry, unless it has already been reported."""
         if self._open is not None and self._open[0].step == step:
             kind, self._open = self._open[1], None
             self._pending = None
@@ -127,7 +134,7 @@ class Skips:
                 del self._counters.skipped[kind]
 
     def failed(self, step: int, error: Exception, begun: Snapshot | Grant | None) -> Outcome:
-        """A part of a boundary or a fence raised."""
+        """Record an exception at a step boundary or staging barrier as a skipped snapshot."""
         if isinstance(error, BaftError):
             return self.skip(step, error.code, str(error), error, begun=begun)
         reason = f"{type(error).__name__}: {error}"
@@ -137,12 +144,12 @@ class Skips:
         return self.skip(step, "error", reason, wrapped, begun=begun)
 
     def refused(self, error: BaftError) -> None:
-        """Something failed that costs no snapshot yet: a strict session raises it at its next call."""
+        """Keep an error that did not cost a snapshot, for a strict session to raise at its next call."""
         if self._strict and self._pending is None:
             self._pending = error
 
     def raise_pending(self) -> None:
-        """Raise what a strict session skipped over."""
+        """Raise the deferred error of a strict session, if any."""
         error, self._pending = self._pending, None
         if error is not None:
             raise error

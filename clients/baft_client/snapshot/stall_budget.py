@@ -1,7 +1,7 @@
-"""How long a fence may wait: no longer than the budget allows over a few steps.
+"""The stall budget, which limits how long the staging barrier may wait, averaged over a few steps.
 
-A snapshot whose windows did not come is not worth a step that stands still: it is given up as `late`, which is counted
-and said, and the next one is planned for windows as they are now.
+If the expected windows did not open, the snapshot is dropped as `late` instead of stalling training. The skip is
+counted and logged, and the next snapshot is planned from the new window timings.
 """
 
 from __future__ import annotations
@@ -13,27 +13,32 @@ from statistics import median_low
 __all__ = ["Allowance"]
 
 PERIODS = 8
-"""Steps whose allowance may be kept for one fence, at least; and twice the steps from one snapshot to the next."""
+"""The bucket holds the budget of this many steps, or of twice the snapshot interval if that is more."""
 LENGTHS = 9
-"""Periods whose median says how long one is: neither a compilation nor a very short step may stand for all others."""
+"""Number of steps in the median step time, so that a compilation or one very short step does not skew it."""
 
 
 class Allowance:
-    """A token bucket of time: every period adds `budget` times its length, every fence takes what it has waited."""
+    """A token bucket of time. Each step adds `budget` times its duration, and each barrier subtracts its wait."""
 
     def __init__(self) -> None:
         self._lengths: deque[int] = deque(maxlen=LENGTHS)
         self._one = 0.0
-        """What the budget allows in a usual period."""
+        """The budget of a typical step, in ns."""
         self._credit = 0.0
         self._most = 0.0
         self._since = 0
         self._apart = 1
 
     def passed(self, period: int, budget: float, *, apart: bool = False) -> None:
-        """A period of so many ns is over, in which snapshots might cost that part of it (0.01: 1 %).
+        """Add the credit for a finished step.
 
-        `apart`: something else went on in it (an evaluation), so that its length says nothing and earns nothing."""
+        Args:
+            period: Duration of the step in ns.
+            budget: Fraction of it that snapshots may cost, such as 0.01.
+            atypical: The step included other work, such as an evaluation. It earns no credit and is left out of the
+                median.
+        """
         if not apart:
             self._lengths.append(period)
         fresh = not self._most
@@ -44,17 +49,17 @@ class Allowance:
         self._credit = self._most if fresh else min(self._most, self._credit + earned)
 
     def begun(self) -> None:
-        """A snapshot has begun: so many periods have passed since the last one."""
+        """Record that a snapshot has started, to track the snapshot interval."""
         self._apart, self._since = max(1, self._since), 0
 
     @property
     def seconds(self) -> float:
-        """The longest that a fence may wait now: the budget of one usual period at least, whatever former fences took.
-        Without limit before any period has passed: nobody knows how long one is, so nobody knows what the budget would
-        be."""
+        """Maximum wait of the next barrier, which is at least the budget of one typical step.
+
+        Unlimited until a step has been measured.
+        """
         return max(self._credit, self._one) * 1e-9 if self._most else inf
 
     def waited(self, nanoseconds: int) -> None:
-        """A limited fence has waited; what others took was never to be kept within a budget. What it took beyond its
-        allowance is not charged to the next one, whose windows may be as they should."""
+        """Charge the wait of a budgeted barrier. An overrun is not carried over to the next snapshot."""
         self._credit = max(0.0, self._credit - nanoseconds)

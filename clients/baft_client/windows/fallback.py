@@ -1,6 +1,7 @@
-"""What a training thread does at every operation and every wait, in Python: for where the C extension is missing.
+"""Pure-Python event recorder and window state, used when the C extension is missing.
 
-The C extension has the same in `_recorder.c`. What it means is said in recorder.py and windows.py.
+`csrc/_recorder.c` is the native equivalent and has the same attribute names. See `recorder` and `tracker` for the
+semantics.
 """
 
 from __future__ import annotations
@@ -17,37 +18,37 @@ __all__ = ["PythonRecorder", "PythonWindowState"]
 
 
 class PythonRecorder:
-    """Collects the events of the period between two boundaries.
+    """Collects the events between two step boundaries.
 
-    `add` may be called from any thread (hooks of a backward pass run in threads of the framework): each event has a
-    place of its own. One that another thread is writing while the batch is taken is missing there.
+    `add` may be called from any thread, such as an autograd thread, because each event gets its own position. An event
+    that another thread writes during `take` may be missing from the batch.
     """
 
     __slots__ = ("_buffer", "_next", "_room", "lost")
 
     def __init__(self, room: int = 8192) -> None:
-        """`room`: events between two boundaries."""
+        """Allocate space for `room` events per step."""
         self._room = room
         self._buffer = bytearray(room * EVENT_BYTES)
         self._next = iter(range(0, room * EVENT_BYTES, EVENT_BYTES)).__next__
         self.lost = 0
-        """Events of this period that there was no room for, or that are none (a time before 0)."""
+        """Number of events in this step that were dropped because the buffer was full or they were invalid."""
 
     def add(self, kind: EventKind, stage: int, micro: int, begin: int, end: int, amount: int = 0, /) -> None:
-        """Put an event down. Fields as in `baftd.pipeline.events`; times are ns of CLOCK_MONOTONIC."""
+        """Record an event. See `baftd.pipeline.events` for the fields. Times are CLOCK_MONOTONIC ns."""
         try:
-            place = self._next()
+            offset = self._next()
         except StopIteration:
             self.lost += 1
             return
         try:
-            pack_event_into(self._buffer, place, kind, stage, micro, begin, end, amount)
+            pack_event_into(self._buffer, offset, kind, stage, micro, begin, end, amount)
         except struct.error:
-            self._buffer[place : place + EVENT_BYTES] = bytes(EVENT_BYTES)
+            self._buffer[offset : offset + EVENT_BYTES] = bytes(EVENT_BYTES)
             self.lost += 1
 
     def take(self) -> tuple[bytes, int]:
-        """The records of the period that ends now, and how many events were lost. The next period begins."""
+        """Return the step's records and the number of dropped events, and reset the buffer."""
         end = self._room * EVENT_BYTES
         try:
             used = self._next()
@@ -60,12 +61,16 @@ class PythonRecorder:
         return batch, lost
 
     def windows(self, from_outside: Callable[[], bool], /) -> PythonWindowState:
-        """Windows whose events come here. `from_outside`: whether Python did not start the calling thread."""
+        """Create a window state that records here. `from_outside` returns whether the caller is a non-Python thread."""
         return PythonWindowState(self, from_outside)
 
 
 class PythonWindowState:
-    """Which window is open, and what the others of the period may take. `Windows` sets the attributes."""
+    """The open window and the budgets of this step's windows. `Windows` sets the attributes.
+
+    `budgets` has one entry per planned window, `further` is the budget of each additional window, and `outside` is the
+    copy rate between windows in bytes per second.
+    """
 
     __slots__ = (
         "_add", "_began", "_budget", "_depth", "_from_outside", "_kind", "_ordinal", "budgets", "device", "further",
@@ -74,36 +79,36 @@ class PythonWindowState:
 
     def __init__(self, recorder: PythonRecorder, from_outside: Callable[[], bool]) -> None:
         self.gate: Gate | None = None
-        """The engine, while a copy is armed that windows carry; None: nothing to grant."""
+        """The engine while a windowed copy is armed, otherwise None."""
         self.device: Anchor | None = None
         self.budgets: Sequence[int] = ()
         self.further = 0
         self.outside = 0
         self.granted: list[int] = []
-        """Budgets of the windows of this period, 0 where nothing was granted."""
+        """Budgets of the windows opened in this step. 0 means that nothing was granted."""
         self.most = 0
-        """Windows that this period may have: none before the first boundary and from the fence on."""
+        """Maximum number of windows in this step. 0 before the first step boundary and after the staging barrier."""
         self.home = get_ident()
-        """Ident of the thread that trains."""
+        """ID of the training thread."""
         self.owner = 0
-        """Ident of the thread whose window is open; 0: none is."""
+        """ID of the thread that has a window open, or 0."""
         self.passed_over = 0
-        """Waits in threads that do not train."""
+        """Number of waits ignored because they happened outside the training thread."""
         self._add, self._from_outside = recorder.add, from_outside
         self._kind = EventKind.TAIL
         self._depth = self._ordinal = self._budget = self._began = 0
 
     def enter(self, kind: EventKind, /) -> int:
-        """See `Windows`."""
+        """Open a window and return the time in ns. Implements `Windows.enter`."""
         now = monotonic_ns()
-        me = get_ident()
+        thread_id = get_ident()
         if self.owner:
-            if self.owner == me:
+            if self.owner == thread_id:
                 self._depth += 1
-        elif me != self.home and not self._from_outside():
+        elif thread_id != self.home and not self._from_outside():
             self.passed_over += 1
         elif len(self.granted) < self.most:
-            self._open(me, kind, now)
+            self._open(thread_id, kind, now)
         return now
 
     def _open(self, me: int, kind: EventKind, now: int) -> None:
@@ -120,7 +125,7 @@ class PythonWindowState:
             device.anchor(ordinal, budget)
 
     def leave(self) -> int:
-        """See `Windows`."""
+        """Close this thread's window and return the time in ns. Implements `Windows.leave`."""
         if self.owner == get_ident():
             if self._depth == 1:
                 return self.close()
@@ -128,11 +133,11 @@ class PythonWindowState:
         return monotonic_ns()
 
     def waited(self, kind: EventKind, began: int, /) -> None:
-        """See `Windows`."""
+        """Close this thread's window and record the wait. Implements `Windows.waited`."""
         self._add(kind, -1, -1, began, self.leave())
 
     def close(self) -> int:
-        """End the window that is open, whosever it is. Returns when, in ns."""
+        """Close the open window, whichever thread owns it, and return the time in ns."""
         gate, device = self.gate, self.device
         if gate is not None:
             gate.close_window(self.outside)

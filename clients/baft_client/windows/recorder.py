@@ -1,17 +1,17 @@
-"""Events of a step, put down as they happen: 32 bytes each, in memory that was there before.
+"""The event recorder, which writes a step's events as 32-byte records into a preallocated buffer.
 
     recorder.add(EventKind.FORWARD, stage, micro, begin, end)
 
-An adapter calls it some hundred times a step from inside the user's loop, so it takes no lock, makes no object that
-stays, and raises nothing: an event for which there is no room is counted as lost. It is written in C
-(`_recorder.c`), where the extension was built, else in Python (`python_recorder.py`).
+Adapters call it hundreds of times per step from the training loop, so it takes no lock, retains no objects and never
+raises. Events that do not fit are counted as lost. The C implementation (`csrc/_recorder.c`) is used if the extension
+was built, and `fallback.PythonRecorder` otherwise.
 """
 
 from __future__ import annotations
 
 try:
     from baft_client._engine import Recorder
-except ImportError:  # native_engine.py says why
+except ImportError:  # `engine.native` records the reason
     from baft_client.windows.fallback import PythonRecorder as Recorder  # type: ignore[assignment]
 
 __all__ = ["Recorder"]

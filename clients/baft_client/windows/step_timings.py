@@ -1,7 +1,7 @@
-"""What the daemon hears of each period: from one boundary of a rank to the next, in one `Timings`.
+"""Step timings, sent to the daemon as one `Timings` message per period (the time between two step boundaries).
 
-Everything is put down as it happens and sent at the next boundary, in the same breath as what that boundary says
-anyway. A batch is sent once or not at all: plans stand on many of them, and one more or less changes nothing.
+Events are recorded as they happen and sent with the messages of the next step boundary. Delivery is best effort: copy
+plans are based on many steps, so a lost report does not matter.
 """
 
 from __future__ import annotations
@@ -22,17 +22,17 @@ _INSIDE = int(EventKind.COPY_INSIDE)
 
 
 class Copied(NamedTuple):
-    """How the bytes of one snapshot came into the slot."""
+    """The bytes of one snapshot, broken down by when they were copied. `at_fence` is the staging barrier."""
 
     total: int = 0
     in_windows: int = 0
     outside: int = 0
     at_fence: int = 0
     spans: bytes = b""
-    """Events of the engine: when it was copying."""
+    """The engine's copy spans as packed events."""
 
     def numbered(self, timed_from: int) -> Copied:
-        """The same with the engine's own numbers of clock-anchored windows (-2, -3 ...) made those of the period."""
+        """Return a copy in which the engine's timed-window numbers (-2, -3, ...) are mapped to those of the period."""
         if timed_from < 0:
             return self
         events = unpack_events(self.spans)
@@ -41,18 +41,18 @@ class Copied(NamedTuple):
 
 
 def overruns(granted: Sequence[int], copied: Copied, plan: CopyPlan | None) -> int:
-    """Windows that closed before their share was copied, while there was something to copy.
+    """Return the number of windows that closed before using their budget, although bytes were left to copy.
 
-    Where every window kept its promise and bytes were left for the fence although the plan's windows hold them all, a
-    window did not come: that counts as one.
+    If no window overran, but bytes were left for the staging barrier even though the plan covers them all, then a
+    planned window did not open. That counts as one overrun.
 
     Args:
-        granted: budgets of the period's windows in their order; 0 and NO_LIMIT promise nothing.
-        copied: of the same period.
-        plan: the one in force.
+        granted: Budgets of the period's windows, in order. Windows with 0 or NO_LIMIT cannot overrun.
+        copied: Copy statistics of the period.
+        plan: The period's copy plan.
     """
     inside: dict[int, int] = {}
-    before: dict[int, int] = {}  # number of a window -> bytes copied when it had got its last
+    before: dict[int, int] = {}  # window number -> total bytes copied at the end of that window
     sum_ = 0
     for kind, _, window, _, _, amount in raw_events(copied.spans):
         sum_ += amount
@@ -72,7 +72,7 @@ def overruns(granted: Sequence[int], copied: Copied, plan: CopyPlan | None) -> i
 
 
 def _finished(message: Timings, copied: Copied | None, granted: Sequence[int], plan: CopyPlan | None) -> Timings:
-    """The message with what was copied in it: made in the I/O thread, while nobody is held up."""
+    """Add the copy statistics to `message`. Runs in the I/O thread, to avoid stalling training."""
     if copied is not None:
         message.copied = True
         message.events += copied.spans
@@ -82,7 +82,7 @@ def _finished(message: Timings, copied: Copied | None, granted: Sequence[int], p
 
 
 class Periods:
-    """Collects what a period was, and tells the daemon. Belongs to the thread that trains."""
+    """Collects the timings of each period and reports them to the daemon. Used only by the training thread."""
 
     def __init__(
         self,
@@ -93,15 +93,15 @@ class Periods:
         tell: Callable[[Callable[[], Timings]], None],
         now: Callable[[], int] = time.monotonic_ns,
     ) -> None:
-        """`tell` sends what is made then to the daemon, once; `now` gives ns of CLOCK_MONOTONIC."""
+        """Initialize the timings. `send` takes a message factory and sends at most once; `now` returns monotonic ns."""
         self.step = -1
-        """The boundary that began this period; -1: none has been passed."""
+        """The step whose boundary began this period, or -1 before the first boundary."""
         self.copied: Copied | None = None
-        """What was copied of the snapshot of `step`; set before `turn`, where there was one."""
+        """Copy statistics of the snapshot of `step`, if there was one. Set before `advance`."""
         self.begun = 0
-        """When that boundary returned."""
+        """Time at which that boundary returned, in ns."""
         self.apart = False
-        """Something else went on in this period (an evaluation, a declaration): it says nothing of the others."""
+        """Whether the period included other work, such as an evaluation or a layout registration."""
         self._rank = rank
         self._recorder = recorder
         self._windows = windows
@@ -113,7 +113,7 @@ class Periods:
         self._fenced = False
 
     def fenced(self, began: int, *, left: int, waited: int) -> None:
-        """A fence that began at `began` is over: `left` bytes were not copied yet then, and took it `waited` ns."""
+        """Record a staging barrier that started at `began` and waited `waited` ns for the `left` remaining bytes."""
         ended = self._now()
         self._held += ended - began
         self._waited += waited
@@ -130,15 +130,15 @@ class Periods:
         token: WireToken | None,
         cadence: tuple[int, int, int] = (0, 0, 0),
     ) -> None:
-        """The boundary of `step`, which began at `began`, is about to return: this period ends, the next begins.
+        """End this period and start the next, just before the boundary of `step` returns.
 
         Args:
-            step: the boundary. The same as before (a snapshot that is forced after all): the period goes on.
-            began: ns.
-            granted: budgets of the windows of the period that ends.
-            plan: the one in force in the next period.
-            token: to tell the daemon with; None: there is nobody to be told.
-            cadence: that this rank goes by, as `Timings` has it.
+            step: The step that ended. If it is unchanged (a forced snapshot), the period continues.
+            began: Start time of the step boundary, in ns.
+            granted: Budgets of the windows in the period that ends.
+            plan: Copy plan for the next period.
+            token: Fencing token for the report. If None, nothing is sent.
+            cadence: This rank's snapshot schedule, in the format of `Timings.cadence`.
         """
         now = self._now()
         self._recorder.add(EventKind.BOUNDARY, -1, -1, began, now)

@@ -1,24 +1,23 @@
-"""Windows: spans in which the training thread waits anyway, granted to the copy engine.
+"""Copy windows: intervals in which the training thread is blocked anyway, so that the engine can copy for free.
 
-    session.windows.register("pipeline")          once: windows of this source will come at every step
-    session.windows.enter(EventKind.WAIT_RECV)    before the wait
-    ...the wait...
-    session.windows.leave()                       after it
+    session.windows.register("pipeline")          # once: this source opens windows in every step
+    session.windows.enter(EventKind.WAIT_RECV)
+    ...blocking wait...
+    session.windows.leave()
 
-`with session.windows.waiting(kind):` is the same. Opening and closing are words in the rank's control page, no message.
-How many bytes a window may take is said by the daemon's copy plan, by the window's number in the step; without a plan
-it may take what it can. While no source is registered the engine copies all the time.
+`with session.windows.waiting(kind):` is equivalent. Opening or closing a window writes to the rank's control page and
+sends no message. The daemon's copy plan assigns a byte budget to each window by its position in the step. Without a
+plan, windows are unlimited. If no source is registered, the engine copies continuously.
 
-Where tensors lie on a device, `enter` is the moment behind which the device may copy: its copy stream waits for the
-operation that was launched last and has the window's budget; the host goes on.
+For tensors in accelerator memory, `enter` enqueues up to the window's budget on the copy stream, after the last
+launched operation. The host does not block.
 
-Right at all times: a window within a window is the same window; a `leave` without an `enter` does nothing; a window
-that is never left ends at the fence, at the boundary at the latest; from the fence to the boundary there are none: what
-they could copy is about to change. Nothing here takes a lock or raises.
+Any call order is safe. Nested windows count as one, and `leave` without `enter` does nothing. A window that is left
+open ends at the staging barrier, or at the step boundary at the latest. No window opens between the barrier and the
+boundary, because the state is changing. Nothing here takes a lock or raises.
 
-Windows belong to the thread that trains (the one that calls `boundary`) and to threads that Python did not start:
-backward hooks run in those while the training thread waits for them. A wait in another Python thread (a loader's, an
-evaluation's) says nothing about the training thread, and is passed over.
+Windows can be opened by the training thread (the one that calls `boundary`) and by non-Python threads, which run
+backward hooks while the training thread waits. Waits in other Python threads, such as a data loader's, are ignored.
 """
 
 from __future__ import annotations
@@ -36,53 +35,54 @@ from baftd.pipeline.events import EventKind
 __all__ = ["NO_LIMIT", "Windows", "from_outside"]
 
 MOST = 1 << 16
-"""Windows that a period may have; what comes beyond is none."""
+"""Maximum number of windows per step. Further windows are ignored."""
 _python_threads: Mapping[int, threading.Thread] = threading._active  # type: ignore[attr-defined]
 
 
 class Windows:
-    """The windows of one rank. Adapters and loops use the methods down to `waiting`, the session those below."""
+    """The copy windows of one rank. The methods after `waiting` are reserved for the session."""
 
     __slots__ = ("_add", "_state", "enter", "leave", "sources", "timed_from", "waited")
 
     def __init__(self, recorder: Recorder) -> None:
-        """`recorder` gets a WINDOW event for each."""
+        """Initialize the windows. Each one is recorded in `recorder` as a WINDOW event."""
         self.sources: tuple[str, ...] = ()
-        """Who says that it opens windows."""
+        """Names of the registered window sources."""
         self.timed_from = -1
-        """Number of the first clock-anchored window of this period; -1: there is none."""
+        """Number of the first timed window in this step, or -1."""
         self._add = recorder.add
         self._state = state = recorder.windows(from_outside)
-        # Called at every wait: nothing stands between the caller and the state.
+        # These run at every wait, so bind them directly to avoid a Python wrapper.
         self.enter: Callable[[EventKind], int] = state.enter
-        """The calling thread waits for `kind` from here on: the engine may copy. Within a window it is counted only.
-        Returns the time, in ns of CLOCK_MONOTONIC."""
+        """Open a window for a wait of the given kind and return the CLOCK_MONOTONIC time in ns. Calls may nest."""
         self.leave: Callable[[], int] = state.leave
-        """The wait is over. The engine stops within 256 KiB. Does nothing where this thread has no window open.
-        Returns the time, too."""
+        """Close this thread's window, if any, and return the time. The engine stops within 256 KiB."""
         self.waited: Callable[[EventKind, int], None] = state.waited
-        """`leave`, and put an event down for the wait: its kind, and when it began (what `enter` has returned)."""
+        """Call `leave` and record the wait, given its kind and the time that `enter` returned."""
 
     @property
     def passed_over(self) -> int:
-        """Waits in threads that do not train."""
+        """Number of waits ignored because they happened outside the training thread."""
         return self._state.passed_over
 
     # ------------------------------------------------------------ for adapters and loops
 
     def register(self, source: str) -> None:
-        """Windows of `source` come from now on, at every step: from the next boundary on the engine copies in windows
-        (and at the pace that the plan allows outside of them), and no longer all the time."""
+        """Register a source that opens windows in every step.
+
+        From the next step boundary on, the engine copies inside windows, and at the planned rate between them, instead
+        of continuously.
+        """
         if source not in self.sources:
             self.sources = (*self.sources, source)
 
     def unregister(self, source: str) -> None:
-        """They come no more. Does nothing for an unknown source."""
+        """Unregister a window source. Does nothing if it is not registered."""
         self.sources = tuple(known for known in self.sources if known != source)
 
     @contextmanager
     def waiting(self, kind: EventKind) -> Iterator[None]:
-        """`enter` and `leave` around a wait."""
+        """Keep a window open for the duration of the block."""
         self.enter(kind)
         try:
             yield
@@ -92,12 +92,12 @@ class Windows:
     # ------------------------------------------------------------ for the session
 
     def begin(self, budgets: Sequence[int], further: int, outside: int) -> None:
-        """A period begins, in the thread that trains.
+        """Start a new step. Must be called from the training thread.
 
         Args:
-            budgets: most bytes for each window of the period, in the order in which they are opened.
-            further: the same for each beyond those.
-            outside: bytes a second outside of windows; 0: none.
+            budgets: Byte budget of each window, in the order in which they open.
+            further: Budget of each window beyond those.
+            outside: Copy rate between windows in bytes per second, or 0 for no copying.
         """
         state = self._state
         state.home = get_ident()
@@ -107,12 +107,12 @@ class Windows:
         self.timed_from = -1
 
     def arm(self, gate: Gate | None, device: Anchor | None) -> None:
-        """There is something to copy, and windows carry it."""
+        """Connect the windows to the engine and device copier of a new snapshot."""
         self._state.device = device
         self._state.gate = gate.native if isinstance(gate, NativeEngine) else gate
 
     def timed(self, spans: Sequence[tuple[int, int, int]]) -> None:
-        """Count clock-anchored windows (begin, end, bytes) among the period's."""
+        """Add timed windows, given as (begin, end, bytes), to this step's windows."""
         granted = self._state.granted
         self.timed_from = len(granted)
         for number, (begin, end, budget) in enumerate(spans, self.timed_from):
@@ -120,29 +120,29 @@ class Windows:
             self._add(EventKind.WINDOW, EventKind.SCHEDULE, number, begin, end, budget)
 
     def end(self) -> list[int]:
-        """The fence, or the boundary: what was to be copied is about to change. A window that is still open ends, and
-        no other is opened before `begin`. Returns the budgets of the period's windows."""
+        """Close the open window, allow no more until `begin`, and return the budgets of this step's windows."""
         self._state.most = 0
         self.disarm()
         return self._state.granted
 
     def disarm(self) -> None:
-        """There is nothing (left) to copy; windows are only counted."""
+        """Disconnect the windows from the engine. They are still recorded, but copy nothing."""
         state = self._state
         if state.owner:
             state.close()
         state.gate = state.device = None
 
     def forget(self) -> None:
-        """In a forked child: the engine is the parent's, and nothing may touch its words. Takes no lock."""
+        """Detach from the parent's engine in a forked child, without writing to its control page. Takes no lock."""
         state = self._state
         state.gate = state.device = None
         state.owner = state.most = 0
 
 
 def from_outside() -> bool:
-    """Whether the calling thread is one that Python did not start.
+    """Return whether the calling thread was started outside Python.
 
-    Not by `threading.current_thread()`: it would make a thread object for each of those, to stay for ever."""
+    This avoids `threading.current_thread()`, which would leak a dummy thread object for each such thread.
+    """
     known = _python_threads.get(get_ident())
     return known is None or isinstance(known, threading._DummyThread)
