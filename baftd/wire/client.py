@@ -1,4 +1,4 @@
-"""A blocking connection to the daemon, for commands: one request at a time, every wait with a deadline."""
+"""A blocking connection to the daemon for CLI commands. It runs one request at a time, and every wait has a timeout."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ from baftd.wire.messages import ErrorReply, Message, Progress, Reply, ResumeProg
 __all__ = ["Connection"]
 
 _MAX_SLICE = 0.25
-"""Longest single poll, so that a Ctrl-C is never kept waiting."""
+"""Maximum duration of one poll in seconds, so that Ctrl-C is handled promptly."""
 _STOPPED = 2.0
-"""Seconds after which a daemon that is stopped is waited for no longer: a debugger may hold it for a moment."""
+"""Seconds to wait for a stopped daemon, which a debugger may be pausing only briefly."""
 _SLOW = 3.0
-"""Seconds after which who waits for an answer is told so."""
+"""Seconds without a reply after which `on_silence` is called."""
 
 
 class Connection:
-    """One DEALER socket and its own context; belongs to one thread of one process (not to a forked child)."""
+    """A DEALER socket with its own context. Not thread-safe, and not usable in a forked child."""
 
     def __init__(
         self,
@@ -37,12 +37,12 @@ class Connection:
         connect_timeout: float = 5.0,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        """Connects lazily: a daemon that is away shows at the first request.
+        """Prepare the connection. It is opened, and a missing daemon detected, at the first request.
 
         Args:
-            socket_path: the daemon's socket.
-            connect_timeout: seconds within which the daemon must take the first request.
-            clock: monotonic seconds.
+            socket_path: The daemon's Unix socket.
+            connect_timeout: Seconds to wait for the daemon to accept the connection.
+            clock: Returns monotonic seconds.
         """
         self.path = check_socket_path(socket_path)
         self._clock = clock
@@ -50,9 +50,9 @@ class Connection:
         self._next_id = 1
         self._connected = False
         self._daemon = 0
-        """PID of who listens there; 0: not known."""
+        """PID of the listening process, or 0 if unknown."""
         self.nobody = False
-        """Whether a request has shown that no daemon runs here."""
+        """Whether a request has established that no daemon is running."""
         self._context = zmq.Context()
         self._socket: zmq.Socket[bytes] = self._context.socket(zmq.DEALER)
         self._socket.linger = 0
@@ -71,19 +71,18 @@ class Connection:
         on_progress: Callable[[Progress | ResumeProgress], None] | None = None,
         on_silence: Callable[[], None] = lambda: None,
     ) -> Reply:
-        """Send `message` and return its answer.
+        """Send `message` and return the reply.
 
         Args:
-            message: gets an id of this connection.
-            timeout: seconds without any sign of life after which the daemon is taken for dead; `Progress` starts
-                the time anew.
-            on_progress: called for each part of a long answer.
-            on_silence: called once if nothing comes for some seconds.
+            message: The request. Its `id` is overwritten.
+            timeout: Seconds to wait for the reply. Each progress report restarts the timer.
+            on_progress: Called for each progress report.
+            on_silence: Called once if nothing arrives within the first few seconds.
 
         Raises:
-            Unreachable: no daemon, or no answer in time.
-            BaftError: the error that the daemon answered with, as its own class.
-            ProtocolError: the answer is no message of this protocol.
+            Unreachable: The daemon is not running or did not reply in time.
+            ProtocolError: The reply is not a valid message.
+            BaftError: The daemon replied with an error, which is raised as its original class.
         """
         message.id = self._next_id
         self._next_id += 1
@@ -94,7 +93,7 @@ class Connection:
         while True:
             reply = codec.decode_reply(self._receive(deadline, timeout))
             if reply.id not in (message.id, 0) or (reply.id == 0 and not isinstance(reply, ErrorReply)):
-                continue  # of an earlier request that was given up
+                continue  # a reply to an earlier request that timed out
             if isinstance(reply, Progress | ResumeProgress):
                 deadline = self._clock() + timeout
                 if on_progress is not None:
@@ -114,17 +113,17 @@ class Connection:
             deadline = self._clock() + self._connect_timeout
             while not self._connected:
                 if not self._wait(self._monitor, deadline):
-                    raise self._hangs(f"did not take the connection within {self._connect_timeout:g} s")
+                    raise self._hangs(f"did not accept the connection within {self._connect_timeout:g} s")
                 self._connected = not self._hung_up()
         try:
             self._socket.send(data, zmq.NOBLOCK)
         except zmq.Again as error:
-            raise self._absent("it reads nothing") from error
+            raise self._absent("it is not reading messages") from error
 
     def _receive(self, deadline: float, timeout: float) -> list[bytes]:
         gone = False
         while True:
-            # What the daemon said before it hung up counts: look once more after the news.
+            # After a disconnect, poll once more for a reply that was sent just before it.
             if self._socket.poll(0) or (not gone and self._wait(self._socket, deadline, self._monitor)):
                 if self._socket.poll(0):
                     return self._socket.recv_multipart()
@@ -132,63 +131,67 @@ class Connection:
             elif gone:
                 self.nobody = True
                 raise Unreachable(
-                    f"the daemon at {self.path} took the request and hung up before it answered.",
-                    hint="Look into its log with `baftd doctor`, and start it again with `baftd start`.",
+                    f"the daemon at {self.path} accepted the request but disconnected before it replied.",
+                    hint="Check its log with `baftd doctor`, and restart it with `baftd start`.",
                 )
             else:
-                raise self._hangs(f"took the request but did not answer within {timeout:g} s")
+                raise self._hangs(f"accepted the request but did not answer within {timeout:g} s")
 
     def _hung_up(self) -> bool:
-        """Read the monitor's events: whether the last of them is the end of the connection."""
+        """Drain the monitor and return whether its last event was a disconnect."""
         gone = False
         while self._monitor.poll(0):
             gone = recv_monitor_message(self._monitor)["event"] == zmq.EVENT_DISCONNECTED
         return gone
 
     def _probe(self) -> None:
-        """ZeroMQ keeps on trying a socket that a dead daemon left behind; the kernel knows at once."""
+        """Detect a stale socket with a direct connect. ZeroMQ would keep retrying it."""
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe:
             probe.setblocking(False)
             try:
                 probe.connect(os.fspath(self.path))
                 self._daemon = listener(probe)
             except BlockingIOError:
-                return  # its queue is full: somebody is there
+                return  # the listen queue is full, so a daemon exists
             except ConnectionRefusedError as error:
                 self.nobody = True
-                raise self._absent("nobody listens, a daemon that is gone left the socket") from error
+                raise self._absent("nothing is listening on the socket, which a previous daemon left behind") from error
             except OSError as error:
                 raise self._absent(error.strerror or str(error)) from error
 
     def _hangs(self, what: str) -> Unreachable:
-        """Somebody listens, so that another `baftd start` is of no use."""
+        """Build the error for a daemon that is listening but not replying, which `baftd start` would not fix."""
         if is_stopped(self._daemon):
             return Unreachable(
-                f"the daemon (pid {self._daemon}) at {self.path} is stopped, by a signal or a debugger, and answers "
-                "nothing; training goes on without snapshots.",
-                hint=f"`kill -CONT {self._daemon}` lets it go on.",
+                f"the daemon (pid {self._daemon}) at {self.path} is stopped by a signal or a debugger; training "
+                "continues without snapshots.",
+                hint=f"Resume it with `kill -CONT {self._daemon}`.",
             )
         if is_dying(self._daemon):
             return Unreachable(
-                f"the daemon (pid {self._daemon}) at {self.path} was killed, and a file system that does not answer "
-                "holds what is left of it.",
-                hint="Mend or unmount that file system (`dmesg`, `umount -f`), then `baftd start`; training goes on.",
+                f"the daemon (pid {self._daemon}) at {self.path} was killed, but cannot exit because it is blocked "
+                "on an unresponsive file system.",
+                hint="Repair or unmount that file system (`dmesg`, `umount -f`), then run `baftd start`; training "
+                "continues.",
             )
-        who, end = (f" (pid {self._daemon})", f"`kill -9 {self._daemon}`") if self._daemon else ("", "end its process")
+        pid, kill = (
+            (f" (pid {self._daemon})", f"`kill -9 {self._daemon}`") if self._daemon else ("", "kill its process")
+        )
         return Unreachable(
-            f"the daemon{who} at {self.path} {what}.",
-            hint=f"Try again; if it hangs, {end} and `baftd start`: what is in memory stays, and training goes on.",
+            f"the daemon{pid} at {self.path} {what}.",
+            hint=f"Try again. If it still hangs, {kill} and run `baftd start`: in-memory checkpoints are kept and "
+            "training continues.",
         )
 
     def _absent(self, why: str) -> Unreachable:
         return Unreachable(
             f"no daemon answers at {self.path}: {why}.",
-            hint="Start it with `baftd start`, or name its directory with --run-dir or BAFTD_RUN_DIR.",
+            hint="Start it with `baftd start`, or select its run directory with --run-dir or BAFTD_RUN_DIR.",
         )
 
     def _wait(self, one: zmq.Socket[bytes], deadline: float, other: zmq.Socket[bytes] | None = None) -> bool:
-        """Wait until one of the sockets can be read; False at the deadline, or sooner if a signal holds the daemon."""
-        patient = self._clock() + _STOPPED
+        """Wait until a socket is readable. Return False at `deadline`, or earlier if the daemon is stopped or dying."""
+        check_after = self._clock() + _STOPPED
         poller = zmq.Poller()
         poller.register(one, zmq.POLLIN)
         if other is not None:
@@ -197,7 +200,7 @@ class Connection:
             left = deadline - self._clock()
             if poller.poll(int(max(0.0, min(left, _MAX_SLICE)) * 1000)):
                 return True
-            if left <= 0 or (self._clock() > patient and (is_stopped(self._daemon) or is_dying(self._daemon))):
+            if left <= 0 or (self._clock() > check_after and (is_stopped(self._daemon) or is_dying(self._daemon))):
                 return False
 
     def close(self) -> None:

@@ -1,7 +1,7 @@
-"""MessagePack and back: size, frame and depth caps, and errors that name the field.
+"""MessagePack encoding and decoding of messages, with limits on size, frame count and nesting depth.
 
-A message is one frame. Nothing in it is executed or trusted: what does not decode raises `ProtocolError` with
-the field as a path (`hello.rank`, `declare.entries[3].shape`), and the receiver answers, counts and goes on.
+A message is one frame of untrusted data. Invalid input raises `ProtocolError` with the path of the offending field
+(`hello.rank`, `declare.entries[3].shape`). The receiver replies with the error, counts it and continues.
 """
 
 from __future__ import annotations
@@ -33,16 +33,16 @@ __all__ = [
 ]
 
 MAX_BYTES = 96 << 20
-"""Of one message: the digests of a 4 TiB shard (16 bytes for each 4 MiB) and room for the names of its tensors."""
+"""Maximum message size. It fits the digests of a 4 TiB shard (16 bytes per 4 MiB) plus the tensor names."""
 
 MAX_FRAMES = 1
-"""Of one message, the ROUTER's identity frame not counted."""
+"""Frames per message, excluding the ROUTER's identity frame."""
 
 MAX_DEPTH = 8
-"""Of nested maps and arrays. The deepest real message has five (declare > entries > entry > ranges > pair)."""
+"""Maximum nesting of maps and arrays. The deepest real message has five (declare > entries > entry > ranges > pair)."""
 
 MAX_ITEMS = 1 << 22
-"""Values in one message, containers included: a declaration of 200,000 tensors. Bounds the time of looking at one."""
+"""Maximum values per message, including containers. It bounds validation time and fits a layout of 200,000 tensors."""
 
 _HEAD_SCAN = 1 << 16
 
@@ -64,7 +64,7 @@ _NODE_TAGS = _tags(NodeRequest, NodeReply)
 
 
 class _Head(msgspec.Struct):
-    """What can be said of a message that did not decode: enough to answer it."""
+    """The common fields of a message, which are enough to reply to one that fails to decode."""
 
     type: str = ""
     protocol: int = PROTOCOL
@@ -75,39 +75,39 @@ _heads = msgspec.msgpack.Decoder(_Head)
 
 
 def encode(message: Message) -> bytes:
-    """The message as MessagePack.
+    """Encode a message as MessagePack.
 
     Raises:
-        ProtocolError: it would be larger than a receiver takes.
+        ProtocolError: The result exceeds `MAX_BYTES`.
     """
     data = _encoder.encode(message)
     if len(data) > MAX_BYTES:
         kind = type(message).__struct_config__.tag
         raise ProtocolError(
-            f"a {kind} message of {len(data)} bytes is larger than the {MAX_BYTES} that a receiver takes.",
+            f"a {kind} message of {len(data)} bytes is larger than the limit of {MAX_BYTES}.",
             field=str(kind),
-            hint="Declare fewer or larger tensors.",
+            hint="Register fewer, larger tensors.",
         )
     return data
 
 
 def decode_request(frames: Sequence[bytes]) -> Request:
-    """What a client sent. `ProtocolError` for anything but one well-formed message of this protocol version."""
+    """Decode a client's request. Raises `ProtocolError` unless it is one valid message of this protocol version."""
     return _decode(_requests, frames)
 
 
 def decode_reply(frames: Sequence[bytes]) -> Reply:
-    """What a daemon sent. `ProtocolError` as above."""
+    """Decode a daemon's message to a client. Raises `ProtocolError` if it is invalid."""
     return _decode(_replies, frames)
 
 
 def decode_node_request(frames: Sequence[bytes]) -> NodeRequest:
-    """What another daemon asks. `ProtocolError` as above."""
+    """Decode a request from another daemon. Raises `ProtocolError` if it is invalid."""
     return _decode(_node_requests, frames, _NODE_TAGS)
 
 
 def decode_node_reply(frames: Sequence[bytes]) -> NodeReply:
-    """What another daemon answered. `ProtocolError` as above."""
+    """Decode a reply from another daemon. Raises `ProtocolError` if it is invalid."""
     return _decode(_node_replies, frames, _NODE_TAGS)
 
 
@@ -116,19 +116,21 @@ def _decode(
 ) -> _MessageT:
     if len(frames) != MAX_FRAMES:
         raise ProtocolError(
-            f"{len(frames)} frames came where a message is {MAX_FRAMES}.", field="frames", hint=_FOREIGN
+            f"expected {MAX_FRAMES} frame per message, got {len(frames)}.", field="frames", hint=_FOREIGN
         )
     data = frames[0]
     if len(data) > MAX_BYTES:
-        raise ProtocolError(f"{len(data)} bytes are more than the {MAX_BYTES} allowed.", field="size", hint=_FOREIGN)
+        raise ProtocolError(
+            f"message size {len(data)} exceeds the limit of {MAX_BYTES} bytes.", field="size", hint=_FOREIGN
+        )
     _check_depth(data)
     head = _read_head(data)
     if head is not None and head.protocol != PROTOCOL:
         raise ProtocolError(
-            f"the {head.type or 'message'} speaks protocol {head.protocol}, this side speaks {PROTOCOL}.",
+            f"protocol version mismatch: the {head.type or 'message'} uses protocol {head.protocol}, this side uses "
+            f"{PROTOCOL}.",
             field="protocol",
-            hint="Install the same version of baftd for the daemon, the training processes and the command line, "
-            "and start the daemon again.",
+            hint="Install the same version of baftd for the daemon, the trainers and the CLI, then restart the daemon.",
         )
     try:
         return decoder.decode(data)
@@ -139,17 +141,17 @@ def _decode(
         raise ProtocolError(f"not a MessagePack message: {error}.", field="message", hint=_FOREIGN) from error
 
 
-_FOREIGN = "Something that is not baftd may be talking on this socket."
+_FOREIGN = "A program other than baftd may be using this socket."
 
 
 def _check_depth(data: bytes) -> None:
-    """Refuse nesting before the decoder recurses into it.
+    """Reject excessive nesting before the decoder recurses into it.
 
-    Walks headers only: a byte that opens a map or an array costs one step, runs of text and binary are jumped over.
-    Malformed data ends the walk; the decoder then says what is wrong with it.
+    Only headers are scanned; string and binary payloads are skipped. Malformed data ends the scan and is left for the
+    decoder to report.
     """
     position, size, items = 0, len(data), 0
-    left: list[int] = []  # values still to come in each open container
+    left: list[int] = []  # values remaining in each open container
     while position < size:
         items += 1
         if items > MAX_ITEMS:
@@ -191,7 +193,7 @@ def _check_depth(data: bytes) -> None:
 
 
 _SCALARS: dict[int, tuple[int, int]] = {
-    # code: (fixed bytes after it, of which the first so many are a length of what follows)
+    # type code: (fixed bytes that follow it, how many of those encode a payload length)
     **{0xC4 + i: (1 << i, 1 << i) for i in range(3)},  # bin
     **{0xC7 + i: ((1 << i) + 1, 1 << i) for i in range(3)},  # ext: length, type
     0xCA: (4, 0),
@@ -211,7 +213,7 @@ def _read_head(data: bytes) -> _Head | None:
 
 
 def message_id(frames: Sequence[bytes]) -> int:
-    """The id of a message that did not decode, so that the answer finds its asker; 0 where there is none."""
+    """Return the ID of a message that failed to decode, so that the error reply can be matched. Return 0 if unknown."""
     if len(frames) != MAX_FRAMES or len(frames[0]) > _HEAD_SCAN:
         return 0
     try:
@@ -228,12 +230,12 @@ _MISSING = re.compile(r"^Object missing required field `(?P<name>\w+)`$")
 
 
 def _explain(text: str, kind: str, tags: frozenset[str]) -> tuple[str, str]:
-    """msgspec's words as (message, field path): `Expected int ... - at `$.rank`` becomes `hello.rank`."""
+    """Convert a msgspec error to (message, field path). For example, `$.rank` in a hello becomes `hello.rank`."""
     match = _AT.match(text)
     what, path = (match["what"], match["path"] or "") if match else (text, "")
     if path == ".type" and (unknown := _UNKNOWN_TYPE.match(what)):
         known = ", ".join(sorted(tags))
-        return f"no message is called {unknown['name'][:64]!r}; known are {known}.", "type"
+        return f"unknown message type {unknown['name'][:64]!r}; expected one of {known}.", "type"
     if missing := _MISSING.match(what):
         path = f"{path}.{missing['name']}"
     prefix = kind if kind in tags else ""
@@ -242,13 +244,13 @@ def _explain(text: str, kind: str, tags: frozenset[str]) -> tuple[str, str]:
 
 
 def error_reply(error: BaftError, *, id: int = 0) -> ErrorReply:
-    """The answer that carries `error` to the other side."""
+    """Convert an exception to an `ErrorReply`."""
     field = error.field if isinstance(error, ProtocolError) else ""
     return ErrorReply(id=id, code=error.code, message=error.message[:4096], hint=error.hint[:4096], field=field[:4096])
 
 
 def reply_error(reply: ErrorReply) -> BaftError:
-    """The exception that an `ErrorReply` stands for."""
+    """Convert an `ErrorReply` to the exception that it represents."""
     cls = error_class(reply.code)
     if issubclass(cls, ProtocolError):
         return cls(reply.message, field=reply.field, hint=reply.hint)

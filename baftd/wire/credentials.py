@@ -1,4 +1,4 @@
-"""Who speaks on a local socket: uid, gid and pid as the kernel reports them, never as the message claims."""
+"""Peer credentials and permission checks for the local socket. Identities come from the kernel, never from messages."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ __all__ = [
 ]
 
 MAX_SOCKET_PATH = 107
-"""Bytes of a Unix socket's path: `sun_path` has 108 with its final NUL."""
+"""Maximum length of a Unix socket path in bytes. `sun_path` holds 108, including the final NUL."""
 
 _UCRED = struct.Struct("@iII")
 """struct ucred: pid, uid, gid."""
@@ -41,24 +41,24 @@ class Credentials:
 
 
 def parse_peer_address(text: str | None) -> Credentials | None:
-    """ZeroMQ's `Peer-Address` of a frame that came over ipc: `localhost:uid:gid:pid`. None where it is not that."""
+    """Parse ZeroMQ's `Peer-Address` of an ipc frame, `localhost:uid:gid:pid`. Return None for any other format."""
     match = _PEER.match(text or "")
     return Credentials(uid=int(match[1]), gid=int(match[2]), pid=int(match[3])) if match else None
 
 
 def listener(connected: socket.socket) -> int:
-    """PID of the process that listens at the other end of a Unix socket; 0 where this one cannot see it."""
+    """Return the PID that listens at the other end of a Unix socket, or 0 if it is in another PID namespace."""
     pid: int = _UCRED.unpack(connected.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _UCRED.size))[0]
     return pid
 
 
 def is_stopped(pid: int) -> bool:
-    """Whether a signal (SIGSTOP, Ctrl-Z) or a debugger holds that process; False where nothing is known of it."""
+    """Return whether a signal (SIGSTOP, Ctrl-Z) or a debugger has stopped the process. False if it is unknown."""
     return _state(pid) in ("T", "t")
 
 
 def is_dying(pid: int) -> bool:
-    """Whether that process was killed and is not gone: the kernel waits for one of its threads."""
+    """Return whether the process was killed but has not exited, because one of its threads is blocked in the kernel."""
     return _state(pid) == "Z"
 
 
@@ -71,39 +71,39 @@ def _state(pid: int) -> str:
 
 
 def check_socket_path(path: Path) -> Path:
-    """Return `path` if a Unix socket can have it, else raise `UsageError`."""
+    """Return `path`. Raises `UsageError` if it is too long for a Unix socket."""
     length = len(os.fsencode(path))
     if length > MAX_SOCKET_PATH:
         raise UsageError(
-            f"the socket path {path} has {length} bytes; a Unix socket's path can have {MAX_SOCKET_PATH}.",
+            f"the socket path {path} has {length} bytes; the limit for a Unix socket is {MAX_SOCKET_PATH}.",
             hint="Choose a shorter directory with --run-dir or BAFTD_RUN_DIR.",
         )
     return path
 
 
 def prepare_run_dir(directory: Path) -> None:
-    """Make the run directory, or check that an existing one is ours and closed to others.
+    """Create the run directory, or check that an existing one is private to this user.
 
     Raises:
-        UsageError: it is a symbolic link, belongs to somebody else, or others may enter it.
+        UsageError: It is a symbolic link, is owned by another user, or is accessible to other users.
     """
     try:
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         found = directory.lstat()
     except OSError as error:
         raise UsageError(
-            f"the run directory {directory} cannot be made: {error.strerror}.",
-            hint="Set --run-dir or BAFTD_RUN_DIR to a directory of yours.",
+            f"the run directory {directory} cannot be created: {error.strerror}.",
+            hint="Set --run-dir or BAFTD_RUN_DIR to a directory that you own.",
         ) from error
     if not stat.S_ISDIR(found.st_mode):
         raise UsageError(f"the run directory {directory} is not a directory (a symbolic link is refused).")
     if found.st_uid != os.geteuid():
         raise UsageError(
             f"the run directory {directory} belongs to uid {found.st_uid}, this process is uid {os.geteuid()}.",
-            hint="Set --run-dir or BAFTD_RUN_DIR to a directory of yours.",
+            hint="Set --run-dir or BAFTD_RUN_DIR to a directory that you own.",
         )
     if found.st_mode & 0o077:
         raise UsageError(
-            f"the run directory {directory} has mode {stat.S_IMODE(found.st_mode):04o}: others may enter it.",
+            f"the run directory {directory} has mode {stat.S_IMODE(found.st_mode):04o}: other users can access it.",
             hint=f"Run `chmod 700 {directory}`.",
         )

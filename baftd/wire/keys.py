@@ -1,9 +1,9 @@
-"""Who may speak between daemons: this node's key pair, and the list of the keys that are let in.
+"""Authentication between daemons: this node's key pair and the allowlist of public keys.
 
-Both lie in `keys_dir` as text that survives every shell and template: keys are hexadecimal.
+Both are text files in `keys_dir`. Keys are hexadecimal, so they need no quoting in shells or templates.
 
-    node.key    secret key of this node, mode 0600; `baftd keygen` makes it
-    allowed     a line `node key` for each node, the same file on all of them; read anew when it changes
+    node.key    this node's secret key, mode 0600, created by `baftd keygen`
+    allowed     one `node key` line per node; identical on all nodes and reloaded when it changes
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ __all__ = ["AllowList", "Gate", "NodeKeys", "load_keys", "make_keys", "read_allo
 _KEY = re.compile(r"[0-9a-f]{64}")
 
 _LOOK_AGAIN = 1.0
-"""Seconds between two looks at whether the list of allowed keys has changed."""
+"""Seconds between checks for changes to the allowlist file."""
 
 
 @dataclass(frozen=True)
@@ -46,14 +46,14 @@ class NodeKeys:
 
 
 def load_keys(directory: Path) -> NodeKeys | None:
-    """This node's keys; None where none were made.
+    """Load this node's key pair, or return None if it has none.
 
     Raises:
-        UsageError: others may read or replace the secret key, or the file holds none.
+        UsageError: Other users can read or replace the secret key, or the file does not contain a key.
     """
     path = directory / "node.key"
     try:
-        above = directory.stat().st_mode
+        directory_mode = directory.stat().st_mode
         with path.open("rb") as file:
             found = os.fstat(file.fileno())
             text = decode_text(file.read(1024), str(path)).strip()
@@ -61,22 +61,22 @@ def load_keys(directory: Path) -> NodeKeys | None:
         return None
     except OSError as error:
         raise UsageError(f"the key {path} cannot be read: {error.strerror}.", hint="Set keys_dir.") from error
-    if above & 0o022:
+    if directory_mode & 0o022:
         raise UsageError(f"others may write to {directory}, which holds keys.", hint=f"Run `chmod 700 {directory}`.")
     if found.st_mode & 0o077:
         mode = stat.S_IMODE(found.st_mode)
         raise UsageError(f"the secret key {path} has mode {mode:04o}.", hint=f"Run `chmod 600 {path}`.")
     if not _KEY.fullmatch(text):
-        raise UsageError(f"{path} holds no key.", hint="Make a new one with `baftd keygen --force`.")
+        raise UsageError(f"{path} does not contain a valid key.", hint="Make a new one with `baftd keygen --force`.")
     secret = bytes.fromhex(text)
     return NodeKeys(z85.decode(zmq.curve_public(z85.encode(secret))).hex(), secret)
 
 
 def make_keys(directory: Path, *, force: bool = False) -> NodeKeys:
-    """Make this node's key pair; the directory too, closed to others.
+    """Generate this node's key pair, creating a private directory for it if necessary.
 
     Raises:
-        UsageError: there is one already, and `force` was not given; or it cannot be written.
+        UsageError: A key exists and `force` is not set, or the key cannot be written.
     """
     path = directory / "node.key"
     new = directory / f".node.key.{secrets.token_hex(4)}"
@@ -93,22 +93,22 @@ def make_keys(directory: Path, *, force: bool = False) -> NodeKeys:
             if force:
                 new.replace(path)
             else:
-                os.link(new, path)  # fails where there is one, however it came there
+                os.link(new, path)  # fails atomically if a key exists
         finally:
             with contextlib.suppress(FileNotFoundError):
                 new.unlink()
     except FileExistsError as error:
-        raise UsageError(f"there is a key already: {path}.", hint="`baftd keygen --force` replaces it.") from error
+        raise UsageError(f"a key already exists: {path}.", hint="`baftd keygen --force` replaces it.") from error
     except OSError as error:
-        hint = "Set keys_dir to a directory of this user's."
+        hint = "Set keys_dir to a directory that you own."
         raise UsageError(f"the key {path} cannot be written: {error.strerror}.", hint=hint) from error
     return NodeKeys(public.hex(), secret)
 
 
 def read_allowed(path: Path) -> tuple[dict[str, str], list[str]]:
-    """The nodes by their keys, and what is wrong with the file or with lines that were left out.
+    """Read the allowlist. Return a mapping from key to node, and the problems with the file or with ignored lines.
 
-    A line is `node key`. A node may have several keys, while they are exchanged. Text after `#` is a comment.
+    Each line is `node key`, and `#` starts a comment. A node may have several keys, to allow key rotation.
     """
     nodes: dict[str, str] = {}
     problems = []
@@ -125,17 +125,17 @@ def read_allowed(path: Path) -> tuple[dict[str, str], list[str]]:
         if any("\0" in word or "\ufffd" in word for word in words):
             problems.append(f"line {number} has an invalid encoding: save the file as UTF-8")
         elif len(words) != 2 or not _KEY.fullmatch(words[1]):
-            problems.append(f"line {number} is not `node key`, the key with 64 hexadecimal digits")
+            problems.append(f"line {number} is not `node key` with a key of 64 hexadecimal digits")
         elif nodes.setdefault(words[1], words[0]) != words[0]:
             problems.append(f"line {number} gives {words[0]} the key of {nodes[words[1]]}")
     return nodes, problems
 
 
 class AllowList:
-    """The keys that are let in. Looks at its file again when that has changed; without a file nobody is let in."""
+    """The public keys that may connect. Reloads its file when it changes. If the file is missing, no key is allowed."""
 
     def __init__(self, path: Path, *, clock: Callable[[], float] = time.monotonic) -> None:
-        """`clock`: monotonic seconds."""
+        """Watch the file at `path`. `clock` returns monotonic seconds."""
         self.path = path
         self._clock = clock
         self._looked = float("-inf")
@@ -145,16 +145,16 @@ class AllowList:
         self._log = get_logger("links")
 
     def node_of(self, key: str) -> str | None:
-        """The node that has this public key; None: it is not allowed."""
+        """Return the node with this public key, or None if the key is not allowed."""
         self._look()
         return self._nodes.get(key)
 
     def former_node_of(self, key: str) -> str:
-        """The node that had this key when it was on the list; empty: it never was."""
+        """Return the node that this key belonged to in an earlier version of the list, or an empty string."""
         return self._former.get(key, "")
 
     def has(self, node: str) -> bool:
-        """Whether some key of the node is on the list."""
+        """Return whether the node has a key on the list."""
         self._look()
         return node in self._nodes.values()
 
@@ -172,7 +172,7 @@ class AllowList:
                     self._log.warning("allowed_keys", path=self.path, why=problem)
 
     def _stamp(self) -> tuple[int, ...]:
-        """What tells one state of the file from the next; empty where there is none."""
+        """Return a fingerprint of the file's metadata, or () if the file is missing."""
         try:
             found = self.path.stat()
         except OSError:
@@ -181,11 +181,10 @@ class AllowList:
 
 
 class Gate(AsyncioAuthenticator):
-    """Asked by ZeroMQ about every connection: lets in those whose key is on the list. A frame's `User-Id` is then the
-    key of who sent it, as on the list."""
+    """A ZAP authenticator that accepts keys on the allowlist. Each frame's `User-Id` is the sender's key in hex."""
 
     def __init__(self, context: zmq.asyncio.Context, allowed: AllowList, refused: Callable[[str, str], None]) -> None:
-        """`refused` is called with each key that is turned away, and the address that it came from."""
+        """Initialize the authenticator. `refused` is called with each rejected key and its source address."""
         super().__init__(context)
         self._list = allowed
         self._refused = refused
@@ -193,12 +192,12 @@ class Gate(AsyncioAuthenticator):
         self.configure_curve_callback("*", self)
 
     async def handle_zap_message(self, msg: list[bytes]) -> None:
-        """Answer one question of ZeroMQ's: version, number, domain, address, identity, mechanism, key."""
+        """Handle a ZAP request: version, request ID, domain, address, identity, mechanism and key."""
         self._address = msg[3].decode(errors="replace") if len(msg) > 3 else ""
         await super().handle_zap_message(msg)
 
     def callback(self, domain: str, key: bytes) -> bool:
-        """Whether the key, as Z85, may connect."""
+        """Return whether the Z85-encoded key may connect."""
         text = z85.decode(key).hex()
         if self._list.node_of(text) is not None:
             return True
@@ -206,5 +205,5 @@ class Gate(AsyncioAuthenticator):
         return False
 
     def curve_user_id(self, client_public_key: bytes) -> str:
-        """What frames say of who sent them."""
+        """Return the `User-Id` for frames from this key."""
         return client_public_key.hex()

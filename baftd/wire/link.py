@@ -1,8 +1,8 @@
-"""The asking end of the control channel between daemons: one connection to one of them, for as long as it holds.
+"""The client side of the control channel between daemons: a single connection to one peer.
 
-ZeroMQ hides breaks and connects again by itself; a request that was lost with the old connection would wait for its
-deadline. So a link never connects twice: its monitor tells of the first break, all that wait are told why, and who
-asks next makes another link, to where the node is then.
+ZeroMQ normally reconnects silently, so a request lost with the old connection would wait until its timeout. A `Link`
+therefore never reconnects. The first disconnect fails all pending requests with the reason, and the next request
+creates a new link to the node's current address.
 """
 
 from __future__ import annotations
@@ -26,44 +26,45 @@ from baftd.wire.messages.nodes import NodeReply, NodeRequest
 __all__ = ["Link", "Pulse", "prepare", "queue_message"]
 
 _QUEUE = 1024
-"""Messages that may wait on either side of a connection; a peer that reads nothing loses what comes after."""
+"""Maximum number of queued messages on each side. Further messages to a peer that is not reading are dropped."""
 
 _NEWS = 1.0
-"""Seconds within which the monitor tells of a break."""
+"""Seconds within which the socket monitor reports a disconnect."""
 
-_NOBODY = "nobody takes connections there"
-_STRANGE = "what listens there did not greet: it hangs, is no daemon, or has another key than is registered"
+_NOBODY = "nothing is listening at that address"
+_STRANGE = "the handshake failed: the peer is hung, is not a daemon, or does not have its registered key"
 
 _BREAKS: dict[int, str] = {
     zmq.EVENT_CLOSED: _NOBODY,
-    zmq.EVENT_DISCONNECTED: "the connection broke before the answer came",
+    zmq.EVENT_DISCONNECTED: "the connection was lost before the reply arrived",
     zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL: _STRANGE,
     zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL: _STRANGE,
-    zmq.EVENT_HANDSHAKE_FAILED_AUTH: "the key of this node is not in its list (`baftd keygen` prints the line)",
+    zmq.EVENT_HANDSHAKE_FAILED_AUTH: "this node's key is not in its allowlist (`baftd keygen` prints the line to add)",
 }
-"""Events of a monitor that end a link, and what they say."""
+"""The monitor events that end a link, with the reason to report."""
 
 
 @dataclass(frozen=True)
 class Pulse:
-    """How peers that say nothing are found out, in seconds."""
+    """Timeouts for detecting unresponsive peers, in seconds."""
 
     every: float = 1.0
-    """From one heartbeat to the next."""
+    """Time between heartbeats."""
     patience: float = 5.0
-    """Without a sign of life after a heartbeat: the peer is frozen, or its host is gone."""
+    """Time without a response to a heartbeat after which the peer is considered hung or down."""
     connect: float = 3.0
-    """To connect, and as much again for the handshake."""
+    """Timeout for connecting, and separately for the handshake."""
 
 
 def prepare(socket: zmq.asyncio.Socket, address: str, pulse: Pulse) -> None:
-    """Limits and heartbeats of either end. ZeroMQ's own thread sends those: a busy event loop is no dead peer.
+    """Set the limits and heartbeats of a socket that will bind or connect to `address`.
 
-    `address`: that the socket will have or connect to.
+    ZeroMQ's own thread sends the heartbeats, so a busy event loop does not look like a dead peer.
     """
     socket.linger = 0
     socket.sndhwm = socket.rcvhwm = _QUEUE
-    # Above our own cap, so that a message somewhat too large is answered; beyond this ZeroMQ hangs up by itself.
+    # Larger than the codec's limit, so that a slightly oversized message gets an error reply. Above this size, ZeroMQ
+    # disconnects.
     socket.maxmsgsize = 2 * codec.MAX_BYTES
     socket.ipv6 = "[" in address
     socket.heartbeat_ivl = round(pulse.every * 1000)
@@ -72,7 +73,7 @@ def prepare(socket: zmq.asyncio.Socket, address: str, pulse: Pulse) -> None:
 
 
 def queue_message(socket: zmq.asyncio.Socket, frames: list[bytes]) -> bool:
-    """Hand a message to ZeroMQ without ever waiting; False: the peer is gone, or its queue is full."""
+    """Queue a message without blocking. Return False if the peer is gone or its queue is full."""
     future: asyncio.Future[object] = asyncio.ensure_future(socket.send_multipart(frames, flags=zmq.NOBLOCK))
     if not future.done():
         future.cancel()
@@ -81,24 +82,25 @@ def queue_message(socket: zmq.asyncio.Socket, frames: list[bytes]) -> bool:
 
 
 class Link:
-    """A DEALER socket. All methods belong to the event loop's thread."""
+    """A DEALER connection to one peer daemon. Use it only from the event loop thread."""
 
     def __init__(self, socket: zmq.asyncio.Socket, facts: NodeFacts, pulse: Pulse) -> None:
-        """`socket`: has its keys, is not connected yet; the link closes it. `facts`: of the node that is asked.
+        """Connect `socket`, which already has its keys, to the given node. The link takes ownership of the socket.
 
-        Raises `Unreachable` for an address that cannot be connected to.
+        Raises:
+            Unreachable: The node's address is invalid.
         """
         self.facts = facts
         self.broken = ""
-        """Why the link is over; empty while it holds."""
+        """Why the link was closed, or an empty string while it is open."""
         self.used = 0.0
-        """When it was asked for last, by the clock of its owner."""
+        """Time of the last request, on the owner's clock."""
         self._waiting: dict[int, asyncio.Future[NodeReply]] = {}
         self._next_id = 1
         self._socket = socket
         self._log = get_logger("links")
         prepare(socket, facts.control, pulse)
-        socket.reconnect_ivl = 3_600_000  # ms: the link is closed before. With -1 what had come last would be lost
+        socket.reconnect_ivl = 3_600_000  # ms, in effect never; -1 would discard the last messages received
         socket.connect_timeout = round(pulse.connect * 1000)
         self._monitor: zmq.asyncio.Socket = socket.get_monitor_socket(zmq.EVENT_ALL)
         try:
@@ -113,19 +115,20 @@ class Link:
 
     @property
     def idle(self) -> bool:
-        """Nobody waits for an answer."""
+        """Whether no request is pending."""
         return not self._waiting
 
     async def ask(self, message: NodeRequest, timeout: float, deadline: float) -> NodeReply:
-        """Send `message`, return what comes back, be it an error.
+        """Send `message` and return the reply, which may be an `ErrorReply`.
 
         Args:
-            timeout: seconds that the asker had in all, for the words of the error.
-            deadline: when they are over, by the event loop's clock.
+            message: The request.
+            timeout: The caller's total timeout in seconds, for the error message.
+            deadline: When that timeout expires, on the event loop's clock.
 
         Raises:
-            Unreachable: no answer in time, the link broke, or the daemon reads nothing.
-            ProtocolError: the answer is no message of this protocol.
+            Unreachable: The request timed out, the link broke, or the peer is not reading.
+            ProtocolError: The reply is not a valid message.
         """
         if self.broken:
             raise self._unreachable(self.broken)
@@ -136,8 +139,8 @@ class Link:
         self._waiting[id] = answered
         why, end = f"it took more than {timeout:g} s", deadline
         if not queue_message(self._socket, [data]):
-            # It has broken this moment, and the monitor is about to say why; else nobody reads at the other end.
-            why, end = "it reads nothing of what it is sent", min(deadline, loop.time() + _NEWS)
+            # Either the link just broke and the monitor will report why, or the peer is not reading.
+            why, end = "it is not reading messages", min(deadline, loop.time() + _NEWS)
         timer = loop.call_at(end, self._fail, answered, why)
         try:
             return await answered
@@ -147,15 +150,15 @@ class Link:
 
     async def _read(self) -> None:
         while True:
-            coming = asyncio.ensure_future(self._socket.recv_multipart())
+            receiving = asyncio.ensure_future(self._socket.recv_multipart())
             try:
-                frames = await coming
+                frames = await receiving
             except asyncio.CancelledError:
-                if coming.done() and not coming.cancelled():  # both happened since the loop looked last
-                    self._take(coming.result())
+                if receiving.done() and not receiving.cancelled():  # a message arrived together with the cancellation
+                    self._take(receiving.result())
                 raise
             self._take(frames)
-            await asyncio.sleep(0)  # or nobody else would have a turn while messages lie there
+            await asyncio.sleep(0)  # yield to other tasks while messages are queued
 
     def _take(self, frames: list[bytes]) -> None:
         try:
@@ -171,7 +174,7 @@ class Link:
             self.close(f"another node has that address. {reply.message.removesuffix('.')}")
             return
         answered = self._waiting.get(reply.id)
-        if answered is not None and not answered.done():  # else it was given up
+        if answered is not None and not answered.done():  # otherwise the request has timed out
             answered.set_result(reply)
 
     async def _watch(self) -> None:
@@ -180,7 +183,7 @@ class Link:
             why = _BREAKS.get((await recv_monitor_message(self._monitor))["event"])
         self._reading.cancel()
         await asyncio.wait({self._reading})
-        with contextlib.suppress(zmq.Again):  # what it said before it hung up counts
+        with contextlib.suppress(zmq.Again):  # deliver replies sent before the disconnect
             while not self.broken:
                 self._take(await self._socket.recv_multipart(flags=zmq.NOBLOCK))
         self.close(why)
@@ -192,12 +195,12 @@ class Link:
     def _unreachable(self, why: str) -> Unreachable:
         hint = ""
         if not self.facts.key and why in (_NOBODY, _STRANGE):
-            hint = "If it is another host: those reach one another only after `baftd keygen` on each."
+            hint = "Daemons on different hosts can connect only after `baftd keygen` has been run on each."
         who = f"the daemon of node {self.facts.name} at {self.facts.control}"
         return Unreachable(f"{who} does not answer: {why}.", hint=hint)
 
     def close(self, why: str) -> None:
-        """End the link; all that wait are told `why`. Safe to call twice."""
+        """Close the link and fail all pending requests with `why`. Safe to call twice."""
         if self.broken:
             return
         self.broken = why

@@ -1,8 +1,8 @@
-"""The control channel between daemons: every daemon answers on a ROUTER over TCP, and asks through a link to each.
+"""The control channel between daemons. Each daemon serves a ROUTER socket over TCP and has one `Link` per peer.
 
-With keys only nodes of the allow-list get in, and a node is who its key says. Without keys daemons of one host can
-speak, through its loopback addresses. Nothing that a peer sends ends the loop: what is no well-formed request is
-answered with the field at fault and counted.
+With keys, only nodes on the allowlist can connect, and the key identifies the node. Without keys, only daemons on the
+same host can communicate, over loopback. Invalid input never stops the server: it is counted, and the reply names the
+offending field.
 """
 
 from __future__ import annotations
@@ -39,16 +39,16 @@ __all__ = ["Links"]
 T = TypeVar("T")
 
 MOST_AT_ONCE = 256
-"""Requests of one node that are worked on at the same time."""
+"""Maximum number of requests from one node that are handled concurrently."""
 
 IDLE = 600.0
-"""Seconds after which a connection that nobody uses is closed."""
+"""Seconds after which an unused connection is closed."""
 
 _KNOWN_USERS = 4096
-"""Connections of which it is remembered that they are of this user."""
+"""Maximum number of connections that are cached as belonging to this user."""
 
 _REFUSALS = (ProtocolError, JobNameError, FormatError, Fenced)
-"""What no daemon is told that does as it should: an error of the asking side, which is counted and logged here."""
+"""Errors that a correct peer never causes. They are the requester's fault, and are counted and logged here."""
 
 _KEYGEN = "Run `baftd keygen` on every node, and give each of them the list of all public keys."
 
@@ -58,7 +58,7 @@ def _host(address: str) -> str:
 
 
 class Links:
-    """Control channel between daemons. All methods belong to the event loop's thread."""
+    """The control channel between daemons. Use it only from the event loop thread."""
 
     def __init__(
         self,
@@ -73,24 +73,25 @@ class Links:
         counters: Counters | None = None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        """Binds nothing yet.
+        """Initialize the channel. `start` binds the socket.
 
         Args:
-            node: name of this node.
-            listen: host:port of this host, as others reach it; port 0 takes any that is free.
-            find: a node's facts by its name, from the registry; raises `Unreachable` for one that is not there.
-            answer: what to answer the node of that name; raises `BaftError`. Runs as a task of its own, may take long.
-            keys: of this node; needs `allowed`. Without them `listen` must be a loopback address.
-            allowed: who may connect, and be connected to.
-            pulse: how peers that say nothing are found out.
-            counters: of the daemon; `nodes_refused` is counted.
-            clock: monotonic seconds.
+            node: Name of this node.
+            listen: The host:port at which other nodes reach this one. Port 0 selects a free port.
+            find: Looks up a node in the registry by name. Raises `Unreachable` if it is not registered.
+            answer: Handles a request from the named node, and may raise `BaftError`. Each call runs in its own task and
+                may be slow.
+            keys: This node's key pair. Requires `allowed`. Without keys, `listen` must be a loopback address.
+            allowed: The nodes that may connect and be connected to.
+            heartbeat: Timeouts for detecting unresponsive peers.
+            counters: The daemon's counters. Rejected requests increment `nodes_refused`.
+            clock: Returns monotonic seconds.
         """
         if keys is not None and allowed is None:
-            raise ValueError("keys without a list of those that are allowed would let everybody in")
+            raise ValueError("keys require an allowlist; without one, any key would be accepted")
         self.node = node
         self.address = ""
-        """What others connect to, once started."""
+        """The address that peers connect to. Set by `start`."""
         self.counters = WireCounters()
         self._daemon_counters = counters or Counters(DAEMON_COUNTERS)
         self._listen = listen
@@ -108,28 +109,28 @@ class Links:
         self._gate: Gate | None = None
         self._strangers: Strangers | None = None
         self._own: set[bytes] = set()
-        """Connections of this user, where there are no keys."""
+        """Connections known to belong to this user. Used only without keys."""
         self._log = get_logger("links")
         self._refusals = Refusals(self._log)
 
     @property
     def key(self) -> str:
-        """Public key of this node, for `NodeFacts.key`; empty without keys."""
+        """This node's public key for the node registry, or an empty string without keys."""
         return self._keys.public if self._keys is not None else ""
 
     def allows(self, node: str) -> bool:
-        """Whether the node is still on the list; without keys every one of this host is. From any thread."""
+        """Return whether the node is still on the allowlist. Always True without keys. Thread-safe."""
         return self._allowed is None or self._allowed.has(node)
 
     async def start(self) -> str:
-        """Bind, and return the address that others connect to, for `NodeFacts.control`.
+        """Bind the socket and return the control address for the node registry.
 
         Raises:
-            UsageError: the address cannot be had, or others than this host reach it and there are no keys.
+            UsageError: The address cannot be bound, or it is reachable from other hosts and there are no keys.
         """
         listen = await self._resolve()
         self._context = zmq.asyncio.Context()
-        self._context.max_sockets = 1 << 14  # a link has three
+        self._context.max_sockets = 1 << 14  # each link uses three
         self._router = router = self._context.socket(zmq.ROUTER)
         prepare(router, listen, self._pulse)
         router.router_mandatory = True
@@ -152,7 +153,7 @@ class Links:
         return self.address
 
     async def _resolve(self) -> str:
-        """`listen` as numbers: what ZeroMQ takes, and what is loopback for sure."""
+        """Resolve `listen` to a numeric address, which ZeroMQ requires and which can be checked for loopback."""
         try:
             host, port = parse_address(self._listen)
             found = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
@@ -160,7 +161,9 @@ class Links:
             raise UsageError(f"{self._listen} cannot be listened on: {error}.", hint="Set `listen`.") from error
         host = str(found[0][4][0])
         if self._keys is None and not is_loopback(host):
-            raise UsageError(f"other hosts reach {self._listen}, and this daemon has no keys.", hint=_KEYGEN)
+            raise UsageError(
+                f"{self._listen} is reachable from other hosts, but this daemon has no keys.", hint=_KEYGEN
+            )
         return join_address(host, port)
 
     def _start(self, work: Coroutine[object, object, T]) -> asyncio.Task[T]:
@@ -169,17 +172,19 @@ class Links:
         task.add_done_callback(self._tasks.discard)
         return task
 
-    # ------------------------------------------------------------------ asking
+    # ------------------------------------------------------------------ client side
 
     async def ask(self, node: str, message: NodeRequest, *, timeout: float) -> NodeReply:
-        """Ask a node's daemon; the own name is answered without a connection.
+        """Send a request to a node's daemon and return the reply. Requests to this node bypass the network.
 
         Args:
-            timeout: seconds for all of it: finding, connecting, the other side's work.
+            node: Name of the target node.
+            message: The request.
+            timeout: Total seconds for lookup, connection and handling.
 
         Raises:
-            Unreachable: it cannot be reached, or did not answer in time; names the node, its address and why.
-            BaftError: what the other daemon answered, as its own class.
+            Unreachable: The node is unreachable or timed out. The message gives its name, its address and the cause.
+            BaftError: The peer replied with an error, which is raised as its original class.
         """
         reply = await (self._ask_self if node == self.node else self._ask)(node, message, timeout)
         if isinstance(reply, ErrorReply):
@@ -188,11 +193,11 @@ class Links:
 
     async def _ask_self(self, node: str, message: NodeRequest, timeout: float) -> NodeReply:
         work = self._start(self._reply(node, message))
-        await asyncio.wait({work}, timeout=timeout)  # a handler goes on when nobody waits, as on other nodes
+        await asyncio.wait({work}, timeout=timeout)  # like a remote handler, it keeps running after a timeout
         if not work.done():
-            raise Unreachable(f"this daemon, of node {node}, does not answer: it took more than {timeout:g} s.")
+            raise Unreachable(f"the local daemon (node {node}) does not answer: it took more than {timeout:g} s.")
         if work.cancelled():
-            raise Unreachable(f"this daemon, of node {node}, ends.")
+            raise Unreachable(f"the local daemon (node {node}) is shutting down.")
         return work.result()
 
     async def _ask(self, node: str, message: NodeRequest, timeout: float) -> NodeReply:
@@ -208,7 +213,7 @@ class Links:
             except Unreachable:
                 if not link.broken:
                     raise
-        # The daemon may have come back elsewhere. Every request can be asked again.
+        # The daemon may have restarted at another address. All requests are idempotent, so a retry is safe.
         try:
             link = await asyncio.wait_for(self._connect(node), deadline - loop.time())
         except asyncio.TimeoutError as error:
@@ -216,46 +221,46 @@ class Links:
         return await link.ask(message, timeout, deadline)
 
     async def _connect(self, node: str) -> Link:
-        facts = await self._find(node)
+        peer = await self._find(node)
         link = self._links.get(node)
         if link is not None and not link.broken:
-            return link  # somebody else was quicker
+            return link  # another task connected meanwhile
         if self._context is None:
-            raise Unreachable(f"node {node} cannot be asked: this daemon ends.")
-        self._check(facts)
+            raise Unreachable(f"cannot contact node {node}: this daemon is shutting down.")
+        self._check(peer)
         if self._keys is None:
-            host, port = parse_address(facts.control.removeprefix("tcp://"))
+            host, port = parse_address(peer.control.removeprefix("tcp://"))
             user = listener_user(host, port)
             if user not in (None, 0, os.geteuid()):
-                raise Unreachable(f"node {node} cannot be asked: user {user} listens at {facts.control}.", hint=_KEYGEN)
+                raise Unreachable(f"cannot contact node {node}: {peer.control} is in use by user {user}.", hint=_KEYGEN)
         dealer = self._context.socket(zmq.DEALER)
         if self._keys is not None:
-            dealer.curve_serverkey = bytes.fromhex(facts.key)
+            dealer.curve_serverkey = bytes.fromhex(peer.key)
             dealer.curve_publickey = bytes.fromhex(self._keys.public)
             dealer.curve_secretkey = self._keys.secret
-        link = self._links[node] = Link(dealer, facts, self._pulse)
+        link = self._links[node] = Link(dealer, peer, self._pulse)
         link.used = self._clock()
         return link
 
     def _check(self, facts: NodeFacts) -> None:
-        """Raise `Unreachable` for a node that this one may not speak to."""
-        who = f"node {facts.name} at {facts.control or 'no address'} cannot be asked"
+        """Raise `Unreachable` if this node must not connect to the peer."""
+        prefix = f"cannot contact node {facts.name} at {facts.control or 'no address'}"
         try:
             local = is_loopback(_host(facts.control))
         except ValueError as error:
-            raise Unreachable(f"{who}: {error}.") from error
+            raise Unreachable(f"{prefix}: {error}.") from error
         if self._keys is None:
             if facts.key or not local:
-                raise Unreachable(f"{who}: this daemon has no keys.", hint=_KEYGEN)
+                raise Unreachable(f"{prefix}: this daemon has no keys.", hint=_KEYGEN)
         elif local and not is_loopback(_host(self.address)):
-            hint = "Set `listen` there to the address that other nodes reach."
-            raise Unreachable(f"{who}: only its own host reaches that address.", hint=hint)
+            hint = "On that node, set `listen` to an address that other nodes can reach."
+            raise Unreachable(f"{prefix}: that address is reachable only from its own host.", hint=hint)
         elif not facts.key:
-            raise Unreachable(f"{who}: its daemon has no keys.", hint=_KEYGEN)
+            raise Unreachable(f"{prefix}: its daemon has no keys.", hint=_KEYGEN)
         elif not self._lets_in(facts):
             path = self._allowed.path if self._allowed is not None else "the list"
-            hint = f"Add the line that `baftd keygen` prints there to {path} on every node."
-            raise Unreachable(f"{who}: its key is not in {path}.", hint=hint)
+            hint = f"Add the line that `baftd keygen` prints on that node to {path} on every node."
+            raise Unreachable(f"{prefix}: its key is not in {path}.", hint=hint)
 
     def _lets_in(self, facts: NodeFacts) -> bool:
         return self._allowed is None or self._allowed.node_of(facts.key) == facts.name
@@ -265,20 +270,20 @@ class Links:
             await asyncio.sleep(IDLE / 4)
             for node, link in list(self._links.items()):
                 if link.idle and self._clock() - link.used >= IDLE:
-                    link.close("nobody used the connection")
+                    link.close("the connection was idle")
                 if link.broken:
                     del self._links[node]
 
-    # ------------------------------------------------------------------ answering
+    # ------------------------------------------------------------------ server side
 
     async def _serve(self, router: zmq.asyncio.Socket) -> None:
         while True:
             parts = await router.recv_multipart(copy=False)
             try:
                 self._take(parts)
-            except Exception:  # noqa: BLE001 - no message may end the loop; it is logged
+            except Exception:  # noqa: BLE001 - a bad message must not stop the server
                 self._log.exception("message_failed")
-            await asyncio.sleep(0)  # or nobody else would have a turn while messages lie there
+            await asyncio.sleep(0)  # yield to other tasks while messages are queued
 
     def _take(self, parts: list[zmq.Frame]) -> None:
         identity, frames = parts[0].bytes, [part.bytes for part in parts[1:]]
@@ -288,28 +293,36 @@ class Links:
             who = f"node {name}" if name else who
             message = codec.decode_node_request(frames)
             if message.to != self.node:
-                raise ProtocolError(f"This is node {self.node}, not {message.to or 'nobody'}.", field="to")
+                raise ProtocolError(f"This is node {self.node}, not {message.to or '(no recipient)'}.", field="to")
             if name and name != message.node:
-                raise ProtocolError(f"the key is that of node {name}, the message says {message.node}.", field="node")
+                raise ProtocolError(
+                    f"the key belongs to node {name}, but the message claims to be from {message.node}.", field="node"
+                )
         except ProtocolError as error:
             self._count(error.field, who, f"was refused: {error.message}")
             self._send(identity, codec.error_reply(error), codec.message_id(frames))
             return
         self.counters.received += 1
         if self._running[message.node] >= MOST_AT_ONCE:
-            busy = TryAgain(f"node {self.node} already works on {MOST_AT_ONCE} requests of node {message.node}.")
+            busy = TryAgain(f"node {self.node} is already handling {MOST_AT_ONCE} requests from node {message.node}.")
             self._send(identity, codec.error_reply(busy), message.id)
             return
         self._running[message.node] += 1
         self._start(self._work(identity, message))
 
     def _sender(self, frame: zmq.Frame, identity: bytes) -> str:
-        """The node whose key it is; empty where there are no keys, and the kernel says that it is a process of this
-        user. Raises `ProtocolError` for others, before anything of the message is read."""
+        """Authenticate the sender before its message is decoded.
+
+        Returns:
+            The node that owns the sender's key. Without keys, an empty string if the sender is this user or root.
+
+        Raises:
+            ProtocolError: The sender is not allowed.
+        """
         if self._allowed is not None:
             key = str(frame.get("User-Id"))
             name = self._allowed.node_of(key)
-            if name is None:  # it was allowed when the connection was made
+            if name is None:  # the key was revoked after the connection was made
                 former = self._allowed.former_node_of(key)
                 raise ProtocolError(f"node {self.node} no longer allows the key of node {former}.", field="key")
             return name
@@ -317,9 +330,11 @@ class Links:
             return ""
         user = peer_user(int(frame.get(zmq.SRCFD)))
         if user not in (0, os.geteuid()):
-            who = "a process that has gone" if user is None else f"user {user}"
-            raise ProtocolError(f"{who} may not speak to the daemon of user {os.geteuid()}. {_KEYGEN}", field="uid")
-        if identity[0] == 0:  # given by ZeroMQ, to this connection alone
+            who = "a disconnected process" if user is None else f"user {user}"
+            raise ProtocolError(
+                f"{who} is not allowed to connect to the daemon of user {os.geteuid()}. {_KEYGEN}", field="uid"
+            )
+        if identity[0] == 0:  # generated by ZeroMQ, so unique to this connection
             if len(self._own) >= _KNOWN_USERS:
                 self._own.clear()
             self._own.add(identity)
@@ -341,7 +356,7 @@ class Links:
                 field = error.field if isinstance(error, ProtocolError) else error.code
                 self._count(field, f"node {node}", f"was refused {type(message).__name__}: {error.message}")
             return codec.error_reply(error)
-        except Exception as error:  # noqa: BLE001 - no request may end the daemon; it is logged and answered
+        except Exception as error:  # noqa: BLE001 - a failed request must not stop the daemon
             kind = type(message).__name__
             self._log.exception("request_failed", message=kind, node=node)
             text = f"node {self.node} failed to handle {kind}: {type(error).__name__}: {error}"
@@ -369,23 +384,23 @@ class Links:
             self.counters.dropped += 1
 
     async def close(self, linger: float = 0.5) -> None:
-        """End all links and what is being answered. Answers still queued get `linger` seconds. Safe to call twice."""
-        context, router, gate, strangers = self._context, self._router, self._gate, self._strangers
+        """Close all links and cancel running handlers. Queued replies get `linger` seconds. Safe to call twice."""
+        context, router, authenticator, monitor = self._context, self._router, self._gate, self._strangers
         self._context = self._router = self._gate = self._strangers = None
         for link in self._links.values():
-            link.close("this daemon ends")
+            link.close("this daemon is shutting down")
         self._links.clear()
         running = tasks = set(self._tasks)
-        while running:  # a cancellation that comes just as an answer does may be lost
+        while running:  # a cancellation can be lost if it coincides with a reply
             for task in running:
                 task.cancel()
             _, running = await asyncio.wait(running, timeout=0.05)
-        await asyncio.gather(*tasks, return_exceptions=True)  # what they ended with does not matter any more
-        if strangers is not None:
-            strangers.close()
+        await asyncio.gather(*tasks, return_exceptions=True)  # retrieve and discard their exceptions
+        if monitor is not None:
+            monitor.close()
         if router is not None:
             router.close(linger=round(linger * 1000))
-        if gate is not None:
-            gate.stop()
+        if authenticator is not None:
+            authenticator.stop()
         if context is not None:
             await asyncio.get_running_loop().run_in_executor(None, context.term)

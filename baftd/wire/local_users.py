@@ -1,6 +1,6 @@
-"""Which user of this host is at the other end of a loopback connection: the kernel's table of TCP sockets says it.
+"""Lookup of the user at the other end of a loopback TCP connection, through `/proc/net/tcp`.
 
-Daemons without keys speak through loopback addresses, which every user of the host reaches.
+Daemons without keys communicate over loopback, which every user of the host can reach.
 """
 
 from __future__ import annotations
@@ -12,26 +12,26 @@ from pathlib import Path
 __all__ = ["listener_user", "peer_user"]
 
 _ESTABLISHED, _CLOSE_WAIT, _LISTEN = "01", "08", "0A"
-"""States of `/proc/net/tcp`. In others a socket may belong to nobody any more, which reads as user 0."""
+"""Socket states in `/proc/net/tcp`. In other states a socket may have no owner, which is shown as uid 0."""
 
 
 def peer_user(descriptor: int) -> int | None:
-    """Who connected: `descriptor` is of this end. None: it has gone, or it is another host."""
+    """Return the uid of the peer of the socket `descriptor`, or None if it has disconnected or is on another host."""
     try:
-        with socket.socket(fileno=os.dup(descriptor)) as line:
-            here, there = line.getsockname(), line.getpeername()
+        with socket.socket(fileno=os.dup(descriptor)) as connection:
+            local, remote = connection.getsockname(), connection.getpeername()
     except OSError:
         return None
-    return _user(_shown(*there[:2]), _shown(*here[:2]), (_ESTABLISHED, _CLOSE_WAIT))
+    return _user(_shown(*remote[:2]), _shown(*local[:2]), (_ESTABLISHED, _CLOSE_WAIT))
 
 
 def listener_user(host: str, port: int) -> int | None:
-    """Who takes connections at an address of this host, given as numbers. None: nobody."""
+    """Return the uid that listens on a numeric local address, or None if nothing does."""
     try:
-        places = [_shown(one, port) for one in (host, "0.0.0.0", "::")]
+        addresses = [_shown(candidate, port) for candidate in (host, "0.0.0.0", "::")]
     except OSError:
         return None
-    users = (_user(place, None, (_LISTEN,)) for place in places)
+    users = (_user(address, None, (_LISTEN,)) for address in addresses)
     return next((user for user in users if user is not None), None)
 
 
@@ -45,7 +45,7 @@ def _user(local: str, remote: str | None, states: tuple[str, ...]) -> int | None
 
 
 def _shown(host: str, port: int) -> str:
-    """As the table has it: words of 32 bits, each in the byte order of this machine."""
+    """Format an address as in `/proc/net/tcp`: 32-bit words in host byte order."""
     packed = socket.inet_pton(socket.AF_INET6 if ":" in host else socket.AF_INET, host)
     words = (int.from_bytes(packed[at : at + 4], "little") for at in range(0, len(packed), 4))
     return f"{''.join(f'{word:08X}' for word in words)}:{port:04X}"

@@ -1,4 +1,4 @@
-"""The lock file beside a daemon's socket, taken before the socket is bound: a second bind takes a live path over."""
+"""The lock file next to the daemon's socket. It is acquired first, because a second bind would steal a live socket."""
 
 from __future__ import annotations
 
@@ -13,18 +13,18 @@ __all__ = ["DaemonLock"]
 
 
 class DaemonLock:
-    """An exclusive `flock` on a file that names its holder's PID.
+    """An exclusive `flock` on a file that contains the holder's PID.
 
-    The kernel drops the lock when the daemon dies, however it dies, so a file left behind is no obstacle. The file
-    itself stays: removing it would let two daemons hold locks on two files of one name.
+    The kernel releases the lock however the daemon dies, so a leftover file does no harm. The file is never removed,
+    because two daemons could then lock different files with the same name.
     """
 
     def __init__(self, path: Path) -> None:
-        """Take the lock.
+        """Acquire the lock.
 
         Raises:
-            TryAgain: a live process holds it; the message names its PID.
-            UsageError: the file cannot be opened.
+            TryAgain: Another process holds it. The message gives its PID.
+            UsageError: The file cannot be opened or locked.
         """
         self.path = path
         try:
@@ -32,7 +32,7 @@ class DaemonLock:
         except OSError as error:
             raise UsageError(
                 f"the lock file {path} cannot be opened: {error.strerror}.",
-                hint="Remove it, or set --run-dir or BAFTD_RUN_DIR to a directory of yours.",
+                hint="Remove it, or set --run-dir or BAFTD_RUN_DIR to a directory that you own.",
             ) from error
         try:
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -45,15 +45,15 @@ class DaemonLock:
                     hint="Set --run-dir or BAFTD_RUN_DIR to a local file system.",
                 ) from error
             raise TryAgain(
-                f"a daemon already runs here: {holder} holds {path}.",
-                hint="Use it, end it with `baftd stop`, or give this one another directory with --run-dir.",
+                f"a daemon is already running here: {holder} holds {path}.",
+                hint="Use it, stop it with `baftd stop`, or give this one another directory with --run-dir.",
             ) from error
         os.ftruncate(fd, 0)
         os.pwrite(fd, f"{os.getpid()}\n".encode(), 0)
         self._fd = fd
 
     def release(self) -> None:
-        """Give the lock up; the file stays, empty."""
+        """Release the lock and leave the file empty."""
         if self._fd >= 0:
             os.ftruncate(self._fd, 0)
             os.close(self._fd)

@@ -1,7 +1,7 @@
-"""Records that messages of other daemons carry packed, read by type: what no record has is not even built.
+"""Typed decoding of the packed records inside messages from other daemons.
 
-A reader that takes any MessagePack makes 20 million empty lists of 20 MB, for longer than a node's lease lasts. This
-one ends at the first value that does not belong.
+An untyped decoder would turn a 20 MB message into 20 million empty lists, which takes longer than a node's lease. These
+decoders stop at the first unexpected value. All raise `ProtocolError` with the name of the field.
 """
 
 from __future__ import annotations
@@ -41,13 +41,13 @@ class _ShardFields(TypedDict):
 
 
 class _Shard(_ShardFields, total=False):
-    """See `ShardFacts.to_record`."""
+    """The record of a shard's metadata. See `baftd.checkpoint.model.metadata`."""
 
     plan: _Digest
 
 
 class _Place(TypedDict, total=False):
-    """Where a shard lies, by tier: `slot`, `copy`, or the fields of a `ShardRecord`. What is not here is left out."""
+    """Location of a shard, by tier: `slot`, `copy`, or the fields of a `ShardRecord`. Unknown keys are dropped."""
 
     slot: Count
     copy: Count
@@ -83,14 +83,14 @@ class _EpochFields(TypedDict):
 
 
 class _Epoch(_EpochFields, total=False):
-    """See `EpochFacts.to_record`."""
+    """The record of an epoch's metadata. See `baftd.checkpoint.model.metadata`."""
 
     has_committed: bool
     divergences: list[tuple[Count, Count | None, Rank, Text, _Checkpoint | None]]
 
 
 class _Plan(TypedDict):
-    """See `plan_record`."""
+    """The record of a restore plan. See `baftd.checkpoint.recovery.codec`."""
 
     checkpoint: _Checkpoint | None
     token: _Token | None
@@ -102,7 +102,7 @@ class _Plan(TypedDict):
 
 
 class _Inventory(TypedDict):
-    """See `inventory_record`."""
+    """The record of a node's inventory. See `baftd.checkpoint.recovery.codec`."""
 
     node: str
     incarnation: str
@@ -115,7 +115,7 @@ class _Inventory(TypedDict):
 
 
 class _Part(TypedDict):
-    """See `ShardRecord.to_fields`, which looks closer."""
+    """The record of a durable shard. `ShardRecord.from_fields` validates it further."""
 
     rank: Rank
     node: Text
@@ -145,24 +145,24 @@ def _read(decoder: msgspec.msgpack.Decoder[T], data: bytes, field: str) -> T:
 
 
 def read_plan(data: bytes) -> RestorePlan:
-    """`Bring.plan`. Like all of these raises `ProtocolError`, with the field, for anything else."""
+    """Decode `LoadShardsRequest.plan`."""
     record: Any = _read(_plans, data, "plan")
     return plan_from(record)
 
 
 def read_inventory(data: bytes) -> Inventory:
-    """One of `Holdings.inventories`."""
+    """Decode one element of `InventoryReply.inventories`."""
     record: Any = _read(_inventories, data, "inventories")
     return inventory_from(record)
 
 
 def read_shards(data: bytes) -> list[ShardFacts]:
-    """`Keep.shards`."""
+    """Decode `ReplicateRequest.shards`."""
     records: Any = _read(_shards, data, "shards")
     return [ShardFacts.from_record(record) for record in records]
 
 
 def read_parts(data: bytes) -> list[dict[str, Any]]:
-    """`NameCheckpoint.parts`, for `ShardRecord.from_fields`."""
+    """Decode `FinalizeRequest.parts` into input for `ShardRecord.from_fields`."""
     records: Any = _read(_parts, data, "parts")
     return records  # type: ignore[no-any-return]

@@ -1,7 +1,7 @@
-"""The daemon's end of the control channel: a ROUTER socket over ipc, behind a lock file.
+"""The daemon's server for local clients: a ROUTER socket over ipc, guarded by a lock file.
 
-Nothing a peer sends ends the loop: what is not a well-formed message of an allowed user is answered with an
-`ErrorReply` that names the field, and counted. Queues are bounded, sending never blocks.
+Invalid input never stops the server. A malformed message, or one from a user who is not allowed, is counted and gets an
+`ErrorReply` that names the field. Queues are bounded, and sending never blocks.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ __all__ = ["Incoming", "Peer", "Server", "WireCounters"]
 
 _RECEIVE_QUEUE = 256
 _SEND_QUEUE = 1024
-"""Messages a peer may have waiting; a peer that reads nothing loses what comes after."""
+"""Maximum number of queued messages per peer. Further messages to a peer that is not reading are dropped."""
 
 _NEEDS_HELLO = (
     messages.Resume,
@@ -49,10 +49,10 @@ _NEEDS_HELLO = (
 
 @dataclass(frozen=True)
 class Peer:
-    """Who speaks, as the kernel says: one connection of one process."""
+    """One connection of one process, with its credentials from the kernel."""
 
     identity: bytes
-    """Chosen by the ROUTER for this connection; a reconnect is another peer."""
+    """Assigned by the ROUTER. A process that reconnects is a new peer."""
     uid: int
     gid: int
     pid: int
@@ -61,7 +61,7 @@ class Peer:
 
 @dataclass(frozen=True)
 class Incoming:
-    """One good message."""
+    """A valid request and its sender."""
 
     peer: Peer
     message: Request
@@ -69,23 +69,25 @@ class Incoming:
 
 @dataclass
 class WireCounters:
-    """What passed. `refused` counts by the field at fault: size, frames, depth, protocol, type, uid, hello, ..."""
+    """Message counts. `refused` is keyed by the offending field: size, frames, depth, protocol, type, uid, hello,
+    ...
+    """
 
     received: int = 0
     sent: int = 0
     refused: dict[str, int] = field(default_factory=dict)
     dropped: int = 0
-    """Answers that could not be sent: the peer is gone or reads nothing."""
+    """Replies that could not be sent because the peer was gone or not reading."""
 
     def refuse(self, field: str) -> int:
-        """Count a message whose `field`, a path, is at fault; how many there were of its kind."""
+        """Count a message that was rejected because of the field path `field`. Return the total for that kind."""
         kind = field.split(".", 1)[0].split("[", 1)[0] or "message"
         self.refused[kind] = self.refused.get(kind, 0) + 1
         return self.refused[kind]
 
 
 class _Known:
-    """What is remembered of a connection."""
+    """Per-connection state: when the peer last sent a message (`heard`), and whether it has sent `Hello`."""
 
     __slots__ = ("greeted", "heard", "peer")
 
@@ -96,7 +98,7 @@ class _Known:
 
 
 class Server:
-    """Receives requests and sends replies; all methods belong to the thread of the running asyncio loop."""
+    """Receives requests and sends replies. Use it only from the event loop thread."""
 
     def __init__(
         self,
@@ -106,7 +108,7 @@ class Server:
         max_peers: int = 8192,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        """`allow_uids`: users that may speak beside the daemon's own and root."""
+        """Initialize the server. `allow_uids` may connect in addition to the daemon's user and root."""
         self.path = check_socket_path(socket_path)
         self.counters = WireCounters()
         self._allowed = frozenset(allow_uids) | {os.geteuid(), 0}
@@ -121,11 +123,11 @@ class Server:
         self._log = get_logger("wire")
 
     def bind(self) -> None:
-        """Take the lock, then the socket. A dead daemon's leftovers are taken over.
+        """Acquire the lock and bind the socket, replacing any files that a dead daemon left.
 
         Raises:
-            TryAgain: a live daemon holds the lock (its PID is named).
-            UsageError: the directory is not ours alone, or something that is no socket is in the way.
+            TryAgain: A running daemon holds the lock. The message gives its PID.
+            UsageError: The directory is not private, or the path exists and is not a socket.
         """
         if self._socket is not None:
             return
@@ -141,7 +143,7 @@ class Server:
     def _bind_socket(self) -> None:
         with contextlib.suppress(FileNotFoundError):
             if not stat.S_ISSOCK(self.path.lstat().st_mode):
-                raise UsageError(f"{self.path} is in the way: it is no socket.", hint="Remove it, or set --run-dir.")
+                raise UsageError(f"{self.path} exists and is not a socket.", hint="Remove it, or set --run-dir.")
             self.path.unlink()
         context = zmq.asyncio.Context()
         router = context.socket(zmq.ROUTER)
@@ -149,7 +151,8 @@ class Server:
         router.router_mandatory = True
         router.rcvhwm = _RECEIVE_QUEUE
         router.sndhwm = _SEND_QUEUE
-        # Above our own cap, so that a message somewhat too large is answered; beyond this ZeroMQ hangs up by itself.
+        # Larger than the codec's limit, so that a slightly oversized message gets an error reply. Above this size,
+        # ZeroMQ disconnects.
         router.maxmsgsize = 2 * codec.MAX_BYTES
         before = os.umask(0o177)
         try:
@@ -166,10 +169,10 @@ class Server:
         self._context, self._socket = context, router
 
     async def recv(self) -> Incoming:
-        """The next good message. `Ping` is answered here; bad messages are answered and counted here.
+        """Return the next valid request. Heartbeats and invalid messages are handled internally.
 
         Raises:
-            Unreachable: the server is closed.
+            Unreachable: The server is closed.
         """
         while True:
             if self._socket is None:
@@ -185,10 +188,10 @@ class Server:
             parts += [b""] * (len(frames) - 1 - len(parts))
         credentials = parse_peer_address(str(frames[-1].get("Peer-Address")))
         if credentials is None:
-            self._refuse(identity, "credentials", "the kernel does not say who sent this.", 0)
+            self._refuse(identity, "credentials", "the kernel provided no credentials for the sender.", 0)
             return None
         if credentials.uid not in self._allowed:
-            text = f"user {credentials.uid} may not speak to the daemon of user {os.geteuid()}."
+            text = f"user {credentials.uid} is not allowed to connect to the daemon of user {os.geteuid()}."
             self._refuse(identity, "uid", text, codec.message_id(parts))
             return None
         try:
@@ -224,15 +227,15 @@ class Server:
 
     def _refuse(self, identity: bytes, name: str, text: str, id: int, hint: str = "") -> None:
         times = self.counters.refuse(name)
-        told = self._send(identity, codec.error_reply(ProtocolError(text, field=name, hint=hint), id=id))
-        if not told and name == "hello":
-            self.counters.refused[name] -= 1  # what a process that died had still sent: nobody's mistake
+        sent = self._send(identity, codec.error_reply(ProtocolError(text, field=name, hint=hint), id=id))
+        if not sent and name == "hello":
+            self.counters.refused[name] -= 1  # leftover messages from a dead process are not an error
             return
         if times in (1, 10, 100) or times % 1000 == 0:
             self._log.warning("refused", field=name, why=text, times=times)
 
     def send(self, peer: Peer, message: Reply) -> bool:
-        """Queue a reply. Never blocks; False (and counted) when the peer is gone or does not read."""
+        """Queue a reply without blocking. If the peer is gone or not reading, count the drop and return False."""
         return self._send(peer.identity, message)
 
     def _send(self, identity: bytes, message: Reply) -> bool:
@@ -246,7 +249,7 @@ class Server:
             self._socket.send_multipart([identity, data], flags=zmq.NOBLOCK)
         )
         if not future.done():
-            # ZeroMQ queued nothing: pyzmq waits for room, we do not.
+            # The queue is full, and pyzmq would wait for space.
             future.cancel()
             self.counters.dropped += 1
             return False
@@ -258,16 +261,16 @@ class Server:
         return True
 
     def last_heard(self, peer: Peer) -> float:
-        """When the peer spoke last (by the server's clock); -inf for a peer no longer known."""
+        """Return the time of the peer's last message on the server's clock, or -inf for an unknown peer."""
         known = self._known.get(peer.identity)
         return known.heard if known is not None and known.peer == peer else float("-inf")
 
     def peers(self) -> list[Peer]:
-        """Connections that have said hello and were not forgotten."""
+        """Return the known peers that have sent `Hello`."""
         return [known.peer for known in self._known.values() if known.greeted]
 
     def forget(self, peer: Peer) -> None:
-        """The peer's process is dead, or it was turned away: what it says next must begin with hello."""
+        """Forget a dead or rejected peer. It must send `Hello` again before any other trainer message."""
         self._known.pop(peer.identity, None)
 
     async def close(self, linger: float = 0.5) -> None:

@@ -1,7 +1,7 @@
-"""Connections to the control port that never came to speak: who they were, for the log.
+"""Logging of failed handshakes on the control port.
 
-ZeroMQ hangs up by itself on who greets with a wrong key, in another protocol (which it does not tell), or not at all.
-It tells of it when the connection may be gone already: then nobody knows from where it came.
+ZeroMQ disconnects a peer that has a wrong key, uses another protocol (which it does not report), or never completes the
+handshake. The connection may be gone by the time the failure is reported, so its address is recorded on accept.
 """
 
 from __future__ import annotations
@@ -17,25 +17,25 @@ from zmq.utils.monitor import recv_monitor_message
 __all__ = ["Strangers"]
 
 _WHY: dict[int, str] = {
-    zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL: "did not greet within seconds, or hung up",
-    zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL: "greets with a wrong key, or is no daemon",
+    zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL: "did not complete the handshake in time, or disconnected",
+    zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL: "used a wrong key, or is not a daemon",
 }
 _EVENTS = zmq.EVENT_ACCEPTED | zmq.EVENT_DISCONNECTED | sum(_WHY)
 
 
 class Strangers:
-    """Watches a ROUTER that is bound. Belongs to the event loop."""
+    """Monitors a bound ROUTER socket for failed handshakes. Use it only from the event loop thread."""
 
     def __init__(self, router: zmq.asyncio.Socket, told: Callable[[str, str], None]) -> None:
-        """`told` is called with each and why, which together are a sentence."""
+        """Start monitoring. `on_failure` is called with the peer and the reason, which together form a sentence."""
         self._router = router
         self._told = told
         self._hosts: dict[int, str] = {}
-        """Descriptor -> where that connection comes from."""
+        """Source address of each connection, by descriptor."""
         self._monitor: zmq.asyncio.Socket = router.get_monitor_socket(_EVENTS)
 
     async def watch(self) -> None:
-        """Until cancelled."""
+        """Report failed handshakes until canceled."""
         why = ""
         while True:
             event = await recv_monitor_message(self._monitor)
@@ -43,22 +43,22 @@ class Strangers:
             if kind == zmq.EVENT_ACCEPTED:
                 self._hosts[value] = _host(value)
             elif kind in _WHY:
-                why = _WHY[kind]  # the end of that connection follows, with its descriptor
+                why = _WHY[kind]  # a disconnect event with the descriptor follows
             elif kind == zmq.EVENT_DISCONNECTED:
-                host = self._hosts.pop(value, "a host that has gone")
+                host = self._hosts.pop(value, "an unknown host")
                 if why:
                     self._told(f"a connection from {host}", f"{why}.")
                 why = ""
 
     def close(self) -> None:
-        """Before the ROUTER is closed."""
+        """Stop monitoring. Call this before closing the ROUTER."""
         self._router.disable_monitor()
         self._monitor.close(0)
 
 
 def _host(descriptor: int) -> str:
     try:
-        with socket.socket(fileno=os.dup(descriptor)) as line:
-            return str(line.getpeername()[0])
-    except OSError:  # it has gone again
-        return "a host that has gone"
+        with socket.socket(fileno=os.dup(descriptor)) as connection:
+            return str(connection.getpeername()[0])
+    except OSError:  # already disconnected
+        return "an unknown host"

@@ -1,12 +1,13 @@
-"""Every message of the control channel: type, fields, units and meaning. A file for each of who speaks.
+"""Message types of the control protocol, in one module per group of senders.
 
-A message is a `msgspec.Struct` with a `type` tag, encoded as a MessagePack map. Three fields are common:
-`protocol` (the version below), `id` (chosen by the asking side, repeated in the answer; 0 for a message that
-wants no answer) and, in training messages, `token` (epoch and incarnation). Steps, epochs, slots and
-generations are non-negative integers; bytes are bytes; times are seconds. Everything a client sends may be
-sent again: the daemon treats (token, rank, step, generation) as the identity of a request.
+A message is a `msgspec.Struct` with a `type` tag, encoded as a MessagePack map. Every message has `protocol` (the
+version) and `id` (chosen by the requester and echoed in the reply; 0 for one-way messages). Trainer messages also have
+`token`, the fencing token. Steps, epochs, slots and generations are non-negative integers. Sizes are in bytes and times
+in seconds, unless stated otherwise. Clients may resend any message: the daemon identifies a request by (token, rank,
+step, generation).
 
-Unknown fields are ignored, unknown types and other protocol versions are answered with `ErrorReply`.
+Tags and field names are part of the wire format and must not change. Unknown fields are ignored. Unknown types and
+other protocol versions get an `ErrorReply`.
 """
 
 from __future__ import annotations
@@ -203,14 +204,14 @@ Request: TypeAlias = (
     | Timings | StatusRequest | ListRequest | LayoutRequest | BubblesRequest | TraceRequest | VerifyRequest
     | RestoreRequest | GcRequest | StopRequest | ManagementRequest
 )  # fmt: skip
-"""What a daemon accepts."""
+"""Messages that a daemon accepts from clients."""
 
 Reply: TypeAlias = (
     Ack | ErrorReply | Welcome | ResumeProgress | ResumePlan | Declared | Grant | NoGrant | Cadence | Committed
     | CopyPlan | Fence | RankLost | Saved | Ping | Pong | StatusReply | ListReply | LayoutReply | BubblesReply
     | TraceReply | Progress | VerifyReply | RestoreReply | GcReply | PinReply | UnpinReply | ForkReply | RemoveReply
 )  # fmt: skip
-"""What a daemon sends."""
+"""Messages that a daemon sends to clients."""
 
-msgspec.msgpack.Decoder(Request)  # a union that cannot be decoded fails here, at import, not in a running daemon
+msgspec.msgpack.Decoder(Request)  # reject an undecodable union at import time
 msgspec.msgpack.Decoder(Reply)

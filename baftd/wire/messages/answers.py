@@ -1,4 +1,4 @@
-"""What the daemon says to training processes."""
+"""Messages from the daemon to trainers."""
 
 from __future__ import annotations
 
@@ -39,15 +39,12 @@ __all__ = [
 ]
 
 
-# ---------------------------------------------------------------- daemon -> training process
-
-
 class Ack(Message, tag="ack"):
-    """Done."""
+    """The request succeeded."""
 
 
 class ErrorReply(Message, tag="error"):
-    """The request failed. `code` is that of a class in `baftd.errors`."""
+    """The request failed. `code` identifies an exception class in `baftd.errors`."""
 
     code: Text
     message: Text
@@ -56,23 +53,24 @@ class ErrorReply(Message, tag="error"):
 
 
 class Welcome(Message, tag="welcome"):
-    """Answer to `Hello`."""
+    """Reply to `Hello`."""
 
     node: Name
     node_incarnation: Incarnation
     daemon_version: Text
     known_epoch: Count = 0
-    """Highest epoch known of the job; 0: the job is new."""
+    """Highest known epoch of the job, or 0 for a new job."""
     highest_step: Count = 0
     fenced: bool = False
-    """The token in `Hello` is older than the job's: write nothing any more."""
+    """The token in `Hello` is older than the job's, so the trainer must stop writing."""
     lock_path: Text = ""
-    """A file of the daemon's on which the client takes a POSIX record lock, and holds it as long as it lives: how its
-    death is known where its PID is not. Empty: none."""
+    """File on which the trainer holds a POSIX record lock for its lifetime, or an empty string. The daemon uses it to
+    detect the death of a trainer whose PID it cannot see.
+    """
 
 
 class ResumeProgress(Message, tag="resume_progress"):
-    """The rendezvous is not complete yet: who is missing, or which live process is waited for."""
+    """The rendezvous is still waiting for the `missing` ranks, or for a previous attempt that is still alive."""
 
     phase: Text
     missing: list[Rank] = []
@@ -81,63 +79,64 @@ class ResumeProgress(Message, tag="resume_progress"):
 
 
 class RankLost(Message, tag="rank_lost"):
-    """Another rank of the start has died or was told to end, so this process may be ended soon, or wait for ever:
-    finish the copy of the newest step now."""
+    """Another rank has died or received SIGTERM. This trainer may be killed or hang, so it should seal its snapshot."""
 
     token: WireToken
     rank: Rank | None = None
-    """The one that has died."""
+    """The rank that died."""
 
 
 class SlotImage(Struct, frozen=True):
-    """Where a verified image lies: a slot file of this node, pinned for the restore."""
+    """Location of a verified serialized shard: a local slot file that is held for the restore."""
 
     path: Text
     offset: Count
-    """Of the image in the file: the size of the header block."""
+    """Offset of the shard in the file, which is the size of the slot header."""
     length: Count
     digest: Digest
-    """Root digest of the image."""
+    """Root digest of the shard."""
     chunk_digests: Annotated[bytes, Meta(max_length=1 << 26)] = b""
-    """16 bytes a chunk in image order, so that a damaged tensor is named; empty: only the root digest is compared."""
+    """16 bytes per chunk in storage order, to identify a corrupt tensor. If empty, only the root digest is checked."""
 
 
 class RankImage(Struct, frozen=True):
-    """The image that one rank of the saved world made."""
+    """The shard that one rank saved."""
 
     rank: Rank
     image: SlotImage
 
 
 class ResumePlan(Message, tag="resume_plan"):
-    """The one plan that the coordinator fixed for this incarnation."""
+    """The restore plan that the coordinator chose for this attempt."""
 
     token: WireToken
     step: Count
-    """0 and `source` None: begin afresh."""
+    """The step to resume from. 0, with no `source`, for a fresh start."""
     updates: Count = 0
     epoch: Count = 0
-    """Epoch in which `step` was taken; 0 when afresh."""
+    """Epoch in which `step` was saved, or 0 for a fresh start."""
     source: SlotImage | None = None
     tier: Tier | None = None
     passed_over: list[Text] = []
-    """One sentence for each newer step that could not be used."""
+    """For each newer checkpoint that was skipped, a sentence that explains why."""
     durable: bool = False
-    """A durable tier is on."""
+    """Whether a durable tier is configured."""
     seconds: float = 0.0
-    """From the rank's question to this answer: waiting for other ranks, planning, fetching and verifying."""
+    """Time from request to reply, including the rendezvous, planning, fetching and verification."""
     world: Count = 0
-    """Number of ranks that saved `step`; 0 when afresh."""
+    """Number of ranks that saved `step`, or 0 for a fresh start."""
     shards: list[RankImage] = []
-    """Every saved rank's image, by rank: only for a start with `Resume.reshard`, where `source` is None if the world is
-    another than the saved one. Ranks beyond the new world are among them. Also where `divided`."""
+    """The shards of all saving ranks in rank order, including ranks beyond the new world size. Set only with
+    `Resume.reshard` or `divided`. When resharding to another world size, `source` is None.
+    """
     divided: bool = False
-    """Replicated ranges of `step` were saved by one holder only, and the start does not reshard: what this rank held is
-    read out of `shards`; its small state, and what nobody else had, out of `source`."""
+    """The checkpoint is deduplicated and this attempt does not reshard. The rank reads its replicated tensors from
+    `shards`, and its auxiliary state and unreplicated tensors from `source`.
+    """
 
 
 class SlotPlace(Struct, frozen=True):
-    """A slot of this rank."""
+    """A slot file of this rank."""
 
     slot: Count
     path: Text
@@ -145,7 +144,7 @@ class SlotPlace(Struct, frozen=True):
 
 
 class Grant(Message, tag="grant"):
-    """The slot may be filled next, once, under this generation."""
+    """Permission to fill a slot once, under this generation."""
 
     token: WireToken
     slot: Count
@@ -153,27 +152,28 @@ class Grant(Message, tag="grant"):
 
 
 class Cadence(Message, tag="cadence"):
-    """Job-wide decision: from `from_step` on a step k is snapshot when k % every == 0, but for probes."""
+    """The job-wide snapshot schedule: from `from_step` on, snapshot step k if k % every == 0, except for probes."""
 
     token: WireToken
     from_step: Count
     every: Annotated[int, Meta(ge=1)]
     probe: Count = 0
-    """0: none. N: about one step in N is left without a snapshot, so that steps with and without one can be compared
-    (`baftd.checkpoint.model.metadata.is_probe`)."""
+    """If nonzero, about one in `probe` steps takes no snapshot, as a baseline for measuring overhead. See
+    `baftd.checkpoint.model.cadence.is_probe`.
+    """
     earlier: Annotated[list[tuple[Count, Annotated[int, Meta(ge=1)], Count]], Meta(max_length=8)] = []
-    """(from_step, every, probe) of what holds before `from_step`, oldest first."""
+    """The schedules that apply before `from_step`, as (from_step, every, probe), oldest first."""
 
 
 class Share(Struct, frozen=True):
-    """What a rank is to save of an entry that it has declared. entry: its place; ranges: None: all of it."""
+    """The `ranges` that a rank must save of its registered tensor with index `entry`. None means the full tensor."""
 
     entry: Count
     ranges: list[tuple[Count, Count]] | None = None
 
 
 class Declared(Message, tag="declared"):
-    """Answer to `Declare`."""
+    """Reply to `Declare`. `small_room` is the number of bytes reserved for auxiliary state."""
 
     token: WireToken
     plan_generation: Count
@@ -183,12 +183,12 @@ class Declared(Message, tag="declared"):
     grants: list[Grant]
     cadence: Cadence
     plan: Annotated[bytes, Meta(max_length=16)] = b""
-    """Not empty: replicated ranges are divided among their holders under this plan, and the rank saves `shares`."""
+    """ID of the deduplication plan, under which the rank saves only `shares`. Empty without deduplication."""
     shares: list[Share] = []
 
 
 class Committed(Message, tag="committed"):
-    """Every part of the step is verified at that tier."""
+    """All shards of the step are verified in this tier."""
 
     token: WireToken
     step: Count
@@ -196,21 +196,21 @@ class Committed(Message, tag="committed"):
 
 
 class NoGrant(Message, tag="no_grant"):
-    """Why there is no slot for the next step (pin, step and age are named). Replaced by the next `Grant`."""
+    """Why no slot is available for the next step, naming the hold, its step and its age. The next `Grant` clears it."""
 
     token: WireToken
     reason: Text
 
 
 class Fence(Message, tag="fence"):
-    """A newer token exists: close the gate for good; the process may live."""
+    """A newer attempt has taken over. The trainer must stop copying permanently, but may keep running."""
 
     token: WireToken
     reason: Text
 
 
 class Saved(Message, tag="saved"):
-    """Answer to `Save` and `Finish`."""
+    """Reply to `Save` and `Finish`. `note` explains why less was saved than requested."""
 
     step: Count
     tier: Tier

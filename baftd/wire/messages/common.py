@@ -1,4 +1,4 @@
-"""What all messages share: the version, the limits of their fields, the token."""
+"""Definitions shared by all messages: protocol version, field limits and the fencing token."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ PROTOCOL = 1
 
 Count = Annotated[int, Meta(ge=0, le=LARGEST)]
 Nanoseconds = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
-"""Of CLOCK_MONOTONIC: after 104 days without a restart they no longer fit into a `Count`."""
+"""A CLOCK_MONOTONIC time, which no longer fits in a `Count` after 104 days of uptime."""
 Epoch = Annotated[int, Meta(ge=1, le=LARGEST)]
 Rank = Annotated[int, Meta(ge=0, lt=1 << 20)]
 World = Annotated[int, Meta(ge=1, le=1 << 20)]
@@ -42,7 +42,7 @@ Tier = Literal["memory", "peer", "durable"]
 
 
 class WireToken(Struct, frozen=True):
-    """Which start of the job speaks."""
+    """The fencing token of an attempt: its epoch and its attempt ID (`incarnation`)."""
 
     epoch: Epoch
     incarnation: Incarnation

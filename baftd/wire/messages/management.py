@@ -21,7 +21,7 @@ __all__ = [
 
 
 class PinRequest(Message, tag="pin_request"):
-    """Exempt a checkpoint from retention, persisting it first if necessary. Idempotent. Answer: `PinReply`.
+    """Exempt a checkpoint from retention, persisting it first if necessary. Idempotent. Reply: `PinReply`.
 
     From a trainer, the step is looked up in its own lineage, and no `Progress` is sent.
     """
@@ -45,7 +45,7 @@ class PinReply(Message, tag="pin_reply"):
 
 
 class UnpinRequest(Message, tag="unpin_request"):
-    """Remove the pins that match a step, a label, or both. Answer: `UnpinReply`."""
+    """Remove the pins that match a step, a label, or both. Reply: `UnpinReply`."""
 
     job: Job
     step: Count | None = None
@@ -70,7 +70,7 @@ class UnpinReply(Message, tag="unpin_reply"):
 
 
 class ForkRequest(Message, tag="fork_request"):
-    """Copy a checkpoint to a new job. Answers: `Progress`, then `ForkReply`."""
+    """Copy a checkpoint to a new job. Reply: `Progress`, then `ForkReply`."""
 
     job: Job
     step: Count
@@ -92,7 +92,7 @@ class ForkReply(Message, tag="fork_reply"):
 
 
 class RemoveRequest(Message, tag="remove_request"):
-    """Remove one step, or the whole job, from all tiers. Answers: `Progress`, then `RemoveReply`."""
+    """Remove one step, or the whole job, from all tiers. Reply: `Progress`, then `RemoveReply`."""
 
     job: Job
     step: Count | None = None

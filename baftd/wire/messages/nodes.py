@@ -1,7 +1,7 @@
-"""What daemons ask of one another: the start of a job over several nodes, what each holds, fetching a shard.
+"""Messages between daemons: multi-node rendezvous, inventories, replication and shard transfer.
 
-Every request is idempotent: a daemon that did not get an answer asks again. The asking daemon is known by its key or,
-without keys, by the loopback address that it must have; `node` is what it calls itself.
+Every request is idempotent, and is retried if no reply arrives. The sender is authenticated by its key or, without
+keys, by its loopback connection. `node` is the name that it claims.
 """
 
 from __future__ import annotations
@@ -75,16 +75,16 @@ class NodeMessage(Message, kw_only=True):
     """Common part of all requests between daemons."""
 
     node: Name
-    """Who asks."""
+    """The sending node."""
     to: Text = ""
-    """Who is asked: written by the control channel, so that nobody answers for a node that has left its address."""
+    """The intended recipient, set by the control channel. It stops a node that took over an address from replying."""
 
 
-# ---------------------------------------------------------------- gathering
+# ---------------------------------------------------------------- rendezvous
 
 
 class RankHere(Struct, frozen=True, kw_only=True):
-    """One rank of a start, as the daemon of its node knows it: see `baftd.daemon.job.rendezvous.Member`."""
+    """The rendezvous state of one rank, as its node's daemon sees it. See `baftd.daemon.job.rendezvous`."""
 
     rank: Rank
     pid: Count
@@ -95,26 +95,28 @@ class RankHere(Struct, frozen=True, kw_only=True):
 
 
 class StartNews(NodeMessage, tag="start_news"):
-    """To the daemon that leads the starts of a job: all ranks of one start on this node, in full. Said anew whenever it
-    changes, and as soon as it is answered until the start trains or has failed. Answer: `StartPhase`, held back for a
-    while if nothing has changed since `known`."""
+    """Report all of this node's ranks in an attempt to the job's rendezvous leader.
+
+    It is resent on every change and after every reply, until the attempt is training or has failed. Answer:
+    `RendezvousReply`, which is delayed for a while if the phase still equals `known`.
+    """
 
     job: Job
     incarnation: Incarnation
     world: World
     ranks: list[RankHere] = []
     failed: ErrorReply | None = None
-    """Why this node's ranks cannot go on, which ends the start."""
+    """The error that stops this node's ranks, which fails the attempt."""
     lost: bool = False
-    """They were told "ready", but what they resume from does not lie here."""
+    """The ranks received "ready", but the shards to resume from are not on this node."""
     known: Literal["", "waiting", "ready", "trains", "failed"] = ""
-    """The phase that this node was told last."""
+    """The last phase that this node received."""
     complete: bool | None = None
-    """Whether it was told that all ranks had come, maybe by a leader that is gone. None: an older daemon, not said."""
+    """Whether a leader, possibly an earlier one, reported that all ranks had arrived. None from older daemons."""
 
 
 class StartPhase(Message, tag="start_phase"):
-    """Answer to `StartNews`: see `baftd.daemon.job.rendezvous.Phase`."""
+    """Reply to `RendezvousRequest`, with the phase of the attempt. See `baftd.daemon.job.rendezvous`."""
 
     phase: Literal["waiting", "ready", "trains", "failed"]
     text: Text = ""
@@ -125,64 +127,68 @@ class StartPhase(Message, tag="start_phase"):
 
 
 class RankDied(NodeMessage, tag="rank_died"):
-    """A rank of the running start has died on the asking node: the daemon tells those of its own that live. Of a start
-    only the first death is said. Answer: `Ack`."""
+    """A rank of the running attempt died on the sending node, and the receiver should notify its trainers.
+
+    Only the first death of an attempt is reported. Reply: `Ack`.
+    """
 
     job: Job
     token: WireToken
     rank: Rank
 
 
-# ---------------------------------------------------------------- what there is
+# ---------------------------------------------------------------- inventory and restore
 
 
 class HoldingsRequest(NodeMessage, tag="holdings_request"):
-    """What a node holds of a job, and who trains there. Answer: `Holdings`."""
+    """Ask which shards and trainers of a job a node has. Reply: `InventoryReply`."""
 
     job: Job
     shards: bool = True
-    """Also what its memory holds."""
+    """Include the shards in memory."""
     hold: bool = False
-    """Nothing of that is to be overwritten until `Bring` comes, or for a minute."""
+    """Do not overwrite those shards until `LoadShardsRequest` arrives, or for one minute."""
     durable: bool = False
-    """Also what its durable directory holds."""
+    """Include the shards in the node's durable directory."""
     rescue: bool = False
-    """Asked to complete the snapshot of a rank that has died: not to wait for others that are being completed."""
+    """The sender is salvaging a dead rank's snapshot, so do not wait for other salvage operations."""
     ends: bool = False
-    """Processes of the asking node were told to end: what becomes durable now is waited for there."""
+    """The sender's trainers received SIGTERM and are waiting for the current durable write."""
     report_parent: tuple[WireToken, list[Rank]] | None = None
     """Report these ranks' shards of the checkpoint that the epoch starts from, although no process has loaded them."""
 
 
 class Living(Struct, frozen=True, kw_only=True):
-    """A training process that lives."""
+    """A live trainer process."""
 
     rank: Rank
     pid: Count
 
 
 class Holdings(Message, tag="holdings"):
-    """Answer to `HoldingsRequest`."""
+    """Reply to `InventoryRequest`."""
 
     inventories: list[bytes] = []
-    """Records of `Inventory`, as MessagePack."""
+    """`Inventory` records, encoded as MessagePack."""
     living: list[Living] = []
-    """Processes of the running start."""
+    """Live trainers of the running attempt."""
     broken: bool = False
-    """A process of the running start has died here, has finished or left."""
+    """A trainer of the running attempt on this node has died, finished or left."""
     advances: bool = False
-    """One of them has passed a boundary not long ago."""
+    """A trainer on this node has completed a step recently."""
     reached: Count = 0
-    """The highest step that is known here."""
+    """The highest step that this node has seen."""
     durable_problem: Text = ""
-    """Why the durable tier, which was asked for, could not be read."""
+    """Why the requested durable inventory could not be read."""
     relocated: Text = ""
     """Why the job must not start: its durable directory was renamed or copied from another job."""
 
 
 class Bring(NodeMessage, tag="bring"):
-    """Bring shards of a restore plan into slots of this node, verified. `plan`: its record, as MessagePack, with the
-    sources that this node needs. Answer: `BringReply`."""
+    """Load the shards of a restore plan into the receiver's slots and verify them. Reply: `LoadShardsReply`.
+
+    `plan` is the plan's MessagePack record, with the sources that the receiver needs.
+    """
 
     job: Job
     token: WireToken
@@ -191,193 +197,203 @@ class Bring(NodeMessage, tag="bring"):
 
 
 class BadShard(Struct, frozen=True, kw_only=True):
-    """A shard that could not be had from one place."""
+    """A shard that could not be loaded from one source."""
 
     rank: Rank
     tier: Tier
     node: str
-    """Where it lies."""
+    """The node that stores the shard."""
     reason: Text
     absent: bool = False
-    """Nothing is wrong with it as far as is known: the node that has it does not answer."""
+    """The shard is not known to be corrupt; its node is unreachable."""
 
 
 class BringReply(Message, tag="bring_reply"):
-    """Answer to `Bring`; `bad` empty: all of it lies here."""
+    """Reply to `LoadShardsRequest`. All shards were loaded if `bad` is empty."""
 
     bad: list[BadShard] = []
 
 
-# ---------------------------------------------------------------- copies
+# ---------------------------------------------------------------- replication and parity
 
 
 class KeeperRequest(NodeMessage, tag="keeper_request"):
-    """Whether a node takes part in a start, and could keep copies of shards. Answer: `KeeperReply`."""
+    """Ask whether a node takes part in an attempt and could hold replicas. Reply: `ReplicaProbeReply`."""
 
     job: Job
     token: WireToken
     step: Count = 0
     chunks: list[Digest] = []
-    """Digests of some large chunks of these shards, of that step."""
+    """Digests of a sample of large chunks from the sender's shards at `step`."""
 
 
 class KeeperReply(Message, tag="keeper_reply"):
-    """Answer to `KeeperRequest`."""
+    """Reply to `ReplicaProbeRequest`."""
 
     takes_part: bool = False
     alike: Count = 0
-    """How many of these chunks its own slots hold at the same step."""
+    """Number of the sampled chunks that the node's own slots contain at the same step."""
 
 
 class Keep(NodeMessage, tag="keep"):
-    """Fetch copies of these shards of the asking node, and keep them until a newer step is safe on other nodes. Said
-    again until the answer, `Kept`, says that they are complete; it is held back for a while."""
+    """Fetch replicas of the sender's shards and keep them until a newer step is replicated.
+
+    The reply, `ReplicateReply`, is delayed for a while. The request is repeated until the replicas are complete.
+    """
 
     job: Job
     token: WireToken
     shards: bytes
-    """Records of the shards, all of one step, as MessagePack, without the digests of chunks."""
+    """MessagePack records of the shards, all from one step, without chunk digests."""
     whole: bool = False
-    """Also chunks that slots of the asked node hold."""
+    """Also fetch chunks that the receiver's own slots already contain."""
     light: bool = False
-    """Only if those are all but a little: small state, kept beside whatever else is kept of these ranks."""
+    """Auxiliary-state replica: proceed only if the receiver's slots contain nearly all chunks. It is kept in addition
+    to any other replica of these ranks.
+    """
     safe: tuple[Epoch, Count, Epoch] | None = None
-    """(epoch, step) of the last checkpoint that has copies, and the epoch whose start had them made: they must not give
-    way to these."""
+    """The last replicated checkpoint, which must not be evicted: (epoch, step, epoch of the replicating attempt)."""
 
 
 class Encode(NodeMessage, tag="encode"):
-    """Keep parity of these shards of the asking node, and of those of all other members of its parity group. Each
-    member says this to all, and to itself: parity is made when all have named the same group. Said again until the
-    answer, `Kept`, says that it is complete."""
+    """Compute and keep parity for the shards of the sender and of all other members of its parity group.
+
+    Every member sends this to all members, including itself, and encoding starts once all have named the same group.
+    The request is repeated until `ReplicateReply` reports completion.
+    """
 
     job: Job
     token: WireToken
     group: list[Name]
-    """In the order that says which piece is for whom."""
+    """The group's nodes. Their order determines which node gets which stripe."""
     shards: bytes
-    """As in `Keep`."""
+    """As in `ReplicateRequest`."""
     safe: tuple[Epoch, Count, Epoch] | None = None
-    """As in `Keep`."""
+    """As in `ReplicateRequest`."""
 
 
 class Rebuild(NodeMessage, tag="rebuild"):
-    """Rebuild from parity what you can of a shard that is lost, from a chunk on. Said again for as long as the answer
-    is `Kept`; then it is the next `Portion`."""
+    """Rebuild as much of a lost shard as the receiver's parity allows, starting at `chunk`.
+
+    The reply is `ReplicateReply` while the work is in progress, and the request is repeated until it is a
+    `RebuildOffer`.
+    """
 
     job: Job
     rank: Rank
     epoch: Epoch
     step: Count
     root: Digest
-    """Of the lost shard's bytes."""
+    """Root digest of the lost shard."""
     group: list[Name]
-    """Of whose parity."""
+    """The parity group."""
     start: Epoch
-    """The epoch whose start had that made."""
+    """Epoch of the attempt that produced the parity."""
     others: list[tuple[Rank, Name]] = []
-    """Where the shards lie that the parity was made of besides."""
+    """Locations of the other shards that the parity covers, as (rank, node)."""
     chunk: Count = 0
-    """Number of the first one that is still wanted."""
+    """Index of the first chunk that is still needed."""
     certificate: Certificate = b""
     """As in `FetchRequest`."""
 
 
 class Kept(Message, tag="kept"):
-    """Answer to `Keep` and `Encode`, and to `Rebuild` while it is under way."""
+    """Progress of a `ReplicateRequest`, an `EncodeParityRequest` or an unfinished `RebuildRequest`."""
 
     complete: bool = False
-    """All that was asked for lies there, verified."""
+    """Everything requested is stored and verified."""
     fetched: Count = 0
-    """Bytes that have come so far; the rest was there, or is to come."""
+    """Bytes received so far. The rest was already present or is still pending."""
     away: Text = ""
-    """Nothing can be rebuilt, for this node does not send what it has; `why` says more."""
+    """The node that blocks the rebuild by not sending its data. `why` has the details."""
     why: Text = ""
 
 
 class RoomRequest(NodeMessage, tag="room_request"):
-    """How much a node could keep for others. Answer: `Room`."""
+    """Ask how much memory a node has available for replicas. Reply: `CapacityReply`."""
 
 
 class Room(Message, tag="room"):
-    """Answer to `RoomRequest`."""
+    """Reply to `CapacityRequest`."""
 
     free: Count
-    """Bytes of shared memory that slots and copies may still take."""
+    """Bytes of shared memory available for slots and replicas."""
 
 
 # ---------------------------------------------------------------- durable directories
 
 
 class NameCheckpoint(NodeMessage, tag="name_checkpoint"):
-    """Every shard of a checkpoint is durable, and some lie in your durable directory, which the asking node does not
-    share: name the checkpoint complete there as well. Answer: `Ack`."""
+    """Finalize a checkpoint in the receiver's durable directory, which the sender does not share. Reply: `Ack`.
+
+    It is sent once all shards are durable, if some of them are in that directory.
+    """
 
     job: Job
     token: WireToken
-    """Of the running start."""
+    """Token of the running attempt."""
     origin: WireToken
-    """Of the start that has saved it."""
+    """Token of the attempt that saved the checkpoint."""
     step: Count
     world: World
     updates: Count
     digest: Digest
-    """Of the commit plan."""
+    """Digest of the commit plan."""
     parts: bytes
     """The records of all shards, as MessagePack."""
     parent: tuple[Epoch, Count] | None = None
     """(epoch, step) where the epoch of `origin` branched off."""
 
 
-# ---------------------------------------------------------------- bytes
+# ---------------------------------------------------------------- shard transfer
 
 ChunkLength = Annotated[int, Meta(ge=1, le=CHUNK)]
 Certificate = Annotated[bytes, Meta(max_length=4096)]
 
 
 class FetchRequest(NodeMessage, tag="fetch_request"):
-    """Hold one verified shard for me, and say how to fetch it. Answer: `FetchOffer`, each time with another ticket."""
+    """Hold a verified shard and return how to fetch it. Reply: `FetchOffer`, with a new ticket each time."""
 
     job: Job
     rank: Rank
     epoch: Epoch
     step: Count
     root: Digest
-    """Of the bytes that are wanted."""
+    """Root digest of the requested shard."""
     yields: bool = False
-    """Nobody waits for them: training goes first."""
+    """This is a background transfer that yields to training."""
     certificate: Certificate = b""
-    """With which they will be fetched; empty: not encrypted."""
+    """The fetcher's TLS certificate. Empty for an unencrypted transfer."""
 
 
 class FetchOffer(Message, tag="fetch_offer"):
-    """The slot is kept as it is until it was fetched, or the fetching side is silent or slow for too long."""
+    """Reply to `FetchRequest`. The slot is held until it is fetched, or the fetcher is idle or too slow."""
 
     address: Name
-    """Where the bytes are: host:port."""
+    """The host:port to fetch from."""
     ticket: Annotated[bytes, Meta(min_length=32, max_length=32)]
     lengths: list[ChunkLength]
-    """Of the image's chunks, in order."""
+    """Lengths of the shard's chunks, in order."""
     digests: bytes
-    """Of the same, 16 bytes each."""
+    """Digests of those chunks, 16 bytes each."""
     certificate: Certificate = b""
-    """Of who sends them; empty: not encrypted."""
+    """The sender's TLS certificate. Empty for an unencrypted transfer."""
 
 
 class Portion(Message, tag="portion"):
-    """Answer to `Rebuild`: chunks that lie one behind the other. They are kept as `FetchOffer` says."""
+    """Reply to `RebuildRequest`: a run of consecutive rebuilt chunks, held like those of a `FetchOffer`."""
 
     address: Text
     ticket: Annotated[bytes, Meta(min_length=32, max_length=32)]
     chunk: Count
-    """Number of the first one."""
+    """Index of the first chunk."""
     start: Count
-    """Its first byte in the image."""
+    """Offset of that chunk in the shard."""
     lengths: list[ChunkLength]
-    """Empty: parity of this node has nothing of the shard."""
+    """Lengths of the chunks. Empty if this node's parity does not cover the shard."""
     digests: bytes
     more: bool = False
-    """There are others behind them."""
+    """More chunks follow this run."""
     certificate: Certificate = b""
     """As in `FetchOffer`."""
 
@@ -398,7 +414,7 @@ class WireTag(Struct, frozen=True):
 
 
 class CatalogRequest(NodeMessage, tag="catalog_request"):
-    """List a job's checkpoints in the node's memory and, with `durable`, in its store. Answer: `NodeCatalog`."""
+    """List a job's checkpoints in the node's memory and, with `durable`, in its store. Reply: `NodeCatalog`."""
 
     job: Job
     durable: bool = False
@@ -420,7 +436,7 @@ class CatalogEntry(Struct, frozen=True):
 
 
 class NodeCatalog(Message, tag="node_catalog"):
-    """Answer to `CatalogRequest`."""
+    """Reply to `CatalogRequest`."""
 
     entries: list[CatalogEntry] = []
     tags: list[WireTag] = []
@@ -432,7 +448,7 @@ class NodeCatalog(Message, tag="node_catalog"):
 
 
 class ForwardedPin(NodeMessage, tag="forwarded_pin"):
-    """Coordinate a `PinRequest` that the sender has received. Answer: `PinReply`."""
+    """Coordinate a `PinRequest` that the sender has received. Reply: `PinReply`."""
 
     job: Job
     step: Count
@@ -442,7 +458,7 @@ class ForwardedPin(NodeMessage, tag="forwarded_pin"):
 
 
 class UpdateTags(NodeMessage, tag="update_tags"):
-    """Write tags to the node's store, and delete the named pins. Answer: `Ack`."""
+    """Write tags to the node's store, and delete the named pins. Reply: `Ack`."""
 
     job: Job
     put: list[WireTag] = []
@@ -450,14 +466,14 @@ class UpdateTags(NodeMessage, tag="update_tags"):
 
 
 class PersistCheckpoint(NodeMessage, tag="persist_checkpoint"):
-    """Make a checkpoint durable if it is the newest in memory, and wait for the write. Answer: `Ack`."""
+    """Make a checkpoint durable if it is the newest in memory, and wait for the write. Reply: `Ack`."""
 
     job: Job
     checkpoint: WireCheckpoint
 
 
 class CopyShard(NodeMessage, tag="copy_shard"):
-    """Copy a shard in the node's store to `new_job`, under `token`. Answer: `ShardCopied`."""
+    """Copy a shard in the node's store to `new_job`, under `token`. Reply: `ShardCopied`."""
 
     job: Job
     checkpoint: WireCheckpoint
@@ -468,21 +484,21 @@ class CopyShard(NodeMessage, tag="copy_shard"):
 
 
 class ShardCopied(Message, tag="shard_copied"):
-    """Answer to `CopyShard`."""
+    """Reply to `CopyShard`."""
 
     parts: bytes
-    """The new shard's record, encoded like `NameCheckpoint.parts`."""
+    """The new shard's record, encoded like `FinalizeRequest.parts`."""
 
 
 class CommitFork(NodeMessage, tag="commit_fork"):
-    """Write the manifest of a forked checkpoint to the node's store. Answer: `Ack`."""
+    """Write the manifest of a forked checkpoint to the node's store. Reply: `Ack`."""
 
     job: Job
     manifest: NameCheckpoint
 
 
 class DropMemory(NodeMessage, tag="drop_memory"):
-    """Discard a checkpoint, or the whole job, from the node's memory. Answer: `Ack`."""
+    """Discard a checkpoint, or the whole job, from the node's memory. Reply: `Ack`."""
 
     job: Job
     checkpoint: WireCheckpoint | None = None
@@ -491,7 +507,7 @@ class DropMemory(NodeMessage, tag="drop_memory"):
 
 
 class DeleteDurable(NodeMessage, tag="delete_durable"):
-    """Delete a checkpoint, or the whole job, from the node's store. Answer: `Ack`."""
+    """Delete a checkpoint, or the whole job, from the node's store. Reply: `Ack`."""
 
     job: Job
     checkpoint: WireCheckpoint | None = None
@@ -518,13 +534,13 @@ NodeRequest: TypeAlias = (
     | ForwardedPin
     | ManagementStep
 )
-"""What a daemon accepts from another one."""
+"""Requests that a daemon accepts from other daemons."""
 
 NodeReply: TypeAlias = (
     Ack | ErrorReply | StartPhase | Holdings | BringReply | FetchOffer | KeeperReply | Kept | Portion | Room
     | NodeCatalog | ShardCopied | PinReply
 )  # fmt: skip
-"""What it answers."""
+"""Replies to those requests."""
 
 msgspec.msgpack.Decoder(NodeRequest)
 msgspec.msgpack.Decoder(NodeReply)

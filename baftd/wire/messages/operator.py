@@ -1,4 +1,4 @@
-"""What the command line asks, and what the daemon answers."""
+"""Requests from the CLI and the daemon's replies."""
 
 from __future__ import annotations
 
@@ -39,31 +39,32 @@ __all__ = [
 
 
 class StatusRequest(Message, tag="status_request"):
-    """Answer: `StatusReply`."""
+    """Get the status of the daemon and its jobs. Reply: `StatusReply`."""
 
     job: Job | None = None
     look: bool = False
-    """Also look whether other nodes can be reached and have room for copies, which takes some seconds."""
+    """Also check that other nodes are reachable and have memory for replicas, which takes a few seconds."""
     remains: bool = False
-    """Also ask other nodes: what is left of jobs that may have lost ranks, and which jobs train there alone. Without
-    that nothing is said of either."""
+    """Also ask other nodes what remains of jobs that may have lost ranks, and which jobs run only there."""
 
 
 class ListRequest(Message, tag="list_request"):
-    """Checkpoints known, by tier. Answer: `ListReply`."""
+    """List the known checkpoints and their tiers. Reply: `ListReply`."""
 
     job: Job | None = None
 
 
 class LayoutRequest(Message, tag="layout_request"):
-    """Which rank of a running job holds which ranges, for `baftd plan`. Answer: `LayoutReply`, or `ErrorReply` for a
-    job of which no rank has declared anything here."""
+    """Get the tensor ranges that each rank of a running job holds, for `baftd plan`.
+
+    Reply: `LayoutReply`, or `ErrorReply` if no rank has registered a layout on this node.
+    """
 
     job: Job
 
 
 class VerifyRequest(Message, tag="verify_request"):
-    """Recompute digests of a step (None: of all). Answers: `Progress`, then `VerifyReply`."""
+    """Recompute the digests of one step, or of all if `step` is None. Reply: `Progress`, then `VerifyReply`."""
 
     job: Job
     step: Count | None = None
@@ -71,7 +72,10 @@ class VerifyRequest(Message, tag="verify_request"):
 
 
 class RestoreRequest(Message, tag="restore_request"):
-    """Fix the job's next restore plan: fence, fetch, verify, pin. Answers: `Progress`, then `RestoreReply`."""
+    """Select the checkpoint for the job's next run: fence the job, then fetch, verify and hold the shards.
+
+    Reply: `Progress`, then `RestoreReply`.
+    """
 
     job: Job
     step: Count | None = None
@@ -80,11 +84,11 @@ class RestoreRequest(Message, tag="restore_request"):
     force: bool = False
     """Also fence processes of the job that are still alive."""
     epoch: Epoch | None = None
-    """With `step`: the epoch that saved it, where several did."""
+    """The epoch that saved `step`, if there are several."""
 
 
 class GcRequest(Message, tag="gc_request"):
-    """Answer: `GcReply`."""
+    """Run garbage collection. Reply: `GcReply`."""
 
     dry_run: bool = False
     job: Job | None = None
@@ -93,13 +97,13 @@ class GcRequest(Message, tag="gc_request"):
 
 
 class StopRequest(Message, tag="stop_request"):
-    """End the daemon after running durable writes (force: at once). Slots stay. Answer: `Ack`."""
+    """Stop the daemon after its pending durable writes, or immediately with `force`. Slots are kept. Reply: `Ack`."""
 
     force: bool = False
 
 
 class ClientStatus(Struct):
-    """One training process."""
+    """Status of one trainer."""
 
     rank: Rank
     pid: Count
@@ -107,38 +111,38 @@ class ClientStatus(Struct):
     """joining, restoring, training, finished, left, dead"""
     step: Count = 0
     slots: list[Text] = []
-    """One line a slot: state, step, pins."""
+    """One line per slot, with its state, step and holds."""
 
 
 class NodeLossStatus(Struct):
-    """What the loss of any one node costs now: see `baftd.checkpoint.health.node_loss.NodeLoss`."""
+    """The current cost of losing any one node. See `baftd.checkpoint.health.node_loss`."""
 
     steps: Count
-    """Trained since `step`, and to be trained again."""
+    """Number of steps since `step`, which would have to be repeated."""
     step: Count
-    """Where the job would go on."""
+    """The step from which the job would resume."""
     tier: Tier | None = None
-    """"peer": other nodes hold copies of `step`; "durable"; None: it would begin anew."""
+    """Where `step` would come from: "peer" or "durable". None if the job would start from scratch."""
     seconds: float = 0.0
-    """That `steps` have taken; 0: not known."""
+    """Training time of those steps, or 0 if unknown."""
     copies: bool = True
-    """The settings want copies on other nodes."""
+    """Replication to other nodes is enabled."""
     parity: bool = False
-    """These are parity: a lost shard is rebuilt."""
+    """The redundancy is parity, so a lost shard would be rebuilt."""
     waited: float = 0.0
-    """Seconds for which no newer copies were made."""
+    """Seconds since replication last made progress."""
     why: Text = ""
-    """What is in their way."""
+    """What is blocking replication."""
     late: bool = False
-    """Somebody must look: `baftd status` exits with 5."""
+    """Replication is overdue and needs attention. `baftd status` exits with 5."""
     gone: bool = False
-    """Ranks of the start are gone already: meant is the loss of another node before the next start."""
+    """The attempt has already lost ranks, so the figures describe losing another node before the next attempt."""
     goes_on: Count = 0
-    """Then the step from which the next start goes on if none is lost; 0: nothing is left."""
+    """With `gone`: the step from which the job resumes if no further node is lost, or 0 if nothing is left."""
 
 
 class IncompleteStatus(Struct):
-    """Steps in a row that were not complete in memory: see `baftd.checkpoint.health.stalls.Incomplete`."""
+    """Consecutive steps that were not committed in memory. See `baftd.checkpoint.health.stalls`."""
 
     steps: Count
     seconds: float
@@ -160,28 +164,27 @@ class JobStatus(Struct):
     """snapshots, skipped, torn, durable_written, quarantined, ..."""
     last_skip: Text = ""
     durable_failure: Text = ""
-    """Why the last durable write failed; empty where the last one did not."""
+    """Why the last durable write failed, or an empty string if it succeeded."""
     held_ms_median: float = 0.0
     slot_bytes: Count = 0
     restored: Count | None = None
-    """Step that the present epoch began from, kept until it has committed one of its own; None: it has, or began
-    afresh."""
+    """The step that the current epoch resumed from, held until its first commit. None afterward or on a fresh start."""
     pacing: PacingStatus | None = None
-    """None: no rank has told how long its steps take."""
+    """Snapshot planning status. None until a rank has reported step timings."""
     node_loss: NodeLossStatus | None = None
-    """None: the job does not train, or trains on this node alone."""
+    """None if the job is not training, or runs only on this node."""
     incomplete: IncompleteStatus | None = None
-    """None: there are but a few, or none."""
+    """None unless more than a few consecutive steps are incomplete."""
     copies_on: list[Name] = []
-    """Nodes that hold the newest copies of the shards of this node's ranks, or their parity."""
+    """Nodes that hold the newest replicas or parity of this node's shards."""
     parity: bool = False
-    """Other nodes keep parity of shards, no copies."""
+    """Other nodes hold parity instead of replicas."""
     copies_problem: Text = ""
-    """Why there are none, or fewer than wanted."""
+    """Why there are fewer replicas than configured."""
     copies_kept: list[Rank] = []
-    """Ranks of other nodes of which this one holds copies."""
+    """Ranks on other nodes whose replicas this node holds."""
     copies_bytes: Count = 0
-    """Memory that these take."""
+    """Memory used by those replicas."""
     problems: list[Text] = []
     """Why the job is not protected. `baftd status` exits with 5 if there is any."""
 
@@ -192,15 +195,15 @@ class NodeStatus(Struct):
     name: Name
     alive: bool
     silent: float
-    """Seconds since its daemon said that it lives."""
+    """Seconds since its daemon's last heartbeat."""
     stopped: bool = False
-    """It was ended on purpose, and is not lost; then `alive` is False."""
+    """It was shut down deliberately, not lost. `alive` is then False."""
     domain: Text = ""
     version: Text = ""
     free: Count | None = None
-    """Bytes of shared memory that copies could take there; None: not asked for."""
+    """Bytes of shared memory available for replicas, or None if not requested."""
     problem: Text = ""
-    """Why copies cannot lie there, as far as was looked."""
+    """Why the node cannot hold replicas, if that was checked."""
 
 
 class StatusReply(Message, tag="status_reply"):
@@ -217,30 +220,30 @@ class StatusReply(Message, tag="status_reply"):
     counters: dict[str, Count]
     jobs: list[JobStatus]
     nodes: list[NodeStatus] = []
-    """Of the cluster; empty where the daemon coordinates its own node only."""
+    """The cluster's nodes. Empty for a single-node daemon."""
     coordinator_away: float | None = None
-    """Seconds for which the coordinator's store has not answered; None: it answers."""
+    """Seconds for which the coordinator's store has been unreachable, or None if it is reachable."""
     coordinator_why: Text = ""
     waiting: Count = 0
-    """Reports that wait for it."""
+    """Number of reports queued for the coordinator."""
     disagreement: Text = ""
-    """How this node is set otherwise than others, where all must be alike."""
+    """Settings that must match across nodes but differ on this one."""
     elsewhere: dict[str, list[str]] = {}
-    """Jobs of which nothing is on this node, and the nodes on which they train."""
+    """Jobs with no state on this node, mapped to the nodes on which they run."""
     settings: dict[str, str] = {}
-    """What the daemon was started with, as text, if it was asked to look."""
+    """The daemon's settings as text, if `StatusRequest.look` was set."""
     ending: Text = ""
-    """Steps that are to be durable before the daemon ends, as it was told to."""
+    """During shutdown, the steps that must become durable before the daemon exits."""
 
 
 class ShardPlaces(Struct):
-    """Where the shards of some ranks lie in memory."""
+    """The nodes that hold the in-memory shards of a group of ranks."""
 
     ranks: list[Rank]
     nodes: list[Name]
-    """That hold them in slots."""
+    """Nodes that hold the shards in slots."""
     copies: list[Name]
-    """That hold copies."""
+    """Nodes that hold replicas."""
 
 
 class CheckpointRow(Struct):
@@ -260,64 +263,64 @@ class CheckpointRow(Struct):
     path: Text = ""
     reason: Text = ""
     places: list[ShardPlaces] = []
-    """In memory, for each group of ranks that lie alike."""
+    """In-memory locations, with one entry per group of ranks on the same nodes."""
     pins: list[Text] = []
     """Labels of the user's pins on this checkpoint. An unlabeled pin is named `step-<step>.e<epoch>`."""
 
 
 class ListReply(Message, tag="list_reply"):
-    """Newest first."""
+    """The known checkpoints, newest first."""
 
     rows: list[CheckpointRow]
     durable_problem: Text = ""
-    """Why the durable tier could not be read: `rows` are then those in memory."""
+    """Why the durable tier could not be read. `rows` then covers only memory."""
     absent: Text = ""
-    """Nodes whose memory could not be looked into, and why."""
+    """Nodes whose memory could not be listed, and why."""
 
 
 class RankLayout(Struct, frozen=True):
-    """What one rank has declared on this node."""
+    """The layout that one rank has registered on this node."""
 
     rank: Rank
     node: Name
     small_room: Count
-    """Bytes that the image keeps for the small state."""
+    """Bytes reserved for auxiliary state."""
     image_bytes: Count
-    """Capacity of one slot: tensors, header and small state."""
+    """Capacity of one slot, including tensors, header and auxiliary state."""
     slots: Count
     stages: list[Count] = []
     coordinates: dict[Name, Count] = {}
     held_seconds: float = 0.0
-    """For which a snapshot holds its training thread, beyond a step without one; 0: nothing measured."""
+    """Stall time of a snapshot, compared with a step without one. 0 if not measured."""
 
 
 class LayoutReply(Message, tag="layout_reply"):
-    """The layout of a job, as its ranks on this node have declared it."""
+    """The layout of a job, as registered by its ranks on this node."""
 
     job: Job
     epoch: Count
     world: Count
     layout: Annotated[bytes, Meta(max_length=1 << 26)]
-    """`baftd.checkpoint.sharding.layout.Layout.encode()` of the ranks in `ranks`, with their places; empty while `problem`."""
+    """The encoded `baftd.checkpoint.sharding.layout.Layout` of `ranks`, with their placement. Empty if `problem`."""
     ranks: list[RankLayout]
-    """By rank. Fewer than `world`: the others have declared nothing here (yet)."""
+    """In rank order. Shorter than `world` if some ranks have not registered on this node."""
     missing: list[Rank] = []
-    """Ranks of the world that have declared nothing on this node."""
+    """Ranks that have not registered on this node."""
     problem: Text = ""
-    """Why there is no layout: ranks are missing, or their ranges contradict each other. Empty: `layout` is whole."""
+    """Why there is no layout: ranks are missing or their ranges conflict. Empty if `layout` is complete."""
     slots: Count = 0
-    """Slots of each rank, by the settings of this node."""
+    """Slots per rank, from this node's settings."""
     durable: bool = False
-    """A durable tier is on."""
+    """Whether a durable tier is configured."""
     interval_steps: Count = 0
-    """Between snapshots, by the settings of this node; or in seconds. Both 0: as few as the budget allows."""
+    """The configured snapshot interval. If this and `interval_seconds` are 0, it adapts to the overhead budget."""
     interval_seconds: float = 0.0
     overhead_budget: float | None = None
-    """Part of the step time that snapshots may cost, by the settings of this node."""
+    """Fraction of the step time that snapshots may cost, from this node's settings."""
 
 
 class Progress(Message, tag="progress"):
-    """Part of a long answer."""
+    """Progress report for a long-running request."""
 
     what: Text
     done: Count
@@ -325,18 +328,18 @@ class Progress(Message, tag="progress"):
 
 
 class VerifyReply(Message, tag="verify_reply"):
-    """One line a shard: what was read, and whether it is what its digest says."""
+    """Result of a verification, with one line per shard that says whether it matches its digest."""
 
     ok: bool
     lines: list[Text]
     elsewhere: list[Text] = []
-    """Where more shards of these steps lie, which only other nodes can read: "the memory of node-b"."""
+    """Locations of further shards that only other nodes can read, such as "the memory of node-b"."""
     durable_problem: Text = ""
-    """Why nothing was read in the durable tier, or not all of it; empty: it could be read."""
+    """Why the durable tier could not be read in full, or an empty string."""
     none_whole: bool = False
-    """Whether of none of these steps all shards are there, on whatever nodes: none can be restored."""
+    """None of these steps has all of its shards on any set of nodes, so none can be restored."""
     absent: Text = ""
-    """Nodes whose memory could not be looked into, and why."""
+    """Nodes whose memory could not be checked, and why."""
 
 
 class RestoreSource(Struct):
@@ -349,7 +352,7 @@ class RestoreSource(Struct):
 
 
 class RestoreReply(Message, tag="restore_reply"):
-    """The plan that the next `resume()` of the job takes."""
+    """The restore plan for the job's next `resume()`. `passed_over` explains the newer checkpoints that it skips."""
 
     job: Job
     epoch: Count
@@ -364,7 +367,7 @@ class RestoreReply(Message, tag="restore_reply"):
     seconds: float
     dry_run: bool = False
     nodes: Count = 1
-    """Of the cluster."""
+    """Number of nodes in the cluster."""
 
 
 class GcReply(Message, tag="gc_reply"):
@@ -373,4 +376,4 @@ class GcReply(Message, tag="gc_reply"):
     lines: list[Text]
     bytes: Count
     durable_problem: Text = ""
-    """Why the durable tier could not be looked at, or not all of it."""
+    """Why the durable tier could not be scanned in full."""

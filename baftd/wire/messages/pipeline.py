@@ -1,4 +1,4 @@
-"""Where a step's time goes, and which window copies how much: timings, copy plans, reports."""
+"""Messages for step timings, copy plans and the reports derived from them."""
 
 from __future__ import annotations
 
@@ -26,147 +26,151 @@ __all__ = [
 
 
 class ScheduleSaid(Struct, frozen=True, kw_only=True):
-    """The pipeline schedule of a rank, as its framework has it."""
+    """The pipeline schedule of a rank, as reported by its framework."""
 
     name: Text = ""
-    """Name of the class ("Schedule1F1B"); empty: only `order` is known."""
+    """Class name, such as "Schedule1F1B". Empty if only `order` is known."""
     ranks: Count = 0
-    """Ranks of the pipeline (p), and the place of this one among them."""
+    """Number of pipeline ranks (p)."""
     place: Count = 0
+    """Pipeline rank of this process."""
     stages: Count = 0
-    """Of the whole pipeline (v * p), and the numbers of those that this rank holds."""
+    """Total number of stages (v * p)."""
     own: Annotated[list[Count], Meta(max_length=4096)] = []
+    """The stages that this rank holds."""
     micro: Count = 0
-    """Micro-batches of a step (m)."""
+    """Number of micro-batches per step (m)."""
     pieces: Count = 1
-    """Into which the sequence of each micro-batch is cut (SeqPipe)."""
+    """Number of pieces into which each micro-batch's sequence is split (SeqPipe)."""
     order: Annotated[bytes, Meta(max_length=1 << 20)] = b""
-    """Operations of this rank in order, as `baftd.pipeline.events.pack_order` packs them; empty: as the name says."""
+    """This rank's operations, packed by `baftd.pipeline.events.pack_order`. If empty, `name` determines them."""
     idle: float = 0.0
-    """Part of a step for which the rank waits for other stages, as a profile has measured it. What is no part of a step
-    counts as not known, like 0."""
+    """Profiled fraction of a step that the rank spends waiting for other stages. 0 or out of range means unknown."""
 
 
 class Timings(Message, tag="timings"):
-    """What one rank did between two boundaries, in one batch. No answer, never sent twice.
+    """A rank's events and statistics for one period between step boundaries. One-way, and never resent.
 
-    Times are nanoseconds of CLOCK_MONOTONIC, which all processes of a node share."""
+    Times are CLOCK_MONOTONIC nanoseconds, which all processes of a node share.
+    """
 
     token: WireToken
     rank: Rank
     step: Count
-    """The boundary that began the period."""
+    """The step whose boundary began the period."""
     begun: Nanoseconds
-    """When it returned."""
+    """Time at which that boundary returned."""
     period: Count
-    """Until the next boundary returned."""
+    """Duration until the next boundary returned."""
     events: Annotated[bytes, Meta(max_length=1 << 22)] = b""
     """Records of `baftd.pipeline.events`."""
     lost: Count = 0
-    """Events for which there was no room."""
+    """Number of events dropped because the buffer was full."""
     plan: Count = 0
-    """Generation of the copy plan in force; 0: none yet."""
+    """Generation of the copy plan in effect, or 0 if there is none."""
     copied: bool = False
     """A snapshot of `step` was being copied in this period."""
     in_windows: Count = 0
-    """Bytes of it that were copied inside windows, outside of them (overlap), and at the fence."""
+    """Snapshot bytes copied inside windows. `outside` (overlap) and `at_fence` (staging barrier) count the rest."""
     outside: Count = 0
     at_fence: Count = 0
     fence_ns: Count = 0
-    """Time for which the fence waited for bytes that were not copied yet."""
+    """Time that the staging barrier waited for uncopied bytes."""
     held_ns: Count = 0
-    """Time for which the training thread was held, boundary and fence together."""
+    """Total stall time of the training thread at the step boundary and the staging barrier."""
     overruns: Count = 0
-    """Short windows: they closed before their share was copied. What a trace calls an overrun, a copy that went on
-    after its window, is another thing."""
+    """Number of windows that closed before using their budget. This differs from an overrun in a trace, which is a copy
+    that continued after its window.
+    """
     apart: bool = False
-    """The loop did something else in it (`ckpt.paused()`): the period says nothing about training."""
+    """The period included other work, such as `ckpt.paused()`, and is not representative."""
     cadence: tuple[Count, Count, Count] = (0, 0, 0)
-    """(from_step, every, probe) of the newest `Cadence` that the rank knows; every 0: it does not say. Where that is
-    not the job's, the daemon tells it again."""
+    """The rank's newest `Cadence` as (from_step, every, probe); `every` is 0 if it has none. The daemon resends the
+    schedule if this is out of date.
+    """
 
 
 class CopyPlan(Message, tag="copy_plan"):
-    """Which window copies how many bytes of a snapshot, from the next boundary on."""
+    """The number of snapshot bytes to copy in each window, effective from the next step boundary."""
 
     token: WireToken
     rank: Rank
     generation: Count
-    """Counts up from 1; an older one is ignored."""
+    """Increases from 1. Older plans are ignored."""
     rung: Name
-    """Of the ladder: windows, divided, overlap, fence, device, interval."""
+    """The copy strategy. In fallback order: windows, divided, overlap, fence, device, interval."""
     windows: Annotated[list[Count], Meta(max_length=1 << 16)] = []
-    """Most bytes for each window, in the order in which a step opens them."""
+    """Byte budget of each window, in the order in which a step opens them."""
     further: Count = 0
-    """The same for every window beyond these."""
+    """Budget of each window beyond those."""
     outside: Count = 0
-    """Bytes a second copied while no window is open; 0: none."""
+    """Copy rate outside windows in bytes per second, or 0 for no copying."""
     timed: Annotated[list[tuple[Count, Count, Count]], Meta(max_length=1 << 16)] = []
-    """Clock-anchored windows: begin and end in ns after the boundary, and bytes. For adapters that ask."""
+    """Timed windows as (begin, end, bytes), in ns after the step boundary. Only for adapters that use them."""
     budget: float = 0.0
-    """Part of the time that fences may wait, over some steps: a snapshot that needs more is given up as late. 0: no
-    limit, each is waited for."""
+    """Fraction of the time that staging barriers may wait, averaged over several steps. A snapshot that needs more is
+    dropped as late. 0 means unlimited.
+    """
     why: Text = ""
 
 
 class RankPacing(Struct, frozen=True, kw_only=True):
-    """How one rank's snapshots fit into its windows. Times are seconds of one step, sizes bytes of one snapshot."""
+    """How one rank's snapshots fit into its windows. Times are seconds per step, and sizes are bytes per snapshot."""
 
     rank: Rank
     rung: Name
     bytes: Count
     window_seconds: float
-    """Sum of the windows of a step, measured."""
+    """Measured total duration of a step's windows."""
     in_windows: Count
     outside: Count
     at_fence: Count
     fence_seconds: float
     held_seconds: float
     overruns: Count
-    """Short windows, counted; see `Timings.overruns`."""
+    """Number of windows that closed early. See `Timings.overruns`."""
     copy_rate: float
-    """Bytes a second inside windows."""
+    """Bytes per second inside windows."""
 
 
 class PacingStatus(Struct, frozen=True, kw_only=True):
-    """What the planning loop of this node has decided for a job, and why."""
+    """The snapshot interval and copy strategy (`rung`) that this node's planner chose for a job, and why."""
 
     interval: Count
-    """Steps from one snapshot to the next, job-wide, as it is now."""
+    """Current job-wide snapshot interval in steps."""
     rung: Name
     why: Text
     fixed: bool = False
-    """The interval is set by the user; else as short as the budget allows."""
+    """The user set the interval. Otherwise it is the shortest that fits the budget."""
     next_interval: Count = 0
-    """What follows; 0: no change is ahead."""
+    """The upcoming interval, or 0 if no change is planned."""
     next_step: Count = 0
-    """From which step on; 0: it is not agreed yet."""
+    """The step at which it takes effect, or 0 if that is not agreed yet."""
     next_expected: float = 0.0
-    """What snapshots are expected to cost from then on."""
+    """Expected overhead at the upcoming interval."""
     slowest: int = -1
-    """The rank that decides the interval; -1: none does."""
+    """The rank that limits the interval, or -1."""
     slowest_node: Text = ""
     step_seconds: float = 0.0
     budget: float = 0.0
-    """Part of the step time that snapshots may cost (0.01: 1 %)."""
+    """Fraction of the step time that snapshots may cost, such as 0.01."""
     expected: float = 0.0
-    """What they are expected to cost, at `interval`."""
+    """Expected overhead at `interval`."""
     overhead: float | None = None
-    """What they have been measured to cost, spread over `interval`; None: not enough steps without a snapshot to
-    compare with."""
+    """Measured overhead, amortized over `interval`. None until there are enough steps without a snapshot to compare."""
     overhead_error: float | None = None
-    """Standard error of it."""
+    """Standard error of `overhead`."""
     pairs: Count = 0
     probe: Count = 0
     failures: Count = 0
-    """Ends of the job without finish, from which `young_daly` is computed."""
+    """Number of attempts that ended without finishing, from which `young_daly` is computed."""
     young_daly: float | None = None
-    """Seconds between durable checkpoints after Young and Daly, by the observed failure rate; None: no failure yet."""
+    """Young/Daly interval between durable checkpoints in seconds, from the failure rate. None before any failure."""
     ranks: list[RankPacing] = []
 
 
 class BubblesRequest(Message, tag="bubbles_request"):
-    """Predicted and measured gaps of a job, for `baftd show --bubbles`. Answer: `BubblesReply`."""
+    """Get a job's predicted and measured bubbles, for `baftd show --bubbles`. Reply: `BubblesReply`."""
 
     job: Job
 
@@ -180,19 +184,19 @@ class BubbleRow(Struct, frozen=True, kw_only=True):
     """fill, steady, drain, collective, data, tail ..."""
     count: float
     predicted: float | None
-    """Seconds a step; None: no model of the schedule."""
+    """Seconds per step, or None if there is no model of the schedule."""
     measured: float
     bytes: Count
-    """Copied in them, per snapshot."""
+    """Bytes copied in these gaps per snapshot."""
 
 
 class BubblesReply(Message, tag="bubbles_reply"):
-    """See `BubblesRequest`."""
+    """Reply to `BubblesRequest`."""
 
     job: Job
     epoch: Count
     steps: Count
-    """Steps that the measured values stand on."""
+    """Number of steps that the measurements are based on."""
     schedule: Text
     rows: list[BubbleRow]
     error: float | None = None
@@ -201,7 +205,7 @@ class BubblesReply(Message, tag="bubbles_reply"):
 
 
 class TraceRequest(Message, tag="trace_request"):
-    """What ranks and daemon did in steps `first` to `last`, for `baftd trace`. Answer: `TraceReply`."""
+    """Get the rank and daemon events of steps `first` to `last`, for `baftd trace`. Reply: `TraceReply`."""
 
     job: Job
     first: Count = 0
@@ -221,11 +225,11 @@ class RankStep(Struct, frozen=True, kw_only=True):
 
 
 class DaemonSpan(Struct, frozen=True, kw_only=True):
-    """A piece of the daemon's own work: digest, durable, commit, restore ..."""
+    """One operation of the daemon, such as digest, durable, commit or restore."""
 
     what: Name
     begun: Nanoseconds
-    """ns of CLOCK_MONOTONIC."""
+    """Start time in CLOCK_MONOTONIC ns."""
     duration: Count
     rank: int = -1
     step: Count = 0
@@ -233,7 +237,7 @@ class DaemonSpan(Struct, frozen=True, kw_only=True):
 
 
 class TraceReply(Message, tag="trace_reply"):
-    """See `TraceRequest`. Only the newest steps are kept; `kept` says which."""
+    """Reply to `TraceRequest`. Only recent steps are retained; `kept` gives their range."""
 
     job: Job
     node: Name

@@ -1,4 +1,4 @@
-"""What training processes say."""
+"""Messages from trainers to the daemon."""
 
 from __future__ import annotations
 
@@ -30,11 +30,11 @@ __all__ = [
 ]
 
 
-# ---------------------------------------------------------------- training process -> daemon: joining
+# ---------------------------------------------------------------- startup
 
 
 class Hello(Message, tag="hello"):
-    """First message on a connection, repeated after every reconnect. Answer: `Welcome` or `ErrorReply`."""
+    """First message on a connection, repeated after every reconnect. Reply: `Welcome` or `ErrorReply`."""
 
     job: Job
     rank: Rank
@@ -42,7 +42,7 @@ class Hello(Message, tag="hello"):
     incarnation: Incarnation
     pid: Count
     pid_start: Count
-    """Start time of the process in clock ticks since boot (/proc/self/stat field 22): tells a reused PID."""
+    """Start time of the process in clock ticks since boot (/proc/self/stat field 22), to detect PID reuse."""
     framework: Text = ""
     client_version: Text = ""
     token: WireToken | None = None
@@ -53,22 +53,25 @@ class Hello(Message, tag="hello"):
 class Resume(Message, tag="resume"):
     """Take part in the rendezvous of all ranks.
 
-    Answers: `ResumeProgress` (several), then `ResumePlan` or `ErrorReply`."""
+    Reply: `ResumeProgress` (several), then `ResumePlan` or `ErrorReply`."""
 
     job: Job
     rank: Rank
     fresh: bool = False
-    """Begin at step 0 whatever is known; earlier steps become abandoned."""
+    """Start at step 0 and mark existing checkpoints as abandoned."""
     takeover: bool = False
-    """Fence a live predecessor instead of waiting for it."""
+    """Fence a previous attempt that is still alive instead of waiting for it."""
     reshard: bool = False
-    """This start may have another world or layout than the ranks that saved: `ResumePlan.shards` then names every saved
-    rank's image. One rank that says so speaks for all."""
+    """Allow a world size or layout that differs from the checkpoint's. `ResumePlan.shards` then lists the shards of all
+    saving ranks. If one rank sets it, it applies to all.
+    """
 
 
 class Restored(Message, tag="restored"):
-    """The rank has loaded (or failed to load) what `ResumePlan` named. Answer: `Ack`, once every rank has answered;
-    `ErrorReply` on all ranks when one failed."""
+    """The rank has loaded, or failed to load, the checkpoint in `ResumePlan`.
+
+    Reply: `Ack` once all ranks have succeeded, or `ErrorReply` on all ranks if one failed.
+    """
 
     token: WireToken
     rank: Rank
@@ -78,7 +81,7 @@ class Restored(Message, tag="restored"):
 
 
 class Entry(Struct, frozen=True, omit_defaults=True):
-    """One tensor of a shard, as declared. Field meanings: `baftd.checkpoint.serialization.shard.TensorEntry`."""
+    """One registered tensor. See `baftd.checkpoint.serialization.shard.TensorEntry` for the fields."""
 
     name: Name
     dtype: Name
@@ -92,29 +95,29 @@ class Entry(Struct, frozen=True, omit_defaults=True):
 
 
 class Declare(Message, tag="declare"):
-    """Layout of the rank's shard; new whenever the state tree changes. Answer: `Declared` or `ErrorReply` (no_room)."""
+    """Register the rank's layout, and again whenever it changes. Reply: `Declared` or `ErrorReply` (no_room)."""
 
     token: WireToken
     rank: Rank
     entries: list[Entry]
     small_bytes: Count
-    """Size of the small state now; the image keeps max(1 MiB, twice this)."""
+    """Current size of the auxiliary state. The slot reserves twice this, and at least 1 MiB."""
     numa_node: int = -1
     stages: Annotated[list[Count], Meta(max_length=4096)] = []
     """Pipeline stages whose layers this rank holds."""
     coordinates: Annotated[dict[Name, Count], Meta(max_length=64)] = {}
-    """Place of the rank on each named mesh axis (dp, tp, pp ...)."""
+    """Coordinate of the rank on each named mesh axis (dp, tp, pp, ...)."""
     uncut: list[Count] = []
-    """Places of entries that can only be saved whole (they lie on a device)."""
+    """Indices of entries that cannot be split for deduplication, because they are in accelerator memory."""
     schedule: ScheduleSaid | None = None
-    """The pipeline schedule that this rank runs; None: no pipeline, or none that the adapter knows."""
+    """The pipeline schedule that this rank runs. None if there is no pipeline or the adapter does not recognize it."""
 
 
-# ---------------------------------------------------------------- training process -> daemon: every step
+# ---------------------------------------------------------------- snapshots and shutdown
 
 
 class Begin(Message, tag="begin"):
-    """The slot is being filled with state(step). No answer."""
+    """The rank has started copying the state of `step` into the slot. One-way."""
 
     token: WireToken
     rank: Rank
@@ -124,7 +127,10 @@ class Begin(Message, tag="begin"):
 
 
 class Seal(Message, tag="seal"):
-    """The slot holds state(step), witnesses agreed, header says SEALED. No answer; `Grant` and `Committed` follow."""
+    """The slot holds the state of `step`, passed the mutation checks and is marked SEALED.
+
+    One-way. `Grant` and `Committed` follow.
+    """
 
     token: WireToken
     rank: Rank
@@ -135,28 +141,28 @@ class Seal(Message, tag="seal"):
     image_length: Count
     small_length: Count
     digests: Annotated[bytes, Meta(max_length=1 << 26)] = b""
-    """16 bytes a chunk in image order (xxh3-128, as `xxhash.xxh3_128_digest`); empty: the daemon digests."""
+    """16 bytes per chunk in storage order (`xxhash.xxh3_128_digest`). If empty, the daemon computes them."""
     held_ms: float = 0.0
-    """Time the training thread was held for this snapshot: begin + seal + fence wait."""
+    """Stall time of the training thread for this snapshot: begin, barrier wait and seal."""
     copy_ms: float = 0.0
 
 
 class Skip(Message, tag="skip"):
-    """No snapshot of `step` from this rank: the step is dead for the whole job. No answer."""
+    """This rank has no snapshot of `step`, which aborts the step for the whole job. One-way."""
 
     token: WireToken
     rank: Rank
     step: Count
     reason: Text
     torn: bool = False
-    """The state changed under the copy (a witness disagreed)."""
+    """A mutation check found that the state changed during the copy."""
     slot: Count | None = None
-    """Set when a slot had been begun for it."""
+    """The slot that the snapshot had started to fill, if any."""
     generation: Count = 0
 
 
 class Save(Message, tag="save"):
-    """Make the newest committed step >= `step` durable now. Answer: `Saved`."""
+    """Make the newest committed step >= `step` durable now. Reply: `Saved`."""
 
     token: WireToken
     rank: Rank
@@ -164,8 +170,11 @@ class Save(Message, tag="save"):
 
 
 class Finish(Message, tag="finish"):
-    """The rank is done. When all ranks have said so, the last step is made durable (where a durable tier is on) and the
-    slots are freed. Answer: `Saved`."""
+    """The rank has finished training. Reply: `Saved`.
+
+    Once all ranks have finished, the last step is written to the durable tier, if there is one, and the slots are
+    freed.
+    """
 
     token: WireToken
     rank: Rank
@@ -173,16 +182,21 @@ class Finish(Message, tag="finish"):
 
 
 class Told(Message, tag="told"):
-    """The process was told to end, and seals what it can: `Ending` follows. Until then a daemon that is told to end as
-    well stays. No answer."""
+    """The trainer received SIGTERM and is sealing its snapshot. One-way.
+
+    A daemon that is also terminating stays up until the `TerminationRequest` that follows.
+    """
 
     token: WireToken
     rank: Rank
 
 
 class Ending(Message, tag="ending"):
-    """The process was told to end, and has sealed what it could: `step` is the newest. Answer: `Ack`, when that was
-    taken; where nothing but this ends the job and a durable tier is on, when the newest complete step is durable."""
+    """The trainer is terminating, and `step` is its newest sealed snapshot.
+
+    The daemon replies once it has accepted that snapshot. If the signal is the only reason that the job is ending and a
+    durable tier is configured, it first makes the newest complete step durable.
+    """
 
     token: WireToken
     rank: Rank
@@ -190,7 +204,7 @@ class Ending(Message, tag="ending"):
 
 
 class Leave(Message, tag="leave"):
-    """The rank ends without finishing (an exception, or close). Slots stay. Answer: `Ack`."""
+    """The rank is exiting without finishing, after an exception or `close`. Slots are kept. Reply: `Ack`."""
 
     token: WireToken | None
     rank: Rank
@@ -216,13 +230,13 @@ class Problem(Struct, frozen=True):
 
 
 class Ping(Message, tag="ping"):
-    """Heartbeat, either way. Answer: `Pong`."""
+    """Heartbeat, in either direction. Reply: `Pong`."""
 
     stall: Stall | None = None
 
 
 class Pong(Message, tag="pong"):
-    """Answer to `Ping`. The fields are set only for trainers of the job's current attempt."""
+    """Reply to `Ping`. The fields are set only for trainers of the job's current attempt."""
 
     problems: list[Problem] = []
     aborted: tuple[Count, Text] | None = None
