@@ -1,7 +1,9 @@
-/* The copying thread without Python, for the sanitizers: windows with and without budget, by the clock, paces, cancels and
- * forks from other threads while copies are started, flushed with and without deadline, and cancelled; somebody else reads
- * the spans. Argument: number of copies. Exit status 0: every copy said to be done was complete, had the same digests, and
- * its bytes were counted once. */
+/* Stress test of the copy thread for the sanitizers, without Python.
+ *
+ * The main thread starts, flushes (with and without a deadline) and cancels copies. Other threads open windows, set rate
+ * limits, cancel, fork and read the spans. The argument is the number of copies. Exits with 0 if every finished copy was
+ * complete, had the same digests, and had its bytes counted exactly once.
+ */
 #define _GNU_SOURCE
 #include <pthread.h>
 #include <stdio.h>
@@ -17,9 +19,9 @@
 #define SEGMENTS 5
 
 static baft_engine *engine;
-static _Atomic int over, turn;
+static _Atomic int stopping, turn;
 
-static unsigned dice(unsigned *seed) {
+static unsigned next_random(unsigned *seed) {
     *seed = *seed * 1103515245 + 12345;
     return *seed >> 16;
 }
@@ -30,7 +32,7 @@ static uint64_t now(void) {
     return (uint64_t)t.tv_sec * 1000000000u + (uint64_t)t.tv_nsec;
 }
 
-static void by_the_clock(unsigned chance) {
+static void schedule_timed_windows(unsigned chance) {
     uint64_t rows[3 * 8], at = now();
     for (int i = 0; i < 8; i++) {
         rows[3 * i] = at += chance % 90000;
@@ -43,8 +45,8 @@ static void by_the_clock(unsigned chance) {
 static uint64_t spanned; /* bytes in spans */
 
 static void *reader(void *argument) {
-    static baft_span spans[BAFT_SPANS_ROOM];
-    while (!over) {
+    static baft_span spans[BAFT_SPANS_CAPACITY];
+    while (!stopping) {
         uint64_t last = 0;
         for (size_t i = 0, n = baft_engine_spans(engine, spans); i < n; i++) {
             CHECK(spans[i].kind >= BAFT_SPAN_KIND && spans[i].kind < BAFT_SPAN_KIND + BAFT_KINDS && spans[i].stage == -1);
@@ -59,27 +61,27 @@ static void *reader(void *argument) {
 
 static void *windows(void *argument) {
     unsigned seed = 1;
-    while (!over) {
-        switch (dice(&seed) % 8) {
+    while (!stopping) {
+        switch (next_random(&seed) % 8) {
             case 0: baft_engine_open(engine); break;
             case 1: baft_engine_close(engine, 0); break;
-            case 2: baft_engine_close(engine, 100000000 + dice(&seed) * 100000ull); break;
+            case 2: baft_engine_close(engine, 100000000 + next_random(&seed) * 100000ull); break;
             case 3: baft_engine_window(engine, UINT64_MAX); break;
-            case 4: baft_engine_window(engine, dice(&seed) % 3 * 600000); break;
-            case 5: baft_engine_pace(engine, dice(&seed) % 2 ? 0 : 2000000000); break;
-            case 6: by_the_clock(dice(&seed)); break;
+            case 4: baft_engine_window(engine, next_random(&seed) % 3 * 600000); break;
+            case 5: baft_engine_pace(engine, next_random(&seed) % 2 ? 0 : 2000000000); break;
+            case 6: schedule_timed_windows(next_random(&seed)); break;
             default:
                 baft_engine_progress(engine);
                 baft_engine_state(engine);
-                if (turn % 3 == 0 && dice(&seed) % 16 == 0) baft_engine_cancel(engine); /* slow machines finish the others */
+                if (turn % 3 == 0 && next_random(&seed) % 16 == 0) baft_engine_cancel(engine); /* slow machines finish the others */
         }
-        usleep(dice(&seed) % 300);
+        usleep(next_random(&seed) % 300);
     }
     return argument;
 }
 
 static void *forks(void *argument) {
-    while (!over) {
+    while (!stopping) {
         pid_t child = fork();
         if (child == 0) _exit(baft_engine_state(engine) == BAFT_ABSENT ? 0 : 1);
         int status;
@@ -89,7 +91,7 @@ static void *forks(void *argument) {
     return argument;
 }
 
-/* Each copy has sources of its own, freed when it is done or cancelled: a late touch is seen by any sanitizer. */
+/* Each copy gets new sources, freed when it finishes or is canceled, so that the sanitizers catch a late access. */
 static void new_sources(baft_table *table) {
     for (int i = 0; i < SEGMENTS; i++) {
         uint8_t *source = malloc(table->segments[i].nbytes + 1);
@@ -125,18 +127,18 @@ int main(int count, char **arguments) {
         new_sources(&table);
         turn++;
         CHECK(baft_engine_start(engine, &table, destination));
-        usleep(dice(&seed) % 1000);
+        usleep(next_random(&seed) % 1000);
         bool complete = false;
-        switch (dice(&seed) % 3) {
+        switch (next_random(&seed) % 3) {
             case 0: break;
-            case 1: complete = baft_engine_flush(engine, 30, dice(&seed) % 2); break;
+            case 1: complete = baft_engine_flush(engine, 30, next_random(&seed) % 2); break;
             default:
-                while (!complete && baft_engine_left(engine)) complete = baft_engine_flush(engine, 0.0002, true);
+                while (!complete && baft_engine_pending(engine)) complete = baft_engine_flush(engine, 0.0002, true);
         }
         const uint8_t *digests;
         size_t chunks;
         if (!complete || !baft_engine_digests(engine, &digests, &chunks)) {
-            baft_engine_cancel(engine); /* whoever else cancels may not be through yet */
+            baft_engine_cancel(engine); /* another thread's cancel may still be running */
             baft_engine_copied(engine, bytes);
             copied += bytes[BAFT_INSIDE] + bytes[BAFT_OUTSIDE] + bytes[BAFT_FENCE];
             free_sources(&table);
@@ -153,11 +155,11 @@ int main(int count, char **arguments) {
         CHECK(memcmp(first, digests, chunks * BAFT_DIGEST) == 0);
         free_sources(&table);
     }
-    over = 1;
+    stopping = 1;
     pthread_join(one, NULL);
     pthread_join(other, NULL);
     pthread_join(third, NULL);
-    static baft_span rest[BAFT_SPANS_ROOM];
+    static baft_span rest[BAFT_SPANS_CAPACITY];
     for (size_t i = 0, n = baft_engine_spans(engine, rest); i < n; i++) spanned += rest[i].amount;
     CHECK(baft_engine_spans_lost(engine) == 0 && spanned == copied);
     baft_engine_free(engine);

@@ -1,4 +1,4 @@
-/* Work done at once in the calling thread (and helpers it waits for): tables, canary, comparison, digests. */
+/* Synchronous operations in the calling thread and its helpers: segment tables, canary, comparison and digests. */
 #define _GNU_SOURCE
 #include <pthread.h>
 #include <signal.h>
@@ -31,9 +31,9 @@ bool baft_table_chunks(baft_table *table) {
     return true;
 }
 
-/* Sixteen elements, evenly spread, the first and the last among them. */
+/* The canary samples this many evenly spaced elements, including the first and last. */
 #define SAMPLES 16
-#define AHEAD 4 /* tensors whose lines are asked for before they are read */
+#define PREFETCH_DISTANCE 4 /* number of tensors to prefetch ahead */
 
 static inline size_t samples_of(const baft_segment *s, uint64_t *elements) {
     *elements = s->itemsize ? s->nbytes / s->itemsize : 0;
@@ -46,15 +46,15 @@ static inline const uint8_t *sample_at(const baft_segment *s, uint64_t elements,
 }
 
 void baft_table_canary(const baft_table *table, uint64_t *records) {
-    for (size_t i = 0; i < table->count + AHEAD; i++) {
+    for (size_t i = 0; i < table->count + PREFETCH_DISTANCE; i++) {
         uint64_t elements;
         if (i < table->count) {
             const baft_segment *s = &table->segments[i];
             size_t m = samples_of(s, &elements);
             for (size_t k = 0; k < m; k++) __builtin_prefetch(sample_at(s, elements, k, m));
         }
-        if (i < AHEAD) continue;
-        const baft_segment *s = &table->segments[i - AHEAD];
+        if (i < PREFETCH_DISTANCE) continue;
+        const baft_segment *s = &table->segments[i - PREFETCH_DISTANCE];
         size_t m = samples_of(s, &elements);
         uint64_t h = 0x9E3779B97F4A7C15ull;
         for (size_t k = 0; k < m; k++) {
@@ -66,13 +66,13 @@ void baft_table_canary(const baft_table *table, uint64_t *records) {
                 else if (take == 4) memcpy(&word, p, 4);
                 else if (take == 2) memcpy(&word, p, 2);
                 else memcpy(&word, p, take);
-                /* one to one in `word`: a single element that differs always changes the record */
+                /* Bijective in `word`, so a change to a single element always changes the record. */
                 h = (h ^ word) * 0xD6E8FEB86659FD93ull;
                 h ^= h >> 32;
                 p += take, left -= take;
             }
         }
-        records[i - AHEAD] = h;
+        records[i - PREFETCH_DISTANCE] = h;
     }
 }
 
@@ -133,7 +133,7 @@ void baft_bulk(const uint8_t *from, uint8_t *to, size_t n, uint8_t *digests, int
     if ((size_t)wanted >= job.chunks) wanted = (int)job.chunks - 1;
     sigset_t all, before;
     sigfillset(&all);
-    pthread_sigmask(SIG_BLOCK, &all, &before); /* signals stay with Python's threads */
+    pthread_sigmask(SIG_BLOCK, &all, &before); /* leave signals to Python's threads */
     while (started < wanted && pthread_create(&helpers[started], NULL, bulk_run, &job) == 0) started++;
     pthread_sigmask(SIG_SETMASK, &before, NULL);
     bulk_run(&job);

@@ -1,7 +1,7 @@
-/* Python's view of the copy engine (limited API 3.10: one abi3 wheel). engine.py wraps it and documents it.
+/* Python bindings for the copy engine (limited API 3.10, for one abi3 wheel). See engine/base.py for the contract.
  *
- * Addresses come as integers: the buffer protocol is not in the limited API before 3.11, and most sources are
- * foreign memory anyway. Short calls keep the GIL: giving it up may cost 5 ms where another thread computes.
+ * Addresses are passed as integers: the limited API has no buffer protocol before 3.11, and most sources are foreign
+ * memory anyway. Short calls keep the GIL, because reacquiring it can take 5 ms while another thread is computing.
  */
 #include "_python.h"
 
@@ -9,8 +9,8 @@
 #include <stdlib.h>
 #include <string.h>
 
-#define SHORT_CANARY 4096     /* tensors; below, the canary keeps the GIL */
-#define SHORT_BYTES (1 << 20) /* the same for copies and digests in the calling thread */
+#define SHORT_CANARY 4096     /* with fewer tensors, the canary keeps the GIL */
+#define SHORT_BYTES (1 << 20) /* synchronous copies and digests up to this size keep the GIL */
 
 static PyTypeObject *table_type, *engine_type;
 
@@ -46,7 +46,7 @@ static PyObject *Table_new(PyTypeObject *type, PyObject *args, PyObject *kwargs)
     t->segments = malloc((size_t)length + 1);
     if (t->segments) memcpy(t->segments, data, (size_t)length);
     if (!t->segments || !baft_table_chunks(t)) {
-        PyErr_SetString(t->segments ? PyExc_ValueError : PyExc_MemoryError, "sizes of the segments overflow, or no memory");
+        PyErr_SetString(t->segments ? PyExc_ValueError : PyExc_MemoryError, "segment sizes overflow, or out of memory");
         Py_DECREF(self);
         return NULL;
     }
@@ -60,7 +60,7 @@ static PyObject *Table_update(PyObject *self, PyObject *args) {
     if (!PyArg_ParseTuple(args, "Kn:update", &address, &count)) return NULL;
     if ((size_t)count != t->count) return PyErr_Format(PyExc_ValueError, "%zd addresses for %zu segments", count, t->count);
     if (atomic_load(&t->users)) {
-        PyErr_SetString(PyExc_RuntimeError, "a copy of this table runs");
+        PyErr_SetString(PyExc_RuntimeError, "a copy is in progress");
         return NULL;
     }
     const uint64_t *sources = (const uint64_t *)(uintptr_t)address;
@@ -116,7 +116,7 @@ static baft_table *as_table(PyObject *object) { return &((TableObject *)object)-
 typedef struct {
     PyObject_HEAD
     baft_engine *engine;
-    PyObject *table; /* of the newest start: its memory outlives the copy */
+    PyObject *table; /* keeps the table of the latest copy alive */
 } EngineObject;
 
 #define ENGINE(self) (((EngineObject *)(self))->engine)
@@ -152,7 +152,7 @@ static PyObject *Engine_start(PyObject *self, PyObject *args) {
     PyObject *table;
     if (!PyArg_ParseTuple(args, "KKO!:start", &destination, &capacity, table_type, &table)) return NULL;
     if (as_table(table)->extent > capacity) {
-        return PyErr_Format(PyExc_ValueError, "the segments end at byte %llu, the destination at %llu",
+        return PyErr_Format(PyExc_ValueError, "the segments end at byte %llu, but the destination has only %llu bytes",
                             (unsigned long long)as_table(table)->extent, capacity);
     }
     if (!baft_engine_start(ENGINE(self), as_table(table), (uint8_t *)(uintptr_t)destination)) {
@@ -172,10 +172,10 @@ static PyObject *Engine_open(PyObject *self, PyObject *args) {
     Py_RETURN_NONE;
 }
 
-/* Windows are opened and closed beside every wait of a step: no tuple of arguments is built for them. */
+/* Windows open and close at every wait, so these methods use METH_FASTCALL to avoid building a tuple. */
 static bool one_number(PyObject *const *args, Py_ssize_t count, unsigned long long *value) {
     if (count != 1) {
-        PyErr_SetString(PyExc_TypeError, "one number is needed");
+        PyErr_SetString(PyExc_TypeError, "expected one integer argument");
         return false;
     }
     *value = PyLong_AsUnsignedLongLong(args[0]);
@@ -207,7 +207,7 @@ static PyObject *Engine_timed(PyObject *self, PyObject *args) {
 
 static PyObject *Engine_spans(PyObject *self, PyObject *args) {
     (void)args;
-    baft_span *spans = malloc(BAFT_SPANS_ROOM * sizeof *spans);
+    baft_span *spans = malloc(BAFT_SPANS_CAPACITY * sizeof *spans);
     if (!spans) return PyErr_NoMemory();
     size_t n = baft_engine_spans(ENGINE(self), spans);
     PyObject *result = PyBytes_FromStringAndSize((const char *)spans, (Py_ssize_t)(n * sizeof *spans));
@@ -241,8 +241,8 @@ static PyObject *Engine_flush(PyObject *self, PyObject *args) {
     if (!PyArg_ParseTuple(args, "dp:flush", &seconds, &help)) return NULL;
     baft_engine *engine = ENGINE(self);
     if (baft_engine_state(engine) == BAFT_ABSENT) Py_RETURN_FALSE;
-    if (!baft_engine_left(engine)) { /* the usual case, and it costs no hand-over of the GIL */
-        baft_engine_rest(engine);
+    if (!baft_engine_pending(engine)) { /* the common case: return without releasing the GIL */
+        baft_engine_reset_gate(engine);
         Py_RETURN_TRUE;
     }
     bool done;
@@ -297,25 +297,25 @@ static PyObject *Engine_busy(PyObject *self, void *closure) {
 
 static PyMethodDef engine_methods[] = {
     {"start", Engine_start, METH_VARARGS, "start(destination, capacity, table)"},
-    {"open", Engine_open, METH_NOARGS, "open the gate for all the time"},
-    {"open_window", (PyCFunction)(void (*)(void))Engine_open_window, METH_FASTCALL, "open_window(most bytes)"},
+    {"open", Engine_open, METH_NOARGS, "open the gate indefinitely"},
+    {"open_window", (PyCFunction)(void (*)(void))Engine_open_window, METH_FASTCALL, "open_window(budget)"},
     {"close_window", (PyCFunction)(void (*)(void))Engine_close_window, METH_FASTCALL,
-     "close_window(bytes a second until the next, or 0)"},
+     "close_window(bytes per second until the next window, or 0)"},
     {"timed", Engine_timed, METH_VARARGS, "timed(address of (begin, end, bytes) as uint64, count)"},
     {"spans", Engine_spans, METH_NOARGS, "records of copying since the last call"},
-    {"copied", Engine_copied, METH_NOARGS, "bytes (inside, outside, at the fence) of the newest copy"},
-    {"pace", Engine_pace, METH_VARARGS, "pace(bytes a second, 0: full speed)"},
+    {"copied", Engine_copied, METH_NOARGS, "bytes (inside, outside, in flush) of the latest copy"},
+    {"pace", Engine_pace, METH_VARARGS, "pace(bytes per second, or 0 for full speed)"},
     {"flush", Engine_flush, METH_VARARGS, "flush(seconds, help) -> everything is copied"},
-    {"cancel", Engine_cancel, METH_NOARGS, "give the copy up"},
-    {"stop", Engine_stop, METH_NOARGS, "cancel, end the thread, join it"},
+    {"cancel", Engine_cancel, METH_NOARGS, "abort the copy"},
+    {"stop", Engine_stop, METH_NOARGS, "cancel the copy and join the thread"},
     {"digests", Engine_digests, METH_NOARGS, "16 bytes for each chunk"},
     {NULL, NULL, 0, NULL},
 };
 static PyGetSetDef engine_values[] = {
-    {"state", Engine_state, NULL, "number of EngineState", NULL},
+    {"state", Engine_state, NULL, "current EngineState value", NULL},
     {"progress", Engine_progress, NULL, "bytes in the slot", NULL},
-    {"busy", Engine_busy, NULL, "a thread is inside a block", NULL},
-    {"spans_lost", Engine_lost, NULL, "spans without room", NULL},
+    {"busy", Engine_busy, NULL, "whether a thread is copying a block", NULL},
+    {"spans_lost", Engine_lost, NULL, "number of dropped spans", NULL},
     {NULL, NULL, NULL, NULL, NULL},
 };
 static PyType_Slot engine_slots[] = {
@@ -362,7 +362,7 @@ static PyObject *compare(PyObject *module, PyObject *args) {
     return Py_BuildValue("nK", (Py_ssize_t)index, (unsigned long long)at);
 }
 
-/* bulk(source, destination | 0, nbytes, threads) -> digests; empty where this build has none */
+/* bulk(source, destination | 0, nbytes, threads) -> digests, which are empty in a build without xxhash */
 static PyObject *bulk(PyObject *module, PyObject *args) {
     unsigned long long source, destination, nbytes;
     int threads;
@@ -419,7 +419,7 @@ static PyMethodDef functions[] = {
     {"use_isa", use_isa, METH_VARARGS, "use_isa(name): for tests and benchmarks, while no copy runs"},
     {NULL, NULL, 0, NULL},
 };
-static struct PyModuleDef definition = {PyModuleDef_HEAD_INIT, "baft_client._engine", "Native copy engine; see engine.py.", -1,
+static struct PyModuleDef definition = {PyModuleDef_HEAD_INIT, "baft_client._engine", "Native copy engine.", -1,
                                         functions, NULL, NULL, NULL, NULL};
 
 static bool put(PyObject *module, const char *name, PyObject *value) {
@@ -428,8 +428,8 @@ static bool put(PyObject *module, const char *name, PyObject *value) {
     return result == 0;
 }
 
-/* Takes the best instruction set that agrees with the plain one on a copy and its digest: one that a CPU, a virtual
- * machine or a compiler gets wrong must cost speed, not checkpoints. Microseconds. */
+/* Select the best instruction set whose copy and digest match the baseline's. A faulty CPU, hypervisor or compiler
+ * then costs speed instead of corrupting checkpoints. Takes microseconds. */
 static void choose_isa(void) {
     static uint8_t from[6000], to[6000];
     const baft_isa *list[8];
@@ -471,7 +471,7 @@ PyMODINIT_FUNC PyInit__engine(void) {
                                      BAFT_COPYING, "DONE", BAFT_DONE, "PAUSED", BAFT_PAUSED, "HELD", BAFT_HELD, "ABSENT",
                                      BAFT_ABSENT);
     PyObject *gates = Py_BuildValue("{s:i,s:i,s:i,s:i,s:i}", "CLOSED", BAFT_CLOSED, "OPEN", BAFT_OPEN, "FLUSH", BAFT_FLUSH,
-                                    "WINDOW", BAFT_WINDOW, "OUTSIDE", BAFT_BESIDE);
+                                    "WINDOW", BAFT_WINDOW, "OUTSIDE", BAFT_GATE_OUTSIDE);
     PyObject *engine = PyType_FromSpec(&engine_spec);
     Py_XINCREF(engine); /* for engine_type */
     engine_type = (PyTypeObject *)engine;

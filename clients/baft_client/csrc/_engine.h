@@ -1,4 +1,4 @@
-/* The copy engine: types shared by its C files. See engine.py for what it does, DESIGN notes beside each part. */
+/* Types and functions shared by the copy engine's C files. See engine/base.py for the contract. */
 #ifndef BAFT_ENGINE_H
 #define BAFT_ENGINE_H
 
@@ -8,9 +8,9 @@
 #include <stdint.h>
 #include <time.h>
 
-#define BAFT_CHUNK ((size_t)4 << 20)   /* bytes under one digest, at most */
-#define BAFT_BLOCK ((size_t)256 << 10) /* bytes between two looks at the gate, and between two publications */
-#define BAFT_STEP ((size_t)2048)       /* bytes hashed, then copied while they are in the first-level cache */
+#define BAFT_CHUNK ((size_t)4 << 20)   /* maximum bytes per digest */
+#define BAFT_BLOCK ((size_t)256 << 10) /* bytes copied between gate checks and progress updates */
+#define BAFT_STEP ((size_t)2048)       /* bytes hashed and then copied while still in the L1 cache */
 #define BAFT_DIGEST 16
 
 /* ------------------------------------------------------------------ instruction sets (_isa*.c) */
@@ -22,8 +22,8 @@ typedef struct {
 
 typedef struct {
     const char *name;
-    bool digests;                                               /* <xxhash.h> was there at build time */
-    void (*copy)(uint8_t *to, const uint8_t *from, size_t n);   /* streaming stores: fence() before telling anyone */
+    bool digests;                                               /* built with <xxhash.h> */
+    void (*copy)(uint8_t *to, const uint8_t *from, size_t n);   /* streaming stores: call fence() before publishing */
     void (*fence)(void);
     void (*hash_reset)(baft_hash *state);
     void (*hash_update)(baft_hash *state, const uint8_t *from, size_t n);
@@ -36,8 +36,8 @@ extern const baft_isa baft_isa_base;
 #define BAFT_X86_DISPATCH 1
 extern const baft_isa baft_isa_avx2, baft_isa_avx512;
 #endif
-extern const baft_isa *baft_cpu; /* the one in use */
-size_t baft_isa_list(const baft_isa **list, size_t room); /* those this CPU can run, best first */
+extern const baft_isa *baft_cpu; /* the selected instruction set */
+size_t baft_isa_list(const baft_isa **list, size_t capacity); /* those that this CPU supports, best first */
 
 static inline uint64_t now_ns(void) {
     struct timespec t;
@@ -64,7 +64,7 @@ enum { BAFT_FIELDS(BAFT_OFFSET) };
 #define BAFT_WORD8(page, name) ((_Atomic uint64_t *)(void *)((page) + BAFT_AT_##name))
 #define BAFT_WORD4(page, name) ((_Atomic uint32_t *)(void *)((page) + BAFT_AT_##name))
 
-enum { BAFT_CLOSED = 0, BAFT_OPEN, BAFT_FLUSH, BAFT_WINDOW, BAFT_BESIDE };
+enum { BAFT_CLOSED = 0, BAFT_OPEN, BAFT_FLUSH, BAFT_WINDOW, BAFT_GATE_OUTSIDE };
 enum { BAFT_IDLE = 0, BAFT_WAITING, BAFT_COPYING, BAFT_DONE, BAFT_PAUSED, BAFT_HELD, BAFT_ABSENT };
 
 /* ------------------------------------------------------------------ segments and chunks (_bulk.c) */
@@ -75,7 +75,7 @@ typedef struct {
 
 typedef struct {
     size_t segment;
-    uint64_t start; /* in the segment */
+    uint64_t start; /* offset in the segment */
     size_t length;
 } baft_chunk;
 
@@ -84,24 +84,24 @@ typedef struct {
     size_t count;
     baft_chunk *chunks;
     size_t nchunks;
-    uint64_t total, extent; /* bytes; highest offset + nbytes */
-    _Atomic int users;      /* engines that hold it armed: sources may not change */
+    uint64_t total, extent; /* total bytes; highest offset + nbytes */
+    _Atomic int users;      /* engines copying from this table; sources are frozen while nonzero */
 } baft_table;
 
-bool baft_table_chunks(baft_table *table); /* fills chunks, total, extent; false: no memory or sizes overflow */
+bool baft_table_chunks(baft_table *table); /* fills chunks, total, extent; false if out of memory or on overflow */
 void baft_table_canary(const baft_table *table, uint64_t *records);
-/* Index of the first segment that differs, its byte in *at; count if all are equal. */
+/* Return the index of the first segment that differs and store the byte offset in *at. Return count if all match. */
 size_t baft_table_compare(const baft_table *table, const uint8_t *destination, uint64_t *at);
-/* Digest (and copy, when `to` is not NULL) a range with several threads; digests may be NULL when only copying. */
+/* Hash a range with several threads, and copy it unless `to` is NULL. `digests` may be NULL to copy only. */
 void baft_bulk(const uint8_t *from, uint8_t *to, size_t n, uint8_t *digests, int threads);
 
 /* ------------------------------------------------------------------ the thread (_worker.c, _windows.c) */
 
-/* Kinds of copying; a span's kind is BAFT_SPAN_KIND plus one of them: see EventKind in pipeline/events.py. */
+/* Kinds of copying. A span's kind is BAFT_SPAN_KIND plus one of these; see EventKind in pipeline/events.py. */
 enum { BAFT_INSIDE = 0, BAFT_OUTSIDE, BAFT_FENCE, BAFT_KINDS };
 #define BAFT_SPAN_KIND 49
-#define BAFT_SPANS 1024 /* kept for each of the two threads that copy */
-#define BAFT_SPANS_ROOM (2 * BAFT_SPANS)
+#define BAFT_SPANS 1024 /* capacity for each of the two copying threads */
+#define BAFT_SPANS_CAPACITY (2 * BAFT_SPANS)
 
 typedef struct { /* a record of pipeline/events.py */
     uint8_t kind, zero;
@@ -113,29 +113,30 @@ _Static_assert(sizeof(baft_span) == 32, "as packed in events.py");
 
 typedef struct baft_engine baft_engine;
 
-/* fd < 0: a private page. NULL with errno on failure. */
+/* Create an engine, with a private control page if fd < 0. On failure, return NULL and set errno. */
 baft_engine *baft_engine_new(int fd, int nice, uint64_t throttle, bool hold);
-/* false: a copy is unfinished, or no memory (errno), or the engine is absent. The table must outlive it. */
+/* Arm a copy. Return false if a copy is unfinished, memory runs out (see errno), or the engine is absent. The table
+ * must outlive the copy. */
 bool baft_engine_start(baft_engine *engine, baft_table *table, uint8_t *destination);
-void baft_engine_open(baft_engine *engine);                     /* all the time, at the pace set */
-void baft_engine_window(baft_engine *engine, uint64_t budget);  /* begins a window */
-void baft_engine_close(baft_engine *engine, uint64_t outside);  /* ends it; outside: bytes a second until the next */
-/* count windows of (begin, end, bytes), in order and disjoint; false: no memory. */
+void baft_engine_open(baft_engine *engine);                     /* copy continuously, at the set rate */
+void baft_engine_window(baft_engine *engine, uint64_t budget);  /* open a window */
+void baft_engine_close(baft_engine *engine, uint64_t outside);  /* close it; then copy at `outside` bytes per second */
+/* Schedule `count` ordered, disjoint windows of (begin, end, bytes). Return false if out of memory. */
 bool baft_engine_timed(baft_engine *engine, const uint64_t *rows, size_t count);
-void baft_engine_rest(baft_engine *engine);                     /* the gate is closed, timed windows end */
+void baft_engine_reset_gate(baft_engine *engine);                     /* close the gate and clear timed windows */
 void baft_engine_pace(baft_engine *engine, uint64_t bytes_per_second);
 bool baft_engine_flush(baft_engine *engine, double seconds, bool help);
-bool baft_engine_left(baft_engine *engine); /* an armed copy is unfinished */
+bool baft_engine_pending(baft_engine *engine); /* whether an armed copy is unfinished */
 void baft_engine_cancel(baft_engine *engine);
 int baft_engine_state(baft_engine *engine);
-bool baft_engine_busy(baft_engine *engine); /* a thread is inside a block */
+bool baft_engine_busy(baft_engine *engine); /* whether a thread is copying a block */
 uint64_t baft_engine_progress(baft_engine *engine);
 void baft_engine_copied(baft_engine *engine, uint64_t bytes[BAFT_KINDS]);
-/* Takes them: to[BAFT_SPANS_ROOM], by time of their beginning; one reader at a time. */
+/* Move the recorded spans to to[BAFT_SPANS_CAPACITY], sorted by start time. Allows one reader at a time. */
 size_t baft_engine_spans(baft_engine *engine, baft_span *to);
 uint64_t baft_engine_spans_lost(baft_engine *engine);
-bool baft_engine_digests(baft_engine *engine, const uint8_t **digests, size_t *nchunks); /* false: not done */
+bool baft_engine_digests(baft_engine *engine, const uint8_t **digests, size_t *nchunks); /* false until done */
 void baft_engine_stop(baft_engine *engine);
-void baft_engine_free(baft_engine *engine); /* stops it first */
+void baft_engine_free(baft_engine *engine); /* stops the engine first */
 
 #endif

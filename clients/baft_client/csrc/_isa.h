@@ -1,8 +1,8 @@
-/* One instruction set: streaming copy and xxh3-128, compiled for the target that the including file has set.
+/* Streaming copy and xxh3-128 for one instruction set, compiled for the target that the including file selects.
  *
- * The including file defines BAFT_ISA (the exported table's name) and BAFT_ISA_NAME, and BAFT_VECTOR as the
- * store width in bytes (0: plain memcpy). xxhash comes from the system's header and is inlined, so that each
- * instruction set gets its own vectorised copy of it and nothing is linked.
+ * The including file defines BAFT_ISA (the name of the exported table), BAFT_ISA_NAME, and BAFT_VECTOR (the store
+ * width in bytes, or 0 for memcpy). xxhash is inlined from the system header, so each instruction set gets its own
+ * vectorized copy and nothing needs to be linked.
  */
 #include <string.h>
 
@@ -11,11 +11,11 @@
 #if defined(__x86_64__)
 #include <immintrin.h>
 #endif
-#if __has_include(<xxhash.h>) && !defined(BAFT_NO_XXHASH) /* the tests build it without */
+#if __has_include(<xxhash.h>) && !defined(BAFT_NO_XXHASH) /* tests also build without xxhash */
 #define XXH_INLINE_ALL
 #define XXH_STATIC_LINKING_ONLY
 #include <xxhash.h>
-#if XXH_VERSION_NUMBER >= 800 /* the first with the final xxh3 */
+#if XXH_VERSION_NUMBER >= 800 /* the first version with a stable xxh3 */
 #define BAFT_HAVE_XXH3 1
 #endif
 #endif
@@ -36,7 +36,7 @@
 #define BAFT_STRIDE ((size_t)BAFT_VECTOR * 4)
 
 static void isa_copy(uint8_t *to, const uint8_t *from, size_t n) {
-    if (n >= 1024) { /* below, the fence that streaming stores need costs more than they save */
+    if (n >= 1024) { /* for smaller copies, the fence costs more than streaming stores save */
         size_t head = (size_t)(-(uintptr_t)to) & 63, i;
         memcpy(to, from, head);
         to += head, from += head, n -= head;
@@ -60,7 +60,7 @@ _Static_assert(sizeof(XXH3_state_t) <= BAFT_HASH_STATE, "the state of xxh3 has g
 _Static_assert(sizeof(XXH128_canonical_t) == BAFT_DIGEST, "a digest is 16 bytes");
 
 static void isa_reset(baft_hash *state) {
-    /* INITSTATE exists in newer headers only; the older ones need no more than reset on zeroed memory. */
+    /* Only newer headers have INITSTATE. A reset on zeroed memory works with all versions. */
     memset(state, 0, sizeof(XXH3_state_t));
     XXH3_128bits_reset((XXH3_state_t *)(void *)state);
 }
@@ -70,10 +70,9 @@ static void isa_update(baft_hash *state, const uint8_t *from, size_t n) {
 }
 
 static void isa_hash_copy(baft_hash *state, uint8_t *to, const uint8_t *from, size_t n) {
-    /* 2 KiB at a time: the loads of the hash and the streaming stores of the copy then overlap.
-     * Measured 15-16 GB/s, against 13-14 for 256 KiB at a time and 13 for memcpy without any digest. Every step
-     * but the first begins on a cache line of the destination: a line written half in one step and half in the
-     * next is fetched and written twice (5 GB/s). */
+    /* Work in 2 KiB steps, so that the hash's loads overlap with the copy's streaming stores. This measured 15-16
+     * GB/s, compared with 13-14 for 256 KiB steps and 13 for memcpy without a digest. Every step after the first
+     * starts on a destination cache line, because a line split across steps is fetched and written twice (5 GB/s). */
     size_t step = BAFT_STEP - ((uintptr_t)to & 63);
     for (; n; step = BAFT_STEP) {
         if (step > n) step = n;

@@ -1,6 +1,6 @@
 #include "_engine.h"
 #ifdef BAFT_X86_DISPATCH
-#if defined(__clang__) /* its pragma sets no __AVX2__, so xxhash is told its vector (2: AVX2) */
+#if defined(__clang__) /* clang's pragma does not define __AVX2__, so set XXH_VECTOR (2: AVX2) */
 #include <immintrin.h>
 #pragma clang attribute push(__attribute__((target("avx2"))), apply_to = function)
 #define XXH_VECTOR 2

@@ -1,6 +1,6 @@
 #include "_engine.h"
 #ifdef BAFT_X86_DISPATCH
-#if defined(__clang__) /* its pragma sets no __AVX512F__, so xxhash is told its vector (3: AVX512) */
+#if defined(__clang__) /* clang's pragma does not define __AVX512F__, so set XXH_VECTOR (3: AVX512) */
 #include <immintrin.h>
 #pragma clang attribute push(__attribute__((target("avx2,avx512f"))), apply_to = function)
 #define XXH_VECTOR 3

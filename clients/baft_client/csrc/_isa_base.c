@@ -1,4 +1,4 @@
-/* What every CPU of the architecture can run, and the choice among the better ones. */
+/* The baseline instruction set of the architecture, and runtime detection of faster ones. */
 #if defined(__AVX2__)
 #define BAFT_VECTOR 32
 #define BAFT_ISA_NAME "avx2 (compiled in)"
@@ -14,13 +14,13 @@
 
 const baft_isa *baft_cpu = &baft_isa_base;
 
-size_t baft_isa_list(const baft_isa **list, size_t room) {
+size_t baft_isa_list(const baft_isa **list, size_t capacity) {
     size_t n = 0;
 #ifdef BAFT_X86_DISPATCH
     __builtin_cpu_init();
-    if (n < room && __builtin_cpu_supports("avx512f")) list[n++] = &baft_isa_avx512;
-    if (n < room && __builtin_cpu_supports("avx2")) list[n++] = &baft_isa_avx2;
+    if (n < capacity && __builtin_cpu_supports("avx512f")) list[n++] = &baft_isa_avx512;
+    if (n < capacity && __builtin_cpu_supports("avx2")) list[n++] = &baft_isa_avx2;
 #endif
-    if (n < room) list[n++] = &baft_isa_base;
+    if (n < capacity) list[n++] = &baft_isa_base;
     return n;
 }

@@ -1,4 +1,4 @@
-/* What the files that speak to Python know of each other: _engine.c and _recorder.c. */
+/* Declarations shared by the files that use the Python API: _engine.c and _recorder.c. */
 #ifndef BAFT_PYTHON_H
 #define BAFT_PYTHON_H
 
@@ -7,9 +7,9 @@
 
 #include "_engine.h"
 
-/* The engine of an `_engine.Engine`; NULL: the object is none. */
+/* Return the engine inside an `_engine.Engine`, or NULL for any other object. */
 baft_engine *baft_engine_of(PyObject *object);
-/* The type `_engine.Recorder`; NULL with an exception set. */
+/* Create the type `_engine.Recorder`. On failure, return NULL with an exception set. */
 PyObject *baft_recorder_type(void);
 
 #endif

@@ -1,7 +1,8 @@
-/* What a training thread does at every operation and every wait of a step: it puts events down and opens windows.
+/* The training thread's hot path: recording events and opening copy windows.
  *
- * recorder.py and windows.py say what that means; python_recorder.py does the same where this file was not built. The
- * GIL is the lock: only the calls of a gate or an anchor that is written in Python let other threads in.
+ * See windows/recorder.py and windows/tracker.py for the semantics, and windows/fallback.py for the Python
+ * equivalent. The GIL protects all state. Other threads can run only during calls to a gate or device copier written
+ * in Python.
  */
 #include "_python.h"
 
@@ -9,7 +10,7 @@
 #include <stdlib.h>
 #include <structmember.h>
 
-#define ROOM 8192 /* events between two boundaries */
+#define DEFAULT_CAPACITY 8192 /* events per step */
 #define WINDOW 48 /* EventKind.WINDOW */
 
 static PyTypeObject *windows_type;
@@ -19,12 +20,12 @@ static PyTypeObject *windows_type;
 typedef struct {
     PyObject_HEAD
     baft_span *events;
-    size_t room, used;
+    size_t capacity, used;
     unsigned long long lost;
 } Recorder;
 
 static void put(Recorder *r, const baft_span *event) {
-    if (r->used < r->room) r->events[r->used++] = *event;
+    if (r->used < r->capacity) r->events[r->used++] = *event;
     else r->lost++;
 }
 
@@ -37,13 +38,13 @@ static void Recorder_dealloc(PyObject *self) {
 
 static PyObject *Recorder_new(PyTypeObject *type, PyObject *args, PyObject *kwargs) {
     static char *names[] = {"room", NULL};
-    Py_ssize_t room = ROOM;
-    if (!PyArg_ParseTupleAndKeywords(args, kwargs, "|n:Recorder", names, &room)) return NULL;
+    Py_ssize_t capacity = DEFAULT_CAPACITY;
+    if (!PyArg_ParseTupleAndKeywords(args, kwargs, "|n:Recorder", names, &capacity)) return NULL;
     PyObject *self = ((allocfunc)PyType_GetSlot(type, Py_tp_alloc))(type, 0);
     if (!self) return NULL;
     Recorder *r = (Recorder *)self;
-    r->room = room > 0 ? (size_t)room : 0;
-    r->events = calloc(r->room + 1, sizeof *r->events);
+    r->capacity = capacity > 0 ? (size_t)capacity : 0;
+    r->events = calloc(r->capacity + 1, sizeof *r->events);
     if (r->events) return self;
     Py_DECREF(self);
     return PyErr_NoMemory();
@@ -90,10 +91,10 @@ typedef struct {
     unsigned long home, owner;
     Py_ssize_t most, passed_over;
     Py_ssize_t depth;
-    baft_span open; /* the event of the window that is open */
+    baft_span open; /* the event of the open window */
 } WindowState;
 
-/* Gate and anchor may lead back here; all the rest holds numbers. */
+/* Only the gate and the device copier can form reference cycles. */
 static int State_traverse(PyObject *self, visitproc visit, void *arg) {
     Py_VISIT(Py_TYPE(self));
     Py_VISIT(((WindowState *)self)->gate);
@@ -121,9 +122,9 @@ static void State_dealloc(PyObject *self) {
 }
 
 static PyObject *Recorder_windows(PyObject *self, PyObject *from_outside) {
-    PyObject *made = ((allocfunc)PyType_GetSlot(windows_type, Py_tp_alloc))(windows_type, 0);
-    if (!made) return NULL;
-    WindowState *w = (WindowState *)made;
+    PyObject *state = ((allocfunc)PyType_GetSlot(windows_type, Py_tp_alloc))(windows_type, 0);
+    if (!state) return NULL;
+    WindowState *w = (WindowState *)state;
     Py_INCREF(self);
     w->recorder = (Recorder *)self;
     Py_INCREF(from_outside);
@@ -131,12 +132,12 @@ static PyObject *Recorder_windows(PyObject *self, PyObject *from_outside) {
     w->home = PyThread_get_thread_ident();
     w->budgets = PyTuple_New(0);
     w->granted = PyList_New(0);
-    if (w->budgets && w->granted) return made;
-    Py_DECREF(made);
+    if (w->budgets && w->granted) return state;
+    Py_DECREF(state);
     return NULL;
 }
 
-/* Calls a method of a gate or anchor, which may be replaced meanwhile. */
+/* Call a method of the gate or device copier, holding a reference in case the member is replaced meanwhile. */
 static bool call(PyObject *object, const char *name, const char *format, unsigned long long a, unsigned long long b) {
     Py_INCREF(object);
     PyObject *result = PyObject_CallMethod(object, name, format, a, b);
@@ -145,12 +146,12 @@ static bool call(PyObject *object, const char *name, const char *format, unsigne
     return result != NULL;
 }
 
-static bool there(PyObject *member) { return member && member != Py_None; }
+static bool is_set(PyObject *member) { return member && member != Py_None; }
 
-/* The budget of the next window: 0 where there is nothing to copy. false: an exception is set. */
+/* Assign the next window's budget, which is 0 if there is nothing to copy. Return false with an exception set. */
 static bool grant(WindowState *w, Py_ssize_t ordinal, uint64_t *budget) {
     *budget = 0;
-    if (there(w->gate) || there(w->device)) {
+    if (is_set(w->gate) || is_set(w->device)) {
         Py_ssize_t planned = PySequence_Size(w->budgets);
         *budget = w->further;
         if (ordinal < planned) {
@@ -165,8 +166,8 @@ static bool grant(WindowState *w, Py_ssize_t ordinal, uint64_t *budget) {
     return ok;
 }
 
-static bool open_window(WindowState *w, unsigned long me, PyObject *kind, uint64_t now) {
-    if (me != w->home) {
+static bool open_window(WindowState *w, unsigned long thread_id, PyObject *kind, uint64_t now) {
+    if (thread_id != w->home) {
         PyObject *outside = PyObject_CallFunctionObjArgs(w->from_outside, NULL);
         if (!outside) return false;
         Py_DECREF(outside);
@@ -180,32 +181,32 @@ static bool open_window(WindowState *w, unsigned long me, PyObject *kind, uint64
     if (ordinal >= w->most) return true;
     long stage = PyLong_AsLong(kind);
     if (!grant(w, ordinal, &budget)) return false;
-    w->owner = me;
+    w->owner = thread_id;
     w->depth = 1;
     w->open = (baft_span){WINDOW, 0, (int16_t)stage, (int32_t)ordinal, now, 0, budget};
-    if (there(w->gate)) {
+    if (is_set(w->gate)) {
         baft_engine *engine = baft_engine_of(w->gate);
         if (engine) baft_engine_window(engine, budget);
         else if (!call(w->gate, "open_window", "K", budget, 0)) return false;
     }
-    return !there(w->device) || call(w->device, "anchor", "KK", (unsigned long long)ordinal, budget);
+    return !is_set(w->device) || call(w->device, "anchor", "KK", (unsigned long long)ordinal, budget);
 }
 
-/* Returns when it ended; 0: an exception is set. */
+/* Close the open window and return the time, or 0 with an exception set. */
 static uint64_t close_window(WindowState *w) {
-    if (there(w->gate)) {
+    if (is_set(w->gate)) {
         baft_engine *engine = baft_engine_of(w->gate);
         if (engine) baft_engine_close(engine, w->outside);
         else if (!call(w->gate, "close_window", "K", w->outside, 0)) return 0;
     }
     uint64_t now = w->open.end = now_ns();
-    if (there(w->device) && !call(w->device, "passed", "K", (unsigned long long)w->open.micro, 0)) return 0;
+    if (is_set(w->device) && !call(w->device, "passed", "K", (unsigned long long)w->open.micro, 0)) return 0;
     w->owner = 0;
     put(w->recorder, &w->open);
     return now;
 }
 
-/* The calling thread's wait is over. Returns when; 0: an exception is set. */
+/* End the calling thread's wait and return the time, or 0 with an exception set. */
 static uint64_t leave_window(WindowState *w) {
     if (w->owner != PyThread_get_thread_ident()) return now_ns();
     if (w->depth == 1) return close_window(w);
@@ -216,9 +217,9 @@ static uint64_t leave_window(WindowState *w) {
 static PyObject *State_enter(PyObject *self, PyObject *kind) {
     WindowState *w = (WindowState *)self;
     uint64_t now = now_ns();
-    unsigned long me = PyThread_get_thread_ident();
-    if (w->owner) w->depth += w->owner == me;
-    else if (!open_window(w, me, kind, now)) return NULL;
+    unsigned long thread_id = PyThread_get_thread_ident();
+    if (w->owner) w->depth += w->owner == thread_id;
+    else if (!open_window(w, thread_id, kind, now)) return NULL;
     return PyLong_FromUnsignedLongLong(now);
 }
 
@@ -250,7 +251,7 @@ static PyMethodDef windows_methods[] = {
     {"enter", State_enter, METH_O, "enter(kind) -> ns"},
     {"leave", State_leave, METH_NOARGS, "leave() -> ns"},
     {"waited", (PyCFunction)(void (*)(void))State_waited, METH_FASTCALL, "waited(kind, began)"},
-    {"close", State_close, METH_NOARGS, "close() -> ns: end the window that is open, whosever it is"},
+    {"close", State_close, METH_NOARGS, "close() -> ns: close the open window, whichever thread owns it"},
     {NULL, NULL, 0, NULL},
 };
 static PyMemberDef windows_members[] = {
@@ -272,7 +273,7 @@ static PyType_Slot windows_slots[] = {
     {Py_tp_clear, (void *)State_clear},
     {Py_tp_methods, windows_methods},
     {Py_tp_members, windows_members},
-    {Py_tp_doc, (void *)"Which window is open, and what the others of the period may take"},
+    {Py_tp_doc, (void *)"The open window and the budgets of this step's windows"},
     {0, NULL},
 };
 static PyType_Spec windows_spec = {"baft_client._engine.WindowState", sizeof(WindowState), 0,
@@ -281,7 +282,7 @@ static PyType_Spec windows_spec = {"baft_client._engine.WindowState", sizeof(Win
 static PyMethodDef recorder_methods[] = {
     {"add", (PyCFunction)(void (*)(void))Recorder_add, METH_FASTCALL, "add(kind, stage, micro, begin, end, amount=0)"},
     {"take", Recorder_take, METH_NOARGS, "take() -> (records, lost)"},
-    {"windows", Recorder_windows, METH_O, "windows(from_outside) -> WindowState whose events come here"},
+    {"windows", Recorder_windows, METH_O, "windows(from_outside) -> WindowState that records here"},
     {NULL, NULL, 0, NULL},
 };
 static PyMemberDef recorder_members[] = {
@@ -293,7 +294,7 @@ static PyType_Slot recorder_slots[] = {
     {Py_tp_dealloc, (void *)Recorder_dealloc},
     {Py_tp_methods, recorder_methods},
     {Py_tp_members, recorder_members},
-    {Py_tp_doc, (void *)"Recorder(room=8192): events between two boundaries"},
+    {Py_tp_doc, (void *)"Recorder(room=8192): the events of one step"},
     {0, NULL},
 };
 static PyType_Spec recorder_spec = {"baft_client._engine.Recorder", sizeof(Recorder), 0, Py_TPFLAGS_DEFAULT, recorder_slots};

@@ -1,12 +1,12 @@
-/* What may be copied when: windows with a budget, a pace outside of them, windows by the clock; and when it was.
+/* Copy scheduling and statistics: window budgets, the rate limit between windows, timed windows and spans.
  *
- * Nothing here permits anything (see the top of _worker.c): it says how many bytes a permitted thread takes, and how
- * soon. Windows are opened by the training thread with three stores and no lock. The copying thread reads the gate's
- * mode, then the newest window's serial, then the budget that lies at this serial: whatever is opened or closed
- * meanwhile, a budget is never taken for that of another window. What is spent is counted by the copying thread alone.
+ * Nothing here grants access to memory (see the top of _worker.c). It only decides how many bytes a permitted thread
+ * copies, and when. The training thread opens a window with three stores and no lock. The copy thread reads the
+ * gate's mode, then the newest window's serial, then the budget stored under that serial, so it never uses the
+ * budget of another window. Only the copy thread tracks how much of a budget is spent.
  *
- * Lists of timed windows are read between enter() and leave() only, and freed when the next copy is armed, when no
- * thread is there.
+ * Lists of timed windows are read only between enter() and leave(). They are freed when the next copy is armed,
+ * while no thread is in that section.
  */
 #include <sched.h>
 #include <stdlib.h>
@@ -14,16 +14,16 @@
 
 #include "_worker.h"
 
-#define FINEST ((uint64_t)4096)  /* blocks are not cut finer at the end of a budget */
-#define PAUSE 5000000u           /* ns between two blocks of one span, at most */
-#define LONG_SPAN 20000000u      /* ns; a paced copy is told in pieces of this length */
+#define MIN_BLOCK ((uint64_t)4096)  /* granularity of the last block within a budget */
+#define MAX_SPAN_GAP 5000000u           /* maximum ns between two blocks of one span */
+#define MAX_PACED_SPAN 20000000u      /* maximum ns per span of rate-limited copying */
 
 /* ------------------------------------------------------------------ opening and closing */
 
 void baft_engine_window(baft_engine *e, uint64_t budget) {
     if (atomic_load(&e->absent)) return;
     uint64_t before = atomic_load(&e->serial), serial;
-    do { /* more than one thread may open windows: of two at once the later one counts */
+    do { /* several threads may open windows concurrently; the later one wins */
         serial = before + 1;
         atomic_store_explicit(&e->budgets[serial % BUDGETS], budget, memory_order_relaxed);
     } while (!atomic_compare_exchange_weak(&e->serial, &before, serial));
@@ -36,7 +36,7 @@ void baft_engine_close(baft_engine *e, uint64_t outside) {
     if (atomic_load(&e->absent)) return;
     atomic_store_explicit(BAFT_WORD8(e->page, window), 0, memory_order_relaxed);
     atomic_store_explicit(BAFT_WORD8(e->page, outside_pace), outside, memory_order_relaxed);
-    baft_change_gate(e, outside ? BAFT_BESIDE : BAFT_CLOSED, outside != 0);
+    baft_change_gate(e, outside ? BAFT_GATE_OUTSIDE : BAFT_CLOSED, outside != 0);
 }
 
 bool baft_engine_timed(baft_engine *e, const uint64_t *rows, size_t count) {
@@ -49,14 +49,14 @@ bool baft_engine_timed(baft_engine *e, const uint64_t *rows, size_t count) {
     list->count = count;
     if (count) memcpy(list->windows, rows, count * sizeof *list->windows);
     e->lists = list;
-    bool left = baft_engine_left(e);
+    bool left = baft_engine_pending(e);
     atomic_store(&e->timed, left && count ? list : NULL);
     pthread_mutex_unlock(&e->control);
     if (left) baft_change_gate(e, KEEP, true);
     return true;
 }
 
-void baft_engine_rest(baft_engine *e) {
+void baft_engine_reset_gate(baft_engine *e) {
     if (atomic_load(&e->absent)) return;
     atomic_store(&e->timed, NULL);
     atomic_store(&e->flushing, 0);
@@ -87,20 +87,20 @@ void baft_reset_windows(baft_engine *e) {
     atomic_store(BAFT_WORD8(e->page, bytes_outside), 0);
 }
 
-/* ------------------------------------------------------------------ the copying thread's question */
+/* ------------------------------------------------------------------ block scheduling */
 
-static void tell_spent(baft_engine *e, uint64_t n) {
+static void publish_spent(baft_engine *e, uint64_t n) {
     atomic_store_explicit(BAFT_WORD8(e->page, spent), n, memory_order_relaxed);
 }
 
-/* What a block of `want` bytes may take of a budget. */
-static uint64_t cut(uint64_t budget, uint64_t spent, uint64_t want) {
+/* Return how many of `want` bytes fit in the rest of a budget. */
+static uint64_t fit_to_budget(uint64_t budget, uint64_t spent, uint64_t want) {
     uint64_t left = budget > spent ? budget - spent : 0;
-    return budget == UINT64_MAX || want <= left ? want : left & ~(FINEST - 1);
+    return budget == UINT64_MAX || want <= left ? want : left & ~(MIN_BLOCK - 1);
 }
 
-/* The window by the clock that is now; none: e->wake is the beginning of the next. */
-static bool look_at_clock(baft_engine *e, uint64_t now, uint64_t want, grant *g) {
+/* Grant a block in the current timed window. If there is none, set e->wake to the start of the next. */
+static bool next_timed_block(baft_engine *e, uint64_t now, uint64_t want, grant *g) {
     timed_list *list = atomic_load(&e->timed);
     if (!list) return false;
     if (list->serial != e->timed_serial) e->timed_serial = list->serial, e->timed_at = 0, e->timed_spent = 0;
@@ -110,7 +110,7 @@ static bool look_at_clock(baft_engine *e, uint64_t now, uint64_t want, grant *g)
             e->wake = w->begin;
             return false;
         }
-        uint64_t n = now < w->end ? cut(w->bytes, e->timed_spent, want) : 0;
+        uint64_t n = now < w->end ? fit_to_budget(w->bytes, e->timed_spent, want) : 0;
         if (!n) continue;
         *g = (grant){BAFT_INSIDE, -2 - (int32_t)e->timed_at, true, list->serial, n, 0};
         return true;
@@ -118,9 +118,9 @@ static bool look_at_clock(baft_engine *e, uint64_t now, uint64_t want, grant *g)
     return false;
 }
 
-bool baft_look(baft_engine *e, uint64_t now, uint64_t want, grant *g) {
+bool baft_next_block(baft_engine *e, uint64_t now, uint64_t want, grant *g) {
     uint32_t mode = mode_of(e);
-    bool beside = mode == BAFT_BESIDE;
+    bool between_windows = mode == BAFT_GATE_OUTSIDE;
     e->wake = 0;
     if (mode == BAFT_FLUSH) {
         *g = (grant){BAFT_FENCE, -1, false, 0, want, 0};
@@ -130,88 +130,88 @@ bool baft_look(baft_engine *e, uint64_t now, uint64_t want, grant *g) {
         uint64_t serial = atomic_load(&e->serial), budget = atomic_load(&e->budgets[serial % BUDGETS]);
         if (serial != e->spent_serial) {
             e->spent_serial = serial;
-            tell_spent(e, e->spent = 0);
+            publish_spent(e, e->spent = 0);
         }
-        uint64_t n = cut(budget, e->spent, want);
-        beside = !budget; /* many short windows must not keep what is copied outside of them from going on */
+        uint64_t n = fit_to_budget(budget, e->spent, want);
+        between_windows = !budget; /* frequent zero-budget windows must not starve the copy between windows */
         if (n) {
-            /* Number -1: it was opened before the copy was armed. */
+            /* A window that was opened before the copy was armed gets number -1. */
             *g = (grant){BAFT_INSIDE, (int32_t)(serial - atomic_load(&e->first)) - 1, false, serial, n, 0};
             return true;
         }
     }
-    if (look_at_clock(e, now, want, g)) return true;
+    if (next_timed_block(e, now, want, g)) return true;
     if (mode == BAFT_OPEN) {
         *g = (grant){BAFT_OUTSIDE, -1, false, 0, want, atomic_load(BAFT_WORD8(e->page, pace))};
         return true;
     }
-    uint64_t pace = beside ? atomic_load(BAFT_WORD8(e->page, outside_pace)) : 0;
+    uint64_t pace = between_windows ? atomic_load(BAFT_WORD8(e->page, outside_pace)) : 0;
     *g = (grant){BAFT_OUTSIDE, -1, false, 0, want, pace};
     return pace != 0;
 }
 
 void baft_spend(baft_engine *e, const grant *g) {
     if (g->kind != BAFT_INSIDE) return;
-    if (g->by_clock) e->timed_spent += g->n;
-    else tell_spent(e, e->spent += g->n);
+    if (g->is_timed) e->timed_spent += g->n;
+    else publish_spent(e, e->spent += g->n);
 }
 
 /* ------------------------------------------------------------------ spans */
 
-static bool lock(ledger *book, int tries) {
-    while (atomic_exchange_explicit(&book->locked, 1, memory_order_acquire)) {
+static bool lock(span_log *spans, int tries) {
+    while (atomic_exchange_explicit(&spans->locked, 1, memory_order_acquire)) {
         if (--tries == 0) return false;
         if (tries % 64 == 0) sched_yield();
     }
     return true;
 }
 
-static void unlock(ledger *book) { atomic_store_explicit(&book->locked, 0, memory_order_release); }
+static void unlock(span_log *spans) { atomic_store_explicit(&spans->locked, 0, memory_order_release); }
 
-void baft_span_add(ledger *book, const grant *g, uint64_t job, uint64_t begin, uint64_t end) {
-    lock(book, -1); /* the reader's turn is short, and it waits for nobody */
-    baft_span *s = &book->ring[(book->head - 1) % BAFT_SPANS];
-    bool same = book->head != book->tail && s->kind == BAFT_SPAN_KIND + g->kind && s->micro == g->window &&
-                book->serial == g->serial && book->job == job && begin - s->end <= PAUSE &&
-                !(g->pace && end - s->begin > LONG_SPAN);
+void baft_span_add(span_log *spans, const grant *g, uint64_t job, uint64_t begin, uint64_t end) {
+    lock(spans, -1); /* the reader holds the lock only briefly */
+    baft_span *s = &spans->ring[(spans->head - 1) % BAFT_SPANS];
+    bool same = spans->head != spans->tail && s->kind == BAFT_SPAN_KIND + g->kind && s->micro == g->window &&
+                spans->serial == g->serial && spans->job == job && begin - s->end <= MAX_SPAN_GAP &&
+                !(g->pace && end - s->begin > MAX_PACED_SPAN);
     if (same) {
         s->end = end;
         s->amount += g->n;
-    } else if (book->head - book->tail < BAFT_SPANS) {
-        book->ring[book->head++ % BAFT_SPANS] = (baft_span){
+    } else if (spans->head - spans->tail < BAFT_SPANS) {
+        spans->ring[spans->head++ % BAFT_SPANS] = (baft_span){
             .kind = (uint8_t)(BAFT_SPAN_KIND + g->kind), .stage = -1, .micro = g->window, .begin = begin, .end = end, .amount = g->n};
-        book->serial = g->serial;
-        book->job = job;
+        spans->serial = g->serial;
+        spans->job = job;
     } else {
-        atomic_fetch_add_explicit(&book->lost, 1, memory_order_relaxed);
+        atomic_fetch_add_explicit(&spans->lost, 1, memory_order_relaxed);
     }
-    unlock(book);
+    unlock(spans);
 }
 
 size_t baft_engine_spans(baft_engine *e, baft_span *to) {
-    bool mine[LANES];
+    bool locked[LANES];
     size_t n = 0;
     if (atomic_load(&e->absent)) return 0;
-    for (int i = 0; i < LANES; i++) mine[i] = lock(&e->ledgers[i], 1000);
-    for (;; n++) { /* each is in order: the earlier of the two comes first */
-        ledger *from = NULL;
+    for (int i = 0; i < LANES; i++) locked[i] = lock(&e->span_logs[i], 1000);
+    for (;; n++) { /* merge the two sorted rings */
+        span_log *from = NULL;
         for (int i = 0; i < LANES; i++) {
-            ledger *book = &e->ledgers[i];
-            if (!mine[i] || book->tail == book->head) continue;
-            if (!from || book->ring[book->tail % BAFT_SPANS].begin < from->ring[from->tail % BAFT_SPANS].begin) from = book;
+            span_log *spans = &e->span_logs[i];
+            if (!locked[i] || spans->tail == spans->head) continue;
+            if (!from || spans->ring[spans->tail % BAFT_SPANS].begin < from->ring[from->tail % BAFT_SPANS].begin) from = spans;
         }
         if (!from) break;
         to[n] = from->ring[from->tail++ % BAFT_SPANS];
     }
     for (int i = 0; i < LANES; i++) {
-        if (mine[i]) unlock(&e->ledgers[i]);
+        if (locked[i]) unlock(&e->span_logs[i]);
     }
     return n;
 }
 
 uint64_t baft_engine_spans_lost(baft_engine *e) {
     uint64_t n = 0;
-    for (int i = 0; i < LANES; i++) n += atomic_load(&e->ledgers[i].lost);
+    for (int i = 0; i < LANES; i++) n += atomic_load(&e->span_logs[i].lost);
     return n;
 }
 

@@ -1,16 +1,18 @@
-/* The copying thread: gate, flush, cancel, fork. Windows, budgets and paces: _windows.c.
+/* The copy thread: gate, flush, cancel and fork handling. Windows, budgets and rate limits are in _windows.c.
  *
- * Who may touch sources and slot? A thread raises `busy`, then looks whether it is permitted (`armed`, not
- * `paused`, gate open or windows by the clock) and only then copies one block; whoever withdraws the permission does so
- * first and then waits for `busy` to be 0. All of these are sequentially consistent, so one of the two always sees the other.
- * The gate lies in the control page, where others may write it; `armed` and `paused` do not: nothing that a page
- * can hold makes the thread touch memory that this process did not arm. Closing a window withdraws nothing: the block that
- * is under way ends, and the copy stays armed. Who needs memory back cancels. Windows, budgets, paces and the clock only
- * choose, after that, whether the permitted block is copied now, how much of it, and as what it is counted.
+ * Memory access protocol. A thread increments `busy`, then checks that it is permitted (`armed`, not `paused`, and
+ * the gate is open or timed windows exist), and only then copies one block. To revoke permission, a caller clears it
+ * first and then waits for `busy` to reach 0. These operations are sequentially consistent, so at least one side
+ * sees the other. The gate is in the control page, which other processes can write, but `armed` and `paused` are
+ * private: no page contents can make the thread access memory that this process did not arm. Closing a window
+ * revokes nothing. The current block finishes and the copy stays armed, so a caller must cancel before it frees
+ * memory. Windows, budgets, rate limits and the clock only decide when a permitted block is copied, its size, and
+ * how it is counted.
  *
- * The gate word counts its changes above bit 4. The thread sleeps on it, and every event that concerns the thread
- * changes it, so no wake-up is lost; where nothing is left to copy, or nothing may be, nobody is woken. During a flush the calling thread takes chunks as well; a chunk that was
- * begun and left lies "parked" in its lane and is taken over by whoever comes first.
+ * The gate word has the mode in its low four bits and a change counter above them. The thread sleeps on it, and
+ * every relevant event changes it, so no wakeup is lost. The thread is not woken if it has nothing that it may copy.
+ * During a flush, the calling thread copies chunks too. A partly copied chunk is "parked" in its lane, and the next
+ * available thread continues it.
  */
 #define _GNU_SOURCE
 #include <dirent.h>
@@ -30,16 +32,16 @@
 #include "_worker.h"
 
 enum { LANE_FREE, LANE_TAKEN, LANE_PARKED };
-#define LONGEST_SLEEP 60000000000 /* ns; then the thread looks again, whatever the clock's next window is */
-#define SLICE 20000000 /* ns; no kernel's default is above 3 ms */
+#define MAX_SLEEP 60000000000 /* ns; upper bound on a sleep until the next timed window */
+#define SLICE 20000000 /* scheduler slice in ns; kernel defaults are at most 3 ms */
 #ifndef MADV_POPULATE_WRITE
 #define MADV_POPULATE_WRITE 23 /* Linux 5.14 */
 #endif
 
 static void pause_ns(long ns) { nanosleep(&(struct timespec){0, ns}, NULL); }
 
-/* ns < 0: until woken. The page is shared between processes, but only threads of this one sleep on it and wake each
- * other: private futexes, for which the kernel need not look the page up (0.2 us at every window). */
+/* Wait for `ns`, or indefinitely if ns < 0. The page is shared between processes, but only this process's threads
+ * wait on it. Private futexes are therefore enough, and save the kernel a page lookup (0.2 us per window). */
 static void futex_wait(_Atomic uint32_t *word, uint32_t value, int64_t ns) {
     struct timespec t = {ns / 1000000000, ns % 1000000000};
     syscall(SYS_futex, word, FUTEX_WAIT_PRIVATE, value, ns < 0 ? NULL : &t, NULL, 0);
@@ -47,7 +49,7 @@ static void futex_wait(_Atomic uint32_t *word, uint32_t value, int64_t ns) {
 
 static void futex_wake(_Atomic uint32_t *word) { syscall(SYS_futex, word, FUTEX_WAKE_PRIVATE, INT32_MAX, NULL, NULL, 0); }
 
-static void tell(baft_engine *e, uint32_t state) {
+static void publish_state(baft_engine *e, uint32_t state) {
     atomic_store_explicit(BAFT_WORD4(e->page, engine), state, memory_order_release);
 }
 
@@ -61,8 +63,8 @@ void baft_change_gate(baft_engine *e, uint32_t mode, bool wake) {
     bool was = (old & 15) == BAFT_OPEN || (old & 15) == BAFT_WINDOW, is = (new & 15) == BAFT_OPEN || (new & 15) == BAFT_WINDOW;
     if (is && !was) atomic_fetch_add(BAFT_WORD8(e->page, window_opened), 1);
     if (was && !is) atomic_fetch_add(BAFT_WORD8(e->page, window_closed), 1);
-    /* Whoever arms a copy looks at the gate afterwards, so a thread that is not woken here for want of one is woken there. */
-    if (wake && baft_engine_left(e) && atomic_load(&e->sleeping)) futex_wake(gate);
+    /* Arming a copy checks the gate afterward, so a wakeup skipped here because no copy is armed happens there. */
+    if (wake && baft_engine_pending(e) && atomic_load(&e->sleeping)) futex_wake(gate);
 }
 
 static void sleep_on_gate(baft_engine *e, uint32_t word, int64_t ns) {
@@ -73,7 +75,7 @@ static void sleep_on_gate(baft_engine *e, uint32_t word, int64_t ns) {
 
 static bool permitted(baft_engine *e) {
     uint32_t mode = mode_of(e);
-    bool gate = (mode != BAFT_CLOSED && mode <= BAFT_BESIDE) || atomic_load(&e->timed);
+    bool gate = (mode != BAFT_CLOSED && mode <= BAFT_GATE_OUTSIDE) || atomic_load(&e->timed);
     return gate && atomic_load(&e->armed) && !atomic_load(&e->paused);
 }
 
@@ -86,8 +88,8 @@ static bool enter(baft_engine *e) {
 
 static void leave(baft_engine *e) { atomic_fetch_sub(&e->busy, 1); }
 
-static void wait_until_quiet(baft_engine *e) {
-    /* At most one block (some 30 us), longer only where the other thread gets no CPU. */
+static void wait_until_idle(baft_engine *e) {
+    /* This takes at most one block (about 30 us), unless the other thread is descheduled. */
     for (int i = 0; atomic_load(&e->busy); i++) {
         if (i < 200) atomic_signal_fence(memory_order_seq_cst);
         else if (i < 220) sched_yield();
@@ -119,17 +121,17 @@ static lane *take_lane(baft_engine *e) {
     return NULL;
 }
 
-/* Enters the pages of a chunk's destination in the page table. One fault for each 4 KiB instead took three to four
- * times as long (0.8 s instead of 0.25 s for 512 MiB, on a busy machine), in the first copy to every slot. Older
- * kernels refuse; then the copy faults as it goes. */
+/* Prefault a destination range. In the first copy to each slot, taking one fault per 4 KiB was three to four times
+ * slower (0.8 s instead of 0.25 s for 512 MiB on a busy host). Older kernels reject the call, and the copy then
+ * faults. */
 static void populate(const uint8_t *begin, size_t n) {
     uintptr_t inside = (uintptr_t)sysconf(_SC_PAGESIZE) - 1, from = (uintptr_t)begin & ~inside;
     madvise((void *)from, ((uintptr_t)begin + n - from + inside) & ~inside, MADV_POPULATE_WRITE);
 }
 
-static bool known(baft_engine *e, uint8_t *destination, uint64_t extent) {
-    for (size_t i = 0; i < KNOWN; i++) {
-        if (e->known[i].begin == destination && e->known[i].extent >= extent) return true;
+static bool prefaulted(baft_engine *e, uint8_t *destination, uint64_t extent) {
+    for (size_t i = 0; i < MAX_PREFAULTED; i++) {
+        if (e->prefaulted[i].begin == destination && e->prefaulted[i].extent >= extent) return true;
     }
     return false;
 }
@@ -137,12 +139,12 @@ static bool known(baft_engine *e, uint8_t *destination, uint64_t extent) {
 static void copy_block(baft_engine *e, lane *l, size_t n, int kind) {
     const baft_chunk *c = &e->table->chunks[l->chunk];
     const baft_segment *s = &e->table->segments[c->segment];
-    uint64_t place = c->start + l->at;
-    if (e->populate) populate(e->destination + s->offset + place, n);
-    baft_cpu->hash_copy(&l->hash, e->destination + s->offset + place, (const uint8_t *)(uintptr_t)s->source + place, n);
+    uint64_t offset = c->start + l->at;
+    if (e->populate) populate(e->destination + s->offset + offset, n);
+    baft_cpu->hash_copy(&l->hash, e->destination + s->offset + offset, (const uint8_t *)(uintptr_t)s->source + offset, n);
     l->at += n;
     if (l->at == c->length) baft_cpu->hash_finish(&l->hash, e->digests + l->chunk * BAFT_DIGEST);
-    baft_cpu->fence(); /* streaming stores are ordered by nothing else */
+    baft_cpu->fence(); /* nothing else orders streaming stores */
     uint64_t of_kind = atomic_fetch_add_explicit(&e->copied[kind], n, memory_order_relaxed) + n;
     if (kind == BAFT_INSIDE) atomic_store_explicit(BAFT_WORD8(e->page, bytes_inside), of_kind, memory_order_relaxed);
     if (kind == BAFT_OUTSIDE) atomic_store_explicit(BAFT_WORD8(e->page, bytes_outside), of_kind, memory_order_relaxed);
@@ -159,43 +161,43 @@ static void finish_chunk(baft_engine *e, lane *l) {
     /* Two threads may have published their counts in the wrong order. */
     atomic_store_explicit(BAFT_WORD8(e->page, bytes_copied), atomic_load(&e->total), memory_order_release);
     if (e->populate) {
-        e->known[e->known_next].begin = e->destination, e->known[e->known_next].extent = e->table->extent;
-        e->known_next = (e->known_next + 1) % KNOWN;
+        e->prefaulted[e->prefaulted_next].begin = e->destination, e->prefaulted[e->prefaulted_next].extent = e->table->extent;
+        e->prefaulted_next = (e->prefaulted_next + 1) % MAX_PREFAULTED;
     }
     atomic_fetch_sub(&e->table->users, 1);
     atomic_store(&e->done, 1);
-    tell(e, BAFT_DONE);
-    atomic_fetch_add(&e->bell, 1);
-    if (atomic_load(&e->listeners)) futex_wake(&e->bell);
+    publish_state(e, BAFT_DONE);
+    atomic_fetch_add(&e->done_futex, 1);
+    if (atomic_load(&e->done_waiters)) futex_wake(&e->done_futex);
 }
 
 enum { GO, NOTHING_LEFT, NOT_PERMITTED, NOT_NOW, HOLDING };
 
-/* Whether, and as what, the thread may copy the next `want` bytes; NOT_NOW: e->wake says when to ask again. */
+/* Decide whether the thread may copy the next `want` bytes, and fill in `g`. On NOT_NOW, e->wake is the retry time. */
 static int may_copy(baft_engine *e, uint64_t now, uint64_t want, grant *g) {
-    if (!baft_look(e, now, want, g)) return NOT_NOW;
+    if (!baft_next_block(e, now, want, g)) return NOT_NOW;
     uint64_t pace = g->pace && (!e->throttle || g->pace < e->throttle) ? g->pace : e->throttle;
     if (pace) {
-        /* A window leaves its pace no credit, and what was copied before it is not forgotten. */
-        if (pace != e->pace_last || (e->pace_left && e->pace_until < now)) e->pace_until = now;
-        e->pace_last = pace, e->pace_left = false;
+        /* Time spent in a window earns no credit, and a delay owed from before the window still applies. */
+        if (pace != e->pace_last || (e->was_unpaced && e->pace_until < now)) e->pace_until = now;
+        e->pace_last = pace, e->was_unpaced = false;
         if (now < e->pace_until) {
             if (!e->wake || e->pace_until < e->wake) e->wake = e->pace_until;
             return NOT_NOW;
         }
-        /* Lateness is made up for, but no more than 10 ms of it: a pace is no credit for idle times. */
+        /* Catch up on at most 10 ms of delay, so that idle time does not build up a burst. */
         if (e->pace_until + 10000000u < now) e->pace_until = now - 10000000u;
         e->pace_until += (uint64_t)((double)g->n * 1e9 / (double)pace);
     } else {
-        e->pace_left = true;
+        e->was_unpaced = true;
     }
     baft_spend(e, g);
     return GO;
 }
 
-/* Called between enter() and leave(). `until`: 0, or when the helping thread has to be back. */
+/* Copy blocks. Call this between enter() and leave(). `until` is the helper's deadline, or 0 in the copy thread. */
 static int work(baft_engine *e, uint64_t until) {
-    ledger *book = &e->ledgers[until != 0];
+    span_log *spans = &e->span_logs[until != 0];
     uint64_t job = atomic_load(&e->job);
     for (;;) {
         if (e->hold && atomic_load(&e->done_chunks) >= atomic_load(BAFT_WORD8(e->page, hold_at))) return HOLDING;
@@ -213,16 +215,17 @@ static int work(baft_engine *e, uint64_t until) {
             }
             copy_block(e, l, (size_t)g.n, g.kind);
             uint64_t end = now_ns();
-            baft_span_add(book, &g, job, now, end);
+            baft_span_add(spans, &g, job, now, end);
             now = end;
         }
         finish_chunk(e, l);
     }
 }
 
-/* Lets the calling thread run wherever any thread of the process may. It was born with the mask of the training thread,
- * which OpenMP often binds to one core (KMP_AFFINITY, OMP_PROC_BIND): it would copy on the very core that computes. */
-static void spread(void) {
+/* Let the calling thread run on any CPU that a thread of this process may use. It inherits the training thread's
+ * mask, which OpenMP often binds to one core (KMP_AFFINITY, OMP_PROC_BIND), so it would otherwise compete with
+ * training. */
+static void widen_affinity(void) {
     cpu_set_t all, one;
     DIR *tasks = opendir("/proc/self/task");
     if (!tasks) return;
@@ -235,49 +238,50 @@ static void spread(void) {
     if (CPU_COUNT(&all)) sched_setaffinity(0, sizeof all, &all);
 }
 
-/* The calling thread keeps its share of CPU but makes way for whoever wakes up.
+/* Keep the calling thread's CPU share, but let any waking thread preempt it.
  *
- * SCHED_BATCH: waking it does not push the training thread off its core (opening the gate on busy cores otherwise took 8
- * to 30 ms). A long slice: since Linux 6.12 a thread that wakes up takes the core of one with a longer slice than its own
- * at once; without it, where copies keep every core busy, each message of the pipeline waited 0.3 ms for its turn instead
- * of 0.08, some 30 times a step, one rank after the other. Older kernels take no notice of the slice. */
-static void make_way(void) {
+ * With SCHED_BATCH, waking this thread does not preempt the training thread (opening the gate on busy cores
+ * otherwise took 8 to 30 ms). Since Linux 6.12, a waking thread immediately preempts one with a longer slice.
+ * Without the long slice, when copies kept every core busy, each pipeline message waited 0.3 ms instead of 0.08 ms,
+ * about 30 times per step and on each rank in turn. Older kernels ignore the slice.
+ */
+static void lower_priority(void) {
     struct { /* struct sched_attr, which the C library does not declare */
         uint32_t size, policy;
         uint64_t flags;
         int32_t nice;
         uint32_t priority;
         uint64_t runtime, deadline, period;
-    } wish = {sizeof wish, SCHED_BATCH, 0, getpriority(PRIO_PROCESS, 0), 0, SLICE, 0, 0};
-    if (syscall(SYS_sched_setattr, 0, &wish, 0)) pthread_setschedparam(pthread_self(), SCHED_BATCH, &(struct sched_param){0});
+    } attributes = {sizeof attributes, SCHED_BATCH, 0, getpriority(PRIO_PROCESS, 0), 0, SLICE, 0, 0};
+    if (syscall(SYS_sched_setattr, 0, &attributes, 0)) pthread_setschedparam(pthread_self(), SCHED_BATCH, &(struct sched_param){0});
 }
 
 static void *run(void *argument) {
     baft_engine *e = argument;
-    spread();
+    widen_affinity();
     pthread_setname_np(pthread_self(), "baft-copy");
-    make_way();
-    prctl(PR_SET_TIMERSLACK, 1ul); /* windows by the clock and paces are kept to some microseconds instead of 50 */
+    lower_priority();
+    prctl(PR_SET_TIMERSLACK, 1ul); /* timer precision of a few microseconds instead of 50 */
     if (e->nice) setpriority(PRIO_PROCESS, (id_t)syscall(SYS_gettid), getpriority(PRIO_PROCESS, 0) + e->nice);
     for (;;) {
         uint32_t word = atomic_load(BAFT_WORD4(e->page, gate));
         if (atomic_load(&e->quit)) return NULL;
         if (atomic_load(&e->done) || !enter(e)) {
-            tell(e, (uint32_t)baft_engine_state(e));
+            publish_state(e, (uint32_t)baft_engine_state(e));
             sleep_on_gate(e, word, -1);
             continue;
         }
-        tell(e, BAFT_COPYING);
+        publish_state(e, BAFT_COPYING);
         int why = work(e, 0);
         leave(e);
         if (why == NOT_NOW) {
             uint64_t now = now_ns(), early = e->wake > now ? e->wake - now : 0;
-            tell(e, BAFT_WAITING);
+            publish_state(e, BAFT_WAITING);
             if (!e->wake) sleep_on_gate(e, word, -1);
-            else if (early) sleep_on_gate(e, word, early < LONGEST_SLEEP ? (int64_t)early : LONGEST_SLEEP);
+            else if (early) sleep_on_gate(e, word, early < MAX_SLEEP ? (int64_t)early : MAX_SLEEP);
         } else if (why == HOLDING) {
-            tell(e, BAFT_HELD);
-            sleep_on_gate(e, word, 1000000); /* a test writes hold_at and wakes nobody */
+            publish_state(e, BAFT_HELD);
+            sleep_on_gate(e, word, 1000000); /* poll, because tests write hold_at without a wakeup */
         } else if (why == NOTHING_LEFT && !atomic_load(&e->done)) {
             sleep_on_gate(e, word, -1); /* the helper has the last chunk */
         }
@@ -293,12 +297,12 @@ static pthread_once_t fork_once = PTHREAD_ONCE_INIT;
 static void before_fork(void) {
     pthread_mutex_lock(&registry_lock);
     for (baft_engine *e = registry; e; e = e->next) atomic_store(&e->paused, 1);
-    /* A fork must not hang because a block does: after two seconds it goes on, which is safe all the same (the
-     * child has no thread and its engines are absent). */
+    /* A stuck block must not hang the fork, so proceed after two seconds. That is safe: the child has no copy
+     * thread, and its engines are marked absent. */
     uint64_t until = now_ns() + 2000000000u;
     for (baft_engine *e = registry; e; e = e->next) {
         while (atomic_load(&e->busy) && now_ns() < until) pause_ns(10000);
-        if (!atomic_load(&e->absent)) tell(e, BAFT_PAUSED);
+        if (!atomic_load(&e->absent)) publish_state(e, BAFT_PAUSED);
     }
 }
 
@@ -306,14 +310,14 @@ static void after_fork_parent(void) {
     for (baft_engine *e = registry; e; e = e->next) {
         atomic_store(&e->paused, 0);
         if (atomic_load(&e->absent)) continue;
-        tell(e, (uint32_t)baft_engine_state(e));
+        publish_state(e, (uint32_t)baft_engine_state(e));
         baft_change_gate(e, KEEP, true);
     }
     pthread_mutex_unlock(&registry_lock);
 }
 
 static void after_fork_child(void) {
-    /* The page is the parent's: the child changes its own memory only. */
+    /* The control page is shared with the parent, so the child modifies only private memory. */
     for (baft_engine *e = registry; e; e = e->next) {
         atomic_store(&e->absent, 1);
         if (atomic_load(&e->armed) && !atomic_load(&e->done)) atomic_fetch_sub(&e->table->users, 1);
@@ -346,7 +350,7 @@ baft_engine *baft_engine_new(int fd, int nice, uint64_t throttle, bool hold) {
     }
     pthread_mutex_init(&e->control, NULL);
     pthread_once(&fork_once, install_fork_handlers);
-    baft_engine_rest(e);
+    baft_engine_reset_gate(e);
     baft_reset_windows(e);
     atomic_store(BAFT_WORD8(e->page, bytes_copied), 0);
     atomic_store(BAFT_WORD8(e->page, bytes_total), 0);
@@ -354,8 +358,8 @@ baft_engine *baft_engine_new(int fd, int nice, uint64_t throttle, bool hold) {
 
     sigset_t all, before;
     sigfillset(&all);
-    pthread_mutex_lock(&registry_lock); /* a fork waits until the engine is whole */
-    pthread_sigmask(SIG_BLOCK, &all, &before); /* the thread inherits it: signals stay with Python's threads */
+    pthread_mutex_lock(&registry_lock); /* block forks until the engine is fully initialized */
+    pthread_sigmask(SIG_BLOCK, &all, &before); /* inherited by the thread, which leaves signals to Python */
     int error = pthread_create(&e->thread, NULL, run, e);
     pthread_sigmask(SIG_SETMASK, &before, NULL);
     if (!error) e->next = registry, registry = e;
@@ -369,21 +373,21 @@ baft_engine *baft_engine_new(int fd, int nice, uint64_t throttle, bool hold) {
     return e;
 }
 
-bool baft_engine_left(baft_engine *e) { return atomic_load(&e->armed) && !atomic_load(&e->done); }
+bool baft_engine_pending(baft_engine *e) { return atomic_load(&e->armed) && !atomic_load(&e->done); }
 
 bool baft_engine_busy(baft_engine *e) { return atomic_load(&e->busy) != 0; }
 
 static bool start(baft_engine *e, baft_table *table, uint8_t *destination) {
-    if (atomic_load(&e->absent) || baft_engine_left(e)) return false;
+    if (atomic_load(&e->absent) || baft_engine_pending(e)) return false;
     atomic_store(&e->armed, 0);
-    wait_until_quiet(e); /* a thread may still look around in the finished copy */
-    if (table->nchunks > e->digest_room) {
+    wait_until_idle(e); /* a thread may still be reading the finished copy's state */
+    if (table->nchunks > e->digest_capacity) {
         uint8_t *bigger = realloc(e->digests, table->nchunks * BAFT_DIGEST);
         if (!bigger) return false;
-        e->digests = bigger, e->digest_room = table->nchunks;
+        e->digests = bigger, e->digest_capacity = table->nchunks;
     }
     e->table = table, e->destination = destination, e->nchunks = table->nchunks;
-    e->populate = !known(e, destination, table->extent);
+    e->populate = !prefaulted(e, destination, table->extent);
     baft_reset_windows(e);
     for (int i = 0; i < LANES; i++) atomic_store(&e->lanes[i].state, LANE_FREE);
     atomic_store(&e->cursor, 0);
@@ -397,14 +401,14 @@ static bool start(baft_engine *e, baft_table *table, uint8_t *destination) {
     atomic_store(BAFT_WORD8(e->page, bytes_total), table->total);
     atomic_fetch_add(BAFT_WORD8(e->page, copies), 1);
     atomic_fetch_add(&e->job, 1);
-    tell(e, table->nchunks ? BAFT_WAITING : BAFT_DONE);
+    publish_state(e, table->nchunks ? BAFT_WAITING : BAFT_DONE);
     atomic_store(&e->armed, 1);
-    if (table->nchunks && mode_of(e) != BAFT_CLOSED) baft_change_gate(e, KEEP, true); /* a closed gate wakes nobody for nothing */
+    if (table->nchunks && mode_of(e) != BAFT_CLOSED) baft_change_gate(e, KEEP, true); /* no wakeup if the gate is closed */
     return true;
 }
 
 bool baft_engine_start(baft_engine *e, baft_table *table, uint8_t *destination) {
-    if (atomic_load(&e->absent)) return false; /* in a child, whoever held the mutex in the parent does not exist */
+    if (atomic_load(&e->absent)) return false; /* in a forked child, the mutex's owner may not exist */
     pthread_mutex_lock(&e->control);
     bool started = start(e, table, destination);
     pthread_mutex_unlock(&e->control);
@@ -414,7 +418,7 @@ bool baft_engine_start(baft_engine *e, baft_table *table, uint8_t *destination) 
 void baft_engine_pace(baft_engine *e, uint64_t bytes_per_second) {
     if (atomic_load(&e->absent)) return;
     atomic_store(BAFT_WORD8(e->page, pace), bytes_per_second);
-    baft_change_gate(e, KEEP, true); /* ends a sleep at the old pace */
+    baft_change_gate(e, KEEP, true); /* interrupt a sleep at the old rate */
 }
 
 bool baft_engine_flush(baft_engine *e, double seconds, bool help) {
@@ -422,7 +426,7 @@ bool baft_engine_flush(baft_engine *e, double seconds, bool help) {
     uint64_t until = begin + (uint64_t)((seconds < 0 ? 0 : seconds > 1e9 ? 1e9 : seconds) * 1e9);
     atomic_store(&e->timed, NULL);
     help = help && !e->throttle && !e->hold;
-    while (atomic_load(&e->job) == job && baft_engine_left(e)) {
+    while (atomic_load(&e->job) == job && baft_engine_pending(e)) {
         uint64_t now = now_ns();
         if (now >= until) break;
         if (mode_of(e) != BAFT_FLUSH) {
@@ -433,27 +437,28 @@ bool baft_engine_flush(baft_engine *e, double seconds, bool help) {
             work(e, until);
             leave(e);
         }
-        uint32_t bell = atomic_load(&e->bell);
-        atomic_fetch_add(&e->listeners, 1);
-        /* Woken by the last chunk; looks by itself every millisecond for a cancel, a fork or a gate closed by others. */
-        if (baft_engine_left(e) && !atomic_load(&e->absent)) futex_wait(&e->bell, bell, 1000000);
-        atomic_fetch_sub(&e->listeners, 1);
+        uint32_t done_futex = atomic_load(&e->done_futex);
+        atomic_fetch_add(&e->done_waiters, 1);
+        /* The last chunk wakes this thread. Poll every millisecond for a cancel, a fork, or an externally closed
+         * gate. */
+        if (baft_engine_pending(e) && !atomic_load(&e->absent)) futex_wait(&e->done_futex, done_futex, 1000000);
+        atomic_fetch_sub(&e->done_waiters, 1);
         if (atomic_load(&e->absent)) return false;
     }
     if (atomic_load(&e->job) != job) return false;
-    baft_engine_rest(e);
+    baft_engine_reset_gate(e);
     return atomic_load(&e->armed) && atomic_load(&e->done);
 }
 
 static void cancel(baft_engine *e) {
-    bool left = baft_engine_left(e);
+    bool left = baft_engine_pending(e);
     atomic_store(&e->armed, 0);
-    baft_engine_rest(e);
-    wait_until_quiet(e);
+    baft_engine_reset_gate(e);
+    wait_until_idle(e);
     if (left && !atomic_load(&e->done)) atomic_fetch_sub(&e->table->users, 1);
     atomic_store(&e->done, 0);
     e->table = NULL;
-    tell(e, BAFT_IDLE);
+    publish_state(e, BAFT_IDLE);
 }
 
 void baft_engine_cancel(baft_engine *e) {
@@ -469,13 +474,13 @@ int baft_engine_state(baft_engine *e) {
     if (atomic_load(&e->done)) return BAFT_DONE;
     if (atomic_load(&e->paused)) return BAFT_PAUSED;
     if (atomic_load(&e->busy)) return BAFT_COPYING;
-    uint32_t told = atomic_load(BAFT_WORD4(e->page, engine));
-    return told == BAFT_HELD && mode_of(e) != BAFT_CLOSED ? BAFT_HELD : BAFT_WAITING;
+    uint32_t published = atomic_load(BAFT_WORD4(e->page, engine));
+    return published == BAFT_HELD && mode_of(e) != BAFT_CLOSED ? BAFT_HELD : BAFT_WAITING;
 }
 
 uint64_t baft_engine_progress(baft_engine *e) {
     if (!atomic_load(&e->armed)) return 0;
-    /* Equal to the total only when the last digest is there too: who polls this may then start the next copy. */
+    /* Report the total only once the last digest is stored too, because a poller may then start the next copy. */
     uint64_t total = atomic_load(&e->total), copied = atomic_load(&e->done_bytes);
     return atomic_load(&e->done) || copied < total ? copied : total - 1;
 }
@@ -488,7 +493,7 @@ bool baft_engine_digests(baft_engine *e, const uint8_t **digests, size_t *nchunk
 }
 
 void baft_engine_stop(baft_engine *e) {
-    if (atomic_load(&e->absent)) return; /* stopped before, or a forked child: there is no thread to join */
+    if (atomic_load(&e->absent)) return; /* already stopped, or a forked child: no thread to join */
     pthread_mutex_lock(&e->control);
     if (!atomic_load(&e->absent)) {
         cancel(e);
@@ -496,7 +501,7 @@ void baft_engine_stop(baft_engine *e) {
         baft_change_gate(e, KEEP, false);
         futex_wake(BAFT_WORD4(e->page, gate));
         pthread_join(e->thread, NULL);
-        tell(e, BAFT_ABSENT);
+        publish_state(e, BAFT_ABSENT);
         atomic_store(&e->absent, 1);
     }
     pthread_mutex_unlock(&e->control);

@@ -1,5 +1,5 @@
-/* The engine as its own files see it: _worker.c (thread, flush, cancel, fork) and _windows.c (what may be copied when,
- * and the record of it). Who may touch which memory is said at the top of _worker.c. */
+/* Engine internals shared by _worker.c (thread, flush, cancel, fork) and _windows.c (scheduling and statistics). The
+ * memory access protocol is described at the top of _worker.c. */
 #ifndef BAFT_WORKER_H
 #define BAFT_WORKER_H
 
@@ -7,41 +7,41 @@
 
 #include "_engine.h"
 
-#define LANES 2    /* the thread and one helper */
-#define KNOWN 16
-#define BUDGETS 64 /* windows that may be opened while the thread looks at one of them */
+#define LANES 2    /* the copy thread and one helper */
+#define MAX_PREFAULTED 16
+#define BUDGETS 64 /* windows that can be opened while the thread is reading one budget */
 
 typedef struct {
     baft_hash hash;
     _Atomic int state;
-    size_t chunk, at; /* at: bytes of the chunk that are copied */
+    size_t chunk, at; /* at: bytes of the chunk copied so far */
 } lane;
 
-/* What the next block may be: see baft_look. */
+/* Permission to copy one block. See baft_next_block. */
 typedef struct {
     int kind;        /* BAFT_INSIDE, BAFT_OUTSIDE, BAFT_FENCE */
-    int32_t window;  /* its number, of a timed one -2 - its index; -1: none */
-    bool by_clock;   /* it is one of the timed windows */
-    uint64_t serial; /* tells windows of one number apart */
-    uint64_t n;      /* bytes the block may have */
-    uint64_t pace;   /* bytes a second, 0: any */
+    int32_t window;  /* window number; -2 - index for a timed window; -1 for none */
+    bool is_timed;   /* whether it is a timed window */
+    uint64_t serial; /* distinguishes windows that have the same number */
+    uint64_t n;      /* maximum size of the block in bytes */
+    uint64_t pace;   /* rate limit in bytes per second, or 0 */
 } grant;
 
-/* Spans of one thread. Its lock is held for some nanoseconds; the reader never waits for a writer that lost its core. */
+/* The spans of one thread. The lock is held for nanoseconds, and the reader gives up on a descheduled writer. */
 typedef struct {
     _Atomic uint32_t locked;
     baft_span ring[BAFT_SPANS];
-    uint64_t head, tail;  /* written so far, read so far */
-    uint64_t serial, job; /* of the newest span */
+    uint64_t head, tail;  /* total spans written and read */
+    uint64_t serial, job; /* identify the newest span */
     _Atomic uint64_t lost;
-} ledger;
+} span_log;
 
 typedef struct {
     uint64_t begin, end, bytes;
 } timed_window;
 
 typedef struct timed_list {
-    struct timed_list *before; /* lists of this copy that are in force no more; freed when the thread is quiet */
+    struct timed_list *before; /* superseded lists of this copy, freed when the thread is idle */
     uint64_t serial;
     size_t count;
     timed_window windows[];
@@ -57,61 +57,61 @@ struct baft_engine {
     baft_engine *next; /* registry of all engines, for fork */
 
     _Atomic uint32_t armed, busy, paused, quit, absent, sleeping, flushing;
-    _Atomic uint32_t bell, listeners; /* bell: futex that changes when a copy ends */
+    _Atomic uint32_t done_futex, done_waiters; /* done_futex changes when a copy ends */
     _Atomic uint64_t job;
 
-    pthread_mutex_t control; /* start, cancel and stop exclude one another: the I/O thread may cancel at any time */
+    pthread_mutex_t control; /* serializes start, cancel and stop: the I/O thread may cancel at any time */
     baft_table *table;
     uint8_t *destination, *digests;
-    size_t digest_room, nchunks;
+    size_t digest_capacity, nchunks;
     _Atomic size_t cursor, done_chunks;
     _Atomic uint64_t done_bytes, total;
     _Atomic uint32_t done;
 
-    bool populate; /* the destination was never copied to: its pages are not in this process's page table */
+    bool populate; /* first copy to this destination, so its pages must be prefaulted */
     struct {
         uint8_t *begin;
         uint64_t extent;
-    } known[KNOWN]; /* destinations that were; the oldest is forgotten */
-    size_t known_next;
+    } prefaulted[MAX_PREFAULTED]; /* ring of destinations that are already prefaulted */
+    size_t prefaulted_next;
 
-    /* windows: written by whoever opens them */
-    _Atomic uint64_t serial;           /* of the newest window */
-    _Atomic uint64_t budgets[BUDGETS]; /* by serial: who has read a serial reads the budget that belongs to it */
+    /* written by the threads that open windows */
+    _Atomic uint64_t serial;           /* serial of the newest window */
+    _Atomic uint64_t budgets[BUDGETS]; /* indexed by serial, so that a reader gets the matching budget */
     _Atomic uint64_t first;            /* serial when the copy was armed */
-    _Atomic(timed_list *) timed;       /* in force */
-    timed_list *lists;                 /* all of this copy, the newest first */
-    uint64_t timed_lists;              /* made since the engine began */
-    _Atomic uint64_t copied[BAFT_KINDS]; /* bytes of the newest copy: inside, outside, at the fence */
+    _Atomic(timed_list *) timed;       /* the active list */
+    timed_list *lists;                 /* all lists of this copy, newest first */
+    uint64_t timed_lists;              /* number of lists created so far */
+    _Atomic uint64_t copied[BAFT_KINDS]; /* bytes of the latest copy: in windows, outside, in flush */
 
-    /* the thread's own */
-    uint64_t spent_serial, spent; /* bytes copied in the newest window it has seen */
+    /* private to the copy thread */
+    uint64_t spent_serial, spent; /* the newest window seen, and the bytes copied in it */
     uint64_t timed_serial, timed_spent;
     size_t timed_at;
     uint64_t pace_until, pace_last;
-    bool pace_left; /* blocks without a pace came after the last one with */
-    uint64_t wake; /* when it has to look again by itself; 0: only when the gate changes */
+    bool was_unpaced; /* unthrottled blocks were copied since the last rate-limited one */
+    uint64_t wake; /* when to retry, or 0 to wait for a gate change */
 
-    ledger ledgers[LANES];
+    span_log span_logs[LANES];
 };
 
 static inline uint32_t mode_of(baft_engine *e) { return atomic_load(BAFT_WORD4(e->page, gate)) & 15; }
 
 #define KEEP UINT32_MAX
-/* Sets the gate's mode (KEEP: only counts a change) and wakes the thread if `wake` and it has something left to copy.
- * During a flush the mode stays: windows that another thread opens and closes meanwhile do not end it. */
+/* Set the gate's mode, or with KEEP only increment its counter. If `wake`, wake the thread if it has bytes to copy.
+ * A flush keeps its mode, so windows that another thread opens or closes cannot end it. */
 void baft_change_gate(baft_engine *e, uint32_t mode, bool wake);
 
-/* The thread asks before each block of `want` bytes; false: nothing now, and e->wake says when to look again. */
-bool baft_look(baft_engine *e, uint64_t now, uint64_t want, grant *g);
-/* Counts the block of `g` against its window. */
+/* Grant the next block of up to `want` bytes. If none is allowed, return false and set e->wake to the retry time. */
+bool baft_next_block(baft_engine *e, uint64_t now, uint64_t want, grant *g);
+/* Count the block against its window's budget. */
 void baft_spend(baft_engine *e, const grant *g);
-/* For `start`, while the thread is quiet: forgets the windows of the copy before. */
+/* Clear the previous copy's windows. Called by `start` while the thread is idle. */
 void baft_reset_windows(baft_engine *e);
 void baft_free_windows(baft_engine *e);
 
-/* A block of g->n bytes was copied from `begin` to `end`. By the ledger's thread only, before anyone can learn that the
- * block is there: who sees that a copy is done finds all of its spans. */
-void baft_span_add(ledger *book, const grant *g, uint64_t job, uint64_t begin, uint64_t end);
+/* Record that g->n bytes were copied from `begin` to `end`. Only the log's own thread calls this, and before it
+ * marks the chunk as done, so all spans are available once a copy is done. */
+void baft_span_add(span_log *spans, const grant *g, uint64_t job, uint64_t begin, uint64_t end);
 
 #endif
