@@ -2,10 +2,6 @@
 
 from __future__ import annotations
 
-import time
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
-
 import pytest
 
 from baftd.errors import FormatError, ProtocolError
@@ -13,7 +9,6 @@ from baftd.pipeline.events import EVENT_BYTES
 from baftd.wire.messages import (
     BubblesReply,
     BubblesRequest,
-    JobStatus,
     PacingStatus,
     Ping,
     Pong,
@@ -22,75 +17,8 @@ from baftd.wire.messages import (
     TraceRequest,
 )
 from scripts.harness.daemon import Daemon, RunDirs, wait_until
+from tests.daemon.pacing_helpers import AUTO, MIB, ROOMY, SLOW, A, B, job_of, paced, settled, train, until
 from tests.support.fakes.paced_rank import Machine, PacedRank
-from tests.support.fakes.wire_rank import WireRank, together
-
-A, B = "a" * 32, "b" * 32
-MIB = 1 << 20
-SLOW = Machine(busy=10.0, windows=(1.0, 1.0), inside=4e5, fence=2e5)
-"""8 MiB, 21 ms of copying, in steps of 22 ms, of which 2 are windows."""
-ROOMY = Machine(busy=5.0, windows=(6.0, 6.0), inside=16e5, fence=2e5)
-"""Steps as long, whose windows hold 8 MiB twice."""
-AUTO = {"interval": "auto", "overhead_budget": "1 %", "overhead_probe": "off"}
-
-
-@contextmanager
-def paced(dirs: RunDirs, world: int, incarnation: str = A, **how: object) -> Iterator[list[PacedRank]]:
-    """All ranks of a start, loaded and declared. how: `machine`, `nbytes`, `job`."""
-    ranks = [PacedRank(dirs, rank, world, incarnation, **how) for rank in range(world)]
-    try:
-        for rank in ranks:
-            rank.hello()
-        together(ranks, lambda rank: rank.resume(takeover=True))
-        together(ranks, WireRank.restored)
-        together(ranks, lambda rank: rank.lay_out())
-        yield ranks
-    finally:
-        for rank in ranks:
-            rank.close()
-
-
-def train(ranks: Sequence[PacedRank], first: int, last: int, pause: float = 0.002) -> None:
-    """Tell of steps, some hundreds a second: the daemon decides by its own clock."""
-    for step in range(first, last):
-        for rank in ranks:
-            rank.listen(pause / len(ranks))
-            rank.tell(step)
-
-
-def until(
-    ranks: Sequence[PacedRank], first: int, ready: Callable[[], bool], what: Callable[[], str], most: int = 10_000
-) -> int:
-    """Train until `ready`, for half a minute at most; returns the next step."""
-    deadline = time.monotonic() + 30
-    for step in range(first, first + most):
-        train(ranks, step, step + 1)
-        if step % 10 == 0 and ready():
-            return step + 1
-        if time.monotonic() > deadline:
-            break
-    raise AssertionError(f"not at step {step}: {what()}")
-
-
-def settled(daemon: Daemon, ranks: Sequence[PacedRank]) -> int:
-    """Train until a longer interval is in force, as it was published last, and holds the budget; returns the next
-    step."""
-    newest: list[int] = []
-
-    def stands() -> bool:
-        newest.append(ranks[0].cadences[-1].every)
-        pacing = job_of(daemon).pacing
-        if pacing is None or pacing.expected > pacing.budget:
-            return False
-        return 1 < pacing.interval == newest[-1] and newest[-8:] == newest[-1:] * 8
-
-    return until(ranks, 1, stands, lambda: f"{job_of(daemon)}")
-
-
-def job_of(daemon: Daemon, name: str = "") -> JobStatus:
-    """The only job, or the one of that name."""
-    (job,) = (job for job in daemon.status().jobs if name in ("", job.job))
-    return job
 
 
 def pacing_of(daemon: Daemon) -> PacingStatus:
@@ -201,13 +129,13 @@ def test_what_cannot_be_is_answered_and_counted_and_changes_nothing(run_dirs: Ru
                 rank.ask(timings, Pong)
             refused += 1
 
-        refuse("no multiple", events=bytes(EVENT_BYTES + 1))
-        refuse("was at step", step=1 << 52)
-        refuse("a period of 0 ns", period=0)
-        refuse("a period of", period=1 << 52)
+        refuse("expected a multiple", events=bytes(EVENT_BYTES + 1))
+        refuse("latest known step", step=1 << 52)
+        refuse("invalid step period of 0 ns", period=0)
+        refuse("invalid step period of", period=1 << 52)
         refuse("held for", held_ns=1 << 50)
         refuse("held for", fence_ns=1 << 50)
-        refuse("bytes copied of a snapshot", in_windows=1 << 40)
+        refuse("bytes copied, but the snapshot has at most", in_windows=1 << 40)
         refuse("generation", plan=1 << 52)
         assert job_of(daemon).counters["timings_refused"] == refused
         refuse("at_fence", at_fence=-1)  # not even a message
@@ -247,7 +175,7 @@ def test_another_ranks_or_starts_timings_count_for_nothing(run_dirs: RunDirs) ->
         train(ranks, 1, 5)
         stolen = ranks[1].timings(6, copied=True)
         stolen.id = 5
-        with pytest.raises(Exception, match="speaks for rank 1"):
+        with pytest.raises(Exception, match="sent a message for rank 1"):
             ranks[0].ask(stolen, Pong)
         with paced(run_dirs, 2, B) as newer:  # nothing was committed: it begins at step 0
             old = ranks[0].timings(7, copied=True)

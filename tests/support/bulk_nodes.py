@@ -1,4 +1,4 @@
-"""Two nodes in one process: slots, a job, the bulk channel. Asking another node is a function call."""
+"""Two nodes in one process, each with slots, a job and a bulk channel. Control requests are function calls."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ JOB = "gpt"
 
 
 class Asking:
-    """Stands in for the control channel: asks the other node's `offer_shard`, unless `refuse` says why not."""
+    """A control channel that calls the other node's `offer_shard` directly. `before` runs before each request."""
 
     def __init__(self) -> None:
         self.nodes: dict[str, Node] = {}
@@ -51,7 +51,7 @@ class Asking:
 
 
 class Node:
-    """One of them."""
+    """One in-process node."""
 
     context: Context
     job: JobOnNode
@@ -60,7 +60,7 @@ class Node:
     async def start(
         self, name: str, directory: Path, links: Asking, slot: Slot | None, *, bulk_tls: bool = False
     ) -> None:
-        """With a job whose rank 0 has a verified `slot`, or nothing."""
+        """Start the node with a job whose rank 0 holds `slot`, verified, or has no slot."""
         settings = Settings(
             node=name,
             run_dir=directory / "run",
@@ -98,7 +98,7 @@ class Node:
         links.nodes[name] = self
 
     async def wants(self, held: Held) -> ReceiveSlot:
-        """Begin an epoch from what `held` is a shard of; a slot for it."""
+        """Open an epoch that resumes from the checkpoint of `held`, and reserve a slot for that shard."""
         coordinator, job = self.context.coordinator, self.job
         source = next(node for node in self.others() if node.context.node == held.source.node)
         inventory = source.job.core.inventory()
@@ -113,20 +113,20 @@ class Node:
         return next(order for order in ready.announce if isinstance(order, ReceiveSlot))
 
     def others(self) -> list[Node]:
-        """All nodes that can be asked."""
+        """Return all reachable nodes."""
         links = self.context.links
         assert isinstance(links, Asking)
         return list(links.nodes.values())
 
     @property
     def sending(self) -> int:
-        """How many transfers pin the slot of rank 0."""
+        """Return the number of transfers that hold the slot of rank 0."""
         slot = self.job.core.tables[0].slots[0]
         assert slot.state is SlotState.VERIFIED
         return slot.sending
 
     async def stop(self) -> None:
-        """As a daemon ends."""
+        """Shut down in the same order as a daemon."""
         self.context.workers.stop()
         if self.context.bulk is not None:
             self.context.bulk.close()
@@ -139,7 +139,7 @@ class Node:
 
 
 def write_sealed(path: str, slot: Slot) -> None:
-    """Write image and header of `slot` into a slot file, as a training process leaves it."""
+    """Write the header and data of `slot` to a slot file, as a trainer does when it seals."""
     header = SlotHeader(
         state=SlotState.SEALED,
         generation=1,
@@ -161,7 +161,7 @@ def write_sealed(path: str, slot: Slot) -> None:
 async def two_nodes(
     directory: Path, slot: Slot, *, bulk_tls: tuple[bool, bool] = (False, False)
 ) -> AsyncIterator[tuple[Node, Node, Asking]]:
-    """node-a has the shard in `slot`, node-b has nothing. `bulk_tls`: whether each of them encrypts."""
+    """Yield node-a with the shard in `slot`, an empty node-b, and their channel. `bulk_tls` is per node."""
     links, nodes = Asking(), (Node(), Node())
     try:
         for node, name, held, encrypts in zip(nodes, ("node-a", "node-b"), (slot, None), bulk_tls, strict=True):

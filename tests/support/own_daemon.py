@@ -1,4 +1,4 @@
-"""A daemon in a thread of the test, which can replace what it stands on."""
+"""A daemon in a thread of the test process, so that the test can replace its dependencies."""
 
 from __future__ import annotations
 
@@ -18,17 +18,19 @@ __all__ = ["own_daemon"]
 def own_daemon(
     settings: Settings, seams: Seams, *, release: Callable[[], None] = lambda: None
 ) -> Iterator[tuple[Service, Future[None]]]:
-    """The daemon, and what is done when it has ended. At the end it gives up what it writes; `release` is called before
-    that, to let go of operations that the test holds back."""
+    """Yield the service and a future that completes when it exits.
+
+    On exit, call `release` to unblock operations that the test is holding, then force the daemon to stop.
+    """
     service = Service(settings, seams)
     with ThreadPoolExecutor(1) as pool:
         ended = pool.submit(lambda: asyncio.run(service.serve()))
         try:
-            wait_until(lambda: ended.done() or settings.socket.exists(), "the daemon begins")
+            wait_until(lambda: ended.done() or settings.socket.exists(), "the daemon starts")
             yield service, ended
         finally:
             release()
             if not ended.done():
-                with contextlib.suppress(RuntimeError):  # its loop ends just now
+                with contextlib.suppress(RuntimeError):  # its loop has just closed
                     service.context.loop_call(lambda: service.stop(force=True))
             ended.result(20)

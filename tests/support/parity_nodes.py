@@ -1,4 +1,4 @@
-"""A parity group in one process: nodes with a shard each, which fetch over real sockets. Asking is a function call."""
+"""A parity group in one process. Shards move over real sockets; control requests are function calls."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ __all__ = ["Group", "parity_group"]
 
 
 class Group(Asking):
-    """The nodes, and what they ask one another. A node that is taken out of `nodes` does not answer."""
+    """The nodes and their control channel. A node that is removed from `nodes` is unreachable."""
 
     def __init__(self, directory: Path) -> None:
         super().__init__()
@@ -35,7 +35,7 @@ class Group(Asking):
         self.rebuilders: dict[str, Rebuilder] = {}
 
     async def add(self, name: str, slot: Slot | None) -> Node:
-        """One more, with a shard or with nothing."""
+        """Add a node, with or without a shard."""
         node = Node()
         (self.directory / name).mkdir()
         await node.start(name, self.directory / name, self, slot)
@@ -46,7 +46,7 @@ class Group(Asking):
         return node
 
     async def ask(self, node: str, message: NodeRequest, *, timeout: float) -> NodeReply:
-        """As the daemon of `node` answers."""
+        """Answer a request as the daemon of `node` would."""
         if node in self.nodes and isinstance(message, Encode):
             return await self._encoders[node].encode(self.nodes[node].job, message)
         if node in self.nodes and isinstance(message, Rebuild):
@@ -54,7 +54,7 @@ class Group(Asking):
         return await super().ask(node, message, timeout=timeout)
 
     def says(self, node: str, group: Sequence[str]) -> Encode:
-        """What a node says to all members of the group that it believes in."""
+        """Return the `Encode` request that `node` sends to all members of `group`."""
         core = self.nodes[node].job.core
         (held,) = core.inventory().shards
         return Encode(
@@ -66,7 +66,7 @@ class Group(Asking):
         )
 
     def start_again(self) -> None:
-        """The job starts again, from the step that the shards are of."""
+        """Open a new epoch that resumes from the shards' step."""
         for node in self.nodes.values():
             head = node.job.core.history.head
             assert head is not None
@@ -75,7 +75,7 @@ class Group(Asking):
             node.job.core.history.merge([EpochFacts(Token(epoch, f"{epoch:032x}"), head.world, parent)])
 
     async def encode(self, group: Sequence[str]) -> list[object]:
-        """All members say the same to all: what each of them is told at last, or why it fails."""
+        """Have all members request encoding from each other. Return None or the exception for each request."""
 
         async def until_complete(node: str, other: str) -> object:
             message = self.says(node, group)
@@ -90,14 +90,14 @@ class Group(Asking):
         )
 
     def source(self, lost: str) -> Held | None:
-        """How the shard of a node that is gone can be had."""
+        """Return the parity source from which a lost node's shard can be reconstructed, if any."""
         inventories = with_parity([node.job.inventory() for node in self.nodes.values()])
         rank = self.slots[lost].rank
         found = [held for one in inventories for held in one.shards if held.shard.rank == rank]
         return next((held for held in found if Rebuilding.of(held.source) is not None), None)
 
     async def restore(self, lost: str, held: Held, node: Node, *, slot: int = 5) -> bool:
-        """Rebuild the shard on another node, in a slot of this index: whether it is what it was."""
+        """Reconstruct a lost shard into slot `slot` of `node`. Return True if it matches the original."""
         way, was = Rebuilding.of(held.source), self.slots[lost]
         assert way is not None
         node.job.files.create(was.rank, slot, was.length)
@@ -108,7 +108,7 @@ class Group(Asking):
 
 @asynccontextmanager
 async def parity_group(directory: Path, sizes: dict[str, int]) -> AsyncIterator[Group]:
-    """Nodes whose shards have one tensor of so many bytes beside a few small ones, or (0) one of a single byte."""
+    """Yield a group whose shards have one tensor of the given size plus a few small ones, or one byte for size 0."""
     group, started = Group(directory), []
     try:
         for rank, (name, size) in enumerate(sizes.items()):

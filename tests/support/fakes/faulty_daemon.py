@@ -1,7 +1,7 @@
-"""A daemon that kills itself at a chosen file operation, and the handle by which a test starts it.
+"""A daemon that kills itself at a chosen file operation, and the handle that tests start it with.
 
-The script reads what to do from FAULT_* variables; the daemon itself knows nothing of them: it is given file operations
-that count, and that end the process with SIGKILL when the count is reached.
+The script reads FAULT_* variables. The daemon itself does not know them: it is given file operations that count calls
+and send SIGKILL when the count is reached.
 """
 
 from __future__ import annotations
@@ -32,15 +32,17 @@ STORAGE_OPS = (
 
 
 class Trigger:
-    """Counts operations of one kind of files and ends the process at number `at`: before it, after it, or (for a write)
-    in the middle. Without `at` the operations are only written down."""
+    """Counts file operations and kills the process before, after or halfway through operation number `at`.
+
+    With a negative `at`, operations are only logged.
+    """
 
     def __init__(self, at: int, mode: str, log: str) -> None:
         self.at, self.mode, self.count = at, mode, -1
         self.log = os.open(log, os.O_WRONLY | os.O_CREAT | os.O_APPEND) if log else -1
 
     def around(self, name: str, call: Callable[..., Any], args: tuple[Any, ...]) -> Any:
-        """Carry out an operation, or die."""
+        """Run an operation, or kill the process if it is the chosen one."""
         self.count += 1
         if self.log >= 0:
             os.write(self.log, f"{name} {args[0] if args else ''}\n".encode())
@@ -50,15 +52,15 @@ class Trigger:
             data = args[1]
             call(args[0], data[: max(1, len(data) // 2)], *args[2:])
         elif self.mode == "after":
-            with contextlib.suppress(OSError):  # a file that is not there is an answer as well
+            with contextlib.suppress(OSError):  # the operation may legitimately fail, for example on a missing file
                 call(*args)
         return die()
 
 
 def die() -> NoReturn:
-    """SIGKILL, as the kernel's OOM killer would."""
+    """Kill this process with SIGKILL, as the OOM killer would."""
     os.kill(os.getpid(), signal.SIGKILL)
-    raise AssertionError("a killed process went on")
+    raise AssertionError("the process survived SIGKILL")
 
 
 def wrap(ops: object, names: tuple[str, ...], trigger: Trigger) -> None:
@@ -73,7 +75,7 @@ def wrap(ops: object, names: tuple[str, ...], trigger: Trigger) -> None:
 
 
 def slow_down(workers: Any, seconds: float) -> None:
-    """Let digests that nobody waits for take that much longer."""
+    """Delay each background digest by `seconds`."""
     real = workers.background
 
     async def background(self: object, work: Callable[..., Any], *args: Any, **options: Any) -> Any:
@@ -85,7 +87,7 @@ def slow_down(workers: Any, seconds: float) -> None:
 
 
 def main() -> None:
-    """The script."""
+    """Run the faulty daemon."""
     from baftd import telemetry
     from baftd.daemon.runtime.workers import Workers
     from baftd.daemon.service import Seams, run_daemon
@@ -106,26 +108,29 @@ def main() -> None:
 
 
 class FaultyDaemon(Daemon):
-    """A daemon whose first start ends at a file operation; later starts are ordinary ones."""
+    """A daemon whose first process dies at a file operation. Later processes are ordinary daemons."""
 
     def __init__(self, dirs: RunDirs, at: str, *, zygote: Zygote | None = None, **settings: str) -> None:
-        """`at`: "journal:N:MODE" or "storage:N:MODE", MODE before, after or torn; N -1: never (only written down).
-        With `zygote` both processes are forked there."""
+        """Create the handle. With `zygote`, both processes are forked from it.
+
+        `at` is "journal:N:MODE" or "storage:N:MODE", where MODE is before, after or torn. N = -1 only logs the
+        operations.
+        """
         super().__init__(dirs, zygote=zygote, **settings)
         self.at = at
         self.died = threading.Event()
         """Set once the faulty process is gone."""
         self.may_start = threading.Event()
-        """Must be set for the ordinary daemon to be started; set from the beginning."""
+        """Clear this to delay the start of the ordinary daemon."""
         self.may_start.set()
         self._over = threading.Event()
         self._watcher: threading.Thread | None = None
         self.operations = Path(dirs.base, "operations")
 
     def spawn_faulty(self, *, slow_digests: float = 0.0) -> None:
-        """Start the process that will end by itself; an ordinary daemon takes its place at once.
+        """Start the faulty process. An ordinary daemon replaces it as soon as it dies.
 
-        `slow_digests`: seconds that each digest in the background takes longer.
+        `slow_digests` is the delay, in seconds, added to each background digest.
         """
         self.starts += 1
         env = {**self.environ(), "FAULT_AT": self.at, "FAULT_LOG": str(self.operations)}
@@ -163,7 +168,7 @@ class FaultyDaemon(Daemon):
             self._over.wait(0.01)
 
     def stop_watching(self) -> None:
-        """From now on no ordinary daemon takes the place of a dead one."""
+        """Stop replacing the faulty daemon when it dies."""
         self._over.set()
         self.may_start.set()
         if self._watcher is not None:

@@ -1,5 +1,4 @@
-"""Nodes whose daemons ask one another, without the daemons: `Mesh` in the test's own loop, `main` in a process that can
-be killed and frozen."""
+"""Control channel endpoints without daemons: `Mesh` runs them in the test's loop, `main` in a separate process."""
 
 from __future__ import annotations
 
@@ -26,28 +25,28 @@ from scripts.harness.daemon import ROOT
 from scripts.harness.zygote import Forked, Zygote
 
 QUICK = Pulse(every=0.1, patience=0.5, connect=1.0)
-"""For tests in which a peer says nothing."""
+"""Short timeouts for tests with an unresponsive peer."""
 
 Answering = Callable[[str, NodeRequest], Awaitable[NodeReply]]
 
 
 def question(node: str, job: str = "gpt", *, to: str = "") -> HoldingsRequest:
-    """Some request of `node`. `to` is for those that do not use `Links`."""
+    """Return an arbitrary request from `node`. `to` is for callers that do not use `Links`."""
     return HoldingsRequest(node=node, job=job, to=to)
 
 
 async def say_who_asks(node: str, message: NodeRequest) -> NodeReply:
-    """Answers with the name of who asks. A question about the job "long" is answered never."""
+    """Reply with the sender's name. A request for the job "long" is never answered."""
     if isinstance(message, HoldingsRequest) and message.job == "long":
         await asyncio.Event().wait()
     return Holdings(inventories=[node.encode()])
 
 
 class Mesh:
-    """Nodes by name, and the registry in which they find one another."""
+    """A set of named nodes and the registry in which they find each other."""
 
     def __init__(self, keys: Path | None = None) -> None:
-        """`keys`: a directory for the keys of all; None: they have none."""
+        """Create the mesh. `keys` is the directory for all nodes' keys, or None for no keys."""
         self.keys = keys
         self.facts: dict[str, NodeFacts] = {}
         self.found: list[str] = []
@@ -56,7 +55,7 @@ class Mesh:
         self._processes: list[Forked] = []
 
     async def add(self, node: str, answer: Answering = say_who_asks, **options: Any) -> Links:
-        """A node in this loop."""
+        """Start a node in the current event loop."""
         if self.keys is not None:
             self.allow(node)
         links = open_node(node, self.keys, self.find, answer, **options)
@@ -66,7 +65,7 @@ class Mesh:
         return links
 
     async def fork(self, node: str, zygote: Zygote) -> Forked:
-        """A node in a process of its own."""
+        """Start a node in its own process, which the test can kill or freeze."""
         if self.keys is not None:
             self.allow(node)
         arguments = [node, *([str(self.keys)] if self.keys is not None else [])]
@@ -78,14 +77,14 @@ class Mesh:
         return process
 
     def allow(self, node: str) -> None:
-        """Make the node's keys if it has none, and put it on the list that all share."""
+        """Create the node's keys if necessary, and add it to the shared allow list."""
         assert self.keys is not None
         keys = load_keys(self.keys / node) or make_keys(self.keys / node)
         with (self.keys / "allowed").open("a") as file:
             file.write(f"{node} {keys.public}\n")
 
     async def find(self, node: str) -> NodeFacts:
-        """The registry."""
+        """Look up a node."""
         self.found.append(node)
         if node not in self.facts:
             raise Unreachable(f"there is no node {node}.")
@@ -109,7 +108,7 @@ class Mesh:
 def open_node(
     node: str, keys: Path | None, find: Callable[[str], Awaitable[NodeFacts]], answer: Answering, **options: Any
 ) -> Links:
-    """`Links` on a free loopback port, with the keys that `Mesh.allow` made."""
+    """Create `Links` on a free loopback port, with the keys from `Mesh.allow`."""
     if keys is not None:
         options = {"keys": load_keys(keys / node), "allowed": AllowList(keys / "allowed"), **options}
     return Links(node, **{"listen": "127.0.0.1:0", "find": find, "answer": answer, **options})
@@ -122,7 +121,7 @@ async def _answer_until_killed(node: str, keys: Path | None) -> None:
 
 
 def main() -> None:
-    """NODE [KEYS]: say address and key as JSON, then answer until killed."""
+    """Print the address and key as JSON, then answer requests until killed. Arguments: NODE [KEYS]."""
     with contextlib.suppress(KeyboardInterrupt):
         asyncio.run(_answer_until_killed(sys.argv[1], Path(sys.argv[2]) if len(sys.argv) > 2 else None))
 
@@ -131,7 +130,7 @@ def main() -> None:
 
 
 def run(test: Callable[[], Coroutine[Any, Any, None]]) -> None:
-    """Run it in a loop of its own, within a deadline."""
+    """Run a test coroutine in a new event loop, with a timeout."""
     asyncio.run(asyncio.wait_for(test(), 30))
 
 
@@ -144,7 +143,7 @@ async def until(ready: Callable[[], object], what: str) -> None:
 
 
 async def refusal(asking: Awaitable[object], kind: type[BaftError] = Unreachable) -> BaftError:
-    """The error that it ends with, of exactly this kind."""
+    """Await a request and return its error, which must be exactly of type `kind`."""
     with pytest.raises(kind) as caught:
         await asking
     assert type(caught.value) is kind

@@ -1,4 +1,4 @@
-"""A daemon that lies to the others about the copies that it keeps of their shards; how is its only argument."""
+"""A daemon that misreports the replicas that it holds. Its only argument selects the fault."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from baftd.wire.messages.nodes import Keep, Kept
 
 
 def say_kept() -> None:
-    """Says at once that copies are complete, and fetches nothing."""
+    """Report every replica as complete without fetching it."""
 
     async def keep(self: Keeper, job: JobOnNode, message: Keep) -> Kept:
         return Kept(complete=True)
@@ -25,12 +25,12 @@ def say_kept() -> None:
 
 
 def send_other_bytes() -> None:
-    """Offers what it has, with the right digests, and sends something else."""
+    """Offer replicas with the correct digests, but send different data."""
     real = KeptCopies.parts
 
     def parts(self: KeptCopies, copy: Copy, fd: int, known: Mapping[tuple[bytes, int], ChunkPlace]) -> list[Part]:
         length = sum(part.length for part in real(self, copy, fd, known))
-        other = memfd_create("other")  # one for each offer, as long as this process lives
+        other = memfd_create("other")  # one per offer, never closed
         os.truncate(other, length)
         return [Part(other, 0, length)]
 
@@ -41,7 +41,7 @@ LIES = {"says kept": say_kept, "sends other bytes": send_other_bytes}
 
 
 def main() -> None:
-    """The script."""
+    """Run the daemon."""
     from baftd import telemetry
     from baftd.daemon.service import run_daemon
     from baftd.settings import load_settings

@@ -39,7 +39,7 @@ def test_all_ranks_of_all_nodes_complete_it_once() -> None:
     rendezvous = machine()
     rendezvous.news(A, 4, "n", members((1, 0)), 0.0)
     assert rendezvous.check(0.0, None) == ()
-    text = "gathering on node n alone: no `redis` is set"
+    text = "gathering on node n only: `redis` is not set"
     assert rendezvous.phase(A, 1.0) == Phase("waiting", text, (2, 3), 1.0, 30.0)
     assert not rendezvous.complete
     rendezvous.news(A, 4, "m", members((2, 3), fresh=True), 1.0)
@@ -115,8 +115,8 @@ def test_missing_ranks_are_named_at_the_deadline() -> None:
     text = str(failed.error)
     assert isinstance(failed.error, RankError)
     assert "3 of 16" in text
-    assert "ranks 3-4, 6-15 never said hello on node n" in text
-    assert "rank 2 (pid 102) said hello but did not call resume()" in text
+    assert "ranks 3-4, 6-15 never connected on node n" in text
+    assert "rank 2 (pid 102) connected but did not call resume()" in text
     assert "redis" in text
     assert rendezvous.incarnations == ()
     rendezvous.news(A, 16, "n", members((7,)), 31.0)
@@ -130,7 +130,7 @@ def test_on_several_nodes_the_nodes_are_named() -> None:
         rendezvous.news(A, 3, "m", members((1,)), now)
     rendezvous.check(30.0, None)
     text = str(rendezvous.phase(A, 30.0).error)
-    assert "rank 2 never said hello on nodes m, n" in text
+    assert "rank 2 never connected on nodes m, n" in text
     assert "in-process" not in text
 
 
@@ -140,8 +140,8 @@ def test_on_several_nodes_one_that_is_alone_does_not_seem_to_be_the_place() -> N
         rendezvous.news(A, 2, "n", members((0,)), now)
     rendezvous.check(30.0, None)
     text = str(rendezvous.phase(A, 30.0).error)
-    assert "rank 1 never said hello on node n, nor on any other" in text
-    assert "has no `redis`, or another one" in text
+    assert "rank 1 never connected on node n, or on any other" in text
+    assert "has no `redis` setting, or a different one" in text
 
 
 def test_ranks_that_drew_an_incarnation_each_are_told() -> None:
@@ -191,7 +191,7 @@ def test_a_node_that_falls_silent_is_named() -> None:
     rendezvous.news(A, 3, "m", members((1,)), 0.0)
     rendezvous.news(A, 3, "n", members((0,)), SILENT_AFTER)
     rendezvous.check(SILENT_AFTER + 1, None)
-    assert "rank 1 on node m: the daemon there has fallen silent" in str(rendezvous.phase(A, 20.0).error)
+    assert "rank 1 on node m: the node's daemon stopped responding" in str(rendezvous.phase(A, 20.0).error)
 
 
 def test_ranks_that_were_lost_with_the_leader_are_named() -> None:
@@ -201,7 +201,7 @@ def test_ranks_that_were_lost_with_the_leader_are_named() -> None:
         rendezvous.news(A, 3, "n", members((0,)), now, complete=True)
         assert rendezvous.phase(A, now).kind == "waiting"
         rendezvous.check(now, None)
-    text = "ranks 1-2 had come to resume, and no node speaks for them any more"
+    text = "ranks 1-2 had asked to resume, but no node reports them any more"
     assert text in str(rendezvous.phase(A, 20.0).error)
 
 

@@ -61,7 +61,7 @@ def test_two_ranks_commit_together_and_a_rank_that_is_missing_is_named(run_dirs:
             failed = alone.last("failed")
             assert failed is not None
             assert failed["error"] == "RankError"
-            assert "rank 0 never said hello" in failed["text"]
+            assert "rank 0 never connected" in failed["text"]
             assert "redis" in failed["text"]
         pair = [TrainerProcess(run_dirs, steps=6, rank=rank, world=2, incarnation=INCARNATIONS[1]) for rank in range(2)]
         try:

@@ -180,11 +180,11 @@ def test_a_new_leader_finds_less_than_the_one_before(run_dirs: RunDirs, first: L
                 assert phase.phase == "ready"
                 assert 0 < head.parent.step < chosen.step
                 late = msgpack.packb(plan_record(chosen))  # the leader before was only frozen
-                with pytest.raises(TryAgain, match="does not lead this start any more"):
+                with pytest.raises(TryAgain, match="no longer leads this run's rendezvous"):
                     await service.joining.bring(job, Bring(node="b", job=job.name, token=wire_token(token), plan=late))
             else:
                 assert phase.error is not None
-                assert "which the others cannot have any more" in phase.error.message
+                assert "which is no longer available to the others" in phase.error.message
         finally:
             service.stop()
             await serving

@@ -76,7 +76,7 @@ def test_encryption_is_for_both_or_for_none(shm_path: Path, encrypts: tuple[bool
                 assert await fetch_shard(b.context, b.job, order, held, lambda rank, done: None) == held.shard
                 assert b.job.files.get(0, 0).pread(0, slot.length) == slot.image
             else:
-                with pytest.raises(Degraded, match=r"encrypts the bytes of shards and .* does not.*bulk_tls"):
+                with pytest.raises(Degraded, match=r"encrypts shard transfers and .* does not.*bulk_tls"):
                     await fetch_shard(b.context, b.job, order, held, lambda rank, done: None)
             await unpinned(a)
 
@@ -172,9 +172,7 @@ def test_what_is_not_there_any_more_is_said_and_not_pinned(shm_path: Path) -> No
             held = held_by(a)
             order = await b.wants(held)
             other = replace(held, shard=replace(held.shard, root_digest=bytes(16)))
-            with pytest.raises(
-                Degraded, match="rank 0, step 8, that node node-a holds is not the one that node node-b"
-            ):
+            with pytest.raises(Degraded, match="node-a holds a different shard of rank 0, step 8, than node node-b"):
                 await fetch_shard(b.context, b.job, order, other, lambda rank, done: None)
             assert a.sending == 0
             a.job.apply(a.job.core.damaged(0, held.shard.checkpoint, "a test says so"))

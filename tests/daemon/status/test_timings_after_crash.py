@@ -14,7 +14,7 @@ from baftd.wire.messages import (
     TraceRequest,
 )
 from scripts.harness.daemon import Daemon, RunDirs, wait_until
-from tests.daemon.test_pacing import AUTO, B, job_of, paced, train
+from tests.daemon.pacing_helpers import AUTO, B, job_of, paced, train
 from tests.support.fakes.paced_rank import PacedRank
 from tests.support.fakes.wire_rank import WireRank, together
 
@@ -75,12 +75,12 @@ def test_the_last_start_is_shown_until_a_next_one_has_declared(run_dirs: RunDirs
 def test_where_nothing_was_told_the_sentence_is_true(run_dirs: RunDirs) -> None:
     with Daemon(run_dirs, **AUTO) as daemon:
         for request in (BubblesRequest(job="gpt"), TraceRequest(job="gpt")):
-            with pytest.raises(UsageError, match="job gpt has nothing on node node-a: no rank, and no snapshot"):
+            with pytest.raises(UsageError, match="job gpt has no ranks and no snapshots on node node-a"):
                 daemon.request(request)
         with paced(run_dirs, 1) as ranks:
             train(ranks, 1, 5)
             wait_until(lambda: job_of(daemon).counters["timings"] == 4, lambda: f"{job_of(daemon)}")
             daemon.restart()
             for request in (BubblesRequest(job="gpt"), TraceRequest(job="gpt")):
-                with pytest.raises(UsageError, match=r"has declared anything on node node-a since this daemon started"):
+                with pytest.raises(UsageError, match=r"has registered on node node-a since this daemon started"):
                     daemon.request(request)

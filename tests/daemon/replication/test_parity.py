@@ -55,7 +55,7 @@ def test_members_that_name_different_groups_make_no_parity(shm_path: Path) -> No
         async with parity_group(shm_path, dict.fromkeys("abc", 1000)) as group:
             wrong = asyncio.ensure_future(group.ask("b", group.says("a", "ab"), timeout=5))
             await asyncio.sleep(0)
-            with pytest.raises(TryAgain, match="node b names a, b, c as parity group of step 8, and node a a, b"):
+            with pytest.raises(TryAgain, match="at step 8: node b proposes a, b, c, node a proposes a, b"):
                 await group.ask("b", group.says("b", "abc"), timeout=5)
             await wrong
             assert not any(node.job.parity.inventory() for node in group.nodes.values())
@@ -73,7 +73,7 @@ def test_who_waits_for_a_member_that_agrees_with_others_is_told(shm_path: Path) 
             waits = asyncio.ensure_future(group.ask("b", group.says("a", "ab"), timeout=5))
             await asyncio.sleep(0)
             assert await group.encode("bc") == [None] * 4
-            with pytest.raises(TryAgain, match="node a names a, b as parity group of step 8, and node b b, c"):
+            with pytest.raises(TryAgain, match="at step 8: node a proposes a, b, node b proposes b, c"):
                 await waits
             assert group.source("a") is None
             assert group.source("b") is not None
@@ -90,7 +90,7 @@ def test_a_member_without_room_is_named_to_the_others(shm_path: Path, monkeypatc
             monkeypatch.setattr(parity, "_settings", replace(parity._settings, memory_reserve=1 << 60))
             problems = {str(one) for one in await group.encode("abc") if one is not None}
             assert len(problems) == 1
-            assert "node b cannot keep parity: not enough shared memory" in problems.pop()
+            assert "node b cannot store parity: not enough shared memory" in problems.pop()
 
     asyncio.run(body())
 
@@ -102,7 +102,7 @@ def test_a_node_is_in_one_group_for_each_step(shm_path: Path) -> None:
         async with parity_group(shm_path, dict.fromkeys("abc", 1000)) as group:
             assert await group.encode("ab") == [None] * 4
             for node in "ab":
-                with pytest.raises(Degraded, match=f"node {node} has made parity of step 8 for a, b already"):
+                with pytest.raises(Degraded, match=f"node {node} has already encoded parity of step 8 for a, b"):
                     await group.ask(node, group.says("c", f"{node}c"), timeout=5)
             with pytest.raises(Degraded, match="for a, b already"):  # another order is another group
                 await group.ask("a", group.says("b", "ba"), timeout=5)
@@ -122,7 +122,7 @@ def test_what_a_start_begins_from_is_protected_anew(shm_path: Path) -> None:
             for start, names in ((2, "bcd"), (3, "bcd")):  # the same group may hold other ranks
                 group.start_again()
                 assert await group.encode(names) == [None] * 9
-                with pytest.raises(Degraded, match=f"has made parity of step 8 for {', '.join(names)} already"):
+                with pytest.raises(Degraded, match=f"has already encoded parity of step 8 for {', '.join(names)}"):
                     await group.ask("b", group.says("c", "bc"), timeout=5)
                 assert group.source("b") is not None
                 parity, core = group.nodes["b"].job.parity, group.nodes["b"].job.core
@@ -300,7 +300,7 @@ def test_a_member_that_lies_about_where_its_part_lies_is_found_out(
                 return reply
 
             monkeypatch.setattr(group, "ask", ask)
-            with pytest.raises(VerificationFailed, match="b, c gives back another shard"):
+            with pytest.raises(VerificationFailed, match="b, c decodes to a different shard"):
                 await group.restore("a", held, new)
 
     asyncio.run(body())

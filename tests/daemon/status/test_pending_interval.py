@@ -6,7 +6,7 @@ import pytest
 
 from baftd.wire.messages import PacingStatus
 from scripts.harness.daemon import Daemon, RunDirs
-from tests.daemon.test_pacing import AUTO, SLOW, job_of, paced, train, until
+from tests.daemon.pacing_helpers import AUTO, SLOW, job_of, paced, train, until
 
 
 def test_a_change_that_is_ahead_is_said_with_its_step_and_cost(run_dirs: RunDirs) -> None:

@@ -62,7 +62,7 @@ def test_a_node_dies_while_another_one_fetches_from_it(shm_path: Path) -> None:
             assert [(one.node, one.absent) for one in bad] == [("node-a", True)]
             assert "node-a" not in links.nodes, "it was fetched from"
             assert (done.step, [one.step for one in asked]) == (4, [held.shard.step, 4])
-            assert "rank 0 could not be had from node node-a" in done.passed_over[0]
+            assert "rank 0 could not be fetched from node node-a" in done.passed_over[0]
             history = await coordinator.history(JOB)
             assert history.is_bad(held.shard.checkpoint, 0, "memory", "node-a") is None
             assert not history.quarantined
@@ -90,4 +90,4 @@ def test_a_node_whose_lease_ends_is_not_waited_for() -> None:
     context = cast(Context, SimpleNamespace(**parts, clock=clock, settings=settings))
     found = asyncio.run(asyncio.wait_for(Restorer(context).look(JOB), 20))
     assert list(found.holdings) == ["node-a"]
-    assert found.absent == {"node-b": "node node-b is lost: its daemon has been silent for 7 s."}
+    assert found.absent == {"node-b": "node node-b is lost: its daemon has not responded for 7 s."}

@@ -227,9 +227,9 @@ def _cannot_load(run_dirs: RunDirs, spoiled: bool) -> None:
             with Path(images[3].path).open("r+b") as file:
                 file.seek(images[3].offset + 4096 + 11)
                 file.write(b"!!")
-        with pytest.raises(BaftError, match=r"rank 1 .* could not load what it was given: a shape") as failed:
+        with pytest.raises(BaftError, match=r"rank 1 .* could not load its checkpoint: a shape") as failed:
             ranks[1].restored(ok=False, reason="a shape does not fit")
-        assert ("The bytes of rank 3 were damaged" in str(failed.value)) == spoiled
+        assert ("The data of rank 3 was corrupt" in str(failed.value)) == spoiled
         together(ranks, WireRank.leave)
     with start_of(run_dirs, 2, C, reshard=True) as ranks:
         checked(plans(ranks)[0], 4, 2 if spoiled else 3)
@@ -364,7 +364,7 @@ def test_the_layout_of_a_running_job(run_dirs: RunDirs, daemon: Daemon) -> None:
         reply = daemon.request(LayoutRequest(job=JOB))
         assert isinstance(reply, LayoutReply)
         assert (reply.missing, reply.layout, reply.world) == ([0], b"", 2)
-        assert reply.problem == "rank 0 of 2 have declared nothing yet."
+        assert reply.problem == "rank 0 of 2 have not registered their tensors yet."
         cut(ranks[0])
 
         def layout() -> Layout:

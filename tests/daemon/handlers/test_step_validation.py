@@ -99,7 +99,7 @@ def test_a_step_out_of_this_world_moves_nothing(run_dirs: RunDirs, name: str, fa
         assert job.counters["dead"] == job.counters["skipped"] == 0
         assert daemon.status().counters["internal_errors"] == 0
         if counted:
-            assert f"speaks of step {FAR[far] + 3} (" in said_once(daemon)
+            assert f"reported step {FAR[far] + 3} (" in said_once(daemon)
         assert honest.ask(Ping(), Pong).id
 
 
@@ -117,7 +117,10 @@ def test_a_job_that_begins_where_nothing_is_known_is_refused_one_message(run_dir
         rank.snapshot(50_001)
         rank.wait_committed(50_001)
         assert job_of(daemon).counters["steps_refused"] == 1
-        assert "speaks of step 50001 (begin), but job gpt was at step 0 last: it counts once" in said_once(daemon)
+        assert (
+            "reported step 50001 (begin), but the latest known step of job gpt is 0: it is accepted once"
+            in said_once(daemon)
+        )
         train(ranks, 50_002, 50_005)
         assert job_of(daemon).counters["steps_refused"] == 1
         assert rank.ask(Ping(), Pong).id

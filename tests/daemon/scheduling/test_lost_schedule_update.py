@@ -14,7 +14,7 @@ from baftd.telemetry import get_logger
 from baftd.telemetry.counters import JOB_COUNTERS, Counters
 from baftd.wire import messages
 from scripts.harness.daemon import Daemon, RunDirs
-from tests.daemon.test_pacing import AUTO, SLOW, A, job_of, paced, until
+from tests.daemon.pacing_helpers import AUTO, SLOW, A, job_of, paced, until
 
 
 def test_a_rank_that_lost_the_word_of_an_interval_takes_the_same_steps_again(run_dirs: RunDirs) -> None:

@@ -19,7 +19,7 @@ from baftd.pipeline.pacing import NO_LIMIT, RankPlan
 from baftd.telemetry.counters import JOB_COUNTERS, Counters
 from baftd.wire.messages import CopyPlan, JobStatus, Ping, Pong, Timings
 from scripts.harness.daemon import Daemon, RunDirs, wait_until
-from tests.daemon.test_pacing import AUTO, job_of, paced
+from tests.daemon.pacing_helpers import AUTO, job_of, paced
 from tests.support.fakes.paced_rank import Machine
 
 if TYPE_CHECKING:
