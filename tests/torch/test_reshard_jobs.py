@@ -120,7 +120,8 @@ def test_what_does_not_fit_is_named_by_every_rank_and_nothing_is_lost(
     ended = chain.launch("fsdp2", 2, extra_layer="")
     assert all(ended.codes), ended.outputs
     for rank, text in enumerate(ended.outputs):
-        assert re.search(rf"ModelMismatch: step 2, saved by 2 ranks, .*layers\.more\.up\.weight' .* rank {rank}", text)
+        summary = "ModelMismatch: cannot reshard step 2, saved by 2 ranks, "
+        assert re.search(rf"{summary}.*layers\.more\.up\.weight' .* rank {rank}", text)
     ended = chain.launch("plain", 1, no_reshard="")
     assert "resume(reshard=True)" in ended.outputs[0], ended.outputs
     assert re.search(r"saved by 2 ranks", ended.outputs[0]), ended.outputs
