@@ -12,6 +12,7 @@ from dataclasses import dataclass, field, replace
 from baftd.checkpoint.model.ids import CheckpointId, Token, step_directory
 from baftd.errors import BaftError, Fenced, FormatError, UsageError, VerificationFailed
 from baftd.storage.base.interface import ShardRecord
+from baftd.storage.base.inventory import check_same_commit, check_stored_shard
 from baftd.storage.base.manifests import CheckpointManifest, ShardManifest
 from baftd.storage.base.os_errors import translate
 from baftd.storage.base.paths import CHECKPOINT_MANIFEST, DELETING, Writer, shard_manifest_name, writing_name
@@ -187,15 +188,8 @@ class Writing:
             time.sleep(_PAUSE)
             with contextlib.suppress(FileNotFoundError):  # it is late itself
                 self.place.ops.listdir(self.place.path)  # opening it has an NFS client ask what is new in there
-        if (manifest.token, manifest.world) != (token, world):
-            raise VerificationFailed(
-                f"{refusal}: the shard of rank {record.rank} was written by epoch {manifest.epoch}, "
-                f"incarnation {manifest.incarnation}, with {manifest.world} ranks."
-            )
-        stored = replace(stored, store=record.store)
-        if replace(record, path=stored.path) != stored:
-            raise VerificationFailed(f"{refusal}: the shard of rank {record.rank} is another one.")
-        return stored
+        check_stored_shard(record, manifest, stored, token, world, refusal)
+        return replace(stored, store=record.store)
 
     def is_committed(self, manifest: CheckpointManifest) -> bool:
         """Whether `manifest` is there already; raises `UsageError` if another one is."""
@@ -203,13 +197,7 @@ class Writing:
             found = self.place.inventory.checkpoint_manifest()
         except (FileNotFoundError, FormatError):
             return False  # a damaged one is replaced: all shards were just looked at
-        same = (found.incarnation, found.plan_digest, found.parts) == (
-            manifest.incarnation,
-            manifest.plan_digest,
-            manifest.parts,
-        )
-        if not same:
-            raise UsageError(f"{self.place.path} is committed already, with other shards or under another plan")
+        check_same_commit(found, manifest, self.place.path)
         return True
 
     @contextmanager

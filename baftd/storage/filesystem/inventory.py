@@ -7,11 +7,17 @@ import stat
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, replace
 
-from baftd.checkpoint.model.ids import CheckpointId, Token
-from baftd.checkpoint.serialization.framing import HEADER_BYTES, MAX_RECORD
-from baftd.display import join_limited
+from baftd.checkpoint.model.ids import CheckpointId
 from baftd.errors import FormatError, UsageError, VerificationFailed
 from baftd.storage.base.interface import DurableCheckpoint, ShardRecord
+from baftd.storage.base.inventory import (
+    CHECKPOINT_LIMIT,
+    MANIFEST_LIMIT,
+    decode_checkpoint_manifest,
+    decode_shard_manifest,
+    describe_committed,
+    describe_uncommitted,
+)
 from baftd.storage.base.manifests import CheckpointManifest, ShardManifest, manifest_digest
 from baftd.storage.base.paths import (
     CHECKPOINT_MANIFEST,
@@ -26,14 +32,7 @@ from baftd.storage.filesystem.store_id import read_store
 from baftd.storage.io.atomic_file import read_small
 from baftd.storage.io.file_ops import FileOps
 
-__all__ = [
-    "CHECKPOINT_LIMIT",
-    "MANIFEST_LIMIT",
-    "Inventory",
-]
-
-MANIFEST_LIMIT = HEADER_BYTES + MAX_RECORD
-CHECKPOINT_LIMIT = 1 << 30
+__all__ = ["Inventory"]
 
 
 @dataclass(frozen=True)
@@ -75,12 +74,7 @@ class Inventory:
     def checkpoint_manifest(self) -> CheckpointManifest:
         """The decoded `MANIFEST`. Raises `FormatError` (damaged, or about another checkpoint) or `OSError`."""
         path = f"{self.path}/{CHECKPOINT_MANIFEST}"
-        manifest = CheckpointManifest.decode(read_small(self.ops, path, CHECKPOINT_LIMIT), path)
-        if manifest.job != self.job:
-            raise JobNameMismatch.of(path, manifest.job)
-        if manifest.checkpoint != self.checkpoint:
-            raise FormatError(f"{path} is about {manifest.checkpoint} of job {manifest.job}, not this checkpoint.")
-        return manifest
+        return decode_checkpoint_manifest(read_small(self.ops, path, CHECKPOINT_LIMIT), path, self.job, self.checkpoint)
 
     def shard(self, rank: int, expected_digest: bytes | None = None) -> tuple[ShardManifest, ShardRecord]:
         """Manifest and record of a shard whose files are there at full length.
@@ -90,11 +84,7 @@ class Inventory:
         path = f"{self.path}/{shard_manifest_name(rank)}"
         data = read_small(self.ops, path, MANIFEST_LIMIT)
         digest = manifest_digest(data)
-        manifest = ShardManifest.decode(data, path)
-        if (manifest.job, manifest.checkpoint, manifest.rank) != (self.job, self.checkpoint, rank):
-            raise FormatError(
-                f"{path} is about rank {manifest.rank} of {manifest.checkpoint} of job {manifest.job}, not this shard."
-            )
+        manifest = decode_shard_manifest(data, path, self.job, self.checkpoint, rank)
         if expected_digest is not None and digest != expected_digest:
             raise FormatError(f"{path} is not the one that the checkpoint was committed with.")
         shard = f"{self.path}/{shard_name(rank)}"
@@ -136,19 +126,7 @@ class Inventory:
                 problems.append(f"rank {part.rank}: {error.filename or self.path}: {error.strerror}.")
             else:
                 records.append(replace(record, store=part.store))
-        return replace(
-            found,
-            state="damaged" if problems else "complete",
-            reason=join_limited(problems, 3, "; "),
-            token=Token(manifest.epoch, manifest.incarnation),
-            parent=CheckpointId(*manifest.parent) if manifest.parent else None,
-            updates=manifest.updates,
-            world=manifest.world,
-            nbytes=manifest.nbytes,
-            plan_digest=manifest.plan_digest,
-            parts=tuple(records),
-            elsewhere=tuple(elsewhere),
-        )
+        return replace(describe_committed(found, manifest, records, problems), elsewhere=tuple(elsewhere))
 
     def elsewhere(self, manifest: CheckpointManifest) -> dict[int, str]:
         """Ranks whose shards were written to directories of other nodes, and these nodes. They may have been copied
@@ -169,19 +147,7 @@ class Inventory:
                 problems.append(f"rank {rank}: {error.message}")
             except OSError as error:
                 problems.append(f"rank {rank}: {error.filename or self.path}: {error.strerror}.")
-        world = max((manifest.world for manifest, _ in shards), default=0)
-        missing = f"no {CHECKPOINT_MANIFEST}: {len(shards)} of {world or 'an unknown number of'} shards are there"
-        first = shards[0][0] if shards else None
-        return replace(
-            found,
-            reason=join_limited([missing, *problems], 3, "; "),
-            token=first.token if first else None,
-            parent=first.parent_checkpoint if first else None,
-            updates=max((manifest.updates for manifest, _ in shards), default=0),
-            world=world,
-            nbytes=self._size_of(names),
-            parts=tuple(record for _, record in shards),
-        )
+        return replace(describe_uncommitted(found, shards, problems), nbytes=self._size_of(names))
 
     def _size_of(self, names: Iterable[str]) -> int:
         total = 0

@@ -32,8 +32,9 @@ from baftd.storage.base.interface import (
 from baftd.storage.base.manifests import CheckpointManifest, ShardManifest, manifest_digest
 from baftd.storage.base.os_errors import explained
 from baftd.storage.base.paths import CHECKPOINT_MANIFEST, Writer, checkpoint_of, shard_manifest_name, shard_name
-from baftd.storage.base.relocated import check_not_relocated, check_verifiable
+from baftd.storage.base.relocated import check_not_relocated
 from baftd.storage.base.tags import Tag
+from baftd.storage.base.verify import verify_checkpoint
 from baftd.storage.filesystem.checkpoint_dir import LATE, Place
 from baftd.storage.filesystem.delete import Removal
 from baftd.storage.filesystem.fence import Fence
@@ -274,22 +275,12 @@ class DirectoryTier:
         place = self._place(job, checkpoint)
         with explained(f"verifying {checkpoint} of job {job}", place.path):
             found = place.inventory.describe()
-        if found is None:
-            return [VerifyLine(False, f"{place.path}: there is no such checkpoint.")]
-        check_verifiable(found)
-        lines = []
-        if found.state != "complete":
-            lines.append(VerifyLine(False, f"{found.path} is {found.state}: {found.reason}"))
-        done = 0
-        for record in found.parts:
-            if ranks is not None and record.rank not in ranks:
-                continue
-            base = done
-            told = (lambda read, base=base: progress(base + read)) if progress is not None else None
-            bounds = Bounds(self._clock, limiter, cancel, None, told)
-            lines.append(verify_shard(self._ops, place.inventory, record, bounds, self._threads))
-            done += record.nbytes
-        return lines
+
+        def verify_one(record: ShardRecord, on_progress: Callable[[int], None] | None) -> VerifyLine:
+            bounds = Bounds(self._clock, limiter, cancel, None, on_progress)
+            return verify_shard(self._ops, place.inventory, record, bounds, self._threads)
+
+        return verify_checkpoint(found, place.path, verify_one, ranks=ranks, progress=progress)
 
     def fetch(
         self,

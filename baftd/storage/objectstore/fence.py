@@ -10,9 +10,9 @@ from dataclasses import dataclass
 
 from baftd.checkpoint.model.ids import Token
 from baftd.errors import FormatError
+from baftd.storage.base.fencing import check_holder, is_open, read_post
 from baftd.storage.base.manifests import FencePost
 from baftd.storage.base.paths import fence_epoch, fence_name
-from baftd.storage.filesystem.fence import check_holder, is_open, read_post
 from baftd.storage.objectstore.client import ObjectStoreAt
 
 __all__ = ["ObjectFence"]

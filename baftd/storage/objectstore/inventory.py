@@ -9,10 +9,17 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 
-from baftd.checkpoint.model.ids import CheckpointId, Token, step_directory
-from baftd.display import join_limited
+from baftd.checkpoint.model.ids import CheckpointId, step_directory
 from baftd.errors import FormatError, UsageError, VerificationFailed
 from baftd.storage.base.interface import DurableCheckpoint, ShardRecord
+from baftd.storage.base.inventory import (
+    CHECKPOINT_LIMIT,
+    MANIFEST_LIMIT,
+    decode_checkpoint_manifest,
+    decode_shard_manifest,
+    describe_committed,
+    describe_uncommitted,
+)
 from baftd.storage.base.manifests import CheckpointManifest, PartOfCheckpoint, ShardManifest, manifest_digest
 from baftd.storage.base.paths import (
     CHECKPOINT_MANIFEST,
@@ -23,7 +30,6 @@ from baftd.storage.base.paths import (
     shard_name,
 )
 from baftd.storage.base.relocated import JobNameMismatch
-from baftd.storage.filesystem.inventory import CHECKPOINT_LIMIT, MANIFEST_LIMIT
 from baftd.storage.objectstore.client import Found, ObjectStoreAt
 
 __all__ = ["ObjectInventory"]
@@ -136,23 +142,14 @@ class ObjectInventory:
         if isinstance(data, Exception):
             raise data
         path = f"{self.store.url}/{self.place(checkpoint)}/{CHECKPOINT_MANIFEST}"
-        manifest = CheckpointManifest.decode(data, path)
-        if manifest.job != (self.saved_as or self.job):
-            raise JobNameMismatch.of(path, manifest.job)
-        if manifest.checkpoint != checkpoint:
-            raise FormatError(f"{path} is about {manifest.checkpoint} of job {manifest.job}, not this checkpoint.")
-        return manifest
+        return decode_checkpoint_manifest(data, path, self.saved_as or self.job, checkpoint)
 
     def _shard(
         self, checkpoint: CheckpointId, rank: int, data: bytes, objects: Objects
     ) -> tuple[ShardManifest, ShardRecord]:
         place = f"{self.store.url}/{self.place(checkpoint)}"
         path, shard = f"{place}/{shard_manifest_name(rank)}", f"{place}/{shard_name(rank)}"
-        manifest = ShardManifest.decode(data, path)
-        if (manifest.job, manifest.checkpoint, manifest.rank) != (self.saved_as or self.job, checkpoint, rank):
-            raise FormatError(
-                f"{path} is about rank {manifest.rank} of {manifest.checkpoint} of job {manifest.job}, not this shard."
-            )
+        manifest = decode_shard_manifest(data, path, self.saved_as or self.job, checkpoint, rank)
         _check_size(shard, objects.get(shard_name(rank)), manifest.nbytes)
         return manifest, manifest.record(shard, manifest_digest(data))
 
@@ -170,18 +167,7 @@ class ObjectInventory:
                 problems.append(f"rank {part.rank}: {error.filename} is missing.")
             else:
                 records.append(_record(part, shard))
-        return replace(
-            row,
-            state="damaged" if problems else "complete",
-            reason=join_limited(problems, 3, "; "),
-            token=Token(manifest.epoch, manifest.incarnation),
-            parent=CheckpointId(*manifest.parent) if manifest.parent else None,
-            updates=manifest.updates,
-            world=manifest.world,
-            nbytes=manifest.nbytes,
-            plan_digest=manifest.plan_digest,
-            parts=tuple(records),
-        )
+        return describe_committed(row, manifest, records, problems)
 
     def _incomplete(self, row: DurableCheckpoint, objects: Objects) -> DurableCheckpoint:
         ranks = sorted(rank for rank in map(rank_of_manifest, objects) if rank is not None)
@@ -193,18 +179,7 @@ class ObjectInventory:
                 problems.append(f"rank {rank}: {one.filename} is missing.")
             else:
                 shards.append(one)
-        world = max((manifest.world for manifest, _ in shards), default=0)
-        missing = f"no {CHECKPOINT_MANIFEST}: {len(shards)} of {world or 'an unknown number of'} shards are there"
-        first = shards[0][0] if shards else None
-        return replace(
-            row,
-            reason=join_limited([missing, *problems], 3, "; "),
-            token=first.token if first else None,
-            parent=first.parent_checkpoint if first else None,
-            updates=max((manifest.updates for manifest, _ in shards), default=0),
-            world=world,
-            parts=tuple(record for _, record in shards),
-        )
+        return describe_uncommitted(row, shards, problems)
 
 
 def _check_size(path: str, found: Found | None, nbytes: int) -> None:

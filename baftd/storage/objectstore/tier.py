@@ -38,6 +38,7 @@ from baftd.storage.base.interface import (
     Sweep,
     VerifyLine,
 )
+from baftd.storage.base.inventory import check_same_commit, check_stored_shard
 from baftd.storage.base.manifests import (
     CheckpointManifest,
     ShardManifest,
@@ -55,7 +56,7 @@ from baftd.storage.base.paths import (
     writing_epoch,
     writing_name,
 )
-from baftd.storage.base.relocated import JobNameMismatch, check_not_relocated, check_verifiable
+from baftd.storage.base.relocated import JobNameMismatch, check_not_relocated
 from baftd.storage.base.tags import (
     MAX_TAG_BYTES,
     Tag,
@@ -65,7 +66,7 @@ from baftd.storage.base.tags import (
     tag_file_name,
     tags_of,
 )
-from baftd.storage.filesystem.verify import outcome, tensors_hit
+from baftd.storage.base.verify import outcome, tensors_hit, verify_checkpoint
 from baftd.storage.io.writer import Bounds
 from baftd.storage.objectstore.client import PATIENCE, ObjectStoreAt
 from baftd.storage.objectstore.download import Download
@@ -280,13 +281,7 @@ class ObjectTier:
             if isinstance(one, FormatError):
                 raise VerificationFailed(f"{refusal}: rank {record.rank}: {one.message}")
             manifest, there = one
-            if (manifest.token, manifest.world) != (token, world):
-                raise VerificationFailed(
-                    f"{refusal}: the shard of rank {record.rank} was written by epoch {manifest.epoch}, "
-                    f"incarnation {manifest.incarnation}, with {manifest.world} ranks."
-                )
-            if replace(record, path=there.path, store="") != there:
-                raise VerificationFailed(f"{refusal}: the shard of rank {record.rank} is another one.")
+            check_stored_shard(record, manifest, there, token, world, refusal)
             stored.append(there)
         return stored
 
@@ -298,13 +293,7 @@ class ObjectTier:
             return False
         except FileNotFoundError as error:
             raise VerificationFailed(f"{error.filename} was deleted while the checkpoint was committed.") from error
-        if (found.incarnation, found.plan_digest, found.parts) != (
-            manifest.incarnation,
-            manifest.plan_digest,
-            manifest.parts,
-        ):
-            place = inventory.place(manifest.checkpoint)
-            raise UsageError(f"{self.url}/{place} is committed already, with other shards or under another plan")
+        check_same_commit(found, manifest, f"{self.url}/{inventory.place(manifest.checkpoint)}")
         return True
 
     # ------------------------------------------------------------------------------------------ reading
@@ -337,22 +326,12 @@ class ObjectTier:
     ) -> Sequence[VerifyLine]:
         """See `Tier.verify`. `progress` is told the bytes read, of all shards together."""
         inventory = self._inventory(job, f"verifying {checkpoint}")
-        found = self.describe(job, checkpoint)
-        if found is None:
-            return [VerifyLine(False, f"{self.url}/{inventory.place(checkpoint)}: there is no such checkpoint.")]
-        check_verifiable(found)
-        lines = []
-        if found.state != "complete":
-            lines.append(VerifyLine(False, f"{found.path} is {found.state}: {found.reason}"))
-        done = 0
-        for record in found.parts:
-            if ranks is not None and record.rank not in ranks:
-                continue
-            base = done
-            told = (lambda read, base=base: progress(base + read)) if progress is not None else None
-            lines.append(self._verify(inventory, checkpoint, record, Bounds(self._clock, limiter, cancel, None, told)))
-            done += record.nbytes
-        return lines
+
+        def verify_one(record: ShardRecord, on_progress: Callable[[int], None] | None) -> VerifyLine:
+            return self._verify(inventory, checkpoint, record, Bounds(self._clock, limiter, cancel, None, on_progress))
+
+        path = f"{self.url}/{inventory.place(checkpoint)}"
+        return verify_checkpoint(self.describe(job, checkpoint), path, verify_one, ranks=ranks, progress=progress)
 
     def _verify(
         self, inventory: ObjectInventory, checkpoint: CheckpointId, record: ShardRecord, bounds: Bounds

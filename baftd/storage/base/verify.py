@@ -1,0 +1,73 @@
+"""The backend-independent part of checkpoint verification: iterate over the shards and report the results."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from baftd.checkpoint.serialization.header import parse_image_header
+from baftd.errors import FormatError
+from baftd.storage.base.interface import DurableCheckpoint, ShardRecord, VerifyLine
+from baftd.storage.base.manifests import ShardManifest
+from baftd.storage.base.relocated import check_verifiable
+
+__all__ = ["outcome", "tensors_hit", "verify_checkpoint"]
+
+_Progress = Callable[[int], None]
+
+
+def verify_checkpoint(
+    found: DurableCheckpoint | None,
+    path: str,
+    verify_shard: Callable[[ShardRecord, _Progress | None], VerifyLine],
+    *,
+    ranks: Sequence[int] | None,
+    progress: _Progress | None,
+) -> list[VerifyLine]:
+    """Run `verify_shard` on the shards of the checkpoint at `path`, optionally only on those of `ranks`.
+
+    `progress` receives the number of bytes read across all shards.
+    """
+    if found is None:
+        return [VerifyLine(False, f"{path}: there is no such checkpoint.")]
+    check_verifiable(found)
+    lines = []
+    if found.state != "complete":
+        lines.append(VerifyLine(False, f"{found.path} is {found.state}: {found.reason}"))
+    done = 0
+    for record in found.parts:
+        if ranks is not None and record.rank not in ranks:
+            continue
+        on_progress = (lambda read, base=done: progress(base + read)) if progress is not None else None
+        lines.append(verify_shard(record, on_progress))
+        done += record.nbytes
+    return lines
+
+
+def outcome(
+    what: str, rank: int, nbytes: int, bad: Sequence[int], describe: Callable[[int], str], tensors: str
+) -> VerifyLine:
+    """What has come of reading a shard whole. `bad`: numbers of damaged chunks, each of which `describe` puts in words;
+    `tensors`: those that lie there (`tensors_hit`)."""
+    if not bad:
+        return VerifyLine(True, f"{what}: {nbytes} bytes are whole", rank, nbytes=nbytes)
+    more = f" and {len(bad) - 1} more chunks" if len(bad) > 1 else ""
+    return VerifyLine(False, f"{describe(bad[0])}{more}; {tensors}", rank, chunk=bad[0], nbytes=nbytes)
+
+
+def tensors_hit(header: Callable[[], bytes], manifest: ShardManifest, bad: Sequence[int]) -> str:
+    """Which tensors lie in the damaged chunks, in words. `header` reads that of the shard."""
+    if not bad:
+        return ""
+    try:
+        image = parse_image_header(header())
+    except FormatError as error:
+        return f"its header cannot be read either ({error.message})"
+    chunks = manifest.chunks()
+    spans = [(place.offset, place.offset + place.nbytes, place.stored_name) for place in image.placements]
+    spans += [(0, image.data_offset, "the header"), (image.small_offset, image.length, "the small state")]
+    hit = [
+        name
+        for start, end, name in sorted(spans)
+        if any(chunks[number][0] < end and sum(chunks[number]) > start for number in bad)
+    ]
+    return "hit: " + ", ".join(hit[:5]) + (f" and {len(hit) - 5} more" if len(hit) > 5 else "")
