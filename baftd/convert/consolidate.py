@@ -9,13 +9,22 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import cached_property
 from math import prod
 
+from baftd.checkpoint.planning.tensor_index import (
+    Problem,
+    SavedSet,
+    SavedTensor,
+    WholeTensor,
+    boxes_of,
+    element_size,
+    is_flat,
+)
 from baftd.checkpoint.serialization.header import ParsedImage
 from baftd.checkpoint.serialization.shard import NATIVE_DTYPES, Placement, TensorEntry
-from baftd.checkpoint.sharding.ranges import Box, flat_boxes, tiling_problem, whole
+from baftd.checkpoint.sharding.ranges import Box, tiling_problem, volume, whole
 from baftd.errors import UsageError
 
 __all__ = ["Merged", "Merger", "Piece", "alone"]
@@ -30,7 +39,9 @@ class Piece:
     """Of its bytes in the image of `rank`."""
     entry: TensorEntry
     box: Box
-    """In elements of the whole, in the dimensions of `Merged.grid`."""
+    """Position in the global tensor."""
+    start: int = 0
+    """Row-major index in `entry` of the box's first element. Nonzero only if a flat range spans several boxes."""
 
 
 @dataclass(frozen=True)
@@ -42,8 +53,6 @@ class Merged:
     """Logical: a tag of safetensors, or a foreign name."""
     shape: tuple[int, ...]
     itemsize: int
-    grid: tuple[int, ...]
-    """Shape in which the pieces' boxes count: `shape`, or its flattened length."""
     pieces: tuple[Piece, ...]
 
     @property
@@ -51,21 +60,10 @@ class Merged:
         """Of the whole tensor."""
         return prod(self.shape) * self.itemsize
 
-    def in_shape(self) -> Merged:
-        """The same with pieces as boxes of `shape`, also where ranks have saved ranges of the flattened tensor."""
-        if self.grid == self.shape:
-            return self
-        pieces: list[Piece] = []
-        for piece in self.pieces:
-            ((start, stop),) = piece.box
-            offset = piece.offset
-            for box in flat_boxes(self.shape, start, stop):
-                part = tuple(high - low for low, high in box)
-                nbytes = prod(part) * self.itemsize
-                entry = TensorEntry(piece.entry.name, piece.entry.dtype, part, nbytes, piece.entry.kind)
-                pieces.append(Piece(piece.rank, offset, entry, box))
-                offset += nbytes
-        return replace(self, grid=self.shape, pieces=tuple(pieces))
+    @property
+    def grid(self) -> tuple[int, ...]:
+        """The shape that the boxes of the pieces refer to."""
+        return self.shape
 
     @property
     def native(self) -> bool:
@@ -106,22 +104,7 @@ class Merger:
 
         What ranks have saved as their own is one tensor if all have the same bytes.
         """
-        saved = self.saved.get(name, [])
-        if not saved:
-            return "nobody saved it"
-        declared = [entry.ranges is not None for entry in (placement.entry for _, placement in saved)]
-        if all(declared):
-            found = self._whole(name, saved)
-            return found if isinstance(found, str) else found.in_shape()
-        (rank, first), *others = saved
-        form = first.entry.dtype, first.entry.shape, first.entry.strides
-        for other, placement in others:
-            entry = placement.entry
-            if any(declared) or (entry.dtype, entry.shape, entry.strides) != form:
-                return f"ranks {rank} and {other} have saved different things under its name"
-            if self.digests_of(other, placement) != self.digests_of(rank, first):
-                return f"ranks {rank} and {other} have one of their own each, and they differ"
-        return alone(name, rank, first)
+        return self._whole(name, self.saved.get(name, []))
 
     def own(self, rank: int, entry: TensorEntry) -> Merged | None:
         """What a rank has saved as `entry`, by itself; None where it has not: replicas saved it."""
@@ -152,33 +135,41 @@ class Merger:
 
     def _whole(self, name: str, saved: Sequence[tuple[int, Placement]]) -> Merged | str:
         """The tensor that the parts make, or why they make none."""
-        first = saved[0][1].entry
-        shape = first.global_shape or ()
-        if any((p.entry.dtype, p.entry.global_shape) != (first.dtype, first.global_shape) for _, p in saved):
-            return "ranks disagree about its type or shape"
-        itemsize = _itemsize(saved)
-        if itemsize is None:
-            return f"elements of type {first.dtype} are not whole bytes"
-        flat = len(first.ranges or ()) != len(shape) or any(len(p.entry.ranges or ()) != len(shape) for _, p in saved)
-        grid: tuple[int, ...] = (prod(shape),) if flat else shape
-        elements = prod(grid)
-        pieces: dict[Box, tuple[Piece, bytes]] = {}
-        for rank, placement in saved:
-            box = tuple(placement.entry.ranges or ())
-            if len(box) != len(grid):
-                return "some ranks saved ranges of it, others of its flattened form"
-            if not placement.nbytes and elements:
-                continue  # nothing of it fell to this rank
-            digests = self.digests_of(rank, placement)
-            known = pieces.get(box)
-            if known is None:
-                pieces[box] = Piece(rank, placement.offset, placement.entry, box), digests
-            elif known[1] != digests:
-                return f"the replicas of ranks {known[0].rank} and {rank} differ"
-        problem = tiling_problem(pieces, grid)
+        placements = {(rank, placement.stored_name): placement for rank, placement in saved}
+        found = self._look_up(name, placements)
+        if isinstance(found, Problem):
+            return found.why
+        ranges = [placement.entry.ranges for _, placement in saved if placement.entry.ranges is not None]
+        if not ranges:
+            return alone(name, *saved[0])
+        if found.parts and not found.itemsize:
+            return f"elements of type {found.dtype} are not whole bytes"
+        if len({is_flat(found.shape, one) for one in ranges}) > 1:
+            return "some ranks saved ranges of it, others of its flattened form"
+        problem = tiling_problem([part.box for part in found.parts], found.shape)
         if problem:
             return problem
-        return Merged(name, first.dtype, shape, itemsize, grid, tuple(piece for piece, _ in pieces.values()))
+        pieces = []
+        for part in found.parts:
+            holder = part.holders[0]
+            boxes = boxes_of(found.shape, holder.entry.ranges or ())
+            start = sum(map(volume, boxes[: boxes.index(part.box)]))
+            offset = placements[holder.rank, holder.stored_name].offset
+            pieces.append(Piece(holder.rank, offset, holder.entry, part.box, start))
+        return Merged(name, found.dtype, found.shape, found.itemsize or 1, tuple(pieces))
+
+    def _look_up(self, name: str, placements: Mapping[tuple[int, str], Placement]) -> WholeTensor | Problem:
+        """Index `placements`, keyed by (rank, stored name), and compare all replicas by their chunk digests."""
+
+        def content(tensor: SavedTensor) -> tuple[object, ...]:
+            entry = tensor.entry
+            digests = self.digests_of(tensor.rank, placements[tensor.rank, tensor.stored_name])
+            return digests, entry.strides if entry.ranges is None else entry.ranges
+
+        by_rank: dict[int, list[tuple[str, TensorEntry]]] = defaultdict(list)
+        for (rank, stored_name), placement in placements.items():
+            by_rank[rank].append((stored_name, placement.entry))
+        return SavedSet.of(by_rank, lambda a, b, _: content(a) == content(b), compare_stable=True).look_up(name)
 
     def _apart(self, name: str, saved: Iterable[tuple[int, Placement]]) -> list[Merged]:
         found = []
@@ -206,21 +197,8 @@ class Merger:
 def alone(name: str, rank: int, placement: Placement) -> Merged:
     """What one rank has saved, as a tensor called `name`."""
     entry = placement.entry
-    itemsize = _itemsize([(rank, placement)])
-    if itemsize is None:  # bytes without elements
+    itemsize = element_size([entry])
+    if not itemsize and 0 not in entry.shape:  # bytes without elements
         entry = TensorEntry(entry.name, entry.dtype, (placement.nbytes,), placement.nbytes, entry.kind)
-        itemsize = 1
     piece = Piece(rank, placement.offset, entry, whole(entry.shape))
-    return Merged(name, entry.dtype, entry.shape, itemsize, entry.shape, (piece,))
-
-
-def _itemsize(saved: Sequence[tuple[int, Placement]]) -> int | None:
-    """Bytes an element; None where that is not a whole number."""
-    dtype = saved[0][1].entry.dtype
-    if dtype in NATIVE_DTYPES:
-        return NATIVE_DTYPES[dtype]
-    sizes = {divmod(p.nbytes, prod(p.entry.shape)) for _, p in saved if prod(p.entry.shape)}
-    if not sizes:
-        return 1
-    size, rest = sizes.pop()
-    return size if not sizes and not rest and size else None
+    return Merged(name, entry.dtype, entry.shape, itemsize or 1, (piece,))

@@ -16,7 +16,7 @@ __all__ = ["Part", "PlannedFile", "write_files"]
 
 @dataclass(frozen=True)
 class Part:
-    """A box of a tensor, in the coordinates of its `grid`; its elements are written in row-major order."""
+    """A box of a tensor; its elements are written in row-major order."""
 
     tensor: Merged
     box: Box

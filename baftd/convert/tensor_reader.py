@@ -30,16 +30,16 @@ class TensorReader:
         self._buffer = memoryview(bytearray(_READ))
 
     def blocks(self, tensor: Merged, box: Box | None = None) -> Iterator[memoryview]:
-        """The elements of `box` (in the coordinates of `tensor.grid`; None: all), row-major. A block is valid until the
+        """The elements of `box` (in the coordinates of `tensor.shape`; None: all), row-major. A block is valid until the
         next one is asked for."""
-        box = whole(tensor.grid) if box is None else box
+        box = whole(tensor.shape) if box is None else box
         if not volume(box) or not tensor.itemsize:
             return
         for piece in tensor.pieces:
             if piece.entry.strides is None and contains(piece.box, box):
                 first, last = _span(piece.box, box)
                 if last - first == volume(box):  # in one run
-                    yield from self._run(piece, first * tensor.itemsize, (last - first) * tensor.itemsize)
+                    yield from self._run(piece, (piece.start + first) * tensor.itemsize, volume(box) * tensor.itemsize)
                     return
         yield from self._gathered(tensor, box)
 
@@ -63,7 +63,7 @@ class TensorReader:
         }
         # What is read for a block goes from its first element to its last, so blocks of a narrow box are smaller.
         inner = prod(stop - start for start, stop in box[1:])
-        most = max(1, _BLOCK // size * inner // max(1, prod(tensor.grid[1:])))
+        most = max(1, _BLOCK // size * inner // max(1, prod(tensor.shape[1:])))
         for place in row_major_parts(box, most):
             block = np.empty([stop - start for start, stop in place], dtype=element)
             for piece in tensor.pieces:
@@ -93,7 +93,7 @@ def _cut(piece: Piece, common: Box, image: ImageFile, element: np.dtype[Any]) ->
 
     first, last = _span(piece.box, common)
     size = element.itemsize
-    data = np.frombuffer(image.read(piece.offset + first * size, (last - first) * size), dtype=element)
+    data = np.frombuffer(image.read(piece.offset + (piece.start + first) * size, (last - first) * size), dtype=element)
     strides = [step * size for step in row_major([stop - start for start, stop in piece.box])]
     shape = [stop - start for start, stop in common]
     return np.lib.stride_tricks.as_strided(data, shape=shape, strides=strides, writeable=False)
@@ -107,4 +107,7 @@ def _reordered(piece: Piece, image: ImageFile, element: np.dtype[Any]) -> npt.ND
     flat = np.frombuffer(image.read(piece.offset, entry.nbytes), dtype=element)
     strides = [stride * element.itemsize for stride in entry.strides or ()]
     found = np.lib.stride_tricks.as_strided(flat, shape=entry.shape, strides=strides, writeable=False)
-    return found if len(piece.box) == len(entry.shape) else found.reshape(-1)
+    extents = tuple(stop - start for start, stop in piece.box)
+    if extents == entry.shape:
+        return found
+    return found.reshape(-1)[piece.start : piece.start + volume(piece.box)].reshape(extents)

@@ -14,14 +14,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from baftd.checkpoint.model.ids import CheckpointId
 from baftd.convert.consolidate import Merged
-from baftd.convert.shard_files import Exporting, ImageSource, Progress, durable_images, exporting
+from baftd.convert.shard_files import Exporting, ImageSource, Progress, exporting
 from baftd.convert.tensor_reader import TensorReader
-from baftd.storage.base.interface import Tier
 from baftd.storage.io.file_ops import FileOps
 
-__all__ = ["FILE_LIMIT", "ExportResult", "export_images", "export_safetensors"]
+__all__ = ["FILE_LIMIT", "ExportResult", "export_images"]
 
 FILE_LIMIT = 5_000_000_000
 """Bytes of tensors in one file, where no single tensor is larger."""
@@ -39,23 +37,6 @@ class ExportResult:
     """Of the tensors."""
     notes: tuple[str, ...]
     """What a person should know, one sentence each."""
-
-
-def export_safetensors(
-    tier: Tier,
-    job: str,
-    checkpoint: CheckpointId,
-    out_dir: str | Path,
-    *,
-    progress: Progress | None = None,
-    file_limit: int = FILE_LIMIT,
-) -> ExportResult:
-    """Write a durable checkpoint's tensors, each once and whole, into `out_dir` (new, or empty).
-
-    Raises as `export_images` and `durable_images` do.
-    """
-    images = durable_images(tier, job, checkpoint)
-    return export_images(images, out_dir, progress=progress, file_limit=file_limit)
 
 
 def export_images(

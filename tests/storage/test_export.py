@@ -18,11 +18,12 @@ from hypothesis import strategies as st
 from safetensors import safe_open
 from safetensors.numpy import load_file
 
+from baftd.checkpoint.model.ids import CheckpointId
 from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.convert import tensor_reader
 from baftd.convert.consolidate import Merged, Merger
-from baftd.convert.shard_files import ImageSource
-from baftd.convert.to_safetensors import ExportResult, export_images, export_safetensors
+from baftd.convert.shard_files import ImageSource, durable_images
+from baftd.convert.to_safetensors import ExportResult, export_images
 from baftd.errors import NoRoom, UsageError, VerificationFailed
 from baftd.storage.base.paths import Writer
 from baftd.storage.filesystem.tier import DirectoryTier
@@ -69,13 +70,19 @@ def slots_of(shm: Path, ranks: Sequence[Sequence[Part]]) -> list[Slot]:
     return found
 
 
+def export_safetensors(
+    tier: DirectoryTier, job: str, checkpoint: CheckpointId, out_dir: Path, **options: Any
+) -> ExportResult:
+    return export_images(durable_images(tier, job, checkpoint), out_dir, **options)
+
+
 def exported(
     shm: Path, out: Path, ranks: Sequence[Sequence[Part]], **more: object
 ) -> tuple[ExportResult, dict[str, Array]]:
     """Save, commit, export, and read back with the library, through the index."""
     tier = DirectoryTier(out / "durable", node="n0")
     saved = save(tier, slots_of(shm, ranks))
-    result = export_safetensors(tier, "gpt", saved.checkpoint, out / "export", **more)  # type: ignore[arg-type]
+    result = export_safetensors(tier, "gpt", saved.checkpoint, out / "export", **more)
     return result, opened(out / "export")
 
 
@@ -150,7 +157,7 @@ def test_what_only_looks_the_same_is_kept_apart(shm: Path, disk: Path) -> None:
     np.testing.assert_array_equal(found["rank1.layer.0.bias"], other)
     np.testing.assert_array_equal(found["rank1.lies@0:8"], whole + 1)
     assert any("holes: the range [3:4] is missing" in note for note in result.notes)
-    assert any("lies: the replicas of ranks 0 and 1 differ" in note for note in result.notes)
+    assert any("lies: ranks 0 and 1 saved different bytes" in note for note in result.notes)
 
 
 def test_foreign_types_tied_tensors_and_odd_strides(shm: Path, disk: Path) -> None:
@@ -191,6 +198,20 @@ def test_foreign_types_tied_tensors_and_odd_strides(shm: Path, disk: Path) -> No
     assert (metadata["head"], metadata["tail"]) == ("embedding", "embedding")
     assert json.loads(metadata["baft.foreign"])["complex"] == {"dtype": "C64", "shape": [6, 2]}
     assert any("complex, packed" in note for note in result.notes)
+
+
+def test_flat_ranges_that_span_rows(shm: Path, disk: Path) -> None:
+    whole = random_array((3, 4, 5))
+    ranks = [
+        [part("flat", whole, (0, 7)), part("mixed", whole, (0, 20))],
+        [part("flat", whole, (7, 53)), part("mixed", whole, (1, 3), (0, 4), (0, 5))],
+        [part("flat", whole, (53, 60))],
+        [part("flat", whole, (7, 53))],
+    ]
+    result, found = exported(shm, disk, ranks)
+    assert set(found) == {"flat", "rank0.mixed@0:20", "rank1.mixed@1:3,0:4,0:5"}
+    np.testing.assert_array_equal(found["flat"], whole)
+    assert "flattened" in result.notes[0]
 
 
 def test_files_are_split_and_blocks_are_small(shm: Path, disk: Path, monkeypatch: pytest.MonkeyPatch) -> None:

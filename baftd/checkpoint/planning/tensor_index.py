@@ -15,6 +15,7 @@ import numpy.typing as npt
 
 from baftd.checkpoint.serialization.shard import NATIVE_DTYPES, TensorEntry
 from baftd.checkpoint.sharding.ranges import Box, flat_boxes, said, volume, whole
+from baftd.display import join_limited
 from baftd.errors import LayoutError
 
 __all__ = [
@@ -25,6 +26,7 @@ __all__ = [
     "SavedTensor",
     "WholeTensor",
     "boxes_of",
+    "element_size",
     "error_of",
     "is_flat",
 ]
@@ -114,6 +116,8 @@ class SavedSet:
     same_bytes: SameBytes | None
     base: Callable[[str], str]
     exact: bool = False
+    compare_stable: bool = False
+    """Compare the replicas of stable tensors too. By default only volatile replicas are compared."""
     _by_base: dict[str, list[tuple[str, SavedTensor]]] = field(default_factory=dict, repr=False)
     _found: dict[tuple[str, int | None], WholeTensor | Problem] = field(default_factory=dict, repr=False)
 
@@ -125,12 +129,13 @@ class SavedSet:
         *,
         base: Callable[[str], str] = str,
         exact: bool = False,
+        compare_stable: bool = False,
     ) -> SavedSet:
         """From the (stored name, entry) pairs of each rank. Other names of an entry count like its own.
 
         `same_bytes` None: unknown; then a rank's own tensor is readable only where no other rank has one of its name.
         """
-        found = cls(same_bytes, base, exact)
+        found = cls(same_bytes, base, exact, compare_stable)
         for rank in sorted(saved):
             for stored_name, entry in saved[rank]:
                 tensor = SavedTensor(rank, stored_name, entry)
@@ -231,10 +236,11 @@ class SavedSet:
         for box, holders in parts.items():
             # Replicas of a stable range are replicas; what changes between updates may have changed on each rank alone.
             for other in holders[1:]:
-                if other.entry.kind == "volatile" and not self._equal(holders[0], other, box, unknown=True):
+                must_compare = self.compare_stable or other.entry.kind == "volatile"
+                if must_compare and not self._equal(holders[0], other, box, unknown=True):
                     why = f"ranks {holders[0].rank} and {other.rank} saved different bytes of it"
                     return Problem(name, None, said(box), why)
-        return _whole_tensor(name, first.dtype, shape, _itemsize(tensors), parts)
+        return _whole_tensor(name, first.dtype, shape, element_size([tensor.entry for tensor in tensors]), parts)
 
     def _united(self, a: WholeTensor, b: WholeTensor) -> WholeTensor | None:
         """Two names of one base: one tensor if every part is there twice with the same bytes, else None."""
@@ -267,11 +273,12 @@ def _whole_tensor(
     return WholeTensor(name, dtype, shape, itemsize, ordered, bounds)
 
 
-def _itemsize(tensors: Sequence[SavedTensor]) -> int:
-    size = NATIVE_DTYPES.get(tensors[0].entry.dtype)
+def element_size(entries: Sequence[TensorEntry]) -> int:
+    """Return the bytes per element of a tensor's entries, or 0 if that is unknown or not a whole number."""
+    size = NATIVE_DTYPES.get(entries[0].dtype)
     if size is not None:
         return size
-    sizes = {divmod(t.entry.nbytes, prod(t.entry.shape)) for t in tensors if prod(t.entry.shape)}
+    sizes = {divmod(entry.nbytes, prod(entry.shape)) for entry in entries if prod(entry.shape)}
     if len(sizes) != 1:
         return 0
     size, rest = sizes.pop()
@@ -300,5 +307,5 @@ def _held(entry: TensorEntry) -> tuple[Box, ...]:
 
 def _ranks(tensors: Iterable[SavedTensor]) -> str:
     ranks = sorted({tensor.rank for tensor in tensors})
-    some = ", ".join(map(str, ranks[:8])) + (f" and {len(ranks) - 8} more" if len(ranks) > 8 else "")
+    some = join_limited([str(rank) for rank in ranks])
     return f"rank {some}" if len(ranks) == 1 else f"ranks {some}"
