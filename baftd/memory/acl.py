@@ -8,9 +8,9 @@ import os
 import struct
 from collections.abc import Iterable, Mapping
 
-from baftd.errors import FormatError, UsageError
+from baftd.errors import UsageError
 
-__all__ = ["EXECUTE", "READ", "WRITE", "acl_bytes", "grant", "users_of"]
+__all__ = ["EXECUTE", "READ", "WRITE", "acl_bytes", "grant"]
 
 READ, WRITE, EXECUTE = 4, 2, 1
 
@@ -53,16 +53,3 @@ def grant(path: str | os.PathLike[str], uids: Iterable[int], permissions: int, *
                 hint="Run the daemon as the trainers' user, or put shm_dir on a tmpfs with POSIX ACL.",
             ) from error
         raise
-
-
-def users_of(path: str | os.PathLike[str]) -> dict[int, int]:
-    """The uids that an access control list lets in, with their permissions. Raises FormatError, OSError."""
-    try:
-        data = os.getxattr(path, _ATTRIBUTE, follow_symlinks=False)
-    except OSError as error:
-        if error.errno in (errno.ENODATA, errno.ENOTSUP):
-            return {}
-        raise
-    if len(data) < 4 or (len(data) - 4) % _ENTRY.size or struct.unpack_from("<I", data)[0] != _VERSION:
-        raise FormatError(f"{os.fspath(path)}: its access control list cannot be read.")
-    return {uid: bits for tag, bits, uid in _ENTRY.iter_unpack(data[4:]) if tag == _USER}

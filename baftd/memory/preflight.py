@@ -13,6 +13,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TypeAlias
 
+from baftd.display import format_bytes
 from baftd.errors import NoRoom
 from baftd.memory import freeing
 
@@ -82,11 +83,11 @@ class Sum:
             "slots of the restored step, until the first commit,": old,
             "places for other nodes": self.others,
         }
-        known = [f"{what} {format_bytes(size)}" for what, size in sizes.items() if size]
+        known = [f"{what} {format_bytes(size, rounding='up')}" for what, size in sizes.items() if size]
         parts = " + ".join(known or [f"own slots {format_bytes(0)}"])
         if self.reserve:
-            parts += f" + reserve {format_bytes(self.reserve)}"
-        return parts if parts.count("+") == 0 else f"{parts} = {format_bytes(self.total)}"
+            parts += f" + reserve {format_bytes(self.reserve, rounding='up')}"
+        return parts if parts.count("+") == 0 else f"{parts} = {format_bytes(self.total, rounding='up')}"
 
 
 @dataclass(frozen=True)
@@ -120,7 +121,9 @@ def check(
     limits = [(name, available + held, advice) for name, available, advice in _limits(found, need)]
     short = [(name, available, advice) for name, available, advice in limits if available < need.total]
     if short:
-        what = "; ".join(f"{name}: {format_bytes(available)} available" for name, available, _ in short)
+        what = "; ".join(
+            f"{name}: {format_bytes(available, rounding='down')} available" for name, available, _ in short
+        )
         advice = " ".join(dict.fromkeys(advice for _, _, advice in short))
         raise NoRoom(
             f"not enough shared memory: {need}, but {what}.",
@@ -133,15 +136,15 @@ def check(
 
 def _limits(found: Readings, need: Sum) -> list[tuple[str, int, str]]:
     """(name, available bytes, what to change) of every limit."""
-    want = format_bytes(found.fs_total - found.fs_free - need.held + need.total, up=True)
+    want = _size_flag(found.fs_total - found.fs_free - need.held + need.total)
     if found.fs_total <= DOCKER_SHM:
         enlarge = (
             f"{found.shm_dir} has the {format_bytes(found.fs_total)} that containers get by default: start the "
-            f"container with --shm-size={_flag(want)} (Docker), or mount an emptyDir with medium: Memory there "
+            f"container with --shm-size={want} (Docker), or mount an emptyDir with medium: Memory there "
             "(Kubernetes)."
         )
     else:
-        enlarge = f"Enlarge it: mount -o remount,size={_flag(want)} {found.shm_dir}."
+        enlarge = f"Enlarge it: mount -o remount,size={want} {found.shm_dir}."
     limits = [
         (f"file system {found.shm_dir}, {format_bytes(found.fs_total)} in all", found.fs_free, enlarge),
         (
@@ -151,12 +154,12 @@ def _limits(found: Readings, need: Sum) -> list[tuple[str, int, str]]:
         ),
     ]
     for group in found.cgroups:
-        wanted = format_bytes(group.used - group.reclaimable - need.held + need.total, up=True)
+        wanted, unit = _whole_units(group.used - group.reclaimable - need.held + need.total)
         limits.append(
             (
                 f"memory limit of the daemon's cgroup {group.path}, {format_bytes(group.limit)} in all",
                 group.available,
-                f"Raise the limit of {group.path} to {wanted} or more (Docker: --memory; Kubernetes: "
+                f"Raise the limit of {group.path} to {wanted} {unit} or more (Docker: --memory; Kubernetes: "
                 "resources.limits.memory; systemd: MemoryMax); past it the daemon would be killed.",
             )
         )
@@ -301,17 +304,16 @@ def _text(path: str) -> str:
         return ""  # not mounted, not readable, other version: sets no limit
 
 
-def _flag(size: str) -> str:
-    """A size such as 3 GiB as Docker and mount take it: 3g."""
-    number, unit = size.split()
-    return number + unit[0].lower().replace("b", "")
+def _whole_units(count: int) -> tuple[int, str]:
+    """Round a byte count up to whole units, as Docker and mount require."""
+    count = max(count, 0)
+    for shift, unit in ((0, "B"), (10, "KiB"), (20, "MiB")):
+        if count < (10 * 1024) << shift:
+            return -(-count >> shift), unit
+    return -(-count >> 30), "GiB"
 
 
-def format_bytes(count: int, *, up: bool = False) -> str:
-    """Bytes for people: "1.5 GiB", or with `up` whole units that hold at least as much."""
-    value = float(max(count, 0))
-    for unit in ("B", "KiB", "MiB"):
-        if value < 1024 or (up and value < 10 * 1024):
-            return f"{-int(-value // 1)} {unit}" if up or unit == "B" else f"{value:.1f} {unit}"
-        value /= 1024
-    return f"{-int(-value // 1)} GiB" if up else f"{value:.1f} GiB"
+def _size_flag(count: int) -> str:
+    """Format a size for Docker and mount, such as "3g"."""
+    number, unit = _whole_units(count)
+    return f"{number}{unit[0].lower().replace('b', '')}"

@@ -27,7 +27,6 @@ __all__ = [
     "LockWatch",
     "ProcessHandle",
     "RecordLock",
-    "boot_id",
     "lock_holder",
     "watch",
 ]
@@ -43,12 +42,6 @@ def _is_running(pid: int, start: int) -> bool:
         return False
     state, threads = fields[0], int(fields[17])
     return state not in (b"Z", b"X") or threads > 1
-
-
-def boot_id() -> str:
-    """The kernel's name for this boot; PIDs, start times and tmpfs mean something only within one."""
-    with open("/proc/sys/kernel/random/boot_id", encoding="ascii") as file:
-        return file.read().strip()
 
 
 class Liveness(Protocol):

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import stat
+import struct
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -19,6 +21,19 @@ from tests.support.tmpfs import as_user, shm_directory, small_tmpfs
 
 MIB = 1 << 20
 HOUR = 3600.0
+
+
+def users_of(path: str | os.PathLike[str]) -> dict[int, int]:
+    """Return the permissions of each uid in the file's access control list."""
+    try:
+        data = os.getxattr(path, acl._ATTRIBUTE, follow_symlinks=False)
+    except OSError as error:
+        if error.errno in (errno.ENODATA, errno.ENOTSUP):
+            return {}
+        raise
+    if len(data) < 4 or (len(data) - 4) % acl._ENTRY.size or struct.unpack_from("<I", data)[0] != acl._VERSION:
+        raise FormatError(f"{os.fspath(path)}: its access control list cannot be read.")
+    return {uid: bits for tag, bits, uid in acl._ENTRY.iter_unpack(data[4:]) if tag == acl._USER}
 
 
 @pytest.fixture
@@ -227,8 +242,8 @@ def test_trainers_of_other_users_get_their_files_and_nothing_else() -> None:
         Path(arena.journal_path).write_bytes(b"")
         os.chmod(arena.journal_path, 0o600)
         slot = arena.slot_path(0, 0)
-        assert acl.users_of(slot) == {2001: 6, 2002: 6}
-        assert acl.users_of(arena.path) == acl.users_of(root.path) == {2001: 1, 2002: 1}
+        assert users_of(slot) == {2001: 6, 2002: 6}
+        assert users_of(arena.path) == users_of(root.path) == {2001: 1, 2002: 1}
         for path in (slot, lock):
             assert as_user(2001, OPEN, path) == "opened"
             assert as_user(2003, OPEN, path) == "Permission denied"
@@ -245,14 +260,14 @@ def test_access_lists_are_written_as_the_kernel_reads_them(tmp_path: Path) -> No
     path = tmp_path / "file"
     path.write_bytes(b"")
     os.chmod(path, 0o600)
-    assert acl.users_of(path) == {}
+    assert users_of(path) == {}
     acl.grant(path, [], acl.READ, owner=6)
-    assert acl.users_of(path) == {}
+    assert users_of(path) == {}
     try:
         acl.grant(path, [7, 5, 7], acl.READ, owner=acl.READ | acl.WRITE)
     except UsageError as refused:
         pytest.skip(f"no access lists here: {refused}")
-    assert acl.users_of(path) == {5: 4, 7: 4}
+    assert users_of(path) == {5: 4, 7: 4}
     assert stat.S_IMODE(path.stat().st_mode) == 0o640  # the group's bits show the mask
 
 
@@ -269,4 +284,4 @@ def test_an_access_list_that_cannot_be_read_is_an_error(tmp_path: Path, monkeypa
     for data in (b"", b"\1\0\0\0", b"\2\0\0\0x"):
         monkeypatch.setattr(os, "getxattr", lambda *_, data=data, **__: data)
         with pytest.raises(FormatError, match="cannot be read"):
-            acl.users_of(tmp_path)
+            users_of(tmp_path)

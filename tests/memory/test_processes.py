@@ -16,7 +16,7 @@ import pytest
 
 from baftd.errors import UsageError
 from baftd.memory import processes
-from baftd.memory.processes import Heartbeat, LockWatch, ProcessHandle, RecordLock, boot_id, lock_holder, watch
+from baftd.memory.processes import Heartbeat, LockWatch, ProcessHandle, RecordLock, lock_holder, watch
 from baftd.procfs import start_time
 
 DEADLINE = 20_000  # milliseconds
@@ -106,11 +106,6 @@ def test_a_process_that_proc_hides_is_not_taken_for_dead(monkeypatch: pytest.Mon
         os.kill(pid, signal.SIGKILL)
         os.waitpid(pid, 0)
         assert ProcessHandle.open(pid, 5) is None
-
-
-def test_boot_id_is_that_of_the_kernel() -> None:
-    assert len(boot_id()) == 36
-    assert boot_id() == boot_id()
 
 
 # ---------------------------------------------------------------------------------------------- record lock

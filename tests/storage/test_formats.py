@@ -25,6 +25,7 @@ from baftd.storage.base.manifests import (
     manifest_digest,
     pack_lengths,
 )
+from baftd.storage.base.paths import boot_id
 from baftd.storage.filesystem.tier import DirectoryTier
 from tests.support.images import make_slot, save, token
 
@@ -305,3 +306,8 @@ def test_a_damaged_fence_is_an_error_until_the_next_epoch(saved: tuple[Directory
     tier.open_epoch("gpt", token(2))
     assert tier.newest_token("gpt") == token(2)
     assert not fence.exists()
+
+
+def test_boot_id_is_that_of_the_kernel() -> None:
+    assert len(boot_id()) == 36
+    assert boot_id() == boot_id()

@@ -130,10 +130,14 @@ def _this_process(pid: int) -> tuple[int, int]:
     return pid, start_time(pid) or 0
 
 
-def _machine() -> str:
+def boot_id() -> str:
+    """Return the kernel's ID for this boot. PIDs and process start times are only comparable within one boot."""
     with open("/proc/sys/kernel/random/boot_id", encoding="ascii") as file:
-        boot = file.read().strip()
-    return xxhash.xxh32_hexdigest(f"{boot} {os.readlink('/proc/self/ns/pid')}".encode())
+        return file.read().strip()
+
+
+def _machine() -> str:
+    return xxhash.xxh32_hexdigest(f"{boot_id()} {os.readlink('/proc/self/ns/pid')}".encode())
 
 
 @dataclass(frozen=True)
