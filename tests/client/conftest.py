@@ -1,4 +1,4 @@
-"""Fixtures of the sessions' tests: places on disk, a scripted daemon, a rank that has joined it."""
+"""Fixtures for session tests: temporary directories, a scripted daemon and a connected trainer."""
 
 from __future__ import annotations
 
@@ -13,22 +13,21 @@ from tests.support.trainer import Places, Trainer, places
 
 @pytest.fixture
 def where() -> Iterator[Places]:
-    """Directories of one test."""
+    """Create the directories of one test."""
     with places() as found:
         yield found
 
 
 @pytest.fixture
 def scripted(where: Places) -> Iterator[ScriptedDaemon]:
-    """A daemon there that says what the test wants. (`daemon` is a real one.)"""
+    """Run a scripted daemon in those directories. The `daemon` fixture runs a real one."""
     with where.daemon() as running:
         yield running
 
 
 @pytest.fixture(params=["native", "python"])
 def trainer(request: pytest.FixtureRequest, where: Places, scripted: ScriptedDaemon) -> Iterator[Trainer]:
-    """Joined, its layout of 4 tensors of 1 MiB declared, one step behind it, with every byte of every snapshot
-    compared."""
+    """Yield a trainer with four registered 1 MiB tensors that has completed one step and audits every snapshot."""
     with Trainer(where, tensors=4, size=256 << 10, engine=request.param, audit=1) as made:
         made.join()
         assert made.one_step().kind is OutcomeKind.SEALED

@@ -1,4 +1,4 @@
-"""Copy engines for tests: sources, a slot of plain memory, a control page, one of each engine."""
+"""Helpers for testing the copy engines against a plain memory buffer."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ MIB = 1 << 20
 
 
 def noise(nbytes: int, seed: int = 0) -> Bytes:
-    """Bytes that differ everywhere."""
+    """Return reproducible random bytes."""
     return np.random.default_rng(seed).integers(0, 256, nbytes, dtype=np.uint8)
 
 
 def expected_digests(arrays: Sequence[Bytes]) -> bytes:
-    """What an engine has to say of contiguous sources."""
+    """Return the chunk digests that an engine must produce for these sources."""
     return b"".join(
         xxhash.xxh3_128_digest(array[at : at + CHUNK].data) for array in arrays for at in range(0, array.nbytes, CHUNK)
     )
@@ -43,7 +43,7 @@ def soon(condition: Callable[[], bool], what: str, timeout: float = 20.0) -> Non
 
 
 class Rig:
-    """An engine, its control page, and a destination that checks its own margins."""
+    """An engine with its control page and a destination buffer that has guard margins."""
 
     MARGIN = 4096
 
@@ -57,7 +57,7 @@ class Rig:
         self.image = self._memory[self.MARGIN : self.MARGIN + room]
 
     def table(self, arrays: Sequence[Bytes], *, gap: int = 0, itemsize: int = 1) -> SegmentTable:
-        """A table of the arrays, packed into the image with `gap` bytes between them; makes the image as large."""
+        """Build a table that packs the arrays `gap` bytes apart, growing the destination as needed."""
         self.arrays = list(arrays)
         self.offsets = [0] * len(arrays)
         at = gap
@@ -75,18 +75,18 @@ class Rig:
         )
 
     def start(self, table: SegmentTable) -> None:
-        """Arm a copy into the image, wiped before."""
+        """Wipe the destination and arm a copy into it."""
         self._memory[:] = 0xAA
         self.engine.start(self.image.ctypes.data, self.image.nbytes, table)
 
     def check(self) -> None:
-        """Every source is in its place, digested, and nothing else was touched."""
+        """Assert that every source was copied and hashed, and that no other byte was written."""
         assert self.engine.state == EngineState.DONE
         rest = self._memory.copy()
         for array, offset in zip(self.arrays, self.offsets, strict=True):
-            place = slice(self.MARGIN + offset, self.MARGIN + offset + array.nbytes)
-            assert np.array_equal(self._memory[place], array)
-            rest[place] = 0xAA
+            region = slice(self.MARGIN + offset, self.MARGIN + offset + array.nbytes)
+            assert np.array_equal(self._memory[region], array)
+            rest[region] = 0xAA
         assert (rest == 0xAA).all()
         assert self.engine.digests_of() == (expected_digests(self.arrays) if self.engine.digests else b"")
 
@@ -100,11 +100,7 @@ class Rig:
 def copy_verify(
     engine: CopyEngine, source: int, destination: int, nbytes: int, digests: bytes, *, threads: int = 1
 ) -> int:
-    """Copy a range (restore: slot to tensor) and compare with its chunks' digests.
-
-    Returns the index of the first chunk that is not what its digest says, -1 if all are. The bytes are in
-    `destination` either way.
-    """
+    """Copy a range and return the index of the first chunk that does not match its digest, or -1."""
     found = engine.copy_digest(source, destination, nbytes, threads=threads)
     if found == digests:
         return -1

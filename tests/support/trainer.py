@@ -1,4 +1,4 @@
-"""A rank for the client's tests: a few arrays, a session, and the four calls of a training loop."""
+"""A minimal trainer for client tests: a few arrays, a session and the calls of a training loop."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ INCARNATION = "5e" * 16
 
 
 class Places:
-    """Directories of one test: run (short) and shm."""
+    """The directories of one test: a run directory with a short path, and one in shared memory."""
 
     def __init__(self) -> None:
         self.base = Path(tempfile.mkdtemp(prefix="baftd-c", dir="/tmp"))
@@ -30,7 +30,7 @@ class Places:
         self.socket = self.base / "run" / "baftd.sock"
 
     def settings(self, **more: str) -> Settings:
-        """Settings of a trainer here: short waits."""
+        """Return trainer settings for these directories, with short timeouts."""
         flags = {
             "run_dir": str(self.socket.parent),
             "shm_dir": str(self.shm),
@@ -43,7 +43,7 @@ class Places:
         return load_settings(flags=flags, environ={}, files=())
 
     def daemon(self, **options: Any) -> ScriptedDaemon:
-        """A scripted daemon, not started."""
+        """Return a scripted daemon that has not been started."""
         return ScriptedDaemon(self.socket, self.shm, **options)
 
     def close(self) -> None:
@@ -54,7 +54,7 @@ class Places:
 
 @contextmanager
 def places() -> Iterator[Places]:
-    """Directories for the length of a block."""
+    """Create the directories for the duration of a block."""
     found = Places()
     try:
         yield found
@@ -89,11 +89,11 @@ class Trainer:
         self.session = Session.attach("job", settings=where.settings(**(options or {})), framework="test", **session)
 
     def build(self) -> None:
-        """Make the sources anew: the tree changed."""
+        """Rebuild the sources after `arrays` has changed."""
         self.sources = [self.source(name, array) for name, array in self.arrays.items()]
 
     def source(self, name: str, array: npt.NDArray[Any]) -> Source:
-        """A source with a version counter that the test raises by hand."""
+        """Build a source whose version counter the test increments manually."""
         entry = TensorEntry(
             name=name,
             dtype={"float32": "F32", "int64": "I64"}[array.dtype.name],
@@ -111,18 +111,18 @@ class Trainer:
         )
 
     def identity(self, name: str) -> tuple[int, ...]:
-        """Pointer, bytes, version."""
+        """Return an array's (address, size, version)."""
         array = self.arrays[name]
         return array.ctypes.data, array.nbytes, self.versions[name]
 
     def join(self, **options: Any) -> Trainer:
-        """Resume afresh."""
+        """Run the rendezvous without loading any state."""
         self.session.resume(**options)
         self.session.restored()
         return self
 
     def boundary(self, **options: Any) -> Outcome:
-        """The next boundary."""
+        """End the next step."""
         self.step += 1
         for source in self.sources:
             source.keep = self.arrays[source.entry.name]
@@ -131,33 +131,33 @@ class Trainer:
         return self.session.boundary(self.step, self.updates, self.sources, self.small, **options)
 
     def fence(self) -> Outcome:
-        """Before the update."""
+        """Run the staging barrier."""
         return self.session.fence(self.updates)
 
     def update(self) -> None:
-        """Every array changes."""
+        """Modify every array."""
         self.updates += 1
         for array in self.arrays.values():
             array += 1
 
     def one_step(self) -> Outcome:
-        """Update, boundary, fence: the outcome of the fence if the boundary began a snapshot."""
+        """Run an update, a boundary and, if a snapshot began, the barrier. Return the last outcome."""
         self.update()
         outcome = self.boundary()
         return self.fence() if outcome.kind == "began" else outcome
 
     def wait_for_grant(self, timeout: float = 5.0) -> None:
-        """Until a slot is granted for the next boundary."""
-        standing = self.session._standing
-        with standing.changed:
-            assert standing.changed.wait_for(lambda: standing.granted > 0, timeout)
+        """Wait until a slot is granted for the next step."""
+        state = self.session._standing
+        with state.changed:
+            assert state.changed.wait_for(lambda: state.granted > 0, timeout)
 
     def bytes(self) -> dict[str, bytes]:
-        """A copy of the state."""
+        """Return a copy of the arrays' contents."""
         return {name: array.tobytes() for name, array in self.arrays.items()}
 
     def close(self) -> None:
-        """Leave."""
+        """Close the session."""
         self.session.close()
 
     def __enter__(self) -> Trainer:

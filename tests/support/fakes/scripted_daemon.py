@@ -1,5 +1,7 @@
-"""A daemon of a few lines for the client's tests: it speaks the protocol, commits what it is sent, and can be told to
-misbehave. No coordinator, no journal, no storage: those are the real daemon's."""
+"""A minimal daemon for client tests. It speaks the protocol, commits every snapshot, and can inject faults.
+
+It has no coordinator, journal or storage.
+"""
 
 from __future__ import annotations
 
@@ -48,7 +50,7 @@ MessageT = TypeVar("MessageT", bound=Message)
 
 
 class Shard:
-    """What the daemon keeps of one rank."""
+    """The daemon's state for one rank."""
 
     def __init__(self) -> None:
         self.layout: ImageLayout | None = None
@@ -60,10 +62,10 @@ class Shard:
 
 
 class ScriptedDaemon:
-    """Runs in a thread of the test. `received` holds every message but pings, in order."""
+    """A fake daemon that runs in a thread. `received` lists all messages except pings, in order."""
 
     def __init__(self, socket: Path, shm: Path, *, slots: int = 3, every: int = 1) -> None:
-        """`slots` for each rank; `every`: the cadence."""
+        """Configure the daemon with `slots` slots per rank and a snapshot interval of `every` steps."""
         self.socket, self.shm, self.slots, self.every = socket, shm, slots, every
         self.received: list[Message] = []
         self.changed = threading.Condition()
@@ -73,7 +75,7 @@ class ScriptedDaemon:
         self.grant = True
         self.commit = True
         self.refuse: dict[type[Message], BaftError] = {}
-        """Message type -> error answered instead."""
+        """Message types to reject, with the error to reply with."""
         self.ignore: set[type[Message]] = set()
         """Message types that get no answer."""
         self.knows_layout = True
@@ -96,7 +98,7 @@ class ScriptedDaemon:
         return self
 
     def stop(self) -> None:
-        """End as a daemon that is killed would: nothing is said, slots and control pages stay."""
+        """Stop as if killed: notify nobody, and leave the slots and control pages in place."""
         if self._loop is not None and self._task is not None:
             self._loop.call_soon_threadsafe(self._task.cancel)
         if self._thread is not None:
@@ -121,7 +123,7 @@ class ScriptedDaemon:
         self.close()
 
     def wait_for(self, kind: type[MessageT], *, count: int = 1, timeout: float = 10.0) -> list[MessageT]:
-        """All messages of a type, once there are `count`."""
+        """Wait for `count` messages of a type and return all of that type."""
         deadline = time.monotonic() + timeout
         with self.changed:
             while True:
@@ -133,7 +135,7 @@ class ScriptedDaemon:
                 )
 
     def push(self, message: Message, rank: int = 0) -> None:
-        """Send something unasked."""
+        """Send an unsolicited message to a rank."""
         assert self._loop is not None
         self._loop.call_soon_threadsafe(lambda: self.server.send(self.peers[rank], message))  # type: ignore[union-attr,arg-type]
 
@@ -264,7 +266,7 @@ class ScriptedDaemon:
     def _seal(self, seal: Seal) -> list[Message]:
         shard = self.ranks[seal.rank]
         if shard.granted.get(seal.slot) != seal.generation:
-            return []  # said twice
+            return []  # a duplicate
         del shard.granted[seal.slot]
         if not self.commit:
             return self._grants(seal.rank)
@@ -275,9 +277,8 @@ class ScriptedDaemon:
         return [Committed(token=self.token, step=seal.step, tier="memory"), *self._grants(seal.rank)]
 
     def image(self, rank: int = 0) -> SlotImage:
-        """The newest committed image, as a plan names it. Waits for the first one: what a rank has sealed is told
-        behind its back."""
-        soon(lambda: self.ranks[rank].newest is not None, f"rank {rank} tells of a sealed snapshot")
+        """Return the location of the newest committed shard. Waits for the first one, since `Seal` is asynchronous."""
+        soon(lambda: self.ranks[rank].newest is not None, f"rank {rank} reports a sealed snapshot")
         slot, seal = self.ranks[rank].newest or (0, None)
         assert seal is not None
         file, layout = self.ranks[rank].files[slot], self.ranks[rank].layout
@@ -293,7 +294,7 @@ class ScriptedDaemon:
 
 
 def to_entry(entry: object) -> TensorEntry:
-    """A declared entry as the pure core has it."""
+    """Convert a wire entry to a `TensorEntry`."""
     names = ("name", "dtype", "shape", "nbytes", "kind", "global_shape", "ranges", "aliases", "strides")
     values = {name: getattr(entry, name) for name in names}
     for name in ("shape", "global_shape", "aliases", "strides"):

@@ -1,4 +1,4 @@
-"""Sessions whose engine copies slowly, for programs that attach through an adapter."""
+"""Throttling of the copy engine, for test programs that attach through an adapter."""
 
 from __future__ import annotations
 
@@ -12,17 +12,20 @@ __all__ = ["throttle"]
 
 
 def throttle(adapter: ModuleType, rate: int, **more: Any) -> None:
-    """Sessions that `adapter` attaches from now on have an engine that copies so many bytes a second at most.
+    """Limit the sessions that `adapter` attaches from now on to `rate` bytes per second.
 
-    adapter: the module that calls `Session.attach`. more: further arguments of it.
+    Args:
+        adapter: The module that calls `Session.attach`.
+        rate: Maximum copy rate.
+        **more: Additional arguments for `Session.attach`.
     """
 
     class Throttled(Session):
-        """With such an engine."""
+        """A session with a throttled engine."""
 
         @classmethod
         def attach(cls, *args: Any, **kwargs: Any) -> Session:
-            """See there."""
+            """Attach with the throttle hook."""
             return super().attach(*args, **kwargs, engine_hooks=EngineHooks(throttle=rate), **more)
 
     adapter.Session = Throttled  # type: ignore[attr-defined]
