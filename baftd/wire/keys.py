@@ -138,7 +138,7 @@ class AllowList:
         """Watch the file at `path`. `clock` returns monotonic seconds."""
         self.path = path
         self._clock = clock
-        self._looked = float("-inf")
+        self._checked_at = float("-inf")
         self._seen: tuple[int, ...] | None = None
         self._nodes: dict[str, str] = {}
         self._former: dict[str, str] = {}
@@ -160,8 +160,8 @@ class AllowList:
 
     def _look(self) -> None:
         now = self._clock()
-        if now - self._looked >= _LOOK_AGAIN:
-            self._looked = now
+        if now - self._checked_at >= _LOOK_AGAIN:
+            self._checked_at = now
             seen = self._stamp()
             if seen != self._seen:
                 self._seen = seen

@@ -25,7 +25,7 @@ from baftd.wire.messages.nodes import NodeReply, NodeRequest
 
 __all__ = ["Link", "Pulse", "prepare", "queue_message"]
 
-_QUEUE = 1024
+_QUEUE_SIZE = 1024
 """Maximum number of queued messages on each side. Further messages to a peer that is not reading are dropped."""
 
 _NEWS = 1.0
@@ -62,7 +62,7 @@ def prepare(socket: zmq.asyncio.Socket, address: str, pulse: Pulse) -> None:
     ZeroMQ's own thread sends the heartbeats, so a busy event loop does not look like a dead peer.
     """
     socket.linger = 0
-    socket.sndhwm = socket.rcvhwm = _QUEUE
+    socket.sndhwm = socket.rcvhwm = _QUEUE_SIZE
     # Larger than the codec's limit, so that a slightly oversized message gets an error reply. Above this size, ZeroMQ
     # disconnects.
     socket.maxmsgsize = 2 * codec.MAX_BYTES

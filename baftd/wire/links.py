@@ -38,10 +38,10 @@ __all__ = ["Links"]
 
 T = TypeVar("T")
 
-MOST_AT_ONCE = 256
+MAX_CONCURRENT_REQUESTS = 256
 """Maximum number of requests from one node that are handled concurrently."""
 
-IDLE = 600.0
+IDLE_TIMEOUT = 600.0
 """Seconds after which an unused connection is closed."""
 
 _KNOWN_USERS = 4096
@@ -267,9 +267,9 @@ class Links:
 
     async def _drop_idle(self) -> None:
         while True:
-            await asyncio.sleep(IDLE / 4)
+            await asyncio.sleep(IDLE_TIMEOUT / 4)
             for node, link in list(self._links.items()):
-                if link.idle and self._clock() - link.used >= IDLE:
+                if link.idle and self._clock() - link.used >= IDLE_TIMEOUT:
                     link.close("the connection was idle")
                 if link.broken:
                     del self._links[node]
@@ -303,8 +303,10 @@ class Links:
             self._send(identity, codec.error_reply(error), codec.message_id(frames))
             return
         self.counters.received += 1
-        if self._running[message.node] >= MOST_AT_ONCE:
-            busy = TryAgain(f"node {self.node} is already handling {MOST_AT_ONCE} requests from node {message.node}.")
+        if self._running[message.node] >= MAX_CONCURRENT_REQUESTS:
+            busy = TryAgain(
+                f"node {self.node} is already handling {MAX_CONCURRENT_REQUESTS} requests from node {message.node}."
+            )
             self._send(identity, codec.error_reply(busy), message.id)
             return
         self._running[message.node] += 1

@@ -37,7 +37,7 @@ def name(request: pytest.FixtureRequest) -> Name:
     """Both legs, always: a checkout without the extension does not pass for one with it."""
     chosen: Name = request.param
     if chosen == "native":
-        assert native.AVAILABLE, f"the extension was not built: {native.WHY_NOT}"
+        assert native.AVAILABLE, f"the extension was not built: {native.UNAVAILABLE_REASON}"
     return chosen
 
 
@@ -520,8 +520,8 @@ def test_without_the_extension_the_fallback_says_so_once(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(native, "AVAILABLE", False)
-    monkeypatch.setattr(native, "WHY_NOT", "No module named 'baft_client._engine'")
-    monkeypatch.setattr(load_engine_module, "_said_python", False)
+    monkeypatch.setattr(native, "UNAVAILABLE_REASON", "No module named 'baft_client._engine'")
+    monkeypatch.setattr(load_engine_module, "_warned_fallback", False)
     for _ in range(2):
         engine = load_engine(None)
         assert engine.name == "python"

@@ -180,7 +180,7 @@ def something_of_ours_breaks(trainer: Trainer, daemon: ScriptedDaemon) -> None:
     def broken(*_: object, **__: object) -> None:
         raise ZeroDivisionError("ours")
 
-    trainer.session._layout.declare = broken  # type: ignore[assignment,method-assign]
+    trainer.session._layout.register = broken  # type: ignore[assignment,method-assign]
 
 
 Spoil = Callable[[Trainer, ScriptedDaemon], None]

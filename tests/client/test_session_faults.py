@@ -507,8 +507,8 @@ def test_a_daemon_that_forgot_the_connection_is_greeted_again(where: Places, dae
 
 
 def test_a_frozen_daemon_is_given_up_and_found_again(where: Places, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("baft_client.connection.io_thread.SILENCE", 0.5)
-    monkeypatch.setattr("baft_client.connection.io_thread.PING_EVERY", 0.1)
+    monkeypatch.setattr("baft_client.connection.io_thread.SILENCE_TIMEOUT", 0.5)
+    monkeypatch.setattr("baft_client.connection.io_thread.PING_INTERVAL", 0.1)
     with where.daemon() as daemon, Trainer(where) as trainer:
         trainer.session._link._silence, trainer.session._link._ping_every = 0.5, 0.1
         trainer.join()

@@ -180,7 +180,7 @@ def test_a_plan_that_comes_while_the_slots_are_mapped_is_for_the_new_layout(
     session = trainer.session
     session.windows.register("test")
     plan(daemon, trainer, generation=5, windows=[2 * BLOCK])
-    declare, meanwhile = session._layout.declare, [True, False]
+    declare, meanwhile = session._layout.register, [True, False]
 
     def slowly(*args: Any, **more: Any) -> Declared:
         reply = declare(*args, **more)
@@ -188,7 +188,7 @@ def test_a_plan_that_comes_while_the_slots_are_mapped_is_for_the_new_layout(
             plan(daemon, trainer, generation=1, windows=[BLOCK])
         return reply
 
-    monkeypatch.setattr(session._layout, "declare", slowly)
+    monkeypatch.setattr(session._layout, "register", slowly)
     for name in ("more", "yet more"):
         trainer.arrays[name] = np.zeros(SIZE, dtype=np.float32)
         trainer.versions[name] = 0

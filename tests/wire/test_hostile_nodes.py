@@ -121,7 +121,7 @@ def test_a_key_that_was_taken_off_the_list_has_nothing_read(
             await a.ask("b", question("a"), timeout=5)
             assert b.allows("a")
             assert b._allowed is not None
-            monkeypatch.setattr(b._allowed, "_looked", float("-inf"))
+            monkeypatch.setattr(b._allowed, "_checked_at", float("-inf"))
             text = (tmp_path / "allowed").read_text()
             (tmp_path / "allowed").write_text("".join(line for line in text.splitlines(True) if line[0] != "a"))
             assert not b.allows("a")

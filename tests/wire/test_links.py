@@ -98,7 +98,7 @@ def test_answers_come_when_they_are_ready(asked: str) -> None:
 
 
 def test_a_node_may_have_so_many_requests_worked_on(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(links, "MOST_AT_ONCE", 2)
+    monkeypatch.setattr(links, "MAX_CONCURRENT_REQUESTS", 2)
 
     async def test() -> None:
         async with Mesh() as mesh:
@@ -133,7 +133,7 @@ def test_end_of_the_own_daemon() -> None:
 
 
 def test_idle_connections_are_closed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(links, "IDLE", 0.04)
+    monkeypatch.setattr(links, "IDLE_TIMEOUT", 0.04)
 
     async def test() -> None:
         async with Mesh() as mesh:
@@ -318,7 +318,7 @@ def test_strangers_that_do_not_speak_zeromq() -> None:
 
 def test_a_peer_that_never_reads(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its answers are dropped once its queue is full; nobody else notices."""
-    monkeypatch.setattr(link, "_QUEUE", 4)
+    monkeypatch.setattr(link, "_QUEUE_SIZE", 4)
 
     async def answer(node: str, message: NodeRequest) -> NodeReply:
         return Holdings(inventories=[bytes(1 << 20)] if node == "deaf" else [node.encode()])

@@ -56,9 +56,9 @@ _ONE = (1).to_bytes(8, sys.byteorder)
 
 __all__ = ["Handler", "IoThread", "LinkState", "close_inherited_sockets"]
 
-PING_EVERY = 1.0
+PING_INTERVAL = 1.0
 """Seconds between heartbeats."""
-SILENCE = 5.0
+SILENCE_TIMEOUT = 5.0
 """Seconds without a message from the daemon after which the thread reconnects."""
 FIRST_PAUSE = 0.05
 LAST_PAUSE = 2.0
@@ -148,8 +148,8 @@ class IoThread:
         *,
         clock: Callable[[], float] = time.monotonic,
         jitter: Callable[[], float] | None = None,
-        ping_every: float = PING_EVERY,
-        silence: float = SILENCE,
+        ping_every: float = PING_INTERVAL,
+        silence: float = SILENCE_TIMEOUT,
         signals: int = -1,
         signalled: Callable[[], None] = lambda: None,
     ) -> None:

@@ -17,7 +17,7 @@ __all__ = ["load_engine"]
 
 _log = get_logger("client")
 
-_said_python = False
+_warned_fallback = False
 
 
 def load_engine(
@@ -39,12 +39,12 @@ def load_engine(
     Raises:
         UsageError: `prefer` is unknown, or is "native" and the extension was not built.
     """
-    global _said_python
+    global _warned_fallback
     if prefer not in ("auto", "native", "python"):
         raise UsageError(f"no such engine: {prefer!r}.", hint="Set engine to auto, native or python.")
     if prefer == "native" and not native.AVAILABLE:
         raise UsageError(
-            f"the native copy engine was not built: {native.WHY_NOT}.",
+            f"the native copy engine was not built: {native.UNAVAILABLE_REASON}.",
             hint="Install a C compiler and libxxhash-dev and install baftd again, or set engine to auto.",
         )
     if hooks is not None and hooks.hold and control is None:
@@ -55,11 +55,11 @@ def load_engine(
     if native.AVAILABLE and prefer != "python":
         engine = native.NativeEngine(control, nice=nice, hooks=hooks)
     else:
-        if prefer == "auto" and not _said_python:
-            _said_python = True
+        if prefer == "auto" and not _warned_fallback:
+            _warned_fallback = True
             _log.warning(
                 "python_engine",
-                why=native.WHY_NOT,
+                why=native.UNAVAILABLE_REASON,
                 note="falling back to a Python copy thread, which is slow while the trainer holds the GIL",
                 next="install a C compiler and libxxhash-dev, then install baftd again",
             )

@@ -26,12 +26,12 @@ try:
     from baft_client import _engine
 except ImportError as error:  # built without a compiler, or installed for another interpreter
     AVAILABLE = False
-    WHY_NOT = str(error)
+    UNAVAILABLE_REASON = str(error)
 else:
     AVAILABLE = True
-    WHY_NOT = ""
+    UNAVAILABLE_REASON = ""
 
-__all__ = ["AVAILABLE", "WHY_NOT", "NativeEngine", "NativeTable"]
+__all__ = ["AVAILABLE", "UNAVAILABLE_REASON", "NativeEngine", "NativeTable"]
 
 
 class NativeTable:

@@ -311,7 +311,7 @@ class Snapshotting:
         timeout, rank_info = self._settings.declare_timeout, self._described
         self._standing.declaring()
         try:
-            reply = self._layout.declare(
+            reply = self._layout.register(
                 token,
                 sources,
                 small_bytes,

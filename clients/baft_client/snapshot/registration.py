@@ -60,7 +60,7 @@ class Layout:
             return sources, recheck
         return self.cutting.of(sources), self.cutting.recheck(recheck)
 
-    def declare(
+    def register(
         self,
         token: WireToken,
         sources: Sequence[Source],
