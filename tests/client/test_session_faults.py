@@ -1,4 +1,4 @@
-"""What goes wrong: torn states, no daemon, no slot, no room, a newer start. Training goes on; strict raises."""
+"""Test torn snapshots, a missing daemon, slot or memory, and fencing, with and without strict mode."""
 
 from __future__ import annotations
 
@@ -121,7 +121,7 @@ def test_audit_sees_a_write_that_came_before_the_copy(where: Places, daemon: Scr
         control.set("hold_at", 1 << 62)
         outcome = trainer.fence()
         assert (outcome.kind, outcome.name) == (OutcomeKind.TORN, "w1")
-        assert "not what the boundary saw" in outcome.reason
+        assert "differs from the state at the step boundary" in outcome.reason
 
 
 def test_recheck_reads_all_identities_at_once(where: Places, daemon: ScriptedDaemon) -> None:

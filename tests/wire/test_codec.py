@@ -1,4 +1,4 @@
-"""The codec: every message goes there and back, everything else is refused with the field named."""
+"""Test that every message round-trips and that invalid input is rejected with the field's name."""
 
 from __future__ import annotations
 
@@ -126,7 +126,7 @@ def test_a_field_deep_inside_is_named_by_its_path() -> None:
 
 def test_another_protocol_version_is_told_apart_from_a_wrong_message() -> None:
     """A message of a future version need not make sense here; what is said is the version."""
-    with pytest.raises(ProtocolError, match=r"speaks protocol 9, this side speaks 1\. Install the same version"):
+    with pytest.raises(ProtocolError, match=r"uses protocol 9, this side uses 1\. Install the same version"):
         codec.decode_request(packed({"type": "hello", "protocol": 9, "rank": "new meaning"}))
 
 

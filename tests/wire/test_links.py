@@ -1,4 +1,4 @@
-"""Daemons that ask one another: answers, errors, deadlines, peers that die, freeze, come back, or talk nonsense."""
+"""Test requests between daemons: replies, errors, timeouts, and peers that die, hang, restart or send garbage."""
 
 from __future__ import annotations
 
@@ -107,7 +107,7 @@ def test_a_node_may_have_so_many_requests_worked_on(monkeypatch: pytest.MonkeyPa
             long = [asyncio.ensure_future(asking.ask("b", question("a", "long"), timeout=20)) for _ in range(2)]
             await until(lambda: asked.counters.received == 2, "both arrived")
             error = await refusal(asking.ask("b", question("a"), timeout=5), TryAgain)
-            assert "2 requests of node a" in error.message
+            assert "2 requests from node a" in error.message
             assert (await other.ask("b", question("c"), timeout=5)).inventories == [b"c"]
             await asked.close()
             for one in long:
@@ -350,7 +350,7 @@ def test_an_answer_that_is_none() -> None:
                 await router.send_multipart([identity, b"\xc1"])
                 await router.send_multipart([identity, msgspec.msgpack.encode({"type": "holdings", "id": id + 1})])
                 await router.send_multipart([identity, msgspec.msgpack.encode({"type": "welcome", "id": id})])
-                assert (await refusal(running, ProtocolError)).message.startswith("no message is called 'welcome'")
+                assert (await refusal(running, ProtocolError)).message.startswith("unknown message type 'welcome'")
             finally:
                 router.close(0)
                 context.term()

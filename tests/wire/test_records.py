@@ -1,4 +1,4 @@
-"""Packed records come back as they were, and nothing else does."""
+"""Test that packed records round-trip and that invalid ones are rejected."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The server end: lock and socket, kernel credentials, refusals that never end the loop, bounded queues."""
+"""Test the local server: locking, peer credentials, rejection of bad messages and bounded queues."""
 
 from __future__ import annotations
 
@@ -202,7 +202,7 @@ def test_a_path_too_long_is_refused_with_its_length(tmp_path: Path) -> None:
     long = tmp_path / ("x" * 120) / "baftd.sock"
     for make in (Server, Connection):
         with pytest.raises(
-            UsageError, match=rf"has {len(str(long))} bytes; a Unix socket's path can have {MAX_SOCKET_PATH}"
+            UsageError, match=rf"has {len(str(long))} bytes; the limit for a Unix socket is {MAX_SOCKET_PATH}"
         ):
             make(long)
 
@@ -273,7 +273,7 @@ def test_other_users_are_refused_unless_allowed(path: Path) -> None:
             reply = speak()
             assert isinstance(reply, ErrorReply)
             assert (reply.field, reply.id) == ("uid", 3)
-            assert "user 1001 may not speak" in reply.message
+            assert "user 1001 is not allowed to connect" in reply.message
             assert echo.server.counters.refused == {"uid": 1}
         path.parent.chmod(0o700)
         with Echo(path, ack, allow_uids=[1001]) as echo:
@@ -441,7 +441,7 @@ def test_a_dead_socket_is_unreachable_soon(path: Path) -> None:
         left.bind(str(path))
     with (
         Connection(path, connect_timeout=0.3) as connection,
-        pytest.raises(Unreachable, match="nobody listens"),
+        pytest.raises(Unreachable, match="nothing is listening"),
     ):
         connection.request(StatusRequest())
 
@@ -462,7 +462,7 @@ def test_a_daemon_that_hangs_up_is_known_at_once(path: Path) -> None:
     with (
         Echo(path, die),
         Connection(path) as connection,
-        pytest.raises(Unreachable, match="hung up before it answered"),
+        pytest.raises(Unreachable, match="disconnected before it replied"),
     ):
         connection.request(StatusRequest(), timeout=30)
     assert time.monotonic() - began < 10
@@ -520,4 +520,4 @@ def test_a_daemon_that_cannot_die_is_named_with_what_holds_it(path: Path) -> Non
                 connection.request(StatusRequest())
         finally:
             dying.kill()
-    assert f"(pid {dying.pid}) at {path} was killed, and a file system" in str(caught.value)
+    assert f"(pid {dying.pid}) at {path} was killed, but cannot exit because it is blocked" in str(caught.value)

@@ -1,0 +1,18 @@
+"""Test the log record of a job's final checkpoint."""
+
+from __future__ import annotations
+
+import pytest
+
+from baft_client.session import log_finished
+from baftd.telemetry import get_logger
+from baftd.wire.messages import Saved
+
+
+@pytest.mark.parametrize("note", ["", "no durable tier is on"])
+@pytest.mark.parametrize(("kept", "lost"), [(20, False), (10, True)])
+def test_steps_that_are_not_kept_are_said_whatever_else_there_is_to_say(note: str, kept: int, lost: bool) -> None:
+    saved = Saved(step=kept, tier="memory", note=note)
+    log_finished(get_logger("test"), saved, 20)
+    assert ("since step 10 is not saved" in saved.note) == lost
+    assert note in saved.note
