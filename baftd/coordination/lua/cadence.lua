@@ -1,56 +1,56 @@
--- Which steps are snapshot: the longest interval that a node proposes. See baftd/checkpoint/commit/cadence.py.
+-- The snapshot schedule: the longest interval that any node proposes. Mirrors baftd/checkpoint/commit/cadence.py.
 
-local MARGIN, SECONDS, MOST_MARGIN, MOST_PENDING = 8, 2, 16384, 4
+local MARGIN, SECONDS, MAX_MARGIN, MAX_PENDING = 8, 2, 16384, 4
 
--- A cadence is {first step, every, probe, earlier ones}.
+-- Return the schedule: {first step, interval, probe period, earlier schedules}.
 local function cadence()
   return cmsgpack.unpack(state.cadence)
 end
 
 local function newest_passed()
   local newest
-  for _, one in pairs(standings()) do
-    if not newest or one.passed > newest then
-      newest = one.passed
+  for _, item in pairs(progress_groups()) do
+    if not newest or item.passed > newest then
+      newest = item.passed
     end
   end
   return newest
 end
 
--- {node, incarnation, every, probe, rank, why, step, seconds of a step} of each live node that has proposed anything.
+-- Return each live node's proposal: {node, instance ID, interval, probe period, rank, reason, step, step seconds}.
 local function proposals()
-  local found = {}
+  local result = {}
   for _, value in pairs(read('proposals')) do
-    found[#found + 1] = cmsgpack.unpack(value)
+    result[#result + 1] = cmsgpack.unpack(value)
   end
-  return found
+  return result
 end
 
 local function every_at(current, step)
-  local found = current
+  local result = current
   if step < current[1] and #current[4] > 0 then
-    found = current[4][1]
-    for _, one in ipairs(current[4]) do
-      if one[1] <= step then
-        found = one
+    result = current[4][1]
+    for _, item in ipairs(current[4]) do
+      if item[1] <= step then
+        result = item
       end
     end
   end
-  return found[2]
+  return result[2]
 end
 
--- Another cadence, from a step on that no rank has reached. Whether it has changed.
-local function change_cadence(every, probe, said)
+-- Change the schedule, starting at a step that no rank has reached. Return true if it changed.
+local function change_cadence(every, probe, proposed)
   local current = cadence()
   put('cadence_waits', nil)
   if every == current[2] and probe == current[3] then
     return false
   end
   local passed, newest, seconds = newest_passed(), 0, 0
-  for _, one in ipairs(said) do
-    newest = math.max(newest, one[7])
-    if one[8] > 0 and (seconds == 0 or one[8] < seconds) then
-      seconds = one[8]
+  for _, item in ipairs(proposed) do
+    newest = math.max(newest, item[7])
+    if item[8] > 0 and (seconds == 0 or item[8] < seconds) then
+      seconds = item[8]
     end
   end
   if newest > 0 then
@@ -60,22 +60,22 @@ local function change_cadence(every, probe, said)
   end
   local margin = MARGIN
   if seconds > 0 then
-    margin = math.max(margin, math.ceil(math.min(SECONDS / seconds, MOST_MARGIN)))
+    margin = math.max(margin, math.ceil(math.min(SECONDS / seconds, MAX_MARGIN)))
   end
   local known, pending, first = {}, 0, 1
-  for _, one in ipairs(current[4]) do
-    known[#known + 1] = one
+  for _, item in ipairs(current[4]) do
+    known[#known + 1] = item
   end
   known[#known + 1] = { current[1], current[2], current[3] }
-  for i, one in ipairs(known) do
-    if one[1] > newest then
+  for i, item in ipairs(known) do
+    if item[1] > newest then
       pending = pending + 1
     end
-    if one[1] <= (passed or 0) - margin then
+    if item[1] <= (passed or 0) - margin then
       first = i
     end
   end
-  if pending >= MOST_PENDING then
+  if pending >= MAX_PENDING then
     put('cadence_waits', 1)
     return false
   end
@@ -85,28 +85,28 @@ local function change_cadence(every, probe, said)
       earlier[#earlier + 1] = known[i]
     end
   end
-  while #earlier > MOST_PENDING + 2 do
+  while #earlier > MAX_PENDING + 2 do
     table.remove(earlier, 1)
   end
   put('cadence', cmsgpack.pack({ begins, every, probe, earlier }))
   return true
 end
 
--- What follows from the proposals. Tells everybody if the view has changed.
-local function settle_cadence()
-  local said = proposals()
-  if ask.fixed or #said == 0 then
+-- Derive the schedule from the proposals, and publish the view if it changed.
+local function resolve_cadence()
+  local proposed = proposals()
+  if caller.fixed or #proposed == 0 then
     return
   end
-  local longest, probe = said[1], 0
-  for _, one in ipairs(said) do
-    if one[3] > longest[3] or (one[3] == longest[3] and one[1] > longest[1]) then
-      longest = one
+  local longest, probe = proposed[1], 0
+  for _, item in ipairs(proposed) do
+    if item[3] > longest[3] or (item[3] == longest[3] and item[1] > longest[1]) then
+      longest = item
     end
-    probe = math.max(probe, one[4])
+    probe = math.max(probe, item[4])
   end
-  for _, one in ipairs(said) do
-    if one[4] == 0 then
+  for _, item in ipairs(proposed) do
+    if item[4] == 0 then
       probe = 0
     end
   end
@@ -114,24 +114,24 @@ local function settle_cadence()
   local before = state.cadence_by and cmsgpack.unpack(state.cadence_by) or {}
   put('cadence_by', cmsgpack.pack(by))
   local other = before[1] ~= by[1] or before[2] ~= by[2] or before[4] ~= by[4] or before[5] ~= by[5]
-  if change_cadence(longest[3], probe, said) or other then
+  if change_cadence(longest[3], probe, proposed) or other then
     touch()
     publish()
   end
 end
 
--- Ranks have gone on: a change that had to wait may be due.
-local function go_on()
+-- Retry a deferred schedule change after ranks have advanced.
+local function retry_deferred_cadence()
   if state.cadence_waits then
-    settle_cadence()
+    resolve_cadence()
   end
 end
 
--- Where the settings fix the interval, it is theirs, whatever was agreed before.
-local function keep_fixed()
-  if ask.fixed then
+-- An interval that is fixed by the settings overrides any earlier agreement.
+local function apply_fixed_cadence()
+  if caller.fixed then
     put('cadence_by', nil)
-    if change_cadence(ask.interval, 0, {}) then
+    if change_cadence(caller.interval, 0, {}) then
       touch()
       publish()
     end

@@ -1,4 +1,4 @@
--- What daemons ask of a job. A command returns its result; `answer` adds what else the daemon must know.
+-- The commands that daemons run on a job. Each returns its result, and `reply` adds the state that the caller lacks.
 
 local command = {}
 
@@ -9,7 +9,7 @@ end
 function command.view()
 end
 
--- The node takes part. False: a newer incarnation of it does.
+-- Add the node to the job. Return false if a newer instance of it has joined.
 function command.join()
   local known = call('HGET', key('nodes'), args.node)
   if known and known > args.incarnation then
@@ -23,95 +23,95 @@ function command.join()
   return true
 end
 
--- Nodes, as {name, incarnation, why}, that do not say any more that they live.
+-- Remove nodes whose leases expired, given as {name, instance ID, reason}.
 function command.lost()
-  for _, one in ipairs(args.nodes) do
-    if call('HGET', key('nodes'), one[1]) == one[2] then
-      call('HDEL', key('nodes'), one[1])
-      withdraw(one[1], 'node ' .. one[1] .. ' is lost: ' .. one[3])
+  for _, item in ipairs(args.nodes) do
+    if call('HGET', key('nodes'), item[1]) == item[2] then
+      call('HDEL', key('nodes'), item[1])
+      withdraw(item[1], 'node ' .. item[1] .. ' is lost: ' .. item[3])
     end
   end
 end
 
--- What ranks of one node say, in order: a verdict and a detail for each.
+-- Process one node's rank reports in order. Return a verdict and a detail for each.
 function command.report()
-  local answers, ranks, all, where, moved = {}, {}, {}, {}, {}
+  local answers, ranks, all, rank_progress, moved = {}, {}, {}, {}, {}
   local known = call('HGET', key('nodes'), args.node)
-  for i, one in ipairs(args.said) do
-    all[i] = one.rank
+  for i, report in ipairs(args.said) do
+    all[i] = report.rank
   end
-  for i, standing in ipairs(call('HMGET', key('ranks'), unpack(all))) do
-    where[all[i]] = standing or nil
+  for i, progress in ipairs(call('HMGET', key('ranks'), unpack(all))) do
+    rank_progress[all[i]] = progress or nil
   end
-  for _, one in ipairs(args.said) do
-    local spoken = #news
-    local verdict, detail = refuse(one, known)
+  for _, report in ipairs(args.said) do
+    local event_count = #events
+    local verdict, detail = check_report(report, known)
     if not verdict then
-      ranks[#ranks + 1] = one.rank
-      if one.kind == 'restored' then
-        for _, rank in ipairs(one.held) do
+      ranks[#ranks + 1] = report.rank
+      if report.kind == 'restored' then
+        for _, rank in ipairs(report.held) do
           ranks[#ranks + 1] = rank
         end
         local before = state.committed
-        verdict, detail = take_restored(one)
+        verdict, detail = on_restored_report(report)
         if state.committed ~= before then
-          choose_copy()
+          choose_replication()
         end
       else
-        see_step(one.step)
-        local standing = hear(one, where[one.rank], one.reason or 'it was not kept')
-        if standing ~= where[one.rank] then
-          where[one.rank], moved[one.rank] = standing, standing
+        see_step(report.step)
+        local progress = update_progress(report, rank_progress[report.rank], report.reason or 'it was not kept')
+        if progress ~= rank_progress[report.rank] then
+          rank_progress[report.rank], moved[report.rank] = progress, progress
         end
-        go_on()
-        if one.kind == 'skip' then
+        retry_deferred_cadence()
+        if report.kind == 'skip' then
           verdict, detail = 'dead', ''
-        elseif one.kind == 'memory' then
-          verdict, detail = take_memory(one, standing)
-          choose_copy()
-          decide()
-        elseif one.kind == 'peer' then
-          verdict, detail = take_copy(one)
+        elseif report.kind == 'memory' then
+          verdict, detail = on_memory_report(report, progress)
+          choose_replication()
+          choose_durable()
+        elseif report.kind == 'peer' then
+          verdict, detail = on_peer_report(report)
         else
-          verdict, detail = take_durable(one)
+          verdict, detail = on_durable_report(report)
         end
       end
     end
-    if #news > spoken then
+    if #events > event_count then
       publish()
     end
-    if #news > spoken or one.kind == 'skip' then
-      conclude()
+    if #events > event_count or report.kind == 'skip' then
+      finish_if_done()
     end
     answers[#answers + 1] = { verdict, detail }
   end
   local written = {}
-  for rank, standing in pairs(moved) do
+  for rank, progress in pairs(moved) do
     written[#written + 1] = rank
-    written[#written + 1] = standing
+    written[#written + 1] = progress
   end
   if #written > 0 then
     call('HSET', key('ranks'), unpack(written))
   end
   if #ranks > 0 then
-    seat(ranks)
+    track_ranks(ranks)
   end
   return answers
 end
 
--- Do what has become due by time; repeat what was not answered. Seconds until there may be more; false: no such time.
+-- Run due timers and repeat an unanswered manifest request. Return the seconds until the next tick, or false.
 function command.tick()
-  decide()
-  choose_copy()
+  choose_durable()
+  choose_replication()
   if state.complete and writer() == args.node then
-    ask_for_manifest()
+    request_manifest()
   end
-  local copies = copy_due()
-  if not ask.durable or not ask.seconds or state.pending then
+  local copies = replication_due()
+  if not caller.durable or not caller.seconds or state.pending then
     return copies or false
   end
-  local left = number('decided_at') + ask.seconds - now()
-  left = left > 0 and left or ask.seconds / 10
+  local left = number('decided_at') + caller.seconds - now()
+  left = left > 0 and left or caller.seconds / 10
   return copies and math.min(copies, left) or left
 end
 
@@ -121,10 +121,10 @@ function command.propose()
   elseif call('HGET', key('nodes'), args.node) ~= args.incarnation then
     return 'not joined'
   end
-  local said = cmsgpack.pack(args.proposal)
-  if not ask.fixed and call('HGET', key('proposals'), args.node) ~= said then
-    call('HSET', key('proposals'), args.node, said)
-    settle_cadence()
+  local proposed = cmsgpack.pack(args.proposal)
+  if not caller.fixed and call('HGET', key('proposals'), args.node) ~= proposed then
+    call('HSET', key('proposals'), args.node, proposed)
+    resolve_cadence()
   end
 end
 
@@ -139,10 +139,10 @@ function command.want_durable()
   if not state.pending or select(2, parse(state.pending)) < args.step then
     put('wanted', math.max(args.step, number('wanted')))
   end
-  decide()
+  choose_durable()
 end
 
--- Everything that the manifest of a checkpoint must name: nothing, when it is not wanted any more.
+-- Return the shards for a checkpoint's manifest, or nothing if the manifest is no longer needed.
 function command.written()
   if state.pending == args.checkpoint and state.complete then
     return call('HGETALL', key('written:' .. args.checkpoint))
@@ -155,36 +155,36 @@ function command.manifest_written()
   end
   put('durable', args.checkpoint)
   drop_pending()
-  tell('committed', args.checkpoint, 'durable')
-  decide()
-  tell('retain')
-  conclude()
+  emit('committed', args.checkpoint, 'durable')
+  choose_durable()
+  emit('retain')
+  finish_if_done()
 end
 
 function command.durable_failed()
   if is_fenced() or not state.pending or select(2, parse(state.pending)) ~= args.step then
     return
   end
-  tell('given_up', state.pending, args.rank, args.reason, 'durable')
+  emit('given_up', state.pending, args.rank, args.reason, 'durable')
   local newest = state.pending == state.committed
   drop_pending()
   if call('HLEN', key('finishing')) > 0 then
     put('gave_up', newest and 1 or nil)
   else
-    decide() -- somebody may wait for a newer one
+    choose_durable() -- A newer step may have been requested.
   end
-  conclude()
+  finish_if_done()
 end
 
 function command.copy_failed()
   if is_fenced() or not state.copying or select(2, parse(state.copying)) ~= args.step then
     return
   end
-  tell('given_up', state.copying, args.rank, args.reason, 'peer')
+  emit('given_up', state.copying, args.rank, args.reason, 'peer')
   put('not_copied', state.copying)
   put('copying', nil)
   put('copy_begun', args.pause > 0 and now() + args.pause or nil)
-  put('copy_again', now() + math.max(args.pause, ask.again_seconds))
+  put('copy_again', now() + math.max(args.pause, caller.again_seconds))
   touch()
   publish()
 end
@@ -194,22 +194,22 @@ function command.finish()
     return 'fenced'
   end
   call('HSET', key('finishing'), args.rank, args.step)
-  conclude()
+  finish_if_done()
 end
 
--- Whether a checkpoint was not abandoned, as Python has worked out.
-local function is_on_line(checkpoint)
+-- Return true if the checkpoint is in the current lineage, according to the limits that Python computed.
+local function is_in_lineage(checkpoint)
   local epoch, step = parse(checkpoint)
   local limit = epoch and args.limits[tostring(epoch)]
   return limit and (limit < 0 or step <= limit)
 end
 
--- A node has heard that this checkpoint was safe on other nodes, and which start had it copied. A store that has lost
--- something has not.
+-- Restore a node's knowledge of the last replicated checkpoint and the epoch that replicated it, in case the store has
+-- lost it.
 function command.teach()
   if args.lineage ~= number('lineage') then
     return 'conflict'
-  elseif not is_news(args.checkpoint, args.copied_in) then
+  elseif not is_newer_replica(args.checkpoint, args.copied_in) then
     return
   end
   put('safe', args.checkpoint)
@@ -219,7 +219,7 @@ function command.teach()
   publish()
 end
 
--- What Python has worked out of the history, if nobody else has changed it meanwhile.
+-- Write history records that Python computed, by compare-and-set on the lineage version.
 function command.write()
   if args.lineage ~= number('lineage') then
     return 'conflict'
@@ -241,26 +241,26 @@ function command.write()
     put(name, args.head[name])
   end
   if state.epoch .. '.' .. (state.incarnation or '') ~= before then
-    begin()
+    reset_epoch()
   elseif args.unbegun then
     call('UNLINK', key('loaded'), key('brought'))
     put('decided_step', select(2, parse(state.parent)) or 0)
   end
-  if not is_on_line(state.durable) then
+  if not is_in_lineage(state.durable) then
     put('durable', nil)
   end
-  put('peer', is_on_line(state.safe) and not quarantined(state.safe) and state.safe or nil)
+  put('peer', is_in_lineage(state.safe) and not quarantined(state.safe) and state.safe or nil)
   if state.copying and quarantined(state.copying) then
     put('copying', nil)
   end
-  for _, one in ipairs(args.news) do
-    tell(unpack(one))
+  for _, item in ipairs(args.news) do
+    emit(unpack(item))
   end
   touch()
   publish()
 end
 
--- The first that asks leads the starts of the job; `instead`: a leader that is lost.
+-- The first node to ask leads the job's attempts. `instead` names a lost leader to replace.
 function command.lead()
   local name = key('lead')
   local leader = call('GET', name)
@@ -271,7 +271,7 @@ function command.lead()
   return leader
 end
 
--- The right to change the restore plan. Another holder and the seconds that it has left, or nothing.
+-- Acquire the lease on the restore plan. If another holder has it, return that holder and its remaining seconds.
 function command.lease()
   local left = number('lease_ends') - now()
   if state.holder and state.holder ~= args.holder and left > 0 then
@@ -300,9 +300,9 @@ if ARGV[1] == 'forget' then
   return ''
 end
 
-if ARGV[1] == 'view' and not state.store and ask.store == '' then
-  return '' -- nobody knows such a job, and to ask for it makes none
-elseif not wake() then
+if ARGV[1] == 'view' and not state.store and caller.store == '' then
+  return '' -- The job is unknown, and a query must not create it.
+elseif not check_store() then
   return 'moved'
 end
-return answer(command[ARGV[1]]() or false)
+return reply(command[ARGV[1]]() or false)

@@ -1,7 +1,7 @@
--- Which committed step is copied to other nodes, and when it is safe there. See baftd/checkpoint/commit/peer.py.
+-- Choose the committed step to replicate to peers, and track its progress. Mirrors baftd/checkpoint/commit/peer.py.
 
--- Whether it came after what is known that the start of epoch `start` had copies of this checkpoint made.
-local function is_news(checkpoint, start)
+-- Return true if this checkpoint, replicated in epoch `start`, is newer than the last known replicated one.
+local function is_newer_replica(checkpoint, start)
   local known_epoch, known_step = parse(state.safe)
   local epoch, step = parse(checkpoint)
   if not known_epoch or start ~= number('copied_in') then
@@ -10,40 +10,41 @@ local function is_news(checkpoint, start)
   return epoch > known_epoch or (epoch == known_epoch and step > known_step)
 end
 
--- Whether each rank has loaded its own shard of what the epoch began from, and holds it.
-local function answers_for_its_own()
+-- Return true if every rank has loaded, and holds, its own shard of the checkpoint that the epoch resumed from.
+local function ranks_hold_own_shards()
   if state.withdrawn or call('HLEN', key('committed')) ~= call('HLEN', key('loaded')) then
     return false
   end
-  local loaded, brought = read('loaded'), read('committed')
+  local loaded, holders = read('loaded'), read('committed')
   for rank, node in pairs(loaded) do
-    if brought[rank] ~= node then
+    if holders[rank] ~= node then
       return false
     end
   end
   return true
 end
 
--- Seconds until the newest committed step is to be copied, 0: now; nothing: it is not.
-local function copy_due()
+-- Return the seconds until the newest committed step is due for replication (0 for now), or nil if it will not be.
+local function replication_due()
   local newest = state.committed
-  if not ask.copies or not newest or not is_news(newest, number('epoch')) then
+  if not caller.copies or not newest or not is_newer_replica(newest, number('epoch')) then
     return nil
   elseif not is_own(newest) then
-    if state.copying or quarantined(newest) or not answers_for_its_own() then
+    if state.copying or quarantined(newest) or not ranks_hold_own_shards() then
       return nil
     end
     return math.max(0, number('copy_again') - now())
   elseif newest == state.not_copied or is_own(state.copying) or quarantined(newest) then
     return nil
   end
-  local least = state.copy_heavy and ask.copies_seconds or math.min(ask.light_seconds, ask.copies_seconds)
-  return state.copy_begun and math.max(0, number('copy_begun') + least - now()) or 0
+  local min_seconds = state.copy_heavy and caller.copies_seconds
+    or math.min(caller.light_seconds, caller.copies_seconds)
+  return state.copy_begun and math.max(0, number('copy_begun') + min_seconds - now()) or 0
 end
 
--- The newest committed step is copied from now on, if none is. Whether it is; all must hear of it.
-local function choose_copy()
-  if copy_due() ~= 0 then
+-- Start replicating the newest committed step if it is due, and publish that. Return true if it started.
+local function choose_replication()
+  if replication_due() ~= 0 then
     return false
   end
   put('copying', state.committed)
@@ -57,17 +58,17 @@ local function choose_copy()
   return true
 end
 
--- A node says that the copies of a rank's shard are safe.
-local function take_copy(one)
-  local checkpoint = checkpoint_at(one.step)
+-- Handle a report that a rank's shard has been replicated.
+local function on_peer_report(report)
+  local checkpoint = checkpoint_at(report.step)
   if checkpoint ~= state.copying then
     if checkpoint == state.safe then
       return 'committed', ''
     end
     return 'dead', 'this step is not being copied any more'
   end
-  call('HSET', key('copied'), one.rank, args.node .. '\n')
-  if not one.light then
+  call('HSET', key('copied'), report.rank, args.node .. '\n')
+  if not report.light then
     put('copy_heavy', 1)
   end
   if call('HLEN', key('copied')) < number('world') then
@@ -79,7 +80,7 @@ local function take_copy(one)
   put('copied_in', state.epoch)
   put('copying', nil)
   touch()
-  tell('committed', checkpoint, 'peer')
-  choose_copy()
+  emit('committed', checkpoint, 'peer')
+  choose_replication()
   return 'committed', ''
 end

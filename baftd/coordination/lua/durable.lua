@@ -1,15 +1,15 @@
--- What becomes durable, and how a job ends. See baftd/checkpoint/commit/durable.py.
+-- Choose the steps to make durable, and finish the job. Mirrors baftd/checkpoint/commit/durable.py.
 
--- The newest committed step becomes durable if it is due. Whether it does; all must hear of it.
-local function decide()
-  if not ask.durable or state.pending or not state.committed or state.committed == state.durable then
+-- Start making the newest committed step durable if it is due, and publish that. Return true if it started.
+local function choose_durable()
+  if not caller.durable or state.pending or not state.committed or state.committed == state.durable then
     return false
   end
   local step = select(2, parse(state.committed))
   local wanted = state.wanted and step >= number('wanted')
-  local due = ask.steps and math.floor(step / ask.steps) > math.floor(number('decided_step') / ask.steps)
-  due = due or (ask.seconds and now() - number('decided_at') >= ask.seconds)
-  if not (wanted or due) or not (is_own(state.committed) or answers_for_its_own()) then
+  local due = caller.steps and math.floor(step / caller.steps) > math.floor(number('decided_step') / caller.steps)
+  due = due or (caller.seconds and now() - number('decided_at') >= caller.seconds)
+  if not (wanted or due) or not (is_own(state.committed) or ranks_hold_own_shards()) then
     return false
   end
   put('pending', state.committed)
@@ -24,7 +24,7 @@ local function decide()
   return true
 end
 
--- The node that names the checkpoint complete: that of the first part whose node still takes part.
+-- Return the node that writes the manifest: that of the lowest rank whose node is still in the job.
 local function writer()
   for rank = 0, number('world') - 1 do
     local node = node_of(call('HGET', key('written:' .. state.pending), rank))
@@ -34,24 +34,24 @@ local function writer()
   end
 end
 
-local function ask_for_manifest()
+local function request_manifest()
   local node = writer()
   if node then
-    tell('manifest', node, state.pending)
+    emit('manifest', node, state.pending)
   end
 end
 
-local function take_durable(one)
-  local checkpoint = checkpoint_at(one.step)
+local function on_durable_report(report)
+  local checkpoint = checkpoint_at(report.step)
   if checkpoint == state.durable then
     return 'committed', ''
   elseif checkpoint ~= state.pending then
     return 'dead', 'this step is not being made durable any more'
   end
-  call('HSET', key('written:' .. checkpoint), one.rank, args.node .. '\n' .. one.part)
+  call('HSET', key('written:' .. checkpoint), report.rank, args.node .. '\n' .. report.part)
   if not state.complete and call('HLEN', key('written:' .. checkpoint)) == number('world') then
     put('complete', 1)
-    ask_for_manifest()
+    request_manifest()
     publish()
   end
   return 'pending', ''
@@ -65,28 +65,28 @@ local function drop_pending()
   publish()
 end
 
--- End the job if all ranks have finished and nothing is under way any more.
-local function conclude()
+-- Finish the job once all ranks have finished and nothing is in progress.
+local function finish_if_done()
   local finishing = call('HLEN', key('finishing'))
   if finishing == 0 or finishing < number('world') or state.pending then
     return
   end
-  for _, one in pairs(steps()) do
-    if not one.dead then
-      return -- some rank holds a step that the others may yet complete
+  for _, item in pairs(steps()) do
+    if not item.dead then
+      return -- A rank holds a step that the others may still complete.
     end
   end
   if state.committed and state.committed == state.durable then
-    tell('finished', state.durable, 'durable')
+    emit('finished', state.durable, 'durable')
     if state.finished ~= state.epoch then
       put('finished', state.epoch)
       touch()
       publish()
     end
-  elseif not is_own(state.committed) or not ask.durable or state.gave_up then
-    tell('finished', state.committed or (not is_own(state.durable) and state.parent) or false, 'memory')
+  elseif not is_own(state.committed) or not caller.durable or state.gave_up then
+    emit('finished', state.committed or (not is_own(state.durable) and state.parent) or false, 'memory')
   else
     put('wanted', select(2, parse(state.committed)))
-    decide()
+    choose_durable()
   end
 end

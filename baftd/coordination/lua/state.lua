@@ -1,28 +1,30 @@
--- One job's state in Redis: how it is read, written and told. The rules are those of baftd/checkpoint/commit*.py.
+-- Read, write and publish one job's state in Redis. The rules mirror baftd/checkpoint/commit/.
 --
--- KEYS[1] is baft:{<job>}:state, a hash of single values. Its other keys begin in the same way:
+-- KEYS[1] is baft:{<job>}:state, a hash of scalars. The job's other keys have the same prefix:
 --
---   history          epochs, quarantine and bad sources: name of the record -> record; Python writes and reads them
---   nodes            node -> the incarnation in which it has joined
---   seats            node -> the ranks whose shards may lie there: ",0,1,"
---   ranks            rank -> its standing: the newest step it has passed, and the steps that it holds: "7:,6,7,"
---   standings        standing -> how many ranks have it, and one of them: "32 5"
---   steps            step that may yet be committed -> {parts, plan, a rank that has saved it so, why it is dead}
+--   history          record key -> epoch, quarantine or bad-source record; Python writes and reads these
+--   nodes            node -> the instance ID that it joined with
+--   seats            node -> the ranks whose shards it may hold: ",0,1,"
+--   ranks            rank -> its progress: the latest step it has reached, and the steps it holds: "7:,6,7,"
+--   standings        progress -> the number of ranks with that progress, and one of them: "32 5"
+--   steps            uncommitted step -> {shard count, plan, a rank that used this plan, abort reason}
 --   parts:<e>.<s>    rank -> node and digests of its verified shard
---   replicas:<e>.<s> set of ranges -> the rank that named it first, its node, digest of the bytes
+--   replicas:<e>.<s> set of ranges -> the first rank that reported it, its node, and the digest
 --   committed        the parts of the newest step committed in memory
---   loaded, brought  rank -> node: who has loaded what the epoch began from, and where its shards lie
---   copied           rank -> node, of the step that is being copied: whose copies are safe
+--   loaded           rank -> node, for ranks that have loaded the checkpoint that the epoch resumed from
+--   brought          saving rank -> the node that holds its shard of that checkpoint
+--   copied           rank -> node, for shards of the step being replicated that have their peer replicas
 --   written:<e>.<s>  rank -> node and record of its durable shard
 --   finishing        rank -> its last step
---   proposals        node -> the cadence that it needs
---   news             the stream that every daemon of the job reads
+--   proposals        node -> its proposed snapshot schedule
+--   news             the event stream that every daemon of the job reads
 --
--- ARGV: the command, who asks and how it is set (`ask`), the command's arguments (`args`); both in MessagePack.
+-- ARGV: the command, the caller's cached versions and policy (`caller`), and the command's arguments (`args`). The last
+-- two are in MessagePack.
 
-local NEWS_KEPT = 1000
+local MAX_EVENTS = 1000
 
-local ask, args = cmsgpack.unpack(ARGV[2]), cmsgpack.unpack(ARGV[3])
+local caller, args = cmsgpack.unpack(ARGV[2]), cmsgpack.unpack(ARGV[3])
 local root = string.sub(KEYS[1], 1, -6)
 local call = redis.call
 
@@ -31,11 +33,11 @@ local function key(name)
 end
 
 local function read(name)
-  local found, raw = {}, call('HGETALL', key(name))
+  local result, raw = {}, call('HGETALL', key(name))
   for i = 1, #raw, 2 do
-    found[raw[i]] = raw[i + 1]
+    result[raw[i]] = raw[i + 1]
   end
-  return found
+  return result
 end
 
 local state, dirty = read('state'), {}
@@ -51,7 +53,7 @@ local function number(name)
   return tonumber(state[name] or 0)
 end
 
-local clock = ask.now
+local clock = caller.now
 local function now()
   if not clock then
     local time = call('TIME')
@@ -60,7 +62,7 @@ local function now()
   return clock
 end
 
--- "<epoch>.<step>" names a checkpoint.
+-- Parse a checkpoint name, "<epoch>.<step>".
 local function parse(checkpoint)
   local epoch, step = string.match(checkpoint or '', '^(%d+)%.(%d+)$')
   return tonumber(epoch), tonumber(step)
@@ -70,12 +72,12 @@ local function is_own(checkpoint)
   return parse(checkpoint) == number('epoch')
 end
 
--- What ranks hold of a step: what the epoch began from, or a step of its own, all of which come later.
+-- Return the checkpoint name of a step: the one the epoch resumed from, or else one of the epoch's own later steps.
 local function checkpoint_at(step)
   return select(2, parse(state.parent)) == step and state.parent or state.epoch .. '.' .. step
 end
 
--- Steps and standings are few; they are read when they are first needed and written back at the end.
+-- There are few open steps and progress groups, so they are read on first use and written back at the end.
 
 local open, open_dirty
 local function steps()
@@ -89,16 +91,17 @@ local function steps()
   return open
 end
 
-local standing, standing_dirty
-local function standings()
-  if not standing then
-    standing, standing_dirty = {}, {}
+local progress, progress_dirty
+local function progress_groups()
+  if not progress then
+    progress, progress_dirty = {}, {}
     for name, value in pairs(read('standings')) do
       local count, rank = string.match(value, '^(%d+) (%d+)$')
-      standing[name] = { count = tonumber(count), rank = tonumber(rank), passed = tonumber(string.match(name, '^-?%d+')) }
+      local passed = tonumber(string.match(name, '^-?%d+'))
+      progress[name] = { count = tonumber(count), rank = tonumber(rank), passed = passed }
     end
   end
-  return standing
+  return progress
 end
 
 local function drop_step(step)
@@ -107,9 +110,9 @@ local function drop_step(step)
   steps()[step], open_dirty[step] = nil, true
 end
 
--- What the others must hear. `touch`: the view has changed. `publish`: all must have it now.
+-- Output for other daemons. `touch` marks the view as changed, `publish` sends it now, and `emit` adds an event.
 
-local news, touched, published = {}, false, false
+local events, touched, published = {}, false, false
 
 local function touch()
   touched = true
@@ -119,8 +122,8 @@ local function publish()
   published = true
 end
 
-local function tell(...)
-  news[#news + 1] = { ... }
+local function emit(...)
+  events[#events + 1] = { ... }
 end
 
 local function view()
@@ -128,53 +131,54 @@ local function view()
   if is_own(state.committed) then
     done = select(2, parse(state.committed))
   end
-  for step, one in pairs(steps()) do
-    if one.dead and step > done then
+  for step, entry in pairs(steps()) do
+    if entry.dead and step > done then
       dead[#dead + 1] = step
     end
   end
   table.sort(dead)
   return {
     number('version'), number('lineage'), state.committed or false, state.durable or false, dead,
-    state.pending or false, state.cadence, state.cadence_by or false, state.finished == state.epoch and state.epoch or false,
+    state.pending or false, state.cadence, state.cadence_by or false,
+    state.finished == state.epoch and state.epoch or false,
     state.peer or false, state.copying or false, number('copied_in'),
   }
 end
 
-local function write_back(name, dirty_ones, pack)
-  for one in pairs(dirty_ones) do
-    local value = pack(one)
+local function write_back(name, dirty_fields, pack)
+  for entry in pairs(dirty_fields) do
+    local value = pack(entry)
     if value then
-      call('HSET', key(name), one, value)
+      call('HSET', key(name), entry, value)
     else
-      call('HDEL', key(name), one)
+      call('HDEL', key(name), entry)
     end
   end
 end
 
--- Write everything, tell what is to be told, and answer with what the asking daemon does not know yet.
-local function answer(result)
+-- Write back the state, append events to the stream, and reply with whatever the caller does not have yet.
+local function reply(result)
   local since = state.news or '0-0'
   if open then
     write_back('steps', open_dirty, function(step)
-      local one = open[step]
-      return one and cmsgpack.pack({ one.parts, one.plan or '', one.first or -1, one.dead or false })
+      local entry = open[step]
+      return entry and cmsgpack.pack({ entry.parts, entry.plan or '', entry.first or -1, entry.dead or false })
     end)
   end
-  if standing then
-    write_back('standings', standing_dirty, function(name)
-      return standing[name] and standing[name].count .. ' ' .. standing[name].rank
+  if progress then
+    write_back('standings', progress_dirty, function(name)
+      return progress[name] and progress[name].count .. ' ' .. progress[name].rank
     end)
   end
   if touched then
     put('version', number('version') + 1)
   end
-  local shown = (published or ask.store ~= state.store or ask.version ~= number('version')) and view()
-  local told = false
-  if #news > 0 or published then
-    local entry = cmsgpack.pack({ state.store, news, published and shown })
-    told = call('XADD', key('news'), 'MAXLEN', '~', NEWS_KEPT, '*', 'n', entry)
-    put('news', told)
+  local packed_view = (published or caller.store ~= state.store or caller.version ~= number('version')) and view()
+  local entry_id = false
+  if #events > 0 or published then
+    local entry = cmsgpack.pack({ state.store, events, published and packed_view })
+    entry_id = call('XADD', key('news'), 'MAXLEN', '~', MAX_EVENTS, '*', 'n', entry)
+    put('news', entry_id)
   end
   for name in pairs(dirty) do
     if state[name] then
@@ -184,8 +188,10 @@ local function answer(result)
     end
   end
   local history = false
-  if ask.store ~= state.store or ask.lineage ~= number('lineage') then
+  if caller.store ~= state.store or caller.lineage ~= number('lineage') then
     history = call('HVALS', key('history'))
   end
-  return cmsgpack.pack({ state.store, shown, number('lineage'), history, number('highest'), since, told, result })
+  return cmsgpack.pack({
+    state.store, packed_view, number('lineage'), history, number('highest'), since, entry_id, result,
+  })
 end

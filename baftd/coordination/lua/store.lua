@@ -1,8 +1,8 @@
--- Which memory this is. A new store, sorting after every earlier one, whenever something may have been lost: the keys
--- are gone, the server was started again, a replica has taken over. Nodes that see a new one say everything again.
+-- Store identity. Whenever data may have been lost (missing keys, a server restart or a failover), the job gets a new
+-- store ID that sorts after all earlier ones. Nodes that see a new ID report everything again.
 
--- Forget what belonged to the epoch before.
-local function begin()
+-- Discard the state of the previous epoch.
+local function reset_epoch()
   for step in pairs(steps()) do
     drop_step(step)
   end
@@ -13,8 +13,11 @@ local function begin()
   for _, name in ipairs({ 'ranks', 'standings', 'seats', 'committed', 'loaded', 'brought', 'copied', 'finishing' }) do
     call('UNLINK', key(name))
   end
-  standing, standing_dirty = {}, {}
-  for _, name in ipairs({ 'committed', 'withdrawn', 'pending', 'complete', 'wanted', 'gave_up', 'copying', 'copy_begun', 'copy_heavy', 'copy_again', 'not_copied' }) do
+  progress, progress_dirty = {}, {}
+  for _, name in ipairs({
+    'committed', 'withdrawn', 'pending', 'complete', 'wanted', 'gave_up', 'copying', 'copy_begun', 'copy_heavy',
+    'copy_again', 'not_copied',
+  }) do
     put(name, nil)
   end
   put('decided_step', select(2, parse(state.parent)) or 0)
@@ -30,19 +33,19 @@ end
 local function new_store()
   local before = math.max(
     tonumber(string.sub(state.store or '0', 1, 16), 16),
-    tonumber(string.sub(ask.store ~= '' and ask.store or '0', 1, 16), 16)
+    tonumber(string.sub(caller.store ~= '' and caller.store or '0', 1, 16), 16)
   )
-  put('store', string.format('%016x', before + 1) .. ask.random)
+  put('store', string.format('%016x', before + 1) .. caller.random)
   put('former', state.server)
-  put('server', ask.server)
+  put('server', caller.server)
   if not state.epoch then
     put('epoch', 0)
     put('cadence_epoch', 0)
-    put('cadence', cmsgpack.pack({ 0, ask.interval, 0, {} }))
+    put('cadence', cmsgpack.pack({ 0, caller.interval, 0, {} }))
   end
   call('UNLINK', key('nodes'), key('proposals'), key('news'))
   put('news', nil)
-  begin()
+  reset_epoch()
   put('decided_at', now())
   if is_own(state.durable) then
     put('decided_step', select(2, parse(state.durable)))
@@ -50,14 +53,14 @@ local function new_store()
   publish()
 end
 
--- Whether the call may go on. False: it came over a connection to a server that is not the job's any more.
-local function wake()
-  if state.server and state.server ~= ask.server and state.former == ask.server then
+-- Start a new store if needed. Return false if the call came over a connection to the job's former server.
+local function check_store()
+  if state.server and state.server ~= caller.server and state.former == caller.server then
     return false
   end
-  if state.server ~= ask.server or ask.store > state.store then
+  if state.server ~= caller.server or caller.store > state.store then
     new_store()
   end
-  keep_fixed()
+  apply_fixed_cadence()
   return true
 end
