@@ -41,13 +41,13 @@ __all__ = ["BulkServer", "Ended"]
 
 TICK = 0.25
 """Seconds between timeout checks while there are connections or offers."""
-HELLO_WITHIN = 5.0
+HELLO_TIMEOUT = 5.0
 """Seconds allowed for a connection's HELLO."""
 MOST_CALLERS = 64
 """Maximum connections awaiting HELLO. The oldest is dropped to admit a new one."""
 MOST_LINES = 16
 """Maximum connections per transfer."""
-MOST_OFFERS = 256
+MAX_OFFERS = 256
 """Maximum open offers per node. Each holds a descriptor and a slot."""
 PIECE = 4 << 20
 """Bytes per `sendfile` call, and so between progress updates. With two connections at the minimum rate
@@ -218,8 +218,8 @@ class BulkServer:
             with self._lock:
                 if self._stop.is_set():
                     raise Degraded("the daemon is shutting down and no longer sends shards.")
-                if sum(offer.to == to for offer in self._offers.values()) >= MOST_OFFERS:
-                    raise TryAgain(f"{to or 'the peer'} has {MOST_OFFERS} offered shards that it has not fetched.")
+                if sum(offer.to == to for offer in self._offers.values()) >= MAX_OFFERS:
+                    raise TryAgain(f"{to or 'the peer'} has {MAX_OFFERS} offered shards that it has not fetched.")
                 self._believe(to, certificate)
                 monitor = Watch(self.patience, self._clock())
                 left = AGAIN * starts[-1] + SPARE
@@ -411,8 +411,8 @@ class BulkServer:
 
     def _expire(self, selector: selectors.BaseSelector) -> None:
         now = self._clock()
-        for caller in [pending for pending in self._callers if now - pending.since >= HELLO_WITHIN]:
-            self._refuse(selector, caller, f"sent no request within {HELLO_WITHIN:g} s")
+        for caller in [pending for pending in self._callers if now - pending.since >= HELLO_TIMEOUT]:
+            self._refuse(selector, caller, f"sent no request within {HELLO_TIMEOUT:g} s")
         with self._lock:
             late = [(offer, problem) for offer in self._offers.values() if (problem := self._problem(offer, now))]
         for offer, problem in late:

@@ -1,4 +1,4 @@
-"""One Redis server for all tests of this directory, and a coordinator of each kind."""
+"""Fixtures: one Redis server for this directory, and a test bed for each kind of coordinator."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A coordinator of either kind on a stage of its own: what the contract's tests are played on."""
+"""A test bed for either kind of coordinator, and builders for the messages that the contract tests send."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ T = TypeVar("T")
 
 @dataclass
 class Stage:
-    """A coordinator in the making: may be closed and opened again over the same storage, as a daemon is restarted."""
+    """The storage, clock and received events of a coordinator. Reopening it simulates a daemon restart."""
 
     make: Callable[[Stage], Coordinator]
     directory: Path
@@ -122,7 +122,7 @@ def holding(*shards: ShardFacts, epochs: tuple[EpochFacts, ...] = (), highest: i
 async def begin(
     coordinator: Coordinator, incarnation: str, world: int, inventory: Inventory | None = None, **how: Any
 ) -> Token:
-    """What a daemon does when all ranks have come."""
+    """Join, plan and open an epoch, as a daemon does once all ranks have arrived."""
     found = inventory or holding()
     await coordinator.join("gpt", found)
     expected = (await coordinator.history("gpt")).epoch

@@ -32,13 +32,13 @@ async def begin(path: Path, node: str = "node-a", incarnation: str = "a" * 32) -
 
 def test_another_coordinator_s_or_node_s_directory_is_refused(tmp_path: Path) -> None:
     asyncio.run(begin(tmp_path))
-    with pytest.raises(UsageError, match="belongs to node 'node-a', this is node 'node-b'"):
+    with pytest.raises(UsageError, match="belongs to node 'node-a', but this is node 'node-b'"):
         asyncio.run(begin(tmp_path, node="node-b"))
     owner = tmp_path / "gpt" / "coordinator.json"
     found = json.loads(owner.read_text())
     assert found["coordinator"] == "in-process"
     owner.write_text(json.dumps({**found, "coordinator": "redis://db"}))
-    with pytest.raises(UsageError, match=r"redis://db coordinates it.*set `redis` again"):
+    with pytest.raises(UsageError, match=r"its coordinator is redis://db.*set `redis` again"):
         asyncio.run(begin(tmp_path))
 
 

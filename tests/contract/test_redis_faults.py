@@ -167,7 +167,7 @@ def test_a_server_that_is_started_again_is_another_store(own_server: RedisServer
             await b.say(token, 1, 1)
             before = await a.coordinator.view("gpt")
             await asyncio.to_thread(own_server.kill)
-            with pytest.raises(Unreachable, match="does not answer"):
+            with pytest.raises(Unreachable, match="is unreachable"):
                 await a.coordinator.view("gpt")
             assert not a.coordinator.health().reachable
             await asyncio.to_thread(own_server.restart, empty=empty)
@@ -304,7 +304,7 @@ def test_passwords_and_users(own_server: RedisServer) -> None:
     url = own_server.url.replace("unix://", "unix://baftd:wrong@")
 
     async def story() -> None:
-        with pytest.raises(UsageError, match="refuses user or password") as refused:
+        with pytest.raises(UsageError, match="rejected the user or password") as refused:
             async with node("n0", url):
                 pass
         assert "wrong" not in str(refused.value).replace("WRONGPASS", "")
@@ -321,7 +321,7 @@ def test_two_daemons_cannot_have_one_name(redis_server: RedisServer) -> None:
 
     async def story() -> None:
         async with node("n0", redis_server.url, lease=1.0):
-            with pytest.raises(TryAgain, match="a daemon of node 'n0' lives already"):
+            with pytest.raises(TryAgain, match="a daemon for node 'n0' is already running"):
                 async with node("n0", redis_server.url, life="2" * 32, lease=1.0):
                     pass
         async with node("n0", redis_server.url, life="2" * 32, lease=1.0):
@@ -400,7 +400,7 @@ def test_a_job_of_one_node_is_adopted(redis_server: RedisServer, tmp_path: Path)
             await begin(a.coordinator, "b" * 32)
             await a.coordinator.adopt("gpt", records)
             assert (await a.coordinator.history("gpt")).token == Token(2, "b" * 32), "it has gone on since"
-            with pytest.raises(BaftError, match="knows another history of it"):
+            with pytest.raises(BaftError, match="has a different history for it"):
                 await a.coordinator.adopt("gpt", other)
 
     run(story)

@@ -212,54 +212,58 @@ MESH = {"world": 4, "axes": {"dp": 2, "tp": 2}, "order": ["dp", "tp"]}
 @pytest.mark.parametrize(
     ("tensor", "top", "words"),
     [
-        ({}, {"wrld": 4}, "there is no key 'wrld'; did you mean 'world'?"),
-        ({"spilt": {}}, {}, "tensors[0] 'w': there is no key 'spilt'; did you mean 'split'?"),
-        ({}, {"world": 5}, "the axes dp 2 x tp 2 make 4 ranks, but `world` is 5"),
-        ({}, {"order": ["dp"]}, "`order` names dp, but `axes` has dp, tp"),
+        ({}, {"wrld": 4}, "unknown key 'wrld'; did you mean 'world'?"),
+        ({"spilt": {}}, {}, "tensors[0] 'w': unknown key 'spilt'; did you mean 'split'?"),
+        ({}, {"world": 5}, "the axes dp 2 x tp 2 give 4 ranks, but `world` is 5"),
+        ({}, {"order": ["dp"]}, "`order` lists dp, but `axes` has dp, tp"),
         ({}, {"order": None}, "`order` is missing"),
-        ({}, {"stages": "p"}, "`stages` is 'p', which is no axis of `axes`"),
-        ({}, {"stages": {"7": [0]}}, "'7' is outside of ranks 0 to 3"),
-        ({}, {"tensors": []}, "there is no tensor in `tensors`"),
-        ({}, {"tensors": [3]}, "`tensors` has 3, which is no table"),
-        ({}, {"world": True}, "`world` is True, not a whole number"),
+        ({}, {"stages": "p"}, "`stages` is 'p', which is not in `axes`"),
+        ({}, {"stages": {"7": [0]}}, "'7' is outside the rank range 0 to 3"),
+        ({}, {"tensors": []}, "`tensors` is empty"),
+        ({}, {"tensors": [3]}, "`tensors` has 3, which is not a table"),
+        ({}, {"world": True}, "`world` is True, not an integer"),
         ({}, {"world": 0}, "`world` is 0, not between 1 and"),
         ({}, {"ranks_per_node": 9}, "`ranks_per_node` is 9, not between 1 and 4"),
-        ({"shape": None, "shpe": [4]}, {}, "`shape` is missing; is it what 'shpe' means?"),
-        ({"shape": [-1]}, {}, "`shape` has -1, which is no whole number"),
+        ({"shape": None, "shpe": [4]}, {}, "`shape` is missing; is 'shpe' a misspelling of it?"),
+        ({"shape": [-1]}, {}, "`shape` has -1, which is not an integer"),
         ({"dtype": ""}, {}, "`dtype` is empty"),
-        ({"split": {"2": "tp"}}, {}, "'2' is no dimension of shape [4, 4]"),
-        ({"split": {"0": "tq"}}, {}, "`0` names 'tq', which is no axis of `axes` (there is dp, tp)"),
+        ({"split": {"2": "tp"}}, {}, "'2' is not a dimension of shape [4, 4]"),
+        ({"split": {"0": "tq"}}, {}, "`0` names 'tq', which is not in `axes` (available: dp, tp)"),
         ({"split": {"0": ["tp", "tp"]}}, {}, "`0` names an axis twice"),
         (
             {"split": {"0": "tp", "1": "tp"}},
             {},
-            "axis tp stands in `split` of dimension 0 and in `split` of dimension 1",
+            "axis tp is used in both `split` of dimension 0 and `split` of dimension 1",
         ),
-        ({"split": {"0": "tp"}, "only": {"tp": 0}}, {}, "axis tp stands in `split` of dimension 0 and in `only`"),
+        ({"split": {"0": "tp"}, "only": {"tp": 0}}, {}, "axis tp is used in both `split` of dimension 0 and `only`"),
         ({"split": {"0": "tp"}, "shape": [5]}, {}, "5 elements do not divide into 2 equal parts (tp 2)"),
         (
             {"split": {"0": {"axes": "tp", "sizes": [1, 2]}}},
             {},
-            "the 2 sizes sum to 3, but 4 elements go to 2 parts (tp 2)",
+            "expected 2 sizes (tp 2) that sum to 4, got 2 that sum to 3",
         ),
         ({"split": {"0": {"axes": "tp", "sizes": [2, 2], "uneven": True}}}, {}, "has both `sizes` and `uneven`"),
-        ({"only": {"tp": 2}}, {}, "tp = 2 is outside of 0 to 1"),
-        ({"name": "w{i}"}, {}, "the name has {i}, but `each` does not say how many"),
-        ({"each": {"i": 2}}, {}, "`each` counts 'i', but the name has no {i}"),
+        ({"only": {"tp": 2}}, {}, "tp = 2 is outside the range 0 to 1"),
+        ({"name": "w{i}"}, {}, "the name contains {i}, but `each` has no count for it"),
+        ({"each": {"i": 2}}, {}, "`each` has a count for 'i', but the name does not contain {i}"),
         (
             {"name": "w{i}", "each": {"i": 3}, "along": {"i": "tp"}},
             {},
-            "3 of 'i' do not divide into equal runs over tp",
+            "the count of 'i', 3, is not divisible by tp",
         ),
-        ({"along": {"i": "tp"}}, {}, "'i' is not counted in `each`"),
-        ({"optimizer": "adm"}, {"optimizers": {"adam": {"states": {}}}}, "no optimizer 'adm' in `optimizers`; did you"),
+        ({"along": {"i": "tp"}}, {}, "'i' has no count in `each`"),
+        (
+            {"optimizer": "adm"},
+            {"optimizers": {"adam": {"states": {}}}},
+            "optimizer 'adm' is not defined in `optimizers`; did you",
+        ),
         ({}, {"optimizers": {"adam": {"states": {}, "divided": "dd"}}}, "`divided` names 'dd'"),
         ({}, {"optimizers": {"adam": {"states": {}, "by": "row"}}}, "`by` is 'row', not flat or rows"),
         ({}, {"optimizers": {"adam": {}}}, "`states` is missing"),
-        ({"ranks": {"0": "0:4, :"}, "split": {"0": "tp"}}, {}, "`ranks` says everything: `split` beside it is unclear"),
-        ({"ranks": {"0": "0:4, :", "0-1": ":,:"}}, {}, "rank 0 stands there twice"),
-        ({"ranks": {"x": "0:4, :"}}, {}, "'x' names no ranks"),
-        ({"private": True, "split": {"0": "tp"}}, {}, "a private tensor is whole on its rank"),
+        ({"ranks": {"0": "0:4, :"}, "split": {"0": "tp"}}, {}, "`ranks` cannot be combined with `split`"),
+        ({"ranks": {"0": "0:4, :", "0-1": ":,:"}}, {}, "rank 0 is listed twice"),
+        ({"ranks": {"x": "0:4, :"}}, {}, "'x' is not a list of ranks"),
+        ({"private": True, "split": {"0": "tp"}}, {}, "a private tensor is not sharded"),
         ({"kind": "solid"}, {}, "`kind` is 'solid', not stable or volatile"),
     ],
 )
@@ -275,15 +279,15 @@ def test_mistakes_in_the_form(tensor: dict[str, Any], top: dict[str, Any], words
 @pytest.mark.parametrize(
     ("tensor", "rank", "words"),
     [
-        ({"ranks": {"0": "0:4, :", "1": "0:5, :"}}, 1, "'0:5, :', which is no range of shape [4, 4]"),
-        ({"ranks": {"0": "0:4"}}, 0, "'0:4', which is no range of shape [4, 4]"),
-        ({"ranks": {"0": "0-4, :"}}, 0, "which is no range"),
+        ({"ranks": {"0": "0:4, :", "1": "0:5, :"}}, 1, "'0:5, :', which is not a valid range of shape [4, 4]"),
+        ({"ranks": {"0": "0:4"}}, 0, "'0:4', which is not a valid range of shape [4, 4]"),
+        ({"ranks": {"0": "0-4, :"}}, 0, "which is not a valid range"),
         ({"ranks": {"0": "0:2, :", "2": "3:4, :"}}, 0, "no rank holds [2:3, 0:4]"),
         ({"ranks": {"0": "0:3, :", "2": "2:4, :"}}, 2, "rank 0 holds [0:3, 0:4] and rank 2 holds [2:4, 0:4]"),
         ({"ranks": {"0": ["0:4, :", "1:2, :"]}}, 0, "rank 0 holds [0:4, 0:4] and [1:2, 0:4], which share"),
         ({"only": {"dp": []}}, None, "is held by no rank"),
         ({"dtype": "Q7"}, None, "a type of another name needs its itemsize"),
-        ({"ranks": {"0": [":2, :", "2:, :"]}, "optimizer": "rows"}, 0, "2 ranges, which cannot be divided by rows"),
+        ({"ranks": {"0": [":2, :", "2:, :"]}, "optimizer": "rows"}, 0, "2 ranges, which cannot be sharded by rows"),
     ],
 )
 def test_ranges_that_make_no_layout(tensor: dict[str, Any], rank: int | None, words: str) -> None:
@@ -299,11 +303,11 @@ def test_ranges_that_make_no_layout(tensor: dict[str, Any], rank: int | None, wo
 @pytest.mark.parametrize(
     ("text", "form", "words"),
     [
-        ("world = ", "toml", "f is not TOML: Invalid value (at"),
-        ("{", "json", "f is not JSON: Expecting"),
-        ('{"world": 1, "world": 2}', "json", "f: key 'world' stands there twice"),
+        ("world = ", "toml", "f is not valid TOML: Invalid value (at"),
+        ("{", "json", "f is not valid JSON: Expecting"),
+        ('{"world": 1, "world": 2}', "json", "f: duplicate key 'world'"),
         ("[" * 100_000, "json", "f is nested too deep"),
-        ("[]", "json", "f is not a declaration: its top is no table"),
+        ("[]", "json", "f is not a layout file: the top level must be a table"),
     ],
 )
 def test_text_that_is_no_declaration(text: str, form: Any, words: str) -> None:
@@ -314,7 +318,7 @@ def test_text_that_is_no_declaration(text: str, form: Any, words: str) -> None:
 
 def test_a_declaration_of_too_many_tensors() -> None:
     tensor = {**TENSOR, "name": "{a}.{b}", "each": {"a": 10_000, "b": 10_000}}
-    with pytest.raises(UsageError, match="100000000 tensors are more than"):
+    with pytest.raises(UsageError, match="too many tensors: 100000000, and the limit is"):
         layout_from_declaration(json.dumps({**MESH, "tensors": [tensor]}), "f", "json")
 
 
@@ -380,7 +384,7 @@ def test_ranges_of_very_many_ranks_are_read_quickly() -> None:
     layout = layout_from_declaration(json.dumps(declared), "job.json", "json")
     assert layout.bytes_of(world - 1) == 4
     twice = '{"world": 1, "tensors": [{"name": "w", "name": "v"}]}'
-    with pytest.raises(UsageError, match=r"job\.json: key 'name' stands there twice"):
+    with pytest.raises(UsageError, match=r"job\.json: duplicate key 'name'"):
         layout_from_declaration(twice, "job.json", "json")
 
 

@@ -241,13 +241,13 @@ def test_stages_may_differ() -> None:
 @pytest.mark.parametrize(
     ("changes", "words", "options", "said"),
     [
-        ({"layers": 5}, "pp=2", {}, "5 layers do not divide into 2 stages (pp x vpp). Say how many each stage has: "),
+        ({"layers": 5}, "pp=2", {}, "5 layers do not divide into 2 stages (pp x vpp). Set the layers per stage: "),
         ({"heads": 2}, "tp=4", {}, "2 heads do not divide among tp = 4 ranks"),
         ({"kv_heads": 2}, "tp=4", {}, "2 key-value heads do not divide among tp = 4 ranks"),
         ({"ffn": 18}, "tp=4", {}, "a feed-forward width of 18 does not divide among 4"),
         ({}, "dp=2,ep=2", {}, "ep = 2, but the model has no experts"),
         ({"experts": 3}, "dp=2,ep=2", {}, "3 experts do not divide among ep = 2 ranks"),
-        ({}, "pp=2", {"stage_layers": (1, 2)}, "the stages have 3 layers together, but the model has 4"),
+        ({}, "pp=2", {"stage_layers": (1, 2)}, "the stages have 3 layers in total, but the model has 4"),
         ({}, "pp=2", {"stage_layers": (4,)}, "layers are given for 1 stages, but there are 2"),
     ],
 )

@@ -129,15 +129,15 @@ ONE = {"dtype": "U8", "shape": [1], "data_offsets": [0, 1]}
 @pytest.mark.parametrize(
     ("header", "says"),
     [
-        ([], "no JSON object"),
-        ({"__metadata__": {"a": 1}}, "no object of texts"),
+        ([], "not a JSON object"),
+        ({"__metadata__": {"a": 1}}, "not an object of strings"),
         (
             {"__metadata__": {"crc_num": "x"}, "w": {"dtype": "U8", "shape": [1], "data_offsets": [0, 1]}},
-            "is no number",
+            "is not a number",
         ),
-        ({"w": 3}, "parameter 'w' is described by 3"),
-        ({"w": {"dtype": "U8", "shape": [2], "data_offsets": [0, 1]}}, "has 1 bytes, not 2"),
-        ({"w": {"dtype": "F7", "shape": [1], "data_offsets": [0, 1]}}, "'F7', which is not known"),
+        ({"w": 3}, "parameter 'w' has an invalid header entry: 3"),
+        ({"w": {"dtype": "U8", "shape": [2], "data_offsets": [0, 1]}}, "expected 2 bytes, got 1"),
+        ({"w": {"dtype": "F7", "shape": [1], "data_offsets": [0, 1]}}, "unknown type 'F7'"),
         ({}, "it has no parameters"),
     ],
 )

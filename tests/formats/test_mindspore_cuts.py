@@ -112,7 +112,7 @@ def test_shapes_into_which_a_cut_does_not_go() -> None:
 def test_a_tensor_without_dimensions_is_on_every_device() -> None:
     cut = Cut((2, 2), (), ())
     assert cut.boxes(tensor="w", rank=0) == ((), (), (), ())
-    with pytest.raises(LayoutError, match="no dimension that the optimizer's sharding could cut"):
+    with pytest.raises(LayoutError, match="optimizer sharding cannot split a scalar"):
         Cut((2, 2), (), (), shard_size=-1).boxes(tensor="w", rank=4)
 
 

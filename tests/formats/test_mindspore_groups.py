@@ -58,11 +58,11 @@ def _group(name: bytes, *ranks: int) -> bytes:
 @pytest.mark.parametrize(
     ("data", "why"),
     [
-        (b"", "an empty file"),
+        (b"", "the group file is empty"),
         (_group(b"2-1", 0, 1), "ckpt_restore_rank_list is missing"),
-        (_group(b"3-1", 0, 1) + encoded(2, 2, b""), "'3-1': its name says 3 ranks, and it has 2"),
-        (_group(b"2-1", 0, 1) * 2 + encoded(2, 2, b""), "'2-1': it is there twice"),
-        (_group(b"2-1", 1, 1) + encoded(2, 2, b""), "is in the list .* twice"),
+        (_group(b"3-1", 0, 1) + encoded(2, 2, b""), "'3-1': its name indicates 3 ranks, but it has 2"),
+        (_group(b"2-1", 0, 1) * 2 + encoded(2, 2, b""), "'2-1': it is listed twice"),
+        (_group(b"2-1", 1, 1) + encoded(2, 2, b""), "the list .* contains a rank twice"),
         (encoded(2, 2, encoded(1, 0, 1 << 63)), "out of range"),
         (encoded(1, 2, encoded(2, 2, b"")) + encoded(2, 2, b""), "group_name is missing"),
     ],

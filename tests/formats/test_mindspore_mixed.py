@@ -42,7 +42,7 @@ def test_a_rank_without_a_file() -> None:
     assert "rank 5 of 8 has no strategy file" in str(error)
     error = refused(job, files=job.files | {8: job.files[0]}, sources={8: "dir/f8"})
     assert error.rank == 8
-    assert "dir/f8: it is of rank 8, but the job has 8 ranks" in str(error)
+    assert "dir/f8: the file is for rank 8, but the job has 8 ranks" in str(error)
     with pytest.raises(LayoutError, match="rank 2 of 4 has no parameter_layout_dict"):
         layout_from_parameter_layouts({0: {}, 1: {}}, None, 4, 1)
 
@@ -52,7 +52,7 @@ def test_one_file_of_another_job_with_as_many_devices() -> None:
     error = refused(job, files=job.files | {2: other.files[2]}, groups=None)
     assert error.rank == 2
     assert error.tensor in job.shapes
-    for part in (f"dir/{job.sources[2]} of 2", "rank 2", "rank 0", repr(error.tensor), "different jobs are mixed"):
+    for part in (f"dir/{job.sources[2]} of 2", "rank 2", "rank 0", repr(error.tensor), "from different jobs"):
         assert part in str(error)
 
 
@@ -60,9 +60,9 @@ def test_all_files_of_another_job_are_told_by_the_group_files() -> None:
     job, other = sample("dp2mp2"), sample("dp2mp2_opt_shard2")
     error = refused(job, files=other.files)
     assert (error.rank, error.tensor != "", error.ranges.startswith("[")) == (0, True, True)
-    assert "dir/group of 0: it says that rank 2 holds what rank 0 holds" in str(error)
+    assert "dir/group of 0: rank 2 is listed as a replica of rank 0" in str(error)
     error = refused(other, files=job.files)
-    assert "it says that rank 2 does not hold what rank 0 holds" in str(error)
+    assert "rank 2 is not listed as a replica of rank 0" in str(error)
     assert "dir/group of 0" in str(error)
 
 
@@ -70,11 +70,11 @@ def test_a_file_of_another_stage_or_another_world() -> None:
     job = first_sample("dp2mp2pp2")
     error = refused(job, files=job.files | {1: job.files[4]})
     assert error.rank == 1
-    assert "it is of pipeline stage 1, but rank 1 of 8 ranks in 2 stages is in stage 0" in str(error)
+    assert "is for pipeline stage 1, but with 8 ranks in 2 stages rank 1 is in stage 0" in str(error)
     error = refused(job, files={rank: first_sample("dp2mp2pp1").files[0] for rank in range(8)}, stages=1)
     assert (error.rank, error.tensor != "") == (0, True)
-    assert "cut over 4 devices (dev_matrix [2, 2]), but a stage of rank 0's job has 8" in str(error)
-    assert "With 4 ranks in each, 8 ranks are in 2 stages." in error.hint
+    assert "sharded over 4 devices (dev_matrix [2, 2]), but the stage of rank 0 has 8" in str(error)
+    assert "With 4 ranks per stage, 8 ranks form 2 stages." in error.hint
     with pytest.raises(LayoutError, match="8 ranks cannot be divided into 3 equal pipeline stages"):
         lay_out(job, stages=3)
 
@@ -82,13 +82,13 @@ def test_a_file_of_another_stage_or_another_world() -> None:
 def test_a_merged_file_where_one_of_a_rank_belongs_and_the_other_way_round() -> None:
     job = first_sample("dp2mp2pp1_opt_shard2")
     merged = (DATA / "first" / "merged_dp2mp2pp1_opt_shard2.ckpt").read_bytes()
-    assert "it is a merged strategy file, not that of rank 3" in str(refused(job, files=job.files | {3: merged}))
-    with pytest.raises(LayoutError, match="no parameters of pipeline stage 1 of 2"):
+    assert "expected the strategy file of rank 3, got a merged" in str(refused(job, files=job.files | {3: merged}))
+    with pytest.raises(LayoutError, match="no parameters for pipeline stage 1 of 2"):
         layout_from_merged_strategy(merged, "m", None, 8, 2, job.shapes)
     two = [encoded(3, 2, encoded(1, 2, b"%d-w" % stage) + encoded(2, 2, _layout())) for stage in (0, 1)]
     data = encoded(1, 0, 1) + b"".join(two)
     assert layout_from_merged_strategy(data, "m", None, 8, 2, {"w": (4, 4)}).tensor("w").held[5] == (((0, 4), (0, 4)),)
-    with pytest.raises(LayoutError, match=r"^m: it has parameters of stage 1, but the job has 1 stages"):
+    with pytest.raises(LayoutError, match=r"^m: the file has parameters for stage 1, but the job has 1 stages"):
         layout_from_merged_strategy(data, "m", None, 4, 1, {"w": (4, 4)})
 
 
@@ -104,21 +104,21 @@ def test_shapes_that_are_missing_or_do_not_fit() -> None:
     error = refused(job, shapes=None)
     assert error.tensor != ""
     assert "binary strategy files have no shapes" in str(error)
-    assert "Give shapes" in error.hint
+    assert "Pass the global shapes" in error.hint
     assert "--shapes FILE" in error.hint
     fewer = {name: shape for name, shape in job.shapes.items() if name != "net.head.bias"}
     error = refused(job, shapes=fewer)
     assert (error.tensor, error.rank) == ("net.head.bias", 4)
-    assert "tensor 'net.head.bias' (rank 4) is not known" in str(error)
+    assert "tensor 'net.head.bias' (rank 4) is unknown" in str(error)
     error = refused(job, shapes=job.shapes | {"net.layers.2.fc1.weight": (63, 16)})
     assert (error.tensor, error.rank, error.ranges) == ("net.layers.2.fc1.weight", 4, "[0:63, 0:16]")
-    assert "cannot be cut into 2 equal parts" in str(error)
+    assert "cannot be split into 2 equal parts" in str(error)
     assert str(error).startswith(f"dir/{job.sources[4]} of 4: tensor ")
     error = refused(job, shapes=job.shapes | {"net.layers.2.fc1.weight": (64,)})
-    assert "tensor_map [0, -1] does not fit its shape (64,)" in str(error)
+    assert "tensor_map [0, -1] does not match its shape (64,)" in str(error)
     error = refused(sample("dp2mp2pp2_json"), shapes={"net.embedding": (64, 16)})
     assert error.tensor == "net.embedding"
-    assert "has shape (64, 16) by the shapes that were given, and (32, 16) by" in str(error)
+    assert "has shape (64, 16) in the given shapes, but (32, 16) in" in str(error)
     saved = {0: {"net.emb": (32, 16)}, 4: {"net.head.bias": (8,)}, 1: {"net.emb": (16, 16)}}
     error = refused(job, part_shapes=saved, shapes=None)
     assert (error.tensor, error.rank) == ("net.emb", 1)
@@ -131,9 +131,9 @@ def test_shapes_that_are_missing_or_do_not_fit() -> None:
     [
         (3, 1, (6, 4), "4 replicas cannot be sharded by 3"),
         (8, 1, (8, 4), "4 replicas cannot be sharded by 8"),
-        (-1, 1, (6, 4), "6 rows of a part cannot be sharded by 4"),
-        (2, 1, (5, 4), "5 rows of a part cannot be sharded by 2"),
-        (-1, 2, (8, 4), "its replicas are 1 ranks apart, opt_weight_shard_step says 2"),
+        (-1, 1, (6, 4), "6 rows of a slice cannot be sharded by 4"),
+        (2, 1, (5, 4), "5 rows of a slice cannot be sharded by 2"),
+        (-1, 2, (8, 4), "its replicas are 1 ranks apart, but opt_weight_shard_step is 2"),
     ],
 )
 def test_optimizer_sharding_that_cannot_be(size: int, step: int, shape: tuple[int, ...], why: str) -> None:
@@ -160,9 +160,9 @@ def test_an_embedding_cut_by_hand_or_within_fields() -> None:
     fine = layout_from_strategy_files(given(tensor_shape=[6, 4]), None, 2, 1)  # MindSpore's 2 x 3 rows are not believed
     assert dict(fine.tensor("w").held) == {0: (((0, 3), (0, 4)),), 1: (((3, 8), (0, 4)),)}
     for more, shape, why in (
-        ({}, (9, 4), "have 8 rows together, its shape 9"),
-        ({"param_split_shape": [8], "indices_offset": [0]}, (8, 4), "1 parts of its rows are given for 2 devices"),
-        ({"param_split_shape": [], "indices_offset": [], "field": 4}, (8, 4), "cut within each of 4 fields"),
+        ({}, (9, 4), "total 8 rows, but its shape has 9"),
+        ({"param_split_shape": [8], "indices_offset": [0]}, (8, 4), "1 row slices are given for 2 devices"),
+        ({"param_split_shape": [], "indices_offset": [], "field": 4}, (8, 4), "sharded within each of 4 fields"),
     ):
         with pytest.raises(LayoutError, match=why) as caught:
             layout_from_strategy_files(given(**more), None, 2, 1, {"w": shape})
@@ -173,14 +173,14 @@ def test_group_files_of_other_ranks_jobs_and_worlds() -> None:
     job = first_sample("dp2mp2pp2")
     error = refused(job, groups={0: job.groups[1]})
     assert error.rank == 0
-    assert "dir/group of 0: rank 0 is not among the ranks [1, 3]" in str(error)
+    assert "dir/group of 0: rank 0 is not among its own replica ranks [1, 3]" in str(error)
     small = encoded(2, 2, encoded(1, 0, 0) + encoded(1, 0, 9))
-    assert "names rank 9, but the job has 8 ranks" in str(refused(job, groups={0: small}))
+    assert "lists rank 9, but the job has 8 ranks" in str(refused(job, groups={0: small}))
     far = encoded(2, 2, b"".join(encoded(1, 0, rank) for rank in (0, 2, 4)))
-    assert "rank 4 is in another pipeline stage than rank 0" in str(refused(job, groups={0: far}))
+    assert "rank 4 is in a different pipeline stage from rank 0" in str(refused(job, groups={0: far}))
     error = refused(job, groups={8: job.groups[0]}, group_sources={8: "dir/g8"})
     assert error.rank == 8
-    assert "dir/g8: it is of rank 8, but the job has 8 ranks" in str(error)
+    assert "dir/g8: the file is for rank 8, but the job has 8 ranks" in str(error)
     with pytest.raises(FormatError, match=r"^dir/group of 3: "):
         lay_out(job, groups={3: job.groups[3][:20]})
 
@@ -190,16 +190,16 @@ def test_group_files_of_other_ranks_jobs_and_worlds() -> None:
     [
         ("text", "fewer than 7 elements"),
         (([2], [0], [4]), "fewer than 7 elements"),
-        (([2], [0, -1], [4, 4], 0, True, "", [8]), "tensor_map does not fit its shape"),
-        (([2], [1], [4], 0, True, "", [8]), "tensor_map does not fit its dev_matrix"),
-        (([2], [0], [4], 0, True, "odd", [8]), "does not begin with the number"),
-        (([2], [0], [4], 0, True, None, [8]), "group is not a name"),
-        (([2], ["x"], [4], 0, True, "", [8]), "element 1 is not a list of whole numbers"),
-        (([2], [0], [4], None, True, "", [8]), "field size is not a whole number"),
-        (([2, 2], [1, 0], [3], 0, True, "", [8], [1, 3]), "tensor_map does not fit its shape"),
-        (([2, 2], [1, 0], [4], 0, True, "", [8], [2, 1]), "tensor_map does not fit its shape"),
+        (([2], [0, -1], [4, 4], 0, True, "", [8]), "tensor_map does not match its shape"),
+        (([2], [1], [4], 0, True, "", [8]), "tensor_map does not match its dev_matrix"),
+        (([2], [0], [4], 0, True, "odd", [8]), "does not start with the group size"),
+        (([2], [0], [4], 0, True, None, [8]), "group is not a string"),
+        (([2], ["x"], [4], 0, True, "", [8]), "element 1 is not a list of integers"),
+        (([2], [0], [4], None, True, "", [8]), "field size is not an integer"),
+        (([2, 2], [1, 0], [3], 0, True, "", [8], [1, 3]), "tensor_map does not match its shape"),
+        (([2, 2], [1, 0], [4], 0, True, "", [8], [2, 1]), "tensor_map does not match its shape"),
         (([2], [0], [], 0, False, "", [8]), "its slice has no rows"),
-        (([2], [0], [5], 0, True, "", [9]), "cannot be cut into 2 equal parts"),
+        (([2], [0], [5], 0, True, "", [9]), "cannot be split into 2 equal parts"),
         (([2], [-1], [8], 0, True, "4-77", [8]), "2 replicas cannot be sharded by 4"),
     ],
 )
@@ -216,7 +216,7 @@ def test_unequal_parts_that_ranks_describe_differently() -> None:
 
     fine = layout_from_parameter_layouts({0: {"w": entry(3)}, 1: {"w": entry(5)}}, None, 2, 1)
     assert dict(fine.tensor("w").held) == {0: (((0, 3), (0, 4)),), 1: (((3, 8), (0, 4)),)}
-    with pytest.raises(LayoutError, match="part 0 is not there") as caught:
+    with pytest.raises(LayoutError, match="slice 0 is missing") as caught:
         layout_from_parameter_layouts({0: {"w": entry(3)}, 1: {}}, None, 2, 1)
     assert (caught.value.tensor, caught.value.rank) == ("w", 1)
 
@@ -235,7 +235,7 @@ def test_a_file_that_is_cut_off_between_parameters_differs_from_its_neighbours(n
         error = refused(job, files=job.files | {1: data[:length]})
         assert error.rank == 1
         assert error.tensor in job.shapes or error.tensor.startswith("accu_grads.")
-        assert "is not there on rank 1" in str(error)
+        assert "is missing on rank 1" in str(error)
         seen += 1
     assert seen > 6
 
@@ -262,7 +262,11 @@ def test_a_stage_whose_parameters_are_all_on_another_stage() -> None:
     error = refused(job, files=job.files | other.files, groups=job.groups | other.groups)
     assert error.rank == 4
     assert error.tensor in job.shapes or error.tensor.startswith("accu_grads.")
-    for part in (f"dir/{job.sources[4]} of 4: all its parameters", f"({'dir/' + job.sources[0]} of 0)", "mixed"):
+    for part in (
+        f"dir/{job.sources[4]} of 4: all its parameters",
+        f"({'dir/' + job.sources[0]} of 0)",
+        "different jobs",
+    ):
         assert part in str(error)
 
 

@@ -99,21 +99,23 @@ def test_a_file_of_another_network() -> None:
     held = parts(whole_job(job), 1)
     other = {name.replace("layers.0", "blocks.0"): shape for name, shape in held.items()}
     error = refused(job, 1, other)
-    assert str(error).startswith(f"{job.sources[1]}: it is of another network: rank 1 does not hold its 'adam_m.net.la")
+    assert str(error).startswith(
+        f"{job.sources[1]}: the file is from another network: rank 1 does not hold its 'adam_m.net.la"
+    )
     assert " and 9 more" in str(error)
     json_job = sample("dp2mp2pp2_json")
     held = parts(whole_job(json_job), 5)
     wider = {name: (*shape[:-1], 2 * shape[-1]) for name, shape in held.items()}
     error = refused(json_job, 5, wider)
     assert (error.rank, error.tensor) == (5, min(held))
-    assert f"{json_job.sources[5]}: it does not fit the shapes that rank 5 holds of" in str(error)
+    assert f"{json_job.sources[5]}: it does not match the local shapes of .* on rank 5" in str(error)
     assert "another network" in error.hint
 
 
 def test_a_network_that_is_not_compiled_yet() -> None:
     job = sample("dp2mp2")
     error = refused(job, 0, job.shapes, layouts=job.layouts[0], strategy=None, groups=None)
-    assert "parameter_layout_dict of rank 0: it does not fit the shapes" in str(error)
+    assert "parameter_layout_dict of rank 0: it does not match the local shapes" in str(error)
     assert "not compiled yet" in error.hint
 
 
@@ -125,10 +127,10 @@ def test_a_file_of_another_job_of_the_same_network() -> None:
     error = refused(job, 3, held, strategy=stale, layouts=job.layouts[3])
     assert (error.rank, error.tensor in held) == (3, True)
     assert str(error).startswith("old.ckpt: rank 3 holds [")
-    assert "it says that rank 1 holds what rank 3 holds" in str(refused(job, 3, held, strategy=stale))
+    assert "rank 1 is listed as a replica of rank 3" in str(refused(job, 3, held, strategy=stale))
     deeper, wider = sample("dp4pp2_opt_all"), sample("dp8_opt_shard4")
-    assert "it is of pipeline stage 1" in str(refused(deeper, 0, held, strategy=File(deeper.files[7], "f")))
-    assert "cut over 8 devices" in str(refused(job, 3, held, strategy=None, layouts=wider.layouts[3]))
+    assert "the file is for pipeline stage 1" in str(refused(deeper, 0, held, strategy=File(deeper.files[7], "f")))
+    assert "sharded over 8 devices" in str(refused(job, 3, held, strategy=None, layouts=wider.layouts[3]))
 
 
 def test_replicas_that_mindspore_counts_otherwise() -> None:
@@ -136,7 +138,9 @@ def test_replicas_that_mindspore_counts_otherwise() -> None:
     cuts = of_file(job, 0, parts(whole_job(job), 0))
     name = "net.layers.0.first.weight"
     check_redundancy(cuts, {name: ((0, 2), (1, 3))}, 0, 4, 1)
-    with pytest.raises(LayoutError, match=r"on ranks \[0, 1\] by get_parameter_redundancy, and on ranks \[0, 2\]"):
+    with pytest.raises(
+        LayoutError, match=r"on ranks \[0, 1\] according to get_parameter_redundancy, but on ranks \[0, 2\]"
+    ):
         check_redundancy(cuts, {name: ((0, 1), (2, 3))}, 0, 4, 1)
 
 

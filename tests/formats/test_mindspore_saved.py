@@ -54,9 +54,9 @@ def test_damage_is_an_error_or_another_valid_strategy(data: st.DataObject) -> No
     [
         ((2, 1, [], {}), "has version 2; this baftd reads 1"),
         ((1, 0, [], {}), "cannot be read"),
-        ((1, 1, [], {"w": 0}), "parameter 'w' has cut 0 of 0"),
+        ((1, 1, [], {"w": 0}), "parameter 'w' refers to sharding 0, but there are only 0"),
         ((1, 1, [[[2], [[3]], None, [], 0, 0, None]], {"w": 0}), "no dimension 3 in dev_matrix"),
-        ((1, 1, [[[2], [[0]], [4, 4], [], 0, 0, None]], {"w": 0}), "does not fit tensor_shape"),
+        ((1, 1, [[[2], [[0]], [4, 4], [], 0, 0, None]], {"w": 0}), "does not match tensor_shape"),
     ],
 )
 def test_what_no_job_has_is_refused(value: object, says: str) -> None:

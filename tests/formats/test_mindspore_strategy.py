@@ -112,15 +112,15 @@ def test_flipped_bits_are_read_or_refused() -> None:
 @pytest.mark.parametrize(
     ("data", "why"),
     [
-        (b"", "an empty file is no strategy file"),
+        (b"", "the strategy file is empty"),
         (b"{}", "current_stage is missing"),
         (b"[1]", "not a JSON object"),
         (b'{"current_stage": 1}', "no parameters"),
         (b"\x08\x02", "no parameters"),
         (b"\xff" * 30, "more than 64 bits"),
-        (b'{"current_stage": 1, "current_stage": 2}', "'current_stage' is there twice"),
-        (b"{" + b'"a":[' * 100_000, "too deeply nested|not JSON|cut off"),
-        (b'{"current_stage": true, "parallel_layout_item": {}}', "not a whole number|no whole number|whole number"),
+        (b'{"current_stage": 1, "current_stage": 2}', "duplicate key 'current_stage'"),
+        (b"{" + b'"a":[' * 100_000, "too deeply nested|not valid JSON|truncated"),
+        (b'{"current_stage": true, "parallel_layout_item": {}}', "not an integer"),
         (b'{"current_stage": 1, "parallel_layout_item": []}', "not a JSON object"),
         ("{é".encode("latin-1"), "not UTF-8 text"),
     ],
@@ -144,15 +144,15 @@ def test_a_group_file_is_no_strategy_file() -> None:
         ({"tensor_map": [2, -1]}, "no dimension 2"),
         ({"tensor_map": [0, 0]}, "uses dimension 0 of dev_matrix twice"),
         ({"tensor_map": [-2, -1]}, "no dimension -2"),
-        ({"tensor_shape": [64]}, "does not fit tensor_shape"),
+        ({"tensor_shape": [64]}, "does not match tensor_shape"),
         ({"tensor_shape": [64, -1]}, "out of range"),
-        ({"tensor_shape": [64, 1.5]}, "whole number"),
+        ({"tensor_shape": [64, 1.5]}, "not an integer"),
         ({"tensor_map": 3}, "tensor_map is not a list"),
         ({"dev_matrix": None}, "dev_matrix is not a list"),
         ({"field": -1}, "field -1 is out of range"),
         ({"opt_weight_shard_size": -2}, "out of range"),
         ({"param_split_shape": [-1]}, "negative"),
-        ({"param_split_shape": [1], "indices_offset": [0, 1]}, "1 split shapes, 2 offsets"),
+        ({"param_split_shape": [1], "indices_offset": [0, 1]}, "1 split shapes but 2 offsets"),
     ],
 )
 def test_a_parameter_that_makes_no_sense_is_named(change: dict[str, Any], why: str) -> None:
@@ -173,7 +173,7 @@ def test_a_part_that_is_missing_is_named() -> None:
 def test_names_with_and_without_a_stage_do_not_mix() -> None:
     tree = json.loads(JSON.read_bytes())
     tree["parallel_layout_item"]["1-net.emb"] = tree["parallel_layout_item"]["net.emb"]
-    with pytest.raises(FormatError, match="some parameters carry a stage"):
+    with pytest.raises(FormatError, match="some parameter names have a stage prefix"):
         parse_strategy(json.dumps(tree).encode(), "f.json")
 
 

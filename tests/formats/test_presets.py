@@ -22,7 +22,7 @@ def test_every_preset_has_a_published_count() -> None:
 def test_a_name_nearly_right_is_offered() -> None:
     with pytest.raises(UsageError, match="Did you mean gpt-175b"):
         preset("gpt3-175b")
-    with pytest.raises(UsageError, match=r"There are gpt-1\.3b, "):
+    with pytest.raises(UsageError, match=r"Available presets: gpt-1\.3b, "):
         preset("zzz")
     assert preset("GPT-175B") is PRESETS["gpt-175b"]
 

@@ -74,7 +74,7 @@ def test_cut_off_anywhere_but_between_fields_is_refused(
     if cut in ends:
         assert len(read_message(whole[:cut], "f", "M").fields) < len(written)
         return
-    with pytest.raises(FormatError, match=r"^file f: M, byte \d+: .*(cut off)"):
+    with pytest.raises(FormatError, match=r"^file f: M, byte \d+: .*(truncated)"):
         read_message(whole[:cut], "file f", "M")
 
 
@@ -99,10 +99,10 @@ def test_any_bytes_are_read_or_refused(data: bytes) -> None:
         (b"\x0f", "wire type 7"),
         (b"\x08" + b"\x80" * 10 + b"\x01", "more than 64 bits"),
         (b"\x08" + b"\xff" * 9 + b"\x02", "more than 64 bits"),
-        (b"\x08\x80", "cut off"),
-        (b"\x0a\x05ab", "has 5 bytes, and 2 are left"),
-        (b"\x0d\x00", "4 bytes, and 1 are left"),
-        (b"\x0a\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01", "are left"),
+        (b"\x08\x80", "truncated"),
+        (b"\x0a\x05ab", "has length 5, but only 2 bytes remain"),
+        (b"\x0d\x00", "length 4, but only 1 bytes remain"),
+        (b"\x0a\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01", "bytes remain"),
     ],
 )
 def test_refused(data: bytes, why: str) -> None:
@@ -124,7 +124,7 @@ def test_a_field_of_the_wrong_kind_is_named() -> None:
     message = read_message(encoded(1, VARINT, 3) + encoded(2, BYTES, b"\xff") + encoded(3, FIXED32, b"1234"), "f", "M")
     with pytest.raises(FormatError, match="child is stored as a varint, not as bytes"):
         message.one(1, "child")
-    with pytest.raises(FormatError, match="name is not UTF-8"):
+    with pytest.raises(FormatError, match="name is not valid UTF-8"):
         message.text(2, "name", 10)
     with pytest.raises(FormatError, match="dim is stored as 4 bytes, not as a varint"):
         message.numbers(3, "dim", 10)
@@ -139,6 +139,6 @@ def test_of_a_number_that_is_there_twice_the_last_counts_and_a_message_must_be_t
     twice = encoded(1, VARINT, 3) + encoded(1, VARINT, 4) + encoded(2, BYTES, b"") * 2
     message = read_message(twice, "f", "M")
     assert message.number(1, "x") == 4
-    with pytest.raises(FormatError, match="2 times, not once"):
+    with pytest.raises(FormatError, match="2 times, expected once"):
         message.one(2, "child")
     assert [field.number for field in message.unknown(frozenset({2}))] == [1, 1]

@@ -75,7 +75,7 @@ def test_as_people_save_it(data: bytes) -> None:
         (TEXT.encode()[:-130], "f, line 3: Bubble is ''"),
         (TEXT.encode("utf-16")[:-1], "f:5: the file is not UTF-16LE text"),
         (b"\xff" + TEXT.encode(), "f:1: the file is not UTF-8 text"),
-        (f'{HEADER}\n"5'.encode(), "f: it is no table"),
+        (f'{HEADER}\n"5'.encode(), "f: it is not valid CSV"),
         (b"{}", "f: it has no column"),
     ],
 )

@@ -52,7 +52,7 @@ def test_a_ticket_belongs_to_the_host_that_brings_it_first(
             assert thief.recv(1) == bytes([Answer.UNKNOWN])
         line.sendall(REQUEST.pack(0, 100))
         assert line.recv(100, socket.MSG_WAITALL) == one.slot.image[:100]
-    assert "127.0.0.3 has the ticket of node node-a, which 127.0.0.1 has brought before" in caplog.text
+    assert "127.0.0.3 has the ticket of node node-a, which 127.0.0.1 has already presented" in caplog.text
 
 
 def test_tickets_are_not_guessed(one: Shard, offer: Offering) -> None:
@@ -78,13 +78,13 @@ def test_half_open_connections_by_the_hundred(one: Shard, offer: Offering, caplo
     finally:
         for line in lines:
             line.close()
-    assert "127.0.0.9 says nothing" in caplog.text
+    assert "127.0.0.9 sent no request" in caplog.text
 
 
 def test_who_says_a_byte_now_and_then_is_hung_up_on(
     offer: Offering, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(server, "HELLO_WITHIN", 0.3)
+    monkeypatch.setattr(server, "HELLO_TIMEOUT", 0.3)
     said = iter(hello(offer.ticket())[:-1])
 
     def ends(line: socket.socket) -> bool:
@@ -97,7 +97,7 @@ def test_who_says_a_byte_now_and_then_is_hung_up_on(
         line.setblocking(False)
         with contextlib.suppress(ConnectionError):
             wait_until(lambda: ends(line), "it is hung up on", timeout=5)
-    assert "127.0.0.1 did not say within 0.3 s what it wants" in caplog.text
+    assert "127.0.0.1 sent no request within 0.3 s" in caplog.text
 
 
 def test_a_node_that_is_no_longer_allowed_gets_nothing_more(one: Shard) -> None:
@@ -106,7 +106,7 @@ def test_a_node_that_is_no_longer_allowed_gets_nothing_more(one: Shard) -> None:
         with call(offer, hello(offer.ticket())) as line:
             assert line.recv(1) == bytes([Answer.READY])
             allowed.remove("node-a")
-            assert offer.ended.get(timeout=5) == "is no longer allowed to have it"
+            assert offer.ended.get(timeout=5) == "is no longer authorized"
             assert line.recv(1) == b""
         fetch(offer.peer(ticket=offer.ticket("node-c")), one.missing(), one.part)
         assert one.arrived
@@ -115,11 +115,11 @@ def test_a_node_that_is_no_longer_allowed_gets_nothing_more(one: Shard) -> None:
 def test_a_node_that_asks_for_all_and_fetches_nothing(
     one: Shard, offer: Offering, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(server, "MOST_OFFERS", 3)
+    monkeypatch.setattr(server, "MAX_OFFERS", 3)
     before = len(os.listdir("/proc/self/fd"))
     for _ in range(3):
         offer.ticket("greedy")
-    with pytest.raises(TryAgain, match="greedy has 3 shards on offer"):
+    with pytest.raises(TryAgain, match="greedy has 3 offered shards"):
         offer.ticket("greedy")
     assert len(os.listdir("/proc/self/fd")) == before + 3
     fetch(offer.peer(), one.missing(), one.part)

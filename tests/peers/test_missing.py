@@ -53,13 +53,15 @@ def test_a_chunk_that_is_always_wrong_is_damage() -> None:
     missing = Missing([10, 20], digest(0) + digest(1))
     for _ in range(TRIES - 1):
         assert not missing.came(1, digest(0))
-    with pytest.raises(VerificationFailed, match=r"chunk 1 of 2 \(bytes 10 to 30\) has come 3 times"):
+    with pytest.raises(
+        VerificationFailed, match=r"chunk 1 of 2 \(bytes 10 to 30\) did not match its digest in 3 transfers"
+    ):
         missing.came(1, digest(0))
 
 
 @pytest.mark.parametrize(("lengths", "digests"), [([1, 2], digest(1)), ([1, 0], digest(1) * 2), ([], digest(1))])
 def test_digests_and_lengths_must_fit(lengths: list[int], digests: bytes) -> None:
-    with pytest.raises(ProtocolError, match="bytes of digests do not fit"):
+    with pytest.raises(ProtocolError, match="bytes of digests do not match"):
         Missing(lengths, digests)
 
 
@@ -70,12 +72,12 @@ def test_silence_and_slowness_are_told_apart() -> None:
         assert watch.problem(now) == ""
     watch.moved(100, 30)
     assert watch.problem(30) == ""
-    assert watch.problem(40) == "has not moved a byte for 10 s"
+    assert watch.problem(40) == "made no progress for 10 s"
     for now in range(41, 60):
         watch.moved(1, now)
         assert watch.problem(now) == ""
     watch.moved(1, 60)
-    assert "less than" in watch.problem(60)
+    assert "below the minimum" in watch.problem(60)
 
 
 def test_what_this_side_held_back_is_not_held_against_the_other() -> None:

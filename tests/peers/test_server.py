@@ -51,7 +51,7 @@ def test_a_ticket_that_is_not_valid_is_an_error_that_says_so(offer: Offering, on
     if ticket == "old":
         fetch(peer, one.missing(), one.part)
         assert offer.ended.get(timeout=5) == ""
-    with pytest.raises(Unreachable, match=r"node-b .* does not know the ticket .*rank 0, step 8"):
+    with pytest.raises(Unreachable, match=r"node-b .* does not recognize the ticket .*rank 0, step 8"):
         fetch(peer, one.missing(), one.part)
     assert refused(offer) == 1
 
@@ -90,9 +90,9 @@ def test_a_stuck_fetching_side_loses_the_slot(one: Shard) -> None:
     """It asks for all and takes nothing; one that has its ticket and never comes; one that takes too little."""
     with offering(one, patience=HASTY) as offer:
         with call(offer, hello(offer.ticket()) + REQUEST.pack(0, one.slot.length)):
-            assert "has not moved a byte for" in offer.ended.get(timeout=5)
+            assert "made no progress for" in offer.ended.get(timeout=5)
         offer.ticket()
-        assert "has not moved a byte for" in offer.ended.get(timeout=5)
+        assert "made no progress for" in offer.ended.get(timeout=5)
         with call(offer, hello(offer.ticket())) as line:
             ended: list[str] = []
 
@@ -104,7 +104,7 @@ def test_a_stuck_fetching_side_loses_the_slot(one: Shard) -> None:
                 return bool(ended)
 
             wait_until(trickles, "the end of the offer", timeout=5)
-            assert "less than the 1 MB/s that are the least" in ended[0]
+            assert "below the minimum of 1 MB/s" in ended[0]
 
 
 def test_nobody_keeps_a_slot_by_fetching_it_over_and_over(offer: Offering, one: Shard) -> None:
@@ -112,14 +112,14 @@ def test_nobody_keeps_a_slot_by_fetching_it_over_and_over(offer: Offering, one: 
         while offer.ended.empty():
             line.sendall(REQUEST.pack(0, one.slot.length))
             line.recv(one.slot.length, socket.MSG_WAITALL)
-    assert offer.ended.get(timeout=5) == "fetches the same bytes over and over"
+    assert offer.ended.get(timeout=5) == "fetched the same data too many times"
 
 
 def test_a_file_that_is_cut_short_ends_the_transfer(offer: Offering, one: Shard) -> None:
     os.truncate(one.source_fd, 2 * MIB)
-    with pytest.raises(Unreachable, match="does not know the ticket"):
+    with pytest.raises(Unreachable, match="does not recognize the ticket"):
         fetch(offer.peer(), one.missing(), one.part)
-    assert "the file was cut short" in offer.ended.get(timeout=5)
+    assert "the file was truncated" in offer.ended.get(timeout=5)
 
 
 def test_the_file_may_be_closed_once_it_is_offered(shm_path: Path) -> None:
@@ -137,14 +137,14 @@ def test_the_end_of_the_server_ends_what_it_offers(one: Shard) -> None:
         offer.ticket()
         line = call(offer, hello(offer.ticket()) + REQUEST.pack(0, one.slot.length))
     line.close()
-    assert {offer.ended.get(timeout=5) for _ in range(2)} == {"was left alone: this daemon ends"}
-    with pytest.raises(Degraded, match="sends no more shards"):
+    assert {offer.ended.get(timeout=5) for _ in range(2)} == {"was disconnected: this daemon is shutting down"}
+    with pytest.raises(Degraded, match="no longer sends shards"):
         offer.ticket()
 
 
 def test_a_port_that_is_taken_is_named(offer: Offering) -> None:
     again = BulkServer(offer.server.address)
-    with pytest.raises(Degraded, match=f"{offer.server.address} cannot be listened on.*Set bulk_listen"):
+    with pytest.raises(Degraded, match=f"cannot listen on {offer.server.address}.*Set bulk_listen"):
         again.start()
     again.close()
 

@@ -63,13 +63,13 @@ def test_a_damaged_slot_is_an_error_here_too(one: Shard, offer: Offering) -> Non
     os.pwrite(one.source_fd, b"damage", IMAGE_OFFSET + one.missing().starts[1])
     with pytest.raises(VerificationFailed, match=r"rank 0, step 8.*chunk 1 of"):
         fetch(offer.peer(), one.missing(), one.part)
-    assert "wants it no more" in offer.ended.get(timeout=5)
+    assert "canceled the transfer" in offer.ended.get(timeout=5)
 
 
 def test_a_side_that_says_nothing_is_named(one: Shard, offer: Offering) -> None:
     with (
         Wire(offer.server.address, freeze=3 * MIB) as wire,
-        pytest.raises(Unreachable, match=r"node-b .* (has not moved a byte for|moves 0)"),
+        pytest.raises(Unreachable, match=r"node-b .* (made no progress for|transferred 0)"),
     ):
         fetch(offer.peer(wire=wire), one.missing(), one.part, patience=HASTY)
 
@@ -83,7 +83,7 @@ def test_a_stolen_ticket_is_of_no_use_to_another_node(one: Shard, offer: Offerin
     stolen = offer.ticket()
     offer.ticket("node-c", thief)
     peer = replace(offer.peer(ticket=stolen), tls=tls.context(thief, [offer.server.public], server=False))
-    with pytest.raises(Unreachable, match="does not know the ticket"):
+    with pytest.raises(Unreachable, match="does not recognize the ticket"):
         fetch(peer, one.missing(), one.part)
     fetch(offer.peer(ticket=stolen), one.missing(), one.part)
     assert one.arrived
@@ -93,7 +93,7 @@ def test_a_stolen_ticket_is_of_no_use_to_another_node(one: Shard, offer: Offerin
 def test_a_certificate_that_nobody_said_gets_nowhere(one: Shard, offer: Offering) -> None:
     stranger = tls.make_certificate()
     peer = replace(offer.peer(), tls=tls.context(stranger, [offer.server.public], server=False))
-    with pytest.raises(Unreachable, match="does not know this daemon's certificate"):
+    with pytest.raises(Unreachable, match="does not trust this daemon's certificate"):
         fetch(peer, one.missing(), one.part)
     wait_until(lambda: offer.server.counters["bulk_refused"], "it was counted", timeout=5)
 
@@ -102,7 +102,7 @@ def test_another_daemon_at_that_address_is_noticed(one: Shard, offer: Offering) 
     assert offer.own is not None
     other = tls.make_certificate()
     peer = replace(offer.peer(), tls=tls.context(offer.own, [other.public], server=False))
-    with pytest.raises(Unreachable, match="has another certificate than it said"):
+    with pytest.raises(Unreachable, match="presented a different certificate than it announced"):
         fetch(peer, one.missing(), one.part)
 
 
@@ -128,13 +128,13 @@ def test_a_certificate_that_is_none_spoils_nothing(one: Shard, offer: Offering) 
 
 
 def test_one_side_encrypts_and_the_other_does_not(one: Shard, offer: Offering) -> None:
-    with pytest.raises(Unreachable, match=r"takes only encrypted connections.*Set bulk_tls"):
+    with pytest.raises(Unreachable, match=r"accepts only encrypted connections.*Set bulk_tls"):
         fetch(replace(offer.peer(), tls=None), one.missing(), one.part)
     assert offer.server.counters["bulk_refused"] == 1
     with pytest.raises(Degraded, match=r"this node encrypts .* and node-c does not"):
         offer.server.offer(one.source, offer.ended.put, to="node-c")
     with offering(one) as clear:
-        with pytest.raises(Unreachable, match=r"takes no encrypted connections: bulk_tls"):
+        with pytest.raises(Unreachable, match=r"does not accept encrypted connections: bulk_tls"):
             fetch(replace(clear.peer(), tls=offer.peer().tls), one.missing(), one.part)
         with pytest.raises(Degraded, match=r"node-c encrypts .* and this node does not"):
             clear.ticket("node-c", tls.make_certificate())
@@ -161,5 +161,5 @@ def test_a_certificate_is_on_no_disk_and_not_in_the_log(monkeypatch: pytest.Monk
     assert "PRIVATE" not in repr(made)
     assert b"PRIVATE KEY" in made.secret
     monkeypatch.setenv("PATH", "/nowhere")
-    with pytest.raises(UsageError, match=r"openssl.*Install the package openssl"):
+    with pytest.raises(UsageError, match=r"openssl.*Install the openssl package"):
         tls.make_certificate()

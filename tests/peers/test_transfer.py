@@ -91,7 +91,7 @@ def test_a_damaged_slot_is_an_error_that_names_the_chunk(shm_path: Path) -> None
         os.pwrite(one.source_fd, b"damage", IMAGE_OFFSET + one.missing().starts[1])
         with pytest.raises(VerificationFailed, match=r"node-b \(127.0.0.1:\d+\).*rank 0, step 8.*chunk 1 of"):
             fetch(offer.peer(), one.missing(), one.part)
-        assert "wants it no more" in offer.ended.get(timeout=5)
+        assert "canceled the transfer" in offer.ended.get(timeout=5)
 
 
 # ------------------------------------------------------------------ the other side
@@ -100,7 +100,7 @@ def test_a_damaged_slot_is_an_error_that_names_the_chunk(shm_path: Path) -> None
 def test_a_frozen_node_is_named(shm_path: Path) -> None:
     with shard(shm_path, large=5 * MIB) as one, sender(one) as (process, address, (ticket,)):
         process.send_signal(signal.SIGSTOP)
-        with pytest.raises(Unreachable, match=rf"node-b \({address}\) has not moved a byte for . s.*rank 0, step 8"):
+        with pytest.raises(Unreachable, match=rf"node-b \({address}\) made no progress for . s.*rank 0, step 8"):
             fetch(one.peer(address, ticket), one.missing(), one.part, patience=HASTY)
         process.send_signal(signal.SIGCONT)
 
@@ -108,14 +108,14 @@ def test_a_frozen_node_is_named(shm_path: Path) -> None:
 def test_a_slow_node_is_named(shm_path: Path) -> None:
     with shard(shm_path, large=5 * MIB) as one, offering(one, limiter=lambda nbytes: 0.3) as offer:
         patience = Patience(silent=5, slow=0.5, rate=1e9)
-        with pytest.raises(Unreachable, match=r"node-b .* moves \d+.\d+ MB/s, less than the 1000 MB/s"):
+        with pytest.raises(Unreachable, match=r"node-b .* transferred \d+.\d+ MB/s, below the minimum of 1000 MB/s"):
             fetch(offer.peer(), one.missing(), one.part, patience=patience)
 
 
 def test_a_node_whose_daemon_dies_is_named_at_once(shm_path: Path) -> None:
     with shard(shm_path, large=40 * MIB) as one, sender(one) as (process, address, (ticket,)):
         began = time.monotonic()
-        with pytest.raises(Unreachable, match=r"node-b .*rank 0, step 8.* its daemon has ended"):
+        with pytest.raises(Unreachable, match=r"node-b .*rank 0, step 8.* its daemon is not running"):
             fetch(one.peer(address, ticket), one.missing(), one.part, progress=lambda done: process.kill())
         assert time.monotonic() - began < 5
 
@@ -123,9 +123,9 @@ def test_a_node_whose_daemon_dies_is_named_at_once(shm_path: Path) -> None:
 def test_a_cancelled_fetch_ends_soon_and_gives_the_slot_back(shm_path: Path) -> None:
     with shard(shm_path, large=5 * MIB) as one, offering(one, limiter=lambda nbytes: 0.2) as offer:
         stop = threading.Event()
-        with pytest.raises(Degraded, match=r"rank 0, step 8 from node node-b .* was stopped"):
+        with pytest.raises(Degraded, match=r"rank 0, step 8 from node node-b .* was canceled"):
             fetch(offer.peer(), one.missing(), one.part, cancel=stop.is_set, progress=lambda done: stop.set())
-        assert "wants it no more" in offer.ended.get(timeout=5)
+        assert "canceled the transfer" in offer.ended.get(timeout=5)
 
 
 def test_a_limit_holds_on_both_sides(shm_path: Path) -> None:
@@ -147,5 +147,5 @@ def test_a_limit_holds_on_both_sides(shm_path: Path) -> None:
 def test_what_does_not_fit_is_not_begun(shm_path: Path) -> None:
     with shard(shm_path) as one, offering(one) as offer:
         small = type(one.part)(one.target_fd, IMAGE_OFFSET, one.slot.length - 1)
-        with pytest.raises(Degraded, match=f"{one.slot.length} bytes, and there is room for {small.length}"):
+        with pytest.raises(Degraded, match=f"{one.slot.length} bytes, but the target holds only {small.length}"):
             fetch(offer.peer(), one.missing(), small)

@@ -182,7 +182,7 @@ def test_intervals_of_the_user_hold_and_the_reason_says_what_they_cost() -> None
     assert run.intervals == [1]
     assert {decision.probe for _, decision in run.decisions} == {0}
     assert run.governor.decision is not None
-    assert "over the budget of 1 % by an interval that is set" in run.governor.decision.why
+    assert "over the budget of 1 % with the configured interval" in run.governor.decision.why
 
     run = trained(Job(2, 100 * MB, 0.07, 0.03), 100, Interval(seconds=5.65))
     assert run.governor.decision is not None
@@ -202,7 +202,7 @@ def test_reasons_name_the_rank_and_the_numbers() -> None:
     run = trained(job, 150)
     assert run.governor.decision is not None
     why = run.governor.decision.why
-    for part in ("Rank ", "1 GiB", "windows of", "every", "budget of 1 %"):
+    for part in ("Rank ", "1.00 GiB", "of windows in", "every", "budget of 1 %"):
         assert part in why
     assert all(plan.why for plan in run.governor.decision.plans.values())
 

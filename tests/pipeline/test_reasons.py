@@ -27,12 +27,12 @@ def reason(interval: int, fixed: Interval = AUTO, measured: Estimate | None = No
 
 def test_the_planned_part_of_the_budget_explains_an_interval_that_looks_too_long() -> None:
     why = reason(2)
-    assert "64 MiB a snapshot" in why
-    assert "costs 0.91 % of a step, every 2 steps 0.4" in why
-    planned = "0.8 of it is planned with, and a shorter interval is tried with patience"
+    assert "64.0 MiB per snapshot" in why
+    assert "costs 0.91 % of a step, or 0.4" in why
+    planned = "planning for 80% of it; a shorter interval is tried once costs stay low"
     assert why.endswith(f", within the budget of 1 % ({planned}).")
-    assert reason(1).endswith("a snapshot at every step costs 0.91 %, within the budget of 1 %.")
-    assert "patience" not in reason(2, Interval(steps=2)), "nothing is tried where the interval is set"
+    assert reason(1).endswith("a snapshot every step costs 0.91 %, within the budget of 1 %.")
+    assert "shorter interval" not in reason(2, Interval(steps=2)), "nothing is tried where the interval is set"
 
 
 @pytest.mark.parametrize(("value", "above"), [(0.013, True), (0.0121, True), (0.0119, False), (0.0095, False)])
@@ -40,9 +40,9 @@ def test_what_is_measured_above_the_budget_is_never_said_to_be_within(value: flo
     """With an error of 0.1 %: above by more than two of them, or not surely."""
     measured = Estimate(value, 0.001, 40, 0)
     why = reason(1, measured=measured)
-    assert ("measured above the budget of 1 %" in why) is above
+    assert ("measured overhead is above the budget of 1 %" in why) is above
     assert ("within" not in why) is above
-    assert reason(1, Interval(steps=1), measured).endswith("by an interval that is set.") is above
+    assert reason(1, Interval(steps=1), measured).endswith("with the configured interval.") is above
 
 
 def test_what_is_expected_above_the_budget_is_over_it_whatever_is_measured() -> None:

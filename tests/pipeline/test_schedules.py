@@ -101,31 +101,31 @@ def test_without_a_rest_uneven_rounds_are_even() -> None:
 
 
 def test_pieces_of_a_sequence_that_make_no_schedule() -> None:
-    with pytest.raises(UsageError, match="schedule 1F1B does not cut sequences, but there are 2 pieces"):
+    with pytest.raises(UsageError, match="schedule 1F1B does not split sequences, got 2 pieces"):
         build("1F1B", 2, 4, 1, 2)
     with pytest.raises(UsageError, match="0 micro-batches"):
         build("SeqPipe", 2, 0, 1, 2)
-    with pytest.raises(UsageError, match="4 pieces needs as many ranks"):
+    with pytest.raises(UsageError, match="at least 4 ranks for a sequence in 4 pieces"):
         build("SeqVPP", 2, 4, 2, 4)
-    with pytest.raises(UsageError, match="more than can be looked at"):
+    with pytest.raises(UsageError, match="too large to simulate"):
         build("SeqPipe", 4096, 4, 1, 4096)
 
 
 @pytest.mark.parametrize(
     ("name", "ranks", "micro", "chunks", "said"),
     [
-        ("1f1b", 2, 2, None, "'1f1b' is not known"),
+        ("1f1b", 2, 2, None, "unknown schedule '1f1b'"),
         ("GPipe", 0, 2, None, "0 ranks"),
         ("GPipe", 2, 0, None, "0 micro-batches"),
-        ("GPipe", 2, 2, 2, "has one stage a rank, not 2"),
-        ("ZBV", 2, 4, 1, "has 2 stages a rank, not 1"),
+        ("GPipe", 2, 2, 2, "needs one stage per rank, got 2"),
+        ("ZBV", 2, 4, 1, "needs 2 stages per rank, got 1"),
         ("Chimera", 3, 6, None, "an even number of ranks"),
-        ("Chimera", 4, 6, None, "a multiple of it of micro-batches"),
-        ("Schedule1F1B", 4, 3, None, "a micro-batch for each of 4 ranks"),
-        ("DualPipeV", 2, 3, None, "a micro-batch for each of 4 stages"),
-        ("interleaved", 4, 9, 2, "divides into 2 rounds"),
-        ("GPipe", 1 << 20, 1, None, "more than can be looked at"),
-        ("interleaved", 4096, 4096, 4, "more than can be looked at"),
+        ("Chimera", 4, 6, None, "a micro-batch count that is a multiple of it"),
+        ("Schedule1F1B", 4, 3, None, "one micro-batch per rank, got 3 for 4 ranks"),
+        ("DualPipeV", 2, 3, None, "one micro-batch per stage, got 3 for 4 stages"),
+        ("interleaved", 4, 9, 2, "divisible by its 2 rounds"),
+        ("GPipe", 1 << 20, 1, None, "too large to simulate"),
+        ("interleaved", 4096, 4096, 4, "too large to simulate"),
     ],
 )
 def test_numbers_that_make_no_schedule_are_refused(
@@ -138,21 +138,21 @@ def test_numbers_that_make_no_schedule_are_refused(
 @pytest.mark.parametrize(
     ("orders", "said"),
     [
-        (["0F0 0B0", "1B0 1F0"], "rank 1 carries out its backward of stage 1, micro-batch 0 before its forward"),
-        (["0F0 0F0 0B0", "1F0 1B0"], "rank 0 carries out its forward of stage 0, micro-batch 0 twice"),
-        (["0F0 0W0 0I0", "1F0 1B0"], "rank 0 carries out its weight grad of stage 0, micro-batch 0 before its input"),
+        (["0F0 0B0", "1B0 1F0"], "rank 1 runs its backward of stage 1, micro-batch 0 before its forward"),
+        (["0F0 0F0 0B0", "1F0 1B0"], "rank 0 runs its forward of stage 0, micro-batch 0 twice"),
+        (["0F0 0W0 0I0", "1F0 1B0"], "rank 0 runs its weight grad of stage 0, micro-batch 0 before its input"),
         (
             ["0F0 0B0", "1F1 1F0 1B0"],
-            "rank 1 waits for ever before its forward of stage 1, micro-batch 1: it needs the forward of stage 0, "
-            "micro-batch 1 of rank 0, which",
+            "rank 1 deadlocks before its forward of stage 1, micro-batch 1: it needs the forward of stage 0, "
+            "micro-batch 1 from rank 0, which",
         ),
         (
             ["0F0 0B0 0F1 0B1", "1F0 1F1 1B0 1B1"],
-            "rank 0 waits for ever before its backward of stage 0, micro-batch 0: it needs the backward of stage 1, "
-            "micro-batch 0 of rank 1, which waits itself before its forward of stage 1, micro-batch 1",
+            "rank 0 deadlocks before its backward of stage 0, micro-batch 0: it needs the backward of stage 1, "
+            "micro-batch 0 from rank 1, which is itself blocked before its forward of stage 1, micro-batch 1",
         ),
-        (["0F0 0B0", "0F0"], "rank 1 of schedule x does not hold the stage of its forward of stage 0"),
-        (["0F0 5F0", "1F0"], "rank 0 of schedule x does not hold the stage of its forward of stage 5"),
+        (["0F0 0B0", "0F0"], "schedule x: rank 1 lists the forward of stage 0, micro-batch 0 but does not hold"),
+        (["0F0 5F0", "1F0"], "schedule x: rank 0 lists the forward of stage 5, micro-batch 0 but does not hold"),
     ],
 )
 def test_an_order_that_cannot_be_is_refused_with_rank_and_operation(orders: list[str], said: str) -> None:
@@ -166,7 +166,7 @@ def _read(order: str) -> list[tuple[int, int, int]]:
 
 
 def test_a_wait_is_no_operation() -> None:
-    with pytest.raises(UsageError, match="rank 0 of schedule x has a WAIT_RECV: no operation"):
+    with pytest.raises(UsageError, match="schedule x: rank 0 lists WAIT_RECV, which is not an operation"):
         Schedule.of_orders("x", [[(int(EventKind.WAIT_RECV), 0, 0)]], [0])
 
 
@@ -175,7 +175,7 @@ def test_who_waits_for_sends_can_block_where_models_do_not() -> None:
     orders = [_read("0F0 0F1 0F2 0F3 0B0 0B1 0B2 0B3"), _read("1F0 1B0 1F1 1B1 1F2 1B2 1F3 1B3")]
     assert Schedule.of_orders("x", orders, [0, 1]).links.last
     held = Schedule.of_orders("x", orders, [0, 1], Sends.PAIRED)
-    with pytest.raises(UsageError, match="rank 0 waits for ever until its forward of stage 0, micro-batch 2"):
+    with pytest.raises(UsageError, match="rank 0 deadlocks waiting until its forward of stage 0, micro-batch 2"):
         _ = held.links
 
 

@@ -290,12 +290,12 @@ def test_nothing_gets_earlier_when_an_operation_takes_longer(case: tuple[Schedul
 
 def test_times_that_do_not_fit_are_refused() -> None:
     schedule = build("1F1B", 2, 2)
-    with pytest.raises(UsageError, match="has 2 stages, but times of 3"):
+    with pytest.raises(UsageError, match="has 2 stages, but times were given for 3"):
         _uniform_of(schedule, 3, StageTimes(1, 1))
     for bad in (-1.0, float("nan"), float("inf")):
-        with pytest.raises(UsageError, match="no duration"):
+        with pytest.raises(UsageError, match="must be finite and non-negative"):
             _uniform_of(schedule, 2, StageTimes(1, bad))
-    with pytest.raises(UsageError, match="0 steps"):
+    with pytest.raises(UsageError, match="at least 1 step to simulate, got 0"):
         simulate(schedule, Times.uniform(2, StageTimes(1, 1)), steps=0)
 
 

@@ -1,8 +1,8 @@
-"""A training job that is none: steps of a few ranks as the governor would see them, made of numbers. Pure, seeded.
+"""A simulated training job that produces the step records the governor sees. Deterministic for a seed.
 
-Each rank computes in operations and waits in windows, which take turns. A snapshot is copied as its plan says: in
-windows up to their budgets, beside computation at the pace allowed, the rest at the fence. What that costs the others
-is a property of the machine (`inside`, `outside`: seconds lost by a second of copying), which the governor must find.
+Each rank alternates between computing and waiting in a window. A snapshot is copied according to its plan: in windows
+up to their budgets, during computation at the allowed rate, and the rest at the staging barrier. The slowdown is a
+property of the machine (`inside` and `outside`, in seconds per second of copying), which the governor must estimate.
 """
 
 from __future__ import annotations
@@ -20,24 +20,24 @@ MS = 10**6
 
 @dataclass
 class Machine:
-    """What a second of copying costs, and how fast copying is."""
+    """The true cost and speed of copying."""
 
     inside: float = 0.0
     outside: float = 0.0
     rate: float = 9e9
     scatter: float = 0.01
-    """Standard deviation of an operation's length, as part of it."""
+    """Relative standard deviation of an operation's duration."""
     held: float = 0.2e-3
     wake: float = 60e-6
     fixed: float = 0.0
-    """Seconds that a snapshot costs the step that nobody sees: the daemon verifies it on the same cores."""
+    """Seconds per snapshot that no event shows, because the daemon verifies it on the same cores."""
 
 
 @dataclass
 class Job:
-    """Ranks that compute `operation` seconds and wait `window` seconds in turns, `turns` times a step.
+    """Ranks that alternately compute for `operation` seconds and wait for `window` seconds, `turns` times per step.
 
-    With `pipeline`, even ranks compute while odd ones wait, and operations are recorded.
+    With `pipeline`, even ranks compute while odd ranks wait, and operations are recorded.
     """
 
     ranks: int
@@ -46,11 +46,11 @@ class Job:
     window: float
     turns: int = 4
     shape: Sequence[float] = (1.0,)
-    """How much longer than `window` the windows of the turns are, in turn."""
+    """Multipliers on `window`, applied cyclically to the turns."""
     pipeline: bool = True
     machine: Machine = field(default_factory=Machine)
     change: Callable[[int, Job], None] | None = None
-    """Called before each step: may change anything."""
+    """Called before each step. It may modify the job."""
     first_slow: float = 1.0
     seed: int = 0
 
@@ -59,13 +59,13 @@ class Job:
         self.plans: dict[int, tuple[int, RankPlan]] = {}
         self.clock = 10**12
         self.spent: list[tuple[bool, float]] = []
-        """Of each step: copied, and the seconds that copying cost it."""
+        """For each step, whether it took a snapshot and the seconds that this cost."""
         self.fence_bytes: list[int] = []
         self.inside_bytes: list[int] = []
         self.step_seconds = 0.0
 
     def step(self, number: int, copied: bool) -> list[StepRecord]:
-        """The step as all ranks tell of it."""
+        """Simulate one step and return each rank's record."""
         if self.change is not None:
             self.change(number, self)
         slow = self.first_slow if number == 0 else 1.0
@@ -80,11 +80,11 @@ class Job:
                 waiting = [rank for rank in range(self.ranks) if self.pipeline and rank % 2 != phase]
                 length = self.operation * slow * max(0.3, 1 + self.random.gauss(0, machine.scatter))
                 window = self.window * slow * self.shape[turn % len(self.shape)] if self.pipeline else 0.0
-                # Copying of those who wait, and of those who compute, slows those who compute.
+                # Copying by both waiting and computing ranks slows down the computing ranks.
                 busy_in = max((c.inside(window) for r in waiting if (c := copies[r]) is not None), default=0.0)
                 busy_out = max((c.beside(length) for r in computing if (c := copies[r]) is not None), default=0.0)
                 loss = machine.inside * busy_in + machine.outside * busy_out
-                # Only what makes the step longer is lost: who computes has time while the others wait for longer.
+                # Count only what lengthens the step: a longer window absorbs the slowdown.
                 lost += max(length + loss, window) - max(length, window)
                 end = at + int((length + loss) * 1e9)
                 for rank in computing:
@@ -127,7 +127,7 @@ class Job:
         if copied:
             self.fence_bytes.append(max(left for left, _ in waits))
             self.inside_bytes.append(min(c.in_windows for c in copies if c is not None))
-        found = [
+        records = [
             StepRecord(
                 rank=rank,
                 step=number,
@@ -145,10 +145,10 @@ class Job:
             for rank in range(self.ranks)
         ]
         self.clock = at
-        return found
+        return records
 
     def plan(self, rank: int) -> RankPlan:
-        """The plan in force: without one, windows have no limit, and without windows copying goes on all the time."""
+        """Return the active plan. By default windows are unlimited, and without windows copying is continuous."""
         known = self.plans.get(rank)
         if known is not None:
             return known[1]
@@ -160,7 +160,7 @@ class Job:
 
 
 class _Copy:
-    """A snapshot of one rank on its way."""
+    """One rank's snapshot in progress."""
 
     def __init__(self, job: Job, rank: int) -> None:
         self.job, self.rank = job, rank
@@ -170,7 +170,7 @@ class _Copy:
         self._span = (0.0, 0)
 
     def inside(self, seconds: float) -> float:
-        """Copy in the next window. Returns the seconds of copying."""
+        """Copy in the next window. Return the seconds spent copying."""
         self._span = (0.0, 0)
         if seconds <= 0:
             return 0.0
@@ -184,7 +184,7 @@ class _Copy:
         return self._span[0]
 
     def beside(self, seconds: float) -> float:
-        """Copy beside an operation of that length."""
+        """Copy during an operation of `seconds`. Return the seconds spent copying."""
         pace = self.job.plan(self.rank).outside
         done = min(self.left, int(seconds * min(pace, self.job.machine.rate)))
         self.left -= done
@@ -203,7 +203,7 @@ class _Copy:
 
 @dataclass
 class Run:
-    """Drives a job by a governor, as the daemon does: decisions now and then, plans and cadence with some delay."""
+    """Runs a job under a governor as the daemon does, with periodic decisions that take effect after a delay."""
 
     job: Job
     governor: Governor
@@ -220,7 +220,7 @@ class Run:
         self._generation = 0
 
     def steps(self, count: int) -> None:
-        """Train on."""
+        """Run `count` more steps."""
         for _ in range(count):
             copied = self.number % self.every == 0 and not (self.probe and self.random.random() < 1 / self.probe)
             for record in self.job.step(self.number, copied and self.number > 0):
@@ -235,15 +235,15 @@ class Run:
                     self.job.plans[rank] = (self._generation, decision.plans[rank])
 
     def overhead(self, last: int) -> float:
-        """What copying cost in the last steps, as part of their time: the machine's truth."""
+        """Return the true overhead over the `last` steps, as a fraction of their time."""
         spent = sum(seconds for _, seconds in self.job.spent[-last:])
         return spent / (last * self.job.step_seconds)
 
     @property
     def intervals(self) -> list[int]:
-        """That were decided, without repetitions."""
-        found: list[int] = []
+        """Return the chosen intervals, without consecutive repeats."""
+        intervals: list[int] = []
         for _, decision in self.decisions:
-            if not found or found[-1] != decision.interval:
-                found.append(decision.interval)
-        return found
+            if not intervals or intervals[-1] != decision.interval:
+                intervals.append(decision.interval)
+        return intervals

@@ -1,5 +1,4 @@
-"""Both ends of the bulk channel for tests, and the wire between them: a slot that is offered, one that is filled, a
-sender in a process of its own, a wire that breaks, flips bits, slows down or freezes."""
+"""Test support for the bulk channel: source and target slots, a sender process, and a fault-injecting proxy."""
 
 from __future__ import annotations
 
@@ -26,26 +25,12 @@ from scripts.harness.daemon import ROOT
 from tests.support.images import IMAGE_OFFSET, Slot, default_entries, make_slot
 
 HASTY = Patience(silent=0.6, slow=1.2, rate=1e6)
-"""What tests of silence have time for."""
-
-_SENDER = """
-import os, sys
-from baftd.peers.part import Part
-from baftd.peers.server import BulkServer
-path, length, count = sys.argv[1], int(sys.argv[2]), int(sys.argv[3])
-fd = os.open(path, os.O_RDONLY)
-server = BulkServer("127.0.0.1:0")
-address = server.start()
-tickets = [server.offer(Part(fd, 4096, length), lambda why: None).hex() for _ in range(count)]
-print(address, *tickets, flush=True)
-sys.stdin.read()
-server.close()
-"""
+"""Short timeouts for tests of idle and slow peers."""
 
 
 @dataclass
 class Shard:
-    """A shard in a slot file, and an empty file of the same size for it to be fetched into."""
+    """A shard in a slot file, and an empty file of the same size to fetch it into."""
 
     slot: Slot
     target: Path
@@ -59,25 +44,25 @@ class Shard:
 
     @property
     def source(self) -> Part:
-        """What is offered."""
+        """Return the range to offer."""
         return Part(self.source_fd, IMAGE_OFFSET, self.slot.length)
 
     @property
     def part(self) -> Part:
-        """Where it shall go."""
+        """Return the range to fetch into."""
         return Part(self.target_fd, IMAGE_OFFSET, self.slot.length)
 
     def missing(self) -> Missing:
-        """All of it."""
+        """Return a tracker in which every chunk is missing."""
         return Missing([length for _, length in self.slot.chunks], self.slot.digests)
 
     def peer(self, address: str, ticket: bytes) -> Peer:
-        """Who has it."""
+        """Return the peer that serves this shard."""
         return Peer("node-b", address, ticket, f"the shard of rank {self.slot.rank}, step {self.slot.checkpoint.step}")
 
     @property
     def arrived(self) -> bool:
-        """Whether the target holds the image."""
+        """Return True if the target contains the serialized shard."""
         return os.pread(self.target_fd, self.slot.length, IMAGE_OFFSET) == self.slot.image
 
     def close(self) -> None:
@@ -88,7 +73,7 @@ class Shard:
 
 @contextmanager
 def shard(directory: Path, large: int = 0) -> Iterator[Shard]:
-    """A shard with `large` bytes in one tensor, beside a few small ones."""
+    """Yield a shard with one tensor of `large` bytes and a few small ones."""
     made = Shard(make_slot(directory, entries=default_entries(large=large)), directory / "target")
     try:
         yield made
@@ -105,7 +90,7 @@ def offering(
     encrypted: bool = False,
     allowed: Callable[[str], bool] = lambda node: True,
 ) -> Iterator[Offering]:
-    """A server in this process."""
+    """Run a server in this process."""
     certificates = [tls.make_certificate() for _ in range(2)] if encrypted else [None, None]
     server = BulkServer("127.0.0.1:0", patience=patience, limiter=limiter, certificate=certificates[0], allowed=allowed)
     server.start()
@@ -117,22 +102,22 @@ def offering(
 
 @dataclass
 class Offering:
-    """A server, and why its offers have ended."""
+    """A server, and the reasons for which its offers ended."""
 
     shard: Shard
     server: BulkServer
     own: tls.Certificate | None = None
-    """Of node-a, which fetches; None: nothing is encrypted."""
+    """The certificate of the fetching node, node-a, or None without TLS."""
     ended: queue.SimpleQueue[str] = field(default_factory=queue.SimpleQueue)
 
     def ticket(self, to: str = "node-a", own: tls.Certificate | None = None) -> bytes:
-        """A new offer of the shard."""
+        """Offer the shard again and return the ticket."""
         own = own or self.own
         certificate = own.public if own is not None else b""
         return self.server.offer(self.shard.source, self.ended.put, to=to, certificate=certificate)
 
     def peer(self, *, wire: Wire | None = None, ticket: bytes | None = None) -> Peer:
-        """Who has it, directly or by a wire."""
+        """Return the peer to fetch from, directly or through a proxy."""
         address = self.server.address if wire is None else wire.address
         made = self.shard.peer(address, ticket or self.ticket())
         if self.own is None:
@@ -142,9 +127,9 @@ class Offering:
 
 @contextmanager
 def sender(made: Shard, tickets: int = 1) -> Iterator[tuple[subprocess.Popen[str], str, list[bytes]]]:
-    """A process that offers the shard: (process, address, tickets)."""
+    """Start a process that offers the shard, and yield (process, address, tickets)."""
     process = subprocess.Popen(
-        [sys.executable, "-c", _SENDER, str(made.slot.path), str(made.slot.length), str(tickets)],
+        [sys.executable, "-m", __name__, str(made.slot.path), str(made.slot.length), str(tickets)],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         text=True,
@@ -154,8 +139,8 @@ def sender(made: Shard, tickets: int = 1) -> Iterator[tuple[subprocess.Popen[str
     assert process.stdin is not None
     assert process.stdout is not None
     try:
-        address, *said = process.stdout.readline().split()
-        yield process, address, [bytes.fromhex(ticket) for ticket in said]
+        address, *hex_tickets = process.stdout.readline().split()
+        yield process, address, [bytes.fromhex(ticket) for ticket in hex_tickets]
     finally:
         process.stdin.close()
         process.stdout.close()
@@ -164,11 +149,14 @@ def sender(made: Shard, tickets: int = 1) -> Iterator[tuple[subprocess.Popen[str
 
 
 class Wire:
-    """Stands between the two sides; others connect to `address`. Counts and harms what comes from the sending side.
+    """A TCP proxy at `address` that counts and corrupts the sender's data.
 
-    cuts: bytes after which the first, the second, ... connection breaks; the rest hold. flip: the byte of the first
-    connection in which a bit is flipped. freeze: bytes of all connections after which nothing more comes through.
-    keep: what went through is in `said` (by the sending side) and `heard`.
+    Args:
+        to: The sender's address.
+        cuts: Bytes after which the first, second, ... connection is reset. Later connections are left intact.
+        flip: Offset of a byte to corrupt in the first connection.
+        freeze: Total bytes after which nothing more is forwarded.
+        keep: Record the traffic in `downstream` (from the sender) and `upstream`.
     """
 
     def __init__(
@@ -195,7 +183,7 @@ class Wire:
         self.address = f"127.0.0.1:{self._listener.getsockname()[1]}"
         self.connections = 0
         self.passed = 0
-        """Bytes that the sending side has sent and the other one could receive."""
+        """Bytes forwarded from the sender to the receiver."""
 
     def __enter__(self) -> Wire:
         self._threads[0].start()
@@ -206,23 +194,23 @@ class Wire:
         self._listener.shutdown(socket.SHUT_RDWR)
         self._threads[0].join()
         self._listener.close()
-        for line in self._lines:
+        for sock in self._lines:
             with contextlib.suppress(OSError):
-                line.shutdown(socket.SHUT_RDWR)
+                sock.shutdown(socket.SHUT_RDWR)
         for thread in self._threads[1:]:
             thread.join()
-        for line in self._lines:
-            line.close()
+        for sock in self._lines:
+            sock.close()
 
     def _accept(self) -> None:
         while not self._ends.is_set():
             try:
                 near, _ = self._listener.accept()
-            except OSError:  # the end
+            except OSError:  # The proxy is shutting down.
                 return
             try:
                 far = socket.create_connection(self._to)
-            except OSError:  # nobody listens there any more
+            except OSError:  # The sender is no longer listening.
                 near.close()
                 continue
             self._lines += [near, far]
@@ -239,25 +227,40 @@ class Wire:
 
     def _up(self, near: socket.socket, far: socket.socket) -> None:
         with contextlib.suppress(OSError):
-            while said := near.recv(4096):
-                far.sendall(said)
-                self.heard += said if self._keep else b""
+            while data := near.recv(4096):
+                far.sendall(data)
+                self.heard += data if self._keep else b""
             far.shutdown(socket.SHUT_WR)
 
     def _down(self, far: socket.socket, near: socket.socket, cut: int | None, flip: int | None) -> None:
         at = 0
         with contextlib.suppress(OSError):
-            while at != cut and (said := bytearray(far.recv(1 << 20 if cut is None else min(1 << 20, cut - at)))):
-                if self._freeze is not None and self.passed + len(said) > self._freeze:
+            while at != cut and (data := bytearray(far.recv(1 << 20 if cut is None else min(1 << 20, cut - at)))):
+                if self._freeze is not None and self.passed + len(data) > self._freeze:
                     self._ends.wait()
                     return
-                if flip is not None and at <= flip < at + len(said):
-                    said[flip - at] ^= 1
-                near.sendall(said)
-                at += len(said)
-                self.passed += len(said)
-                self.said += said if self._keep else b""
-        for line in (near, far):
+                if flip is not None and at <= flip < at + len(data):
+                    data[flip - at] ^= 1
+                near.sendall(data)
+                at += len(data)
+                self.passed += len(data)
+                self.said += data if self._keep else b""
+        for sock in (near, far):
             with contextlib.suppress(OSError):
-                line.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
-                line.shutdown(socket.SHUT_RDWR)
+                sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+                sock.shutdown(socket.SHUT_RDWR)
+
+
+def _run_sender(path: str, length: int, count: int) -> None:
+    """Offer the shard `count` times, print the address and tickets, and serve until stdin closes."""
+    fd = os.open(path, os.O_RDONLY)
+    server = BulkServer("127.0.0.1:0")
+    address = server.start()
+    tickets = [server.offer(Part(fd, IMAGE_OFFSET, length), lambda why: None).hex() for _ in range(count)]
+    print(address, *tickets, flush=True)
+    sys.stdin.read()
+    server.close()
+
+
+if __name__ == "__main__":
+    _run_sender(sys.argv[1], int(sys.argv[2]), int(sys.argv[3]))

@@ -182,5 +182,5 @@ def test_counters() -> None:
     assert list(counters.as_dict()) == list(JOB_COUNTERS)
     with pytest.raises(KeyError):
         counters.add("skiped")
-    with pytest.raises(ValueError, match="down"):
+    with pytest.raises(ValueError, match="decrease"):
         counters.add("skipped", -1)
