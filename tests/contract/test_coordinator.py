@@ -1,7 +1,7 @@
-"""What every coordinator promises, whatever keeps its state. An implementation is added by one factory in `FACTORIES`.
+"""Contract tests for every coordinator. To add an implementation, add its factory to `FACTORIES`.
 
-Each test drives the interface as a daemon does: join, plan, open an epoch, report, skip, finish; closes it and opens it
-again where it matters that something was stored before it was announced.
+Each test drives the interface as a daemon does: join, plan, open an epoch, report, skip and finish. Tests reopen the
+coordinator to check that decisions were stored before they were announced.
 """
 
 from __future__ import annotations

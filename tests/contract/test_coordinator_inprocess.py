@@ -1,4 +1,4 @@
-"""What is peculiar to the in-process coordinator: whose directory it is, and what damage to it costs."""
+"""Test the in-process coordinator's ownership of its state directory, and recovery from corrupt files."""
 
 from __future__ import annotations
 

@@ -1,9 +1,8 @@
-"""The Lua scripts decide as the Python core does: random events go to both, and every answer, every announcement and
-every view is the same.
+"""Check that the Lua scripts and the Python state machine give the same answers, events and views for random input.
 
-The core is the reference, with a simulation of its own. Here three nodes with up to six ranks say sensible and foolish
-things: steps that are passed, held or lost, tokens of earlier starts, words to an earlier store, shards that differ,
-nodes that are lost or come back with new memory, durable writes that fail, ranks that finish.
+The state machine is the reference and has its own simulation. Here three nodes with up to six ranks send valid and
+invalid input: skipped, held and lost steps, tokens of earlier attempts, reports to an earlier store, mismatched shards,
+nodes that are lost or return with new memory, failed durable writes, and finishing ranks.
 """
 
 from __future__ import annotations

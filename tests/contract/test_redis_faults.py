@@ -1,4 +1,4 @@
-"""What may happen to the server and to nodes: it is away, slow, empty, locked, replaced by a replica."""
+"""Test node loss, and a Redis server that is down, slow, emptied, password-protected or failed over."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Declarations by hand: what they say, and that every mistake is one sentence naming file, tensor and place."""
+"""Test layout files: the layouts they produce, and errors that name the file, tensor and location."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Layouts of Megatron: coverage is exact for any degrees, flat ranges are those of Megatron's distributed optimizer.
+"""Test Megatron layouts: exact coverage for any degrees, and the distributed optimizer's flat ranges.
 
-The reference for flat ranges fills a list element by element and deals it out; only the cut into boxes is ours.
+The reference for flat ranges fills and splits a list element by element. It shares only the conversion to boxes.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""MindSpore's checkpoint files as bytes: what is written is read, and what is cut off or damaged is named.
+"""Test MindSpore checkpoint files: round trips, and errors for truncated or corrupt files.
 
-That MindSpore itself reads and writes the same is looked at in `tests/mindspore`.
+`tests/mindspore` checks compatibility with MindSpore itself.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The slice rule on random matrices of devices, against numpy and a plain reading of MindSpore's rule."""
+"""Test MindSpore's slicing rule on random device matrices against a NumPy reference."""
 
 from __future__ import annotations
 
@@ -13,24 +13,7 @@ from hypothesis import strategies as st
 from baftd.checkpoint.sharding.layout import LayoutBuilder
 from baftd.errors import LayoutError
 from baftd.formats.mindspore_cuts import Cut, coordinates
-
-
-@st.composite
-def cuts(draw: st.DrawFn) -> Cut:
-    dev_matrix = tuple(draw(st.lists(st.sampled_from([1, 2, 3, 4]), max_size=4)))
-    axes = draw(st.permutations(range(len(dev_matrix))))
-    dimensions = draw(st.integers(1, 3))
-    tensor_map: list[list[int]] = [[] for _ in range(dimensions)]
-    for axis in axes:
-        at = draw(st.integers(-1, dimensions - 1))
-        if at >= 0:
-            tensor_map[at].append(axis)
-    bare = Cut(dev_matrix, tuple(map(tuple, tensor_map)))
-    shards = draw(st.sampled_from([0, -1, *(k for k in range(1, bare.replicas + 1) if bare.replicas % k == 0)]))
-    bare = Cut(dev_matrix, bare.tensor_map, shard_size=shards)
-    sizes = [parts * draw(st.integers(1, 3)) for parts in bare.parts]
-    sizes[0] *= bare.shards
-    return Cut(dev_matrix, bare.tensor_map, tuple(sizes), shard_size=shards)
+from tests.formats.builders import cuts
 
 
 def by_numpy(cut: Cut) -> dict[int, np.ndarray]:

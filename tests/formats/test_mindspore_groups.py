@@ -1,4 +1,4 @@
-"""Group files of MindSpore: real ones, and what is refused."""
+"""Test parsing of real and invalid MindSpore group files."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import pytest
 
 from baftd.errors import FormatError
 from baftd.formats.mindspore_groups import parse_groups
-from tests.formats.test_protobuf import encoded, varint
+from tests.formats.builders import encoded, varint
 from tests.support.mindspore_samples import FIRST, NAMES, Sample, first_sample, sample
 
 ALL = [*(first_sample(name) for name in FIRST), *(sample(name) for name in NAMES)]

@@ -1,4 +1,4 @@
-"""Strategies that are deduced from who holds what, against the cuts that made the blocks, and as files."""
+"""Test that strategies inferred from blocks match the original shardings and survive serialization."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from baftd.formats.mindspore_cuts import Cut, cuts_of_tensors
 from baftd.formats.mindspore_job import JobCuts, cut_of_boxes, deduce_cuts
 from baftd.formats.mindspore_strategy import parse_strategy, render_strategy
-from tests.formats.test_mindspore_cuts import cuts
+from tests.formats.builders import cuts
 from tests.support.mindspore_samples import NAMES, sample
 
 

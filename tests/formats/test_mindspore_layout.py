@@ -1,4 +1,4 @@
-"""Layouts of jobs from what MindSpore wrote of them: every slice of every rank against MindSpore's own."""
+"""Compare layouts built from MindSpore's files with the slices that MindSpore itself produced."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What one rank knows of its own parameters, against the layout of the whole job."""
+"""Compare the shardings that one rank derives with the layout of the whole job."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Cuts as they stand in the small state of a MindSpore rank."""
+"""Test serialization of shardings into a MindSpore rank's auxiliary state."""
 
 from __future__ import annotations
 

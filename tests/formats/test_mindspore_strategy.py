@@ -1,4 +1,4 @@
-"""Strategy files of MindSpore: every field of real ones, both forms, the merged form, and what is refused."""
+"""Test parsing of MindSpore strategy files: protobuf, JSON, merged and invalid ones."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 
 from baftd.errors import FormatError
 from baftd.formats.mindspore_strategy import TensorStrategy, parse_strategy
-from tests.formats.test_protobuf import encoded
+from tests.formats.builders import encoded
 from tests.support.mindspore_samples import DATA, FIRST, NAMES, Sample, first_sample, sample
 
 ALL = [*(first_sample(name) for name in FIRST), *(sample(name) for name in NAMES)]

@@ -1,4 +1,4 @@
-"""Published models: the parameters that we make of their few numbers add up to what was published."""
+"""Check each preset's parameter count against the published figure."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The reader of protobuf's wire format: what it reads, and what it refuses."""
+"""Test the protobuf wire-format reader on valid and invalid input."""
 
 from __future__ import annotations
 
@@ -19,22 +19,7 @@ from baftd.formats.protobuf import (
     read_message,
     signed,
 )
-
-
-def varint(value: int) -> bytes:
-    out = bytearray()
-    while value > 127:
-        out.append(value & 127 | 128)
-        value >>= 7
-    return bytes([*out, value])
-
-
-def encoded(number: int, wire: int, value: int | bytes) -> bytes:
-    key = varint(number << 3 | wire)
-    if isinstance(value, int):
-        return key + varint(value)
-    return key + (varint(len(value)) if wire == BYTES else b"") + value
-
+from tests.formats.builders import encoded, varint
 
 fields = st.one_of(
     st.tuples(st.integers(1, (1 << 29) - 1), st.just(VARINT), st.integers(0, (1 << 64) - 1)),

@@ -1,4 +1,4 @@
-"""`step_trace_time.csv`: as the profiler writes it, as people save it, and damaged."""
+"""Test parsing of `step_trace_time.csv` from the profiler, from spreadsheets, and when corrupt."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the sending side bears: tickets, strangers, and fetching sides that are stuck."""
+"""Test the bulk server's handling of tickets, invalid clients and stalled receivers."""
 
 from __future__ import annotations
 

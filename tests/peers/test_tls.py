@@ -1,4 +1,4 @@
-"""The bulk channel encrypted: the same transfers, and nobody else than the two nodes that know each other."""
+"""Test bulk transfers over TLS, and that only the two authenticated nodes can take part."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Shards over real sockets, from one slot into another, and all that can come between."""
+"""Test slot-to-slot shard transfers over real sockets, with injected faults."""
 
 from __future__ import annotations
 

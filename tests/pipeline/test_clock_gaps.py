@@ -1,4 +1,4 @@
-"""Gaps by the clock alone: of the model, and stretched to what a profile has measured."""
+"""Test gaps predicted from the step time alone, with and without a profiled idle fraction."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from baftd.pipeline.governor import Governor, RankSetup, StepRecord
 from baftd.pipeline.interval import Interval
 from baftd.pipeline.operations import Schedule
 from baftd.pipeline.schedules import build
-from tests.pipeline.test_schedules import schedules
+from tests.pipeline.strategies import schedules
 
 SECOND = 10**9
 

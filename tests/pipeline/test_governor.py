@@ -1,4 +1,4 @@
-"""The governor against simulated jobs whose true cost of copying it does not know."""
+"""Test the governor on simulated jobs whose true copy cost it must estimate."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Disturbances that pass: what the governor decides because of them must pass too, within some hundred steps."""
+"""Test that the governor recovers from transient disturbances within a few hundred steps."""
 
 from __future__ import annotations
 

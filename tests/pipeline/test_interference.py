@@ -1,4 +1,4 @@
-"""The cost of copying as operations show it."""
+"""Test estimation of the copy cost from operation slowdowns."""
 
 from __future__ import annotations
 

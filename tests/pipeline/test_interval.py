@@ -1,4 +1,4 @@
-"""Intervals: the fewest steps within a budget, and Young's and Daly's optima against the cost that they approximate."""
+"""Test budgeted snapshot intervals, and Young's and Daly's optima against the exact cost."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Overhead from pairs of steps: unbiased under drift and noise, honest about its error, and not misled by outliers."""
+"""Test the paired-step overhead estimate for bias, error calibration and robustness to outliers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Copy plans and the ladder: where bytes go, what that costs, and which rung is taken."""
+"""Test copy plans, their costs, and the choice of copy strategy."""
 
 from __future__ import annotations
 

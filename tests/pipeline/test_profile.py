@@ -1,4 +1,4 @@
-"""What a profile keeps of a rank's steps, beliefs about costs, and levels that do not swing."""
+"""Test step profiles, cost estimates and hysteresis."""
 
 from __future__ import annotations
 

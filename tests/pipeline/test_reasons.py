@@ -1,4 +1,4 @@
-"""Why a job has its rung and interval: sentences that are true of the numbers beside them."""
+"""Test that the planner's explanations agree with the figures they describe."""
 
 from __future__ import annotations
 

@@ -1,42 +1,17 @@
-"""Orders of operations: what is complete and possible, and what is refused with rank and operation."""
+"""Test that built schedules are complete and can run, and that errors name the rank and operation."""
 
 from __future__ import annotations
 
 import pytest
 from hypothesis import given, settings
-from hypothesis import strategies as st
 
 from baftd.errors import UsageError
 from baftd.pipeline.events import EventKind
 from baftd.pipeline.operations import GapKind, Operation, Schedule, Sends, gap_kinds
-from baftd.pipeline.schedules import MINDSPORE, NAMES, build
+from baftd.pipeline.schedules import build
+from tests.pipeline.strategies import schedules
 
 F, B, I, W = EventKind.FORWARD, EventKind.BACKWARD, EventKind.INPUT_GRAD, EventKind.WEIGHT_GRAD  # noqa: E741
-
-
-@st.composite
-def schedules(draw: st.DrawFn) -> Schedule:
-    """Any schedule of up to 6 ranks."""
-    name = draw(st.sampled_from([*NAMES, *MINDSPORE, "ScheduleGPipe", "Schedule1F1B"]))
-    ranks = draw(st.integers(1, 6))
-    micro = draw(st.integers(1, 14))
-    chunks = None
-    if name == "Chimera":
-        ranks, micro = 2 * draw(st.integers(1, 3)), 1
-        micro = ranks * draw(st.integers(1, 3))
-    elif name == "DualPipeV":
-        micro += 2 * ranks
-    elif name == "Schedule1F1B":
-        micro += ranks
-    elif name in ("interleaved", "InterleavedZeroBubble", "LoopedBFS", "UnevenInterleaved", "SeqPipe"):
-        chunks = draw(st.integers(1, 3))
-        if micro > ranks and name in ("interleaved", "InterleavedZeroBubble"):
-            micro = ranks * (micro // ranks)
-    elif name in ("SeqVPP", "SeqSmartVPP"):
-        chunks = draw(st.integers(2, 3))
-        micro += ranks
-    pieces = draw(st.sampled_from([one for one in (1, 2, 3) if ranks % one == 0])) if name.startswith("Seq") else 1
-    return build(name, ranks, micro, chunks, pieces)
 
 
 @given(schedules())

@@ -1,4 +1,4 @@
-"""Timelines: closed forms exactly, and what holds for any schedule and any times."""
+"""Test simulated timelines against closed forms, and their invariants for arbitrary schedules."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from baftd.pipeline.events import EventKind
 from baftd.pipeline.operations import GapKind, Operation, Schedule, StageTimes, Timed, Timeline, Times
 from baftd.pipeline.schedules import build
 from baftd.pipeline.simulate import simulate
-from tests.pipeline.test_schedules import schedules
+from tests.pipeline.strategies import schedules
 
 TF, TB = 30, 70
 """Integers: additions are exact."""

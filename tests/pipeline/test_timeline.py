@@ -1,4 +1,4 @@
-"""Steps made of events: what is measured, and that nothing a client sends is believed."""
+"""Test reconstruction of steps from events, including invalid events from a client."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The trace: what viewers need of it holds for whatever records come in, and what happened can be read off it."""
+"""Test that traces are well formed for any input and show the recorded activity."""
 
 from __future__ import annotations
 

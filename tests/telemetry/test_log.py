@@ -1,4 +1,4 @@
-"""Log lines: one an event, readable by people and programs, harmless whatever is logged."""
+"""Test that each event is one parsable log line, whatever values it contains."""
 
 from __future__ import annotations
 

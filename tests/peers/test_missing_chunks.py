@@ -1,4 +1,4 @@
-"""Which chunks are still to come, and how long one side bears with the other."""
+"""Test tracking of missing chunks, and transfer timeouts."""
 
 from __future__ import annotations
 

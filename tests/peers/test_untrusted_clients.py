@@ -1,4 +1,4 @@
-"""The bulk port among strangers and greedy nodes: none keeps the others out, each is named."""
+"""Test that unknown or greedy clients of the bulk port are logged and cannot lock out others."""
 
 from __future__ import annotations
 

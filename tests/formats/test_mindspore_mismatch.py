@@ -1,4 +1,4 @@
-"""Descriptions of MindSpore jobs that do not fit together: one error that names file, tensor, rank and range."""
+"""Test that inconsistent MindSpore job descriptions raise one error with the file, tensor, rank and range."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from baftd.formats.mindspore_layout import (
     layout_from_strategy_files,
 )
 from baftd.formats.mindspore_strategy import parse_strategy
-from tests.formats.test_protobuf import encoded
+from tests.formats.builders import encoded
 from tests.support.mindspore_samples import DATA, Sample, first_sample, sample
 
 

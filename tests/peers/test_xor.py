@@ -1,4 +1,4 @@
-"""The exclusive or of strings that come in parts, against plain integers."""
+"""Compare the XOR accumulator with integer XOR."""
 
 from __future__ import annotations
 

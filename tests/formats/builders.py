@@ -1,0 +1,41 @@
+"""Inputs shared by the format tests: an independent protobuf encoder and random MindSpore shardings."""
+
+from __future__ import annotations
+
+from hypothesis import strategies as st
+
+from baftd.formats.mindspore_cuts import Cut
+from baftd.formats.protobuf import BYTES
+
+
+def varint(value: int) -> bytes:
+    out = bytearray()
+    while value > 127:
+        out.append(value & 127 | 128)
+        value >>= 7
+    return bytes([*out, value])
+
+
+def encoded(number: int, wire: int, value: int | bytes) -> bytes:
+    key = varint(number << 3 | wire)
+    if isinstance(value, int):
+        return key + varint(value)
+    return key + (varint(len(value)) if wire == BYTES else b"") + value
+
+
+@st.composite
+def cuts(draw: st.DrawFn) -> Cut:
+    dev_matrix = tuple(draw(st.lists(st.sampled_from([1, 2, 3, 4]), max_size=4)))
+    axes = draw(st.permutations(range(len(dev_matrix))))
+    dimensions = draw(st.integers(1, 3))
+    tensor_map: list[list[int]] = [[] for _ in range(dimensions)]
+    for axis in axes:
+        at = draw(st.integers(-1, dimensions - 1))
+        if at >= 0:
+            tensor_map[at].append(axis)
+    bare = Cut(dev_matrix, tuple(map(tuple, tensor_map)))
+    shards = draw(st.sampled_from([0, -1, *(k for k in range(1, bare.replicas + 1) if bare.replicas % k == 0)]))
+    bare = Cut(dev_matrix, bare.tensor_map, shard_size=shards)
+    sizes = [parts * draw(st.integers(1, 3)) for parts in bare.parts]
+    sizes[0] *= bare.shards
+    return Cut(dev_matrix, bare.tensor_map, tuple(sizes), shard_size=shards)
