@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from baftd.cli.plan import bubbles as plan_bubbles
+from baftd.capacity import bubbles as plan_bubbles
 from baftd.pipeline.schedules import NAMES
 from scripts.harness.daemon import ROOT
 from tests.support.cli import Cli

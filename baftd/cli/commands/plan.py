@@ -17,11 +17,14 @@ import argparse
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from baftd.capacity.plan import Plan, available_slot_memory, default_nodes, failure_domains
+from baftd.capacity.reshard import restore_onto
+from baftd.capacity.sources import JobPacing, Source, layout_file
 from baftd.cli.common.options import add_json, add_settings, print_json, settings_of
 from baftd.cli.common.output_file import write_output
 from baftd.cli.common.render import complain, print_table, say
 from baftd.cli.plan.bubbles import add_bubble_arguments, bubbles_document, print_bubbles, read_bubbles
-from baftd.cli.plan.sources import JobPacing, Source, add_source_arguments, count, layout_file, read_source
+from baftd.cli.plan.sources import add_source_arguments, count, read_source
 from baftd.errors import NoRoom, UsageError
 
 if TYPE_CHECKING:
@@ -90,8 +93,8 @@ def run(arguments: argparse.Namespace) -> int:
     """Read the layout, plan, print."""
     if arguments.preset == "list":
         return _list_presets(arguments.json)
-    from baftd.cli.plan.report import Plan, document, print_plan
-    from baftd.cli.plan.reshard import restore_document, restore_onto, said_restore
+    from baftd.cli.plan.report import document, print_plan
+    from baftd.cli.plan.reshard import restore_document, said_restore
 
     source = read_source(arguments)
     layout = source.layout
@@ -118,7 +121,7 @@ def run(arguments: argparse.Namespace) -> int:
         copies=copies,
         group=arguments.group or 4,
         lose=arguments.lose,
-        domains=_domains(arguments, nodes),
+        domains={} if arguments.nodes_per_domain is None else failure_domains(nodes, arguments.nodes_per_domain),
         slots=source.slots,
         nodes_are="" if known else f" of up to {_NODE_RANKS} ranks (supposed: --ranks-per-node)",
     )
@@ -173,17 +176,7 @@ def _nodes(arguments: argparse.Namespace, source: Source) -> tuple[str, ...]:
     """The node of each rank."""
     if arguments.ranks_per_node is None and source.node_of_rank is not None:
         return source.node_of_rank
-    world = source.layout.world
-    each = arguments.ranks_per_node or _NODE_RANKS
-    width = len(str((world - 1) // each))
-    return tuple(f"node-{rank // each:0{width}d}" for rank in range(world))
-
-
-def _domains(arguments: argparse.Namespace, nodes: tuple[str, ...]) -> dict[str, str]:
-    """What fails together with each node, by the first of them; empty where nothing is said."""
-    each = arguments.nodes_per_domain
-    ordered = list(dict.fromkeys(nodes))
-    return {} if each is None else {node: ordered[at - at % each] for at, node in enumerate(ordered)}
+    return default_nodes(source.layout.world, arguments.ranks_per_node or _NODE_RANKS)
 
 
 def _node_memory(arguments: argparse.Namespace, source: Source) -> int | None:
@@ -193,15 +186,8 @@ def _node_memory(arguments: argparse.Namespace, source: Source) -> int | None:
         return given
     if arguments.job is None:
         return None
-    from baftd.memory import preflight
-
     settings = settings_of(arguments)
-    try:
-        found = preflight.read(settings.shm_dir)
-    except OSError:
-        return None  # the daemon has another directory: nothing is known of it here
-    free = min(found.fs_free, found.memory_available, *(group.available for group in found.cgroups))
-    return max(0, free + source.slot_bytes - settings.memory_reserve)
+    return available_slot_memory(settings.shm_dir, in_use=source.slot_bytes, reserve=settings.memory_reserve)
 
 
 def _pacing(arguments: argparse.Namespace, source: Source) -> JobPacing:

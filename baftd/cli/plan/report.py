@@ -2,32 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict
 from math import ceil, comb, isinf
 from typing import TYPE_CHECKING, Any
 
+from baftd.capacity.plan import Plan, broken_domains, join_words, steps_per_snapshot
+from baftd.capacity.rows import share_rows, stages_of
 from baftd.cli.common.render import print_table, say
 from baftd.cli.plan.rows import (
-    SaverRow,
-    StageRow,
     merged_saver_rows,
     merged_stage_rows,
-    saver_rows,
-    share_rows,
-    stage_rows,
-    stages_of,
 )
-from baftd.cli.plan.sources import Source
 from baftd.display import format_bytes
 from baftd.errors import NoRoom
 
 if TYPE_CHECKING:
-    from baftd.checkpoint.planning.assignment import Assignment
-    from baftd.checkpoint.planning.commit_plan import CommitPlan
-    from baftd.checkpoint.redundancy.modes import Choice, Offer, Redundancy
+    from baftd.checkpoint.redundancy.modes import Offer
 
-__all__ = ["Plan", "document", "print_plan"]
+__all__ = ["document", "print_plan"]
 
 _SETS_IN_JSON = 1000
 _SETS_SHOWN = 3
@@ -40,140 +32,6 @@ _MEANS = {
     "parity": "groups of nodes keep the exclusive or of their shards",
     "none": "no other node keeps anything",
 }
-
-
-@dataclass(frozen=True)
-class Plan:
-    """A layout, the choice that was made for it, and what is said of it."""
-
-    source: Source
-    nodes: tuple[str, ...]
-    choice: Choice
-    commit: CommitPlan
-    divided: Assignment
-    wanted: Redundancy
-    window_bytes: int | None
-    network_bytes: int | None
-    node_memory: int | None
-    lose: int
-    stages: list[StageRow]
-    savers: list[SaverRow]
-    domains: Mapping[str, str]
-    """What fails together with a node; empty: nothing does."""
-    nodes_are: str
-    """Said behind their number: that they are a guess."""
-
-    @staticmethod
-    def of(
-        source: Source,
-        nodes: tuple[str, ...],
-        *,
-        wanted: Redundancy,
-        window_bytes: int | None,
-        network_bytes: int | None,
-        node_memory: int | None,
-        durable: bool,
-        copies: int,
-        group: int,
-        lose: int,
-        domains: Mapping[str, str] | None = None,
-        slots: int | None = None,
-        nodes_are: str = "",
-    ) -> Plan:
-        """Choose a mode, prove that it saves every byte, and count. Sizes are bytes: window_bytes of each rank a step,
-        network_bytes of each node a step, node_memory of each node; None where nothing is known. domains: see
-        `Protection.of`. slots: of each rank, where they are set to a number."""
-        from baftd.checkpoint.planning.assignment import divide
-        from baftd.checkpoint.planning.commit_plan import CommitPlan
-        from baftd.checkpoint.redundancy.modes import choose
-
-        layout = source.layout
-        windows = None if window_bytes is None else dict.fromkeys(range(layout.world), window_bytes)
-        choice = choose(
-            layout,
-            dict(enumerate(nodes)),
-            wanted=wanted,
-            window_bytes=windows,
-            network_bytes=network_bytes,
-            memory=node_memory,
-            durable=durable,
-            copies=copies,
-            group=group,
-            domains=domains,
-            small_room=max(source.small_bytes.values(), default=1 << 20),
-            most=max(1, lose),
-            slots=slots,
-        )
-        divided = divide(layout, windows)
-        chosen = choice.offer.assignment
-        return Plan(
-            source=source,
-            nodes=nodes,
-            choice=choice,
-            commit=CommitPlan.of(chosen),  # proves that every byte is saved
-            divided=divided,
-            wanted=wanted,
-            window_bytes=window_bytes,
-            network_bytes=network_bytes,
-            node_memory=node_memory,
-            lose=lose,
-            stages=stage_rows(layout, divided, chosen),
-            savers=saver_rows(layout, chosen),
-            domains=domains or {},
-            nodes_are=nodes_are,
-        )
-
-    @property
-    def offer(self) -> Offer:
-        """The mode that was chosen."""
-        return self.choice.offer
-
-    @property
-    def notes(self) -> list[str]:
-        """What the plan reckons with, but cannot be had yet."""
-        if _can_be_set(self.choice.mode):
-            return []
-        return [f'this version knows no redundancy = "{self.choice.mode}": it is planned for a later one']
-
-    def fullest_node(self) -> str:
-        """The node whose slots need most."""
-        memory = self.offer.memory
-        return max(memory, key=lambda node: (memory[node].total, node))
-
-    def refusal(self) -> NoRoom | None:
-        """Why the slots do not fit, if they do not."""
-        from baftd.checkpoint.redundancy.memory_estimate import room_problem
-
-        limit = self.node_memory
-        if limit is None:
-            return None
-        problem = room_problem(self.offer.memory, limit)
-        if not problem:
-            return None
-        need = self.offer.node_memory
-        ways = ["give it more shared memory", "spread the job over more nodes (--ranks-per-node)"]
-        fitting = [one for one in self.choice.offers if one.node_memory <= limit and _can_be_set(one.mode)]
-        if fitting:
-            best = min(fitting, key=lambda one: (not one.survives, one.node_memory, one.mode))
-            but = "" if best.survives else ", which survives the loss of no node"
-            ways.append(f"take --redundancy {best.mode} ({format_bytes(best.node_memory)}{but})")
-        advice = _listed(ways, "or")
-        return NoRoom(
-            f"slots do not fit: {problem}.",
-            hint=f"{advice[0].upper()}{advice[1:]}.",
-            missing=need - limit,
-        )
-
-
-def _can_be_set(mode: Redundancy) -> bool:
-    """Whether the daemon's setting takes it."""
-    from baftd.settings import SETTINGS
-
-    try:
-        SETTINGS["redundancy"].parse(mode)
-    except ValueError:
-        return False
-    return True
 
 
 # ---------------------------------------------------------------- for people
@@ -357,28 +215,15 @@ def survival_sentences(plan: Plan) -> list[str]:
     return said
 
 
-def broken_domains(plan: Plan) -> list[str]:
-    """Failure domains whose loss takes a step from memory."""
-    members: dict[str, list[str]] = {}
-    for node in plan.offer.survival.nodes:
-        members.setdefault(plan.domains.get(node, node), []).append(node)
-    return [name for name, nodes in members.items() if plan.offer.survival.tier(nodes) in ("durable", None)]
-
-
 def _said_sets(sets: list[frozenset[str]], number: int, nodes: int) -> str:
     """Sets of `number` nodes in words, the first few by name."""
     together = " together" if number > 1 else ""
     if len(sets) == comb(nodes, number):
         return ("the node" if nodes == 1 else "any one node") if number == 1 else f"any {number} nodes together"
-    named = "; ".join(_listed(sorted(one), "and") + together for one in sets[:_SETS_SHOWN])
+    named = "; ".join(join_words(sorted(one), "and") + together for one in sets[:_SETS_SHOWN])
     rest = len(sets) - _SETS_SHOWN
     other = ("node" if number == 1 else "set") + "s" * (rest > 1)
     return f"{named}; or {rest} other {other}" if rest > 0 else named
-
-
-def _listed(words: Sequence[str], last: str) -> str:
-    """ "a", "a and b", "a, b and c"."""
-    return f" {last} ".join([*([", ".join(words[:-1])] if words[:-1] else []), words[-1]])
 
 
 # ---------------------------------------------------------------- for programs
@@ -409,12 +254,12 @@ def document(plan: Plan, ranks: range, rank: int | None, refusal: NoRoom | None)
             "bytes": plan.window_bytes,
             "needed": offer.assignment.bytes_of(offer.assignment.fullest),
             "fullest_rank": offer.assignment.fullest,
-            "steps": _steps(offer.window_fill) if plan.window_bytes is not None else None,
+            "steps": steps_per_snapshot(offer.window_fill) if plan.window_bytes is not None else None,
         },
         "network": {
             "bytes": plan.network_bytes,
             "needed": offer.network_bytes,
-            "steps": _steps(offer.network_fill) if plan.network_bytes is not None else None,
+            "steps": steps_per_snapshot(offer.network_fill) if plan.network_bytes is not None else None,
         },
         "memory": {
             "limit": plan.node_memory,
@@ -465,11 +310,6 @@ def _offer(plan: Plan, offer: Offer) -> dict[str, Any]:
 def _fill(fill: float, limit: int | None) -> float | None:
     """A share of what there is; None: it is not known, or there is nothing to share."""
     return None if limit is None or isinf(fill) else round(fill, 4)
-
-
-def _steps(fill: float) -> int | None:
-    """Steps that a snapshot takes; None: it never gets done."""
-    return None if isinf(fill) else max(1, ceil(fill))
 
 
 def _rank(plan: Plan, rank: int) -> dict[str, Any]:

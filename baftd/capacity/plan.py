@@ -1,0 +1,212 @@
+"""Choose a redundancy mode for a layout, and check it against the memory of a node."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from math import ceil, isinf
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from baftd.capacity.rows import SaverRow, StageRow, saver_rows, stage_rows
+from baftd.capacity.sources import Source
+from baftd.display import format_bytes
+from baftd.errors import NoRoom
+
+if TYPE_CHECKING:
+    from baftd.checkpoint.planning.assignment import Assignment
+    from baftd.checkpoint.planning.commit_plan import CommitPlan
+    from baftd.checkpoint.redundancy.modes import Choice, Offer, Redundancy
+
+
+__all__ = [
+    "Plan",
+    "available_slot_memory",
+    "broken_domains",
+    "default_nodes",
+    "failure_domains",
+    "join_words",
+    "steps_per_snapshot",
+]
+
+
+@dataclass(frozen=True)
+class Plan:
+    """A layout, the choice that was made for it, and what is said of it."""
+
+    source: Source
+    nodes: tuple[str, ...]
+    choice: Choice
+    commit: CommitPlan
+    divided: Assignment
+    wanted: Redundancy
+    window_bytes: int | None
+    network_bytes: int | None
+    node_memory: int | None
+    lose: int
+    stages: list[StageRow]
+    savers: list[SaverRow]
+    domains: Mapping[str, str]
+    """What fails together with a node; empty: nothing does."""
+    nodes_are: str
+    """Said behind their number: that they are a guess."""
+
+    @staticmethod
+    def of(
+        source: Source,
+        nodes: tuple[str, ...],
+        *,
+        wanted: Redundancy,
+        window_bytes: int | None,
+        network_bytes: int | None,
+        node_memory: int | None,
+        durable: bool,
+        copies: int,
+        group: int,
+        lose: int,
+        domains: Mapping[str, str] | None = None,
+        slots: int | None = None,
+        nodes_are: str = "",
+    ) -> Plan:
+        """Choose a mode, prove that it saves every byte, and count. Sizes are bytes: window_bytes of each rank a step,
+        network_bytes of each node a step, node_memory of each node; None where nothing is known. domains: see
+        `Protection.of`. slots: of each rank, where they are set to a number."""
+        from baftd.checkpoint.planning.assignment import divide
+        from baftd.checkpoint.planning.commit_plan import CommitPlan
+        from baftd.checkpoint.redundancy.modes import choose
+
+        layout = source.layout
+        windows = None if window_bytes is None else dict.fromkeys(range(layout.world), window_bytes)
+        choice = choose(
+            layout,
+            dict(enumerate(nodes)),
+            wanted=wanted,
+            window_bytes=windows,
+            network_bytes=network_bytes,
+            memory=node_memory,
+            durable=durable,
+            copies=copies,
+            group=group,
+            domains=domains,
+            small_room=max(source.small_bytes.values(), default=1 << 20),
+            most=max(1, lose),
+            slots=slots,
+        )
+        divided = divide(layout, windows)
+        chosen = choice.offer.assignment
+        return Plan(
+            source=source,
+            nodes=nodes,
+            choice=choice,
+            commit=CommitPlan.of(chosen),  # proves that every byte is saved
+            divided=divided,
+            wanted=wanted,
+            window_bytes=window_bytes,
+            network_bytes=network_bytes,
+            node_memory=node_memory,
+            lose=lose,
+            stages=stage_rows(layout, divided, chosen),
+            savers=saver_rows(layout, chosen),
+            domains=domains or {},
+            nodes_are=nodes_are,
+        )
+
+    @property
+    def offer(self) -> Offer:
+        """The mode that was chosen."""
+        return self.choice.offer
+
+    @property
+    def notes(self) -> list[str]:
+        """What the plan reckons with, but cannot be had yet."""
+        if _can_be_set(self.choice.mode):
+            return []
+        return [f'this version knows no redundancy = "{self.choice.mode}": it is planned for a later one']
+
+    def fullest_node(self) -> str:
+        """The node whose slots need most."""
+        memory = self.offer.memory
+        return max(memory, key=lambda node: (memory[node].total, node))
+
+    def refusal(self) -> NoRoom | None:
+        """Why the slots do not fit, if they do not."""
+        from baftd.checkpoint.redundancy.memory_estimate import room_problem
+
+        limit = self.node_memory
+        if limit is None:
+            return None
+        problem = room_problem(self.offer.memory, limit)
+        if not problem:
+            return None
+        need = self.offer.node_memory
+        ways = ["give it more shared memory", "spread the job over more nodes (--ranks-per-node)"]
+        fitting = [one for one in self.choice.offers if one.node_memory <= limit and _can_be_set(one.mode)]
+        if fitting:
+            best = min(fitting, key=lambda one: (not one.survives, one.node_memory, one.mode))
+            but = "" if best.survives else ", which survives the loss of no node"
+            ways.append(f"take --redundancy {best.mode} ({format_bytes(best.node_memory)}{but})")
+        advice = join_words(ways, "or")
+        return NoRoom(
+            f"slots do not fit: {problem}.",
+            hint=f"{advice[0].upper()}{advice[1:]}.",
+            missing=need - limit,
+        )
+
+
+def _can_be_set(mode: Redundancy) -> bool:
+    """Whether the daemon's setting takes it."""
+    from baftd.settings import SETTINGS
+
+    try:
+        SETTINGS["redundancy"].parse(mode)
+    except ValueError:
+        return False
+    return True
+
+
+def broken_domains(plan: Plan) -> list[str]:
+    """Failure domains whose loss takes a step from memory."""
+    members: dict[str, list[str]] = {}
+    for node in plan.offer.survival.nodes:
+        members.setdefault(plan.domains.get(node, node), []).append(node)
+    return [name for name, nodes in members.items() if plan.offer.survival.tier(nodes) in ("durable", None)]
+
+
+def steps_per_snapshot(fill: float) -> int | None:
+    """Steps that a snapshot takes; None: it never gets done."""
+    return None if isinf(fill) else max(1, ceil(fill))
+
+
+def join_words(words: Sequence[str], last: str) -> str:
+    """ "a", "a and b", "a, b and c"."""
+    return f" {last} ".join([*([", ".join(words[:-1])] if words[:-1] else []), words[-1]])
+
+
+def default_nodes(world: int, ranks_per_node: int) -> tuple[str, ...]:
+    """Return the node name of each rank, assuming that consecutive ranks share a node."""
+    width = len(str((world - 1) // ranks_per_node))
+    return tuple(f"node-{rank // ranks_per_node:0{width}d}" for rank in range(world))
+
+
+def failure_domains(nodes: Sequence[str], nodes_per_domain: int) -> dict[str, str]:
+    """Group consecutive nodes into failure domains, and map each node to the first node of its domain."""
+    ordered = list(dict.fromkeys(nodes))
+    return {node: ordered[index - index % nodes_per_domain] for index, node in enumerate(ordered)}
+
+
+def available_slot_memory(shm_dir: Path, *, in_use: int, reserve: int) -> int | None:
+    """Return the bytes of shared memory that a job's slots may use on this node, or None if that is unknown.
+
+    Args:
+        shm_dir: Directory of the slots.
+        in_use: Bytes that the job's slots occupy already.
+        reserve: Bytes that must stay free.
+    """
+    from baftd.memory import preflight
+
+    try:
+        readings = preflight.read(shm_dir)
+    except OSError:
+        return None  # the daemon uses a different directory
+    free = min(readings.fs_free, readings.memory_available, *(group.available for group in readings.cgroups))
+    return max(0, free + in_use - reserve)

@@ -1,0 +1,232 @@
+"""Load the layout to plan for from a running job, a file, MindSpore strategy files or a model's dimensions."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from baftd.convert.mindspore.strategy_files import find_strategy, read_file
+from baftd.errors import BaftError, UsageError
+from baftd.limits import LARGEST
+from baftd.text import decode_text
+
+if TYPE_CHECKING:
+    from baftd.checkpoint.sharding.layout import Layout
+    from baftd.checkpoint.sharding.mesh import ParallelDescription
+    from baftd.formats.transformer import TransformerShape
+    from baftd.settings import Every
+    from baftd.wire.messages import LayoutReply
+
+
+__all__ = [
+    "JobPacing",
+    "Source",
+    "layout_file",
+    "read_shapes",
+    "source_from_job",
+    "source_from_mindspore",
+    "source_from_model",
+]
+
+
+@dataclass(frozen=True)
+class JobPacing:
+    """How often a job is to have snapshots: by the settings of a running job's daemon, or by this command's."""
+
+    budget: float
+    """Part of the step time that they may cost."""
+    interval: Every | None = None
+    """None: as few steps as that allows."""
+    held: Mapping[int, float] = field(default_factory=dict)
+    """Seconds for which a snapshot holds each rank, where they were measured."""
+
+
+@dataclass(frozen=True)
+class Source:
+    """A layout, and what is known beside it.
+
+    words: what it is, for people. node_of_rank: None where nodes are not known. durable: of a running job. slots: of
+    each rank, where the settings of a running job name a number; None: as many as tiers need. small_bytes: room for
+    small state, by rank; empty: the least there is. slot_bytes: slots of this job, on this node now. pacing: of a
+    running job.
+    """
+
+    layout: Layout
+    words: str
+    node_of_rank: tuple[str, ...] | None = None
+    slots: int | None = None
+    durable: bool | None = None
+    small_bytes: Mapping[int, int] = field(default_factory=dict)
+    slot_bytes: int = 0
+    pacing: JobPacing | None = None
+
+
+def source_from_job(reply: LayoutReply) -> Source:
+    """Build a source from the layout that a daemon reports. Raise `BaftError` if the layout is incomplete."""
+    from baftd.checkpoint.sharding.layout import Layout
+
+    if reply.problem or not reply.layout:
+        raise BaftError(
+            f"job {reply.job} has no whole layout: {reply.problem or 'nothing is declared yet'}",
+            hint=_who_is_missing(reply),
+        )
+    nodes = {rank.rank: rank.node for rank in reply.ranks}
+    layout = Layout.decode(reply.layout)
+    as_needed = (4, 5) if reply.durable else (3, 4, 5)  # what "auto" makes of it, alone or in a cluster
+    return Source(
+        layout=layout,
+        words=f"job {reply.job}, epoch {reply.epoch}, {layout.world} rank{'s' * (layout.world != 1)}",
+        node_of_rank=tuple(nodes[rank] for rank in range(layout.world)) if len(nodes) == layout.world else None,
+        slots=None if reply.slots in (0, *as_needed) else reply.slots,
+        durable=reply.durable,
+        small_bytes={rank.rank: rank.small_room for rank in reply.ranks},
+        slot_bytes=sum(rank.image_bytes * rank.slots for rank in reply.ranks),
+        pacing=_pacing(reply),
+    )
+
+
+def _pacing(reply: LayoutReply) -> JobPacing | None:
+    from baftd.settings import Every
+
+    if reply.overhead_budget is None:
+        return None  # an older daemon says nothing of it
+    fixed = reply.interval_steps or reply.interval_seconds
+    return JobPacing(
+        reply.overhead_budget,
+        Every(reply.interval_steps, reply.interval_seconds) if fixed else None,
+        {rank.rank: rank.held_seconds for rank in reply.ranks},
+    )
+
+
+def _who_is_missing(reply: LayoutReply) -> str:
+    if not reply.missing:
+        return ""
+    ranks = ", ".join(str(rank) for rank in reply.missing[:8])
+    return f"Ranks that have declared nothing here: {ranks}{' ...' if len(reply.missing) > 8 else ''}."
+
+
+def layout_file(path: Path) -> Source:
+    """A declaration, or a layout that was saved. Raises UsageError, LayoutError and FormatError naming the file."""
+    from baftd.checkpoint.sharding.layout import Layout
+    from baftd.errors import FormatError
+    from baftd.formats.declared_layout import layout_from_declaration
+
+    data = read_file(path)
+    form = path.suffix.lower().removeprefix(".")
+    if form in ("toml", "json"):
+        text = decode_text(data, str(path))
+        layout = layout_from_declaration(text, str(path), "toml" if form == "toml" else "json")
+        kind = "declaration"
+    else:
+        try:
+            layout = Layout.decode(data)
+        except FormatError as error:
+            raise FormatError(f"{path}: {error.message}", hint="Declarations end with .toml or .json.") from None
+        kind = "layout"
+    return Source(layout, f"{kind} {path.name}, {layout.world} ranks", nodes_of(layout))
+
+
+def nodes_of(layout: Layout) -> tuple[str, ...] | None:
+    """The node of each rank, where the layout says it of all."""
+    places = [layout.place(rank) for rank in range(layout.world)]
+    names = tuple(place.node for place in places if place is not None and place.node)
+    return names if len(names) == layout.world else None
+
+
+def source_from_mindspore(
+    folder: Path, *, shapes_file: Path | None, world: int | None, stages: int | None, dtype: str | None
+) -> Source:
+    """Load a layout from MindSpore strategy and group files. `world` and `stages` default to what the files imply."""
+    from baftd.formats.mindspore_layout import layout_from_merged_strategy, layout_from_strategy_files
+
+    found = find_strategy(folder, "--mindspore", other=shapes_file)
+    for flag, value in (("world", world), ("pp", stages)):
+        if value == 0:
+            raise UsageError(f"--{flag} 0: a job has at least one rank and one stage.")
+    if not (world or found.ranks):
+        raise UsageError(f"{found.merged} is merged: without group files (*rank<N>*.pb) give --world.")
+    stages = stages or (found.stages if world else max(found.stages, -(-found.ranks // found.devices)))
+    world = world or max(found.ranks, stages * found.devices)
+    found.check_ranks(world, stages)
+    shapes, dtypes = read_shapes(shapes_file)
+    options: dict[str, Any] = {
+        "groups": {rank: read_file(path) for rank, path in found.groups.items()} or None,
+        "group_sources": {rank: str(path) for rank, path in found.groups.items()},
+        "stages": stages,
+        "shapes": shapes,
+        "dtypes": dtypes,
+        "dtype": dtype or "F32",
+    }
+    if found.merged is not None:
+        layout = layout_from_merged_strategy(found.data[found.merged], str(found.merged), world=world, **options)
+    else:
+        layout = layout_from_strategy_files(found.by_rank(), world=world, sources=found.sources(), **options)
+    words = f"MindSpore strategy in {folder.name}, {layout.world} ranks, {stages} stage{'s' * (stages != 1)}"
+    return Source(layout, words)
+
+
+def read_shapes(path: Path | None) -> tuple[dict[str, list[int]] | None, dict[str, str] | None]:
+    """Whole shapes, and types, from `{"name": [4, 8], "other": {"shape": [8], "dtype": "F32"}}`."""
+    if path is None:
+        return None, None
+    from baftd.formats.strict_table import StrictTable
+
+    try:
+        given = json.loads(decode_text(read_file(path), str(path)))
+    except ValueError as error:
+        raise UsageError(f"{path} is not JSON: {error}.") from None
+    if not isinstance(given, dict):
+        raise UsageError(f'{path} is not a table of shapes: {{"name": [4, 8]}}.')
+    table = StrictTable(given, str(path))
+    shapes, dtypes = {}, {}
+    for name in table:
+        if isinstance(given[name], dict):
+            inner = table.table(name)
+            shapes[name] = list(inner.numbers("shape", most=LARGEST))
+            dtype = inner.text("dtype", "")
+            if dtype:
+                dtypes[name] = dtype
+            inner.done()
+        else:
+            shapes[name] = list(table.numbers(name, most=LARGEST))
+    return shapes, dtypes
+
+
+def said_parallel(parallel: ParallelDescription) -> str:
+    """Degrees that are not 1, and the number of ranks."""
+    words = [f"{name} {getattr(parallel, name)}" for name in ("tp", "cp", "dp", "pp") if getattr(parallel, name) > 1]
+    words = [" x ".join(words)] if words else []
+    words += [f"{name} {getattr(parallel, name)}" for name in ("ep", "vpp") if getattr(parallel, name) > 1]
+    words += [f"etp {parallel.expert_tp}"] if parallel.expert_tp != parallel.tp else []
+    words += [f"zero {parallel.zero}"] if parallel.zero else []
+    words.append(f"{parallel.world} rank{'s' * (parallel.world != 1)}")
+    return ", ".join(words)
+
+
+def _parameters(elements: int) -> str:
+    for unit, scale in (("billion", 1e9), ("million", 1e6)):
+        if elements >= scale:
+            return f"{elements / scale:.1f} {unit}"
+    return str(elements)
+
+
+def source_from_model(
+    shape: TransformerShape,
+    name: str,
+    parallel: ParallelDescription,
+    *,
+    dtype: str,
+    optimizer_states: Sequence[str],
+    stage_layers: Sequence[int] = (),
+) -> Source:
+    """Build the Megatron layout of a transformer. Optimizer states are F32, with a master weight unless `dtype` is."""
+    from baftd.formats.megatron import megatron_layout
+
+    states = [(state, "F32") for state in optimizer_states]
+    if states and dtype != "F32":
+        states.insert(0, ("master", "F32"))
+    layout = megatron_layout(shape, parallel, dtype=dtype, states=states, stage_layers=stage_layers)
+    return Source(layout, f"{name} ({_parameters(shape.elements)} parameters), {said_parallel(parallel)}")
