@@ -1,10 +1,18 @@
-"""Print the state of the daemon and of every job on this node."""
+"""Show the state of each job on this node, and of the daemon.
+
+For each job, the output lists its health, the newest committed step in each tier, the snapshot
+interval and overhead, and any problems. Use --verbose to add counters, the planner's reasoning
+and a table of ranks.
+
+Exits with 5 if a job is degraded or the coordinator is unavailable.
+"""
 
 from __future__ import annotations
 
 import argparse
 import sys
 import time
+from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from baftd.cli.common.node_loss_text import copies_line, node_loss_line
@@ -19,159 +27,236 @@ from baftd.cli.common.options import (
     print_json,
     settings_of,
 )
-from baftd.cli.common.pacing_text import pacing_lines
-from baftd.cli.common.render import age, print_table, say
+from baftd.cli.common.pacing_text import pacing_lines, pacing_summary
+from baftd.cli.common.render import age, pluralize, print_wrapped
 from baftd.display import format_bytes, join_limited
 from baftd.errors import BaftError, Degraded
 
 if TYPE_CHECKING:
-    from baftd.wire.messages import JobStatus, StatusReply
+    from baftd.wire.messages import ClientStatus, JobStatus, NodeStatus, StatusReply
 
 _TIERS = ("memory", "peer", "durable")
-_SHOWN = {"overruns": "short_windows"}
-"""Counters under another name than their own: an overrun is what a trace calls so, a copy beyond its window's end."""
+_EXITED = ("dead", "left")
+_COUNTER_LABELS = {"overruns": "short_windows"}
+"""Display names of counters. In traces, "overrun" means something else: a copy that runs past the end of its window."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Arguments of `baftd status`."""
-    parser.add_argument("--job", type=job_name, help="only this job")
-    parser.add_argument("--watch", nargs="?", const=2.0, type=positive, metavar="DURATION", help="repeat [every 2 s]")
+    """Add the arguments of `baftd status`."""
+    parser.add_argument("--job", type=job_name, help="show only this job")
+    parser.add_argument("-v", "--verbose", action="store_true", help="also show counters, planner reasoning and ranks")
+    parser.add_argument(
+        "--watch", nargs="?", const=2.0, type=positive, metavar="DURATION", help="refresh at this interval [2 s]"
+    )
     add_json(parser)
     add_settings(parser, ["run_dir"])
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Ask the daemon and print; with --watch until interrupted."""
+    """Query the daemon and print its status. With --watch, repeat until interrupted."""
     from baftd.wire.messages import StatusReply, StatusRequest
 
     settings = settings_of(arguments)
     with connect(settings) as connection:
         while True:
             reply = ask(connection, StatusRequest(job=arguments.job, remains=True), StatusReply)
-            if arguments.job and not reply.jobs and not arguments.watch:  # with --watch it is waited for
+            if arguments.job and not reply.jobs and not arguments.watch:  # --watch waits for the job to appear
                 raise _no_job(arguments.job, reply, ask(connection, StatusRequest(job=None), StatusReply))
             if arguments.json:
                 print_json("status", fields_of(reply))
             else:
                 if arguments.watch and sys.stdout.isatty():
                     print("\x1b[H\x1b[2J", end="")
-                _print(reply, arguments.job)
+                _print_status(reply, arguments.job, verbose=arguments.verbose)
             if not arguments.watch:
-                late = reply.coordinator_away is not None or any(map(_is_degraded, reply.jobs))
-                return Degraded.exit_code if late else 0
+                is_degraded = reply.coordinator_away is not None or any(map(_is_degraded, reply.jobs))
+                return Degraded.exit_code if is_degraded else 0
             sys.stdout.flush()
             time.sleep(arguments.watch)
 
 
 def _is_degraded(job: JobStatus) -> bool:
     """Return whether the job needs an operator's attention."""
-    return bool(job.problems) or any(what is not None and what.late for what in (job.node_loss, job.incomplete))
+    return bool(job.problems) or any(issue is not None and issue.late for issue in (job.node_loss, job.incomplete))
 
 
 def _no_job(job: str, reply: StatusReply, all_jobs: StatusReply) -> BaftError:
     if nodes := reply.elsewhere.get(job):
         return BaftError(
-            f"job {job} has no rank on {reply.node}: it trains on {join_limited(nodes, 16)}.", hint="Ask there."
+            f"job {job} has no ranks on {reply.node}: it runs on {join_limited(nodes, 16)}.",
+            hint="Run `baftd status` on one of those nodes.",
         )
-    names = ", ".join(one.job for one in all_jobs.jobs)
-    there = f"There {'is' if len(all_jobs.jobs) == 1 else 'are'} {names}." if names else "None does."
+    names = ", ".join(other.job for other in all_jobs.jobs) or "none"
     return BaftError(
-        f"no job {job} runs on {reply.node}.", hint=f"{there} `baftd list --job {job}` shows what it has left."
+        f"job {job} is not running on {reply.node}.",
+        hint=f"Jobs on this node: {names}. Run `baftd list --job {job}` to see its checkpoints.",
     )
 
 
-def _print(reply: StatusReply, job: str | None) -> None:
-    say(
-        f"baftd {reply.version} on {reply.node}, pid {reply.pid}, up {age(reply.uptime)}, "
-        f"coordinator {reply.coordinator}, {format_bytes(reply.rss_bytes)} resident"
-    )
-    say(f"slots in {reply.shm_dir}, durable tier {'in ' + reply.durable_dir if reply.durable_dir else 'off'}")
-    if reply.ending:
-        say(f"told to end: it ends when {reply.ending} is durable; `baftd stop --force` gives that up")
-    if reply.coordinator_away is not None:
-        say(
-            f"degraded: the coordinator has decided nothing for {age(reply.coordinator_away)} "
-            f"({reply.coordinator_why}); training goes on, and snapshots while slots are free, but none is committed "
-            f"before it is back; {reply.waiting} reports wait. `baftd doctor` says what to do"
-        )
-    if reply.nodes:
-        _print_nodes(reply)
-    if reply.disagreement:
-        say(f"settings differ, and must be alike on all nodes: {reply.disagreement}")
-    troubles = {name: count for name, count in reply.counters.items() if count and name != "messages"}
-    if troubles:
-        say("daemon: " + ", ".join(f"{name} {count}" for name, count in troubles.items()))
-    if not reply.jobs:
+def _print_status(reply: StatusReply, job: str | None, *, verbose: bool) -> None:
+    """Print cluster-wide problems first, then the jobs, then the daemon."""
+    if problems := _daemon_problems(reply):
+        for problem in problems:
+            print_wrapped(problem)
         print()
-        say(f"No job {job} on this node." if job else "No job on this node.")
-    for name, nodes in reply.elsewhere.items():
-        say(f"job {name} trains on {join_limited(nodes, 16)}: `baftd status` says more there")
-    away = [node.name for node in reply.nodes if not node.alive]
     for status in reply.jobs:
+        _print_job(status, reply, verbose=verbose)
         print()
-        _print_job(status, away, known=reply.coordinator_away is None)
+    if not reply.jobs:
+        print_wrapped(f"No job {job} on this node." if job else "No job on this node.")
+    for name, nodes in reply.elsewhere.items():
+        print_wrapped(f"job {name} runs on {join_limited(nodes, 16)}: run `baftd status` there for details")
+    if reply.elsewhere or not reply.jobs:
+        print()
+    for line in _daemon_lines(reply, verbose=verbose):
+        print_wrapped(line)
 
 
-def _print_nodes(reply: StatusReply) -> None:
-    alive = [node.name for node in reply.nodes if node.alive]
-    lost = [f"{node.name} (silent for {age(node.silent)})" for node in reply.nodes if not (node.alive or node.stopped)]
-    stopped = [node.name for node in reply.nodes if node.stopped]
-    away = "".join(
-        f"; {what}: {join_limited(some, 16)}" for what, some in (("lost", lost), ("stopped", stopped)) if some
+def _daemon_problems(reply: StatusReply) -> list[str]:
+    problems = []
+    if reply.coordinator_away is not None:
+        problems.append(
+            f"degraded: the coordinator has been unavailable for {age(reply.coordinator_away)} "
+            f"({reply.coordinator_why}). Training continues, and snapshots are taken while slots are free, but none "
+            f"is committed until the coordinator is back ({pluralize(reply.waiting, 'report')} queued). "
+            "Run `baftd doctor` to diagnose it."
+        )
+    if reply.disagreement:
+        problems.append(f"settings differ, but must match on all nodes: {reply.disagreement}")
+    if reply.ending:
+        problems.append(
+            f"stopping: the daemon exits when {reply.ending} is durable; `baftd stop --force` stops it without waiting"
+        )
+    return problems
+
+
+def _daemon_lines(reply: StatusReply, *, verbose: bool) -> Iterator[str]:
+    if reply.nodes:
+        yield from _node_lines(reply.nodes)
+    yield f"baftd {reply.version} on {reply.node}, pid {reply.pid}, up {age(reply.uptime)}, coordinator {reply.coordinator}"
+    yield f"durable tier {'in ' + reply.durable_dir if reply.durable_dir else 'off'}"
+    if verbose:
+        yield f"slots in {reply.shm_dir}, daemon memory {format_bytes(reply.rss_bytes)} resident"
+        if counters := _format_counters({name: count for name, count in reply.counters.items() if name != "messages"}):
+            yield f"daemon counters: {counters}"
+
+
+def _node_lines(nodes: Sequence[NodeStatus]) -> Iterator[str]:
+    alive = [node.name for node in nodes if node.alive]
+    lost = [f"{node.name} (no heartbeat for {age(node.silent)})" for node in nodes if not (node.alive or node.stopped)]
+    stopped = [node.name for node in nodes if node.stopped]
+    down = "".join(
+        f"; {state}: {join_limited(names, 16)}" for state, names in (("lost", lost), ("stopped", stopped)) if names
     )
-    say(f"nodes: {len(alive)} alive: {join_limited(alive, 16)}{away}")
+    yield f"nodes: {len(alive)} alive: {join_limited(alive, 16)}{down}"
     if lost:
-        say("  where a lost node still runs, `baftd start` there brings back what its memory holds")
+        yield "  if a lost node is still up, run `baftd start` on it to recover its in-memory checkpoints"
 
 
-def _print_job(job: JobStatus, away: list[str], *, known: bool) -> None:
-    """`away`: nodes whose daemons are lost or stopped. `known`: the coordinator says what is committed."""
-    ranks = f"{job.world} rank{'s' if job.world != 1 else ''}" if job.world else "ranks not known yet"
-    say(
-        f"job {job.job}: epoch {job.epoch}, {ranks}, highest step {job.highest_step}, slots {format_bytes(job.slot_bytes)}"
-    )
-    for problem in job.problems:
-        say(f"  unprotected: {problem}")
+def _print_job(job: JobStatus, reply: StatusReply, *, verbose: bool) -> None:
+    has_coordinator = reply.coordinator_away is None
+    print_wrapped(_headline(job, has_coordinator=has_coordinator))
+    lines = [*_checkpoint_lines(job, has_coordinator=has_coordinator), _snapshot_summary(job)]
+    if job.node_loss is not None:
+        lines.append(node_loss_line(job.node_loss, [node.name for node in reply.nodes if not node.alive]))
+    lines += _job_problems(job)
+    if verbose:
+        lines += _job_details(job)
+    for line in lines:
+        print_wrapped(line, indent=2)
+    if verbose and job.clients:
+        _print_ranks(job.clients)
+    if job.clients and all(client.state in _EXITED for client in job.clients):
+        print_wrapped(
+            f"no rank is running on this node; `baftd restore --job {job.job} --dry-run` shows where a restart resumes",
+            indent=2,
+        )
+
+
+def _headline(job: JobStatus, *, has_coordinator: bool) -> str:
+    """Format the job's name, state, step, size and health. The health is "degraded" exactly if the exit code is 5."""
+    state = _job_state(job)
+    ranks = pluralize(job.world, "rank") if job.world else "world size unknown"
+    if _is_degraded(job) or not has_coordinator:
+        health = "degraded"
+    elif _job_problems(job) or (job.node_loss is not None and (job.node_loss.gone or job.node_loss.why)):
+        health = "warning"
+    else:
+        health = "healthy" if state == "running" else ""
+    return f"{job.job}   {state}, step {job.highest_step}, {ranks}   {health}".rstrip()
+
+
+def _job_state(job: JobStatus) -> str:
+    """Summarize the states of the job's ranks on this node."""
+    states = {client.state for client in job.clients}
+    for rank_state, job_state in (("training", "running"), ("restoring", "restoring"), ("joining", "starting")):
+        if rank_state in states:
+            return job_state
+    if not states:
+        return "no local ranks"
+    return "finished" if states == {"finished"} else "ended"
+
+
+def _checkpoint_lines(job: JobStatus, *, has_coordinator: bool) -> Iterator[str]:
     for tier in _TIERS:
         if tier in job.committed:
             step = job.committed[tier]
             behind = job.highest_step - step
-            say(f"  committed({tier}): step {step}" + (f", {behind} behind" if behind > 0 else ""))
+            lag = f"   {pluralize(behind, 'step')} behind" if behind > 0 else ""
+            yield f"{tier:<8} step {step:<{len(str(job.highest_step))}}{lag}".rstrip()
     if job.restored is not None:
-        say(f"  goes on from step {job.restored}, which is kept until epoch {job.epoch} has committed one")
+        yield f"resumed from step {job.restored}, which is kept until epoch {job.epoch} commits a step"
     elif not job.committed:
-        say("  committed: nothing yet" if known else "  committed: not known before the coordinator is back")
-    if job.incomplete is not None:
-        said = f"no step was complete for {age(job.incomplete.seconds)}, {job.incomplete.steps} in a row"
-        where = "`baftd status` on that rank's node says more"
-        say(f"  {'degraded: ' if job.incomplete.late else ''}{said}; the newest: {job.incomplete.why}; {where}")
-    if job.node_loss is not None:
-        say(f"  {node_loss_line(job.node_loss, away)}")
-    if copies := copies_line(job):
-        say(f"  {copies}")
-    counters = {_SHOWN.get(name, name): count for name, count in job.counters.items() if count}
-    if counters:
-        say("  " + ", ".join(f"{name} {count}" for name, count in counters.items()))
-    if job.held_ms_median:
-        say(f"  training threads held {job.held_ms_median:.2f} ms a snapshot (median)")
-    if job.pacing is not None:
-        for line in pacing_lines(job.pacing):
-            say(f"  {line}")
-    if job.last_skip:
-        say(f"  last skip: {job.last_skip}")
+        yield (
+            "no step committed yet" if has_coordinator else "committed steps are unknown until the coordinator is back"
+        )
+
+
+def _snapshot_summary(job: JobStatus) -> str:
+    memory = f"{format_bytes(job.slot_bytes)} shared memory"
+    return memory if job.pacing is None else f"{pacing_summary(job.pacing)}, {memory}"
+
+
+def _job_problems(job: JobStatus) -> list[str]:
+    problems = [f"unprotected: {problem}" for problem in job.problems]
+    if dead := [f"{client.rank}" for client in job.clients if client.state == "dead"]:
+        problems.append(f"dead ranks on this node: {join_limited(dead, 16)}")
+    if (stall := job.incomplete) is not None:
+        problems.append(
+            f"{'degraded: ' if stall.late else ''}no snapshot has completed for {age(stall.seconds)} "
+            f"({stall.steps} in a row); latest failure: {stall.why}; run `baftd status` on that rank's node for details"
+        )
+    if job.copies_on and job.copies_problem:
+        problems.append(f"reduced redundancy: {job.copies_problem}")
     if job.durable_failure:
-        say(f"  not durable: {job.durable_failure}")
-    if job.clients:
-        print_table(
-            ["  rank", "pid", "state", "step", "slots"],
-            [
-                [f"  {client.rank}", str(client.pid), client.state, str(client.step), "; ".join(client.slots)]
-                for client in job.clients
-            ],
-            right=["pid", "step"],
-        )
-    if job.clients and all(client.state in ("dead", "left") for client in job.clients):
-        say(
-            f"  no rank of it trains here now; `baftd restore --job {job.job} --dry-run` shows from where it goes on "
-            "when it is started again"
-        )
+        problems.append(f"not durable: {job.durable_failure}")
+    return problems
+
+
+def _job_details(job: JobStatus) -> Iterator[str]:
+    """Yield the lines that only --verbose prints."""
+    yield f"epoch {job.epoch}"
+    if replicas := copies_line(job):
+        yield replicas
+    if job.pacing is not None:
+        yield from pacing_lines(job.pacing)
+    if job.held_ms_median:
+        yield f"stall time: {job.held_ms_median:.2f} ms per snapshot (median)"
+    if counters := _format_counters(job.counters):
+        yield f"counters: {counters}"
+    if job.last_skip:
+        yield f"last skip: {job.last_skip}"
+
+
+def _print_ranks(clients: Sequence[ClientStatus]) -> None:
+    """Print a table of ranks. Slots that do not fit into a row continue below it, in their column."""
+    rows = [("rank", "pid", "state", "step", "slots")]
+    rows += [(str(one.rank), str(one.pid), one.state, str(one.step), "; ".join(one.slots)) for one in clients]
+    widths = [max(len(row[column]) for row in rows) for column in range(4)]
+    for rank, pid, state, step, slots in rows:
+        cells = f"{rank:<{widths[0]}}  {pid:>{widths[1]}}  {state:<{widths[2]}}  {step:>{widths[3]}}  "
+        print_wrapped(cells + slots, indent=2, hanging=len(cells))
+
+
+def _format_counters(counters: Mapping[str, int]) -> str:
+    return ", ".join(f"{_COUNTER_LABELS.get(name, name)} {count}" for name, count in counters.items() if count)

@@ -1,11 +1,11 @@
-"""What the loss of any one node costs a job now, in sentences: for `baftd status`."""
+"""Describe how much training a job would lose if a node failed now, for `baftd status` and `baftd doctor`."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from baftd.cli.common.render import age
+from baftd.cli.common.render import age, pluralize
 from baftd.display import format_bytes, join_limited
 
 if TYPE_CHECKING:
@@ -14,58 +14,61 @@ if TYPE_CHECKING:
 __all__ = ["copies_line", "node_loss_line"]
 
 
-def node_loss_line(loss: NodeLossStatus, away: Sequence[str] = ()) -> str:
-    """One sentence: what it costs, from where the job would go on, and what keeps it from being less. `away`: nodes
-    whose daemons are lost or stopped; their ranks may train all the same."""
+def node_loss_line(loss: NodeLossStatus, unreachable: Sequence[str] = ()) -> str:
+    """Format the steps that a node failure would lose, the step to resume from, and what delays replication.
+
+    Args:
+        loss: The daemon's estimate.
+        unreachable: Nodes whose daemons are lost or stopped. Their ranks may still be training.
+    """
     if loss.gone:
-        who = f"ranks are gone, or out of reach with {join_limited(away, 4)}" if away else "ranks are gone"
-        return _after_a_loss(loss, who)
+        event = "ranks have exited" + (f" or are unreachable on {join_limited(unreachable, 4)}" if unreachable else "")
+        return _format_after_failure(loss, event)
     if not loss.steps and loss.tier is None:
-        return "losing one node now costs nothing: no step is done yet"
-    return f"{'degraded: ' if loss.late else ''}losing one node now costs {_cost(loss)}{_reason(loss)}"
+        return "losing one node now costs nothing: no step has completed yet"
+    return f"{'degraded: ' if loss.late else ''}losing one node now costs {_format_cost(loss)}{_format_cause(loss)}"
 
 
-def _after_a_loss(loss: NodeLossStatus, who: str) -> str:
+def _format_after_failure(loss: NodeLossStatus, event: str) -> str:
     if not loss.goes_on:
-        return f"{who}, and no step is left from which the job could go on"
-    back = loss.steps + loss.step - loss.goes_on
-    said = f"{who}: the next start goes on from step {loss.goes_on}, {back} step{'s' * (back != 1)} back"
+        return f"{event}, and no checkpoint is left to resume from"
+    lost_steps = loss.steps + loss.step - loss.goes_on
+    text = f"{event}: a restart resumes from step {loss.goes_on} and loses {pluralize(lost_steps, 'step')}"
     if loss.step == loss.goes_on:
-        return f"{said}, whichever other node is lost first"
-    return f"{said}; losing another node first costs {_cost(loss)}"
+        return f"{text}, even if another node fails first"
+    return f"{text}; losing another node first costs {_format_cost(loss)}"
 
 
-def _cost(loss: NodeLossStatus) -> str:
-    steps = f"{loss.steps} step{'s' * (loss.steps != 1)}"
+def _format_cost(loss: NodeLossStatus) -> str:
+    steps = pluralize(loss.steps, "step")
     if loss.seconds >= 1:
         steps += f" ({age(loss.seconds)} of training)"
     if loss.tier == "peer":
-        return f"{steps}: other nodes {'can rebuild' if loss.parity else 'have copies of'} step {loss.step}"
+        return f"{steps}: other nodes {'can rebuild' if loss.parity else 'have replicas of'} step {loss.step}"
     if loss.tier == "durable":
-        return f"{steps}, all since step {loss.step} (durable)"
-    return f"everything, {steps}: no step is safe outside of that node"
+        return f"{steps}: the job would resume from durable step {loss.step}"
+    return f"all progress, {steps}: no checkpoint exists outside that node"
 
 
-def _reason(loss: NodeLossStatus) -> str:
-    if not loss.copies:  # those of small state are enough where other nodes hold the tensors
-        return "" if loss.tier == "peer" else '; no copies of tensors are made on other nodes (redundancy = "none")'
+def _format_cause(loss: NodeLossStatus) -> str:
+    if not loss.copies:  # replicas of the auxiliary state are enough if other nodes hold the same tensors
+        return "" if loss.tier == "peer" else '; tensors are not replicated to other nodes (redundancy = "none")'
     if loss.why:
         newer = "newer " if loss.tier == "peer" else ""
-        return f"; no {newer}copies for {age(loss.waited)}: {loss.why}"
+        return f"; no {newer}replicas for {age(loss.waited)}: {loss.why}"
     if loss.late:
-        return f"; copying has taken {age(loss.waited)} and goes on"
-    return "" if loss.tier == "peer" else "; the first copies for other nodes are on their way"
+        return f"; replication is still running after {age(loss.waited)}"
+    return "" if loss.tier == "peer" else "; the first replication is in progress"
 
 
 def copies_line(job: JobStatus) -> str:
-    """Where the copies of this node's ranks lie, and what it keeps for others; empty: neither."""
+    """Format where this node's ranks are replicated and which replicas it holds. Return "" if there are none."""
     from baftd.checkpoint.recovery.planner import name_ranks
 
-    said = []
+    parts = []
     if job.copies_on:
-        fewer = f" ({job.copies_problem})" if job.copies_problem else ""
-        what = "parity of this node's ranks is" if job.parity else "copies of this node's ranks are"
-        said.append(f"{what} on {', '.join(job.copies_on)}{fewer}")
+        subject = "parity of this node's ranks is" if job.parity else "replicas of this node's ranks are"
+        parts.append(f"{subject} on {', '.join(job.copies_on)}")
     if job.copies_kept:
-        said.append(f"copies of {name_ranks(job.copies_kept)} are here ({format_bytes(job.copies_bytes)})")
-    return "; ".join(said)
+        parts.append(f"this node holds replicas of {name_ranks(job.copies_kept)} ({format_bytes(job.copies_bytes)})")
+    return "; ".join(parts)

@@ -2,16 +2,23 @@
 
 from __future__ import annotations
 
+import re
 import sys
 from collections.abc import Sequence
 
 __all__ = [
     "age",
     "complain",
+    "pluralize",
     "print_table",
+    "print_wrapped",
     "printable",
     "say",
 ]
+
+_WIDTH = 100
+_WORD = re.compile(r"( *)((?:`[^`]{1,80}`|[^ ])+)")
+"""Leading spaces and a word. A command in backticks counts as one word, so that it can be copied from one line."""
 
 
 def printable(text: str) -> str:
@@ -22,6 +29,26 @@ def printable(text: str) -> str:
 def say(text: str) -> None:
     """Print one line."""
     print(printable(text))
+
+
+def print_wrapped(text: str, *, indent: int = 0, hanging: int = 2) -> None:
+    """Print `text` wrapped at 100 columns, with continuation lines indented by `hanging` more columns.
+
+    Lines break only between words, so a path that is longer than a line is printed in one piece.
+    """
+    line = " " * indent
+    for spaces, word in _WORD.findall(printable(text)):
+        if line.strip() and len(line) + len(spaces) + len(word) > _WIDTH:
+            print(line)
+            line = " " * (indent + hanging) + word
+        else:
+            line += spaces + word
+    print(line)
+
+
+def pluralize(count: int, noun: str) -> str:
+    """Format a count with its noun: "1 rank", "2 ranks"."""
+    return f"{count} {noun}{'s' * (count != 1)}"
 
 
 def complain(text: str) -> None:
