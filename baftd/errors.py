@@ -1,26 +1,27 @@
-"""Every error that baftd raises on purpose, and the exit code each one carries.
+"""The exceptions that baftd raises, and their exit codes.
 
-    BaftError                    1   something failed
-    ├── UsageError               2   the caller asked for something that makes no sense
-    │   ├── SettingsError            a setting: unknown key, wrong unit, wrong type
-    │   ├── JobNameError             a job name that cannot be a directory
-    │   ├── RankError                rank or world size missing, disagreeing, or claimed twice
-    │   ├── LayoutError              ranges that make no whole tensor (tensor, rank and range are named)
-    │   ├── StateTreeError           small state holds a value that is not data (its path is named)
-    │   └── UnsupportedTensor        a tensor that cannot be copied byte by byte (its name is named)
-    ├── NothingRestorable        3   the job has been further, but no step of it can be restored
-    ├── VerificationFailed       4   bytes are not what their digest says
-    │   ├── FormatError              a header, journal, manifest or image cannot be what it claims
-    │   └── ModelMismatch            the saved tensors are not those of this model
-    ├── Degraded                 5   it works, but not as asked for
-    │   └── NoRoom                   not enough shared memory or disk; says what to change
-    ├── Unreachable              6   the daemon or the coordinator does not answer
-    ├── TryAgain                75   a live predecessor still runs, or somebody holds the lease
-    ├── ProtocolError            1   a message that breaks the protocol (its field is named)
-    ├── Fenced                   1   a newer start of the job has taken over; this one may write nothing
-    └── TornSnapshot             1   the state changed between boundary and fence (the tensor is named)
+    BaftError                    1   base class
+    ├── UsageError               2   invalid argument or call
+    │   ├── SettingsError            unknown setting, or a value with the wrong unit or type
+    │   ├── JobNameError             job name that is not a valid directory name
+    │   ├── RankError                rank or world size is missing, inconsistent or claimed twice
+    │   ├── LayoutError              shard ranges do not form a complete tensor
+    │   ├── StateTreeError           auxiliary state contains a value that is not plain data
+    │   └── UnsupportedTensor        tensor that cannot be copied byte by byte
+    ├── NothingRestorable        3   the job has made progress, but no step can be restored
+    ├── VerificationFailed       4   data does not match its digest
+    │   ├── FormatError              malformed header, journal, manifest or shard
+    │   └── ModelMismatch            the saved tensors do not match the model
+    ├── Degraded                 5   baftd works, but not as configured
+    │   └── NoRoom                   not enough shared memory or disk space
+    ├── Unreachable              6   the daemon or the coordinator does not respond
+    ├── TryAgain                75   the previous run is still alive, or another process holds the lease
+    ├── ProtocolError            1   invalid protocol message
+    ├── Fenced                   1   a newer run of the job has taken over; this one may not write
+    └── TornSnapshot             1   the state changed while a snapshot was being copied
 
-A message is one sentence or two: what failed, where (rank, node, file), why, and what to do next.
+A message states in one or two sentences what failed, where (rank, node, file, tensor), why, and what to do next.
+Messages may be reworded, so branch on the class or its `code`.
 """
 
 from __future__ import annotations
@@ -52,9 +53,13 @@ __all__ = [
 
 
 class BaftError(Exception):
-    """Base of all errors raised by baftd. `code` names the class on the wire, `exit_code` ends a command.
+    """Base class of all errors that baftd raises.
 
-    `hint` is the next thing to do, in one sentence; empty where the message already says it.
+    Attributes:
+        message: What failed, where and why.
+        hint: The next step, in one sentence. Empty if the message already gives it.
+        code: The stable name of the class in protocol messages and `--json` output.
+        exit_code: The exit code of a command that fails with this error.
     """
 
     exit_code: ClassVar[int] = 1
@@ -70,34 +75,37 @@ class BaftError(Exception):
 
 
 class UsageError(BaftError):
-    """The caller asked for something that makes no sense."""
+    """An argument or a call is invalid."""
 
     exit_code = 2
     code = "usage"
 
 
 class SettingsError(UsageError):
-    """A setting has an unknown key, a unit that makes no sense, or the wrong type."""
+    """A setting is unknown, or its value has the wrong unit or type."""
 
     code = "settings"
 
 
 class JobNameError(UsageError):
-    """A job name that cannot be the name of a directory."""
+    """A job name is not a valid directory name."""
 
     code = "job_name"
 
 
 class RankError(UsageError):
-    """Rank or world size is missing, disagrees with the launcher, or is claimed twice."""
+    """The rank or world size is missing, disagrees with the launcher, or is claimed twice."""
 
     code = "rank"
 
 
 class LayoutError(UsageError):
-    """Index ranges, ranks or mesh coordinates that make no layout, or a layout that needs what nobody saved.
+    """Index ranges, ranks or mesh coordinates do not form a valid layout, or a layout needs data that was not saved.
 
-    `tensor`, `rank` and `ranges` (in words, "[0:4, 2:8]") say where; "" and None where there is no such thing.
+    Attributes:
+        tensor: Name of the affected tensor, or "".
+        rank: The affected rank, or None.
+        ranges: The affected ranges as text, such as "[0:4, 2:8]", or "".
     """
 
     code = "layout"
@@ -112,54 +120,55 @@ class LayoutError(UsageError):
 
 
 class StateTreeError(UsageError):
-    """Small state holds a value that is not data; the message names its path."""
+    """The auxiliary state contains a value that is not plain data. The message gives its path."""
 
     code = "state_tree"
 
 
 class UnsupportedTensor(UsageError):
-    """A tensor that cannot be copied byte by byte (sparse, quantised, meta, resizable storage)."""
+    """A tensor cannot be copied byte by byte (sparse, quantized, meta, resizable storage). The message names it."""
 
     code = "unsupported_tensor"
 
 
 class NothingRestorable(BaftError):
-    """The job has been further, but no step of it can be restored."""
+    """The job has made progress, but none of its steps can be restored."""
 
     exit_code = 3
     code = "nothing_restorable"
 
 
 class VerificationFailed(BaftError):
-    """Bytes are not what their digest says."""
+    """Data does not match its digest."""
 
     exit_code = 4
     code = "verification_failed"
 
 
 class FormatError(VerificationFailed):
-    """A header, journal, manifest or image cannot be what it claims to be."""
+    """A header, journal, manifest or serialized shard is malformed."""
 
     code = "format"
 
 
 class ModelMismatch(VerificationFailed):
-    """The saved tensors are not those of this model; all differences are named."""
+    """The saved tensors do not match the model. The message lists all differences."""
 
     code = "model_mismatch"
 
 
 class Degraded(BaftError):
-    """It works, but not as asked for."""
+    """baftd works, but not as configured."""
 
     exit_code = 5
     code = "degraded"
 
 
 class NoRoom(Degraded):
-    """Not enough shared memory or disk; the message holds the sum and says what to change.
+    """There is not enough shared memory or disk space. The message gives the amounts and what to change.
 
-    `missing`: bytes that would have to become free; 0 where that is not known.
+    Attributes:
+        missing: Bytes that must be freed, or 0 if unknown.
     """
 
     code = "no_room"
@@ -170,21 +179,25 @@ class NoRoom(Degraded):
 
 
 class Unreachable(BaftError):
-    """The daemon or the coordinator does not answer within the deadline."""
+    """The daemon or the coordinator did not respond before the timeout."""
 
     exit_code = 6
     code = "unreachable"
 
 
 class TryAgain(BaftError):
-    """A live predecessor still runs, or somebody else holds the lease."""
+    """The previous run of the job is still alive, or another process holds the lease."""
 
     exit_code = 75
     code = "try_again"
 
 
 class ProtocolError(BaftError):
-    """A message that breaks the protocol. `field` names the part that is wrong, as a path."""
+    """A message violates the protocol.
+
+    Attributes:
+        field: The path of the invalid field.
+    """
 
     code = "protocol"
 
@@ -194,13 +207,13 @@ class ProtocolError(BaftError):
 
 
 class Fenced(BaftError):
-    """A newer start of the job has taken over; this process may write nothing any more."""
+    """A newer run of the job has taken over, so this process may no longer write."""
 
     code = "fenced"
 
 
 class TornSnapshot(BaftError):
-    """The training state changed between the boundary and the fence; the snapshot was dropped."""
+    """The training state changed between the step boundary and the staging barrier, so the snapshot was dropped."""
 
     code = "torn_snapshot"
 
@@ -213,5 +226,12 @@ def _walk(cls: type[BaftError]) -> dict[str, type[BaftError]]:
 
 
 def error_class(code: str) -> type[BaftError]:
-    """The class that a code on the wire stands for; `BaftError` for one from a newer daemon."""
+    """Look up an exception class by its `code`.
+
+    Args:
+        code: The error code from a protocol message or `--json` output.
+
+    Returns:
+        The class, or `BaftError` for an unknown code, such as one from a newer daemon.
+    """
     return _walk(BaftError).get(code, BaftError)

@@ -1,5 +1,7 @@
-"""The largest whole number that is said or stored: 2**53 - 1, above which readers of JSON that keep numbers as doubles
-round (RFC 8259, section 6)."""
+"""The largest integer that baftd sends or stores.
+
+The limit is 2**53 - 1, because JSON readers that use doubles round larger values (RFC 8259, section 6).
+"""
 
 from __future__ import annotations
 

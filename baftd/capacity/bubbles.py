@@ -42,31 +42,33 @@ LOOPED_SCHEDULES = (
     "ScheduleInterleaved1F1B", "ScheduleLoopedBFS", "ScheduleInterleavedZeroBubble",
 )  # fmt: skip
 _MOST_OPERATIONS = 400_000
-"""Forwards and backwards of a schedule that is simulated: some seconds."""
+"""Maximum number of forward and backward operations to simulate. This many take a few seconds."""
 NO_PIPELINE = "no pipeline"
-"""Instead of a schedule's name: nobody waits for another stage."""
+"""Used as the schedule name for a job without pipeline parallelism."""
 
 
 @dataclass(frozen=True)
 class StageBubbles:
-    """One rank of the pipeline under one schedule. Seconds of a step, bytes of a snapshot."""
+    """The estimate for one pipeline rank under one schedule. Times are seconds per step, and sizes bytes per
+    snapshot.
+    """
 
     stages: tuple[int, ...]
-    """As the layout numbers them."""
+    """The rank's stages, as numbered in the layout."""
     bytes: int
-    """Most that a rank there saves."""
+    """The most bytes that any rank with these stages saves."""
     idle: float
     kinds: dict[str, float]
     fits: int
-    """Bytes that the windows hold at the copy rate, by the part of them that is spent."""
+    """Bytes that can be copied in the usable share of the windows, at the copy rate."""
     rung: str
     cost: float
-    """Seconds by which a snapshot is expected to lengthen the step there."""
+    """Seconds that a snapshot is expected to add to the step."""
 
 
 @dataclass(frozen=True)
 class ScheduleBubbles:
-    """A schedule, or why there is none for these numbers."""
+    """The estimate for one schedule. If the schedule is invalid for the given values, `problem` gives the reason."""
 
     name: str
     chunks: int
@@ -75,60 +77,60 @@ class ScheduleBubbles:
     interval: int = 0
     rung: str = ""
     slowest: int = -1
-    """Place of the rank that decides the interval."""
+    """Index of the pipeline rank that determines the interval."""
     overhead: float = 0.0
     stages: tuple[StageBubbles, ...] = ()
     fits: bool = True
-    """Whether the interval keeps within the budget: none that is chosen does not, but for the longest that there is."""
+    """Whether the overhead is within the budget. An automatic interval exceeds it only at the maximum interval."""
 
     @property
     def share(self) -> float:
-        """Of all ranks' time, idle."""
+        """The idle fraction of all ranks' time."""
         return sum(one.idle for one in self.stages) / (len(self.stages) * self.step) if self.stages else 0.0
 
 
 @dataclass(frozen=True)
 class Bubbles:
-    """What is known of bubbles before training."""
+    """The bubble estimates for all schedules, and the inputs and assumptions behind them."""
 
     micro: int
     forward: tuple[float, ...]
-    """Seconds of each rank of the pipeline."""
+    """Forward seconds per micro-batch, for each pipeline rank."""
     backward: tuple[float, ...]
     rate: int
     rate_given: bool
     spend: float
     budget: float
     inside: float
-    """What a second of copying inside windows is taken to cost, and outside."""
+    """Step time added per second of copying inside windows. `outside_cost` is the same for copying outside them."""
     outside: float
     interval: Every | None
-    """That is set; None: as few steps as the budget allows."""
+    """The fixed interval, or None for the shortest one within the budget."""
     held: float
-    """Seconds for which a snapshot holds the rank that it holds longest; 0: nothing measured."""
+    """The longest stall per snapshot of any rank, in seconds, or 0 if it was not measured."""
     schedules: tuple[ScheduleBubbles, ...]
 
 
 class PipelineRankLoad(NamedTuple):
-    """What a place in the pipeline has to copy: the most of its ranks."""
+    """The snapshot load of one pipeline rank: the maximum over all ranks that have its stages."""
 
     bytes: int = 0
     held: float = 0.0
-    """Seconds for which a snapshot holds a rank there."""
+    """Stall time per snapshot, in seconds."""
 
 
 def pipeline_rank_loads(
     layout: Layout, saved: Assignment, held: Mapping[int, float]
 ) -> dict[tuple[int, ...], PipelineRankLoad]:
-    """Stages of each rank of the pipeline in their order, and what a rank there saves."""
-    found: dict[tuple[int, ...], PipelineRankLoad] = {}
+    """Return the load of each pipeline rank, keyed and ordered by its stages. `stall_seconds` is keyed by rank."""
+    loads: dict[tuple[int, ...], PipelineRankLoad] = {}
     for rank in range(layout.world):
         stages = stages_of(layout, rank)
-        known = found.get(stages, PipelineRankLoad())
-        found[stages] = PipelineRankLoad(max(known.bytes, saved.bytes_of(rank)), max(known.held, held.get(rank, 0.0)))
-    if () in found and len(found) > 1:
-        raise UsageError("bubbles cannot be told where some ranks have a stage of the pipeline and others have none.")
-    return dict(sorted(found.items()))
+        load = loads.get(stages, PipelineRankLoad())
+        loads[stages] = PipelineRankLoad(max(load.bytes, saved.bytes_of(rank)), max(load.held, held.get(rank, 0.0)))
+    if () in loads and len(loads) > 1:
+        raise UsageError("cannot estimate bubbles: some ranks have a pipeline stage and others do not.")
+    return dict(sorted(loads.items()))
 
 
 @dataclass(frozen=True)
@@ -172,9 +174,9 @@ def estimate_bubbles(
 
     chunks = chunks or max(2, max(len(stages) for stages in loads))
     names = (NO_PIPELINE,) if len(loads) == 1 else schedules
-    made = [_schedule(name, len(loads), micro, chunks) for name in names]
-    if all(one.schedule is None for one in made):
-        raise UsageError(made[0].problem)
+    candidates = [_schedule(name, len(loads), micro, chunks) for name in names]
+    if all(one.schedule is None for one in candidates):
+        raise UsageError(candidates[0].problem)
     if step_ms is None:
         forward = _each("--forward-ms", forward_ms or (), len(loads))
         backward = (
@@ -183,9 +185,9 @@ def estimate_bubbles(
             else _each("--backward-ms", backward_ms, len(loads))
         )
     else:
-        forward, backward = _times(step_ms, micro, len(loads), made[0])
-    guess = Belief().costs
-    found = Bubbles(
+        forward, backward = _times(step_ms, micro, len(loads), candidates[0])
+    costs = Belief().costs
+    inputs = Bubbles(
         micro=micro,
         forward=forward,
         backward=backward,
@@ -193,47 +195,46 @@ def estimate_bubbles(
         rate_given=copy_rate is not None,
         spend=RankFacts(rank=0, bytes=0).spend,
         budget=pacing.budget,
-        inside=guess.inside,
-        outside=guess.outside,
+        inside=costs.inside,
+        outside=costs.outside,
         interval=pacing.interval,
         held=max(pacing.held.values(), default=0.0),
         schedules=(),
     )
-    return replace(found, schedules=tuple(_looked_at(one, found, loads) for one in made))
+    return replace(inputs, schedules=tuple(_looked_at(one, inputs, loads) for one in candidates))
 
 
 def _schedule(name: str, ranks: int, micro: int, chunks: int) -> _Made:
-    """A schedule, or why these numbers make none. Raises UsageError for a name that is not known."""
+    """Build a schedule, or record why it is invalid for these values. Raise `UsageError` for an unknown name."""
     from baftd.pipeline.schedules import build
 
     if name == NO_PIPELINE:
         return _Made(name, 1, build("1F1B", 1, 1, 1))
-    own = 2 if name in _TWO_STAGES else chunks if name in LOOPED_SCHEDULES else 1
-    # All that are known can be made of these: what fails is the name.
+    rank_stages = 2 if name in _TWO_STAGES else chunks if name in LOOPED_SCHEDULES else 1
+    # Every known schedule accepts these values, so this raises only for an unknown name.
     build(name, 4, 16, 2 if name in (*_TWO_STAGES, *LOOPED_SCHEDULES) else 1)
-    if 2 * ranks * micro * own > _MOST_OPERATIONS:
-        said = (
-            f"{format_count(ranks, 'rank')} with {format_count(micro, 'micro-batch')} and {format_count(own, 'stage')}"
-        )
-        return _Made(name, own, None, f"{said} are more operations than are simulated here ({_MOST_OPERATIONS:,}).")
+    if 2 * ranks * micro * rank_stages > _MOST_OPERATIONS:
+        size = f"{format_count(ranks, 'rank')} with {format_count(micro, 'micro-batch')}"
+        size += f" and {format_count(rank_stages, 'stage')}"
+        return _Made(name, rank_stages, None, f"{size} exceed the simulation limit of {_MOST_OPERATIONS:,} operations.")
     try:
-        return _Made(name, own, build(name, ranks, micro, own))
+        return _Made(name, rank_stages, build(name, ranks, micro, rank_stages))
     except UsageError as error:
-        return _Made(name, own, None, error.message)
+        return _Made(name, rank_stages, None, error.message)
 
 
 def format_count(count: int, what: str) -> str:
-    """ "1 stage", "2 stages"."""
+    """Format a count with its noun: "1 stage", "2 micro-batches"."""
     return f"{count} {what}" if count == 1 else f"{count} {what}{'es' if what.endswith('ch') else 's'}"
 
 
 def _times(step_ms: float, micro: int, ranks: int, first: _Made) -> tuple[tuple[float, ...], tuple[float, ...]]:
     """Derive the forward and backward seconds of each pipeline rank from the step time under schedule `first`."""
     if first.schedule is None:
-        raise UsageError(f"--step-ms is the step under {first.name}, but {first.problem}")
+        raise UsageError(f"--step-ms is the step time under {first.name}, but {first.problem}")
     from baftd.pipeline.simulate import simulate
 
-    # Times are proportional to each other: nothing but operations is simulated.
+    # Only operations take time, so the step time scales linearly with their durations.
     unit = simulate(first.schedule, _stage_times(first, first.schedule, (1.0,) * ranks, (2.0,) * ranks)).period
     if first.name == NO_PIPELINE:
         unit *= micro
@@ -244,27 +245,36 @@ def _times(step_ms: float, micro: int, ranks: int, first: _Made) -> tuple[tuple[
 def _each(flag: str, given: Sequence[float], ranks: int) -> tuple[float, ...]:
     if len(given) not in (1, ranks):
         raise UsageError(
-            f"{flag} names {format_count(len(given), 'time')}, but the pipeline has {format_count(ranks, 'rank')}."
+            f"{flag} has {format_count(len(given), 'value')}, but the pipeline has {format_count(ranks, 'rank')}."
         )
     return tuple(one / 1e3 for one in (list(given) * ranks if len(given) == 1 else given))
 
 
 def _stage_times(made: _Made, schedule: Schedule, forward: Sequence[float], backward: Sequence[float]) -> Times:
-    """Times of each stage: a rank's, divided among its stages; a split backward is half one, half the other. All but
-    ZB-H2, which is made for steps without one, end with a barrier."""
+    """Split each rank's times evenly among its stages, and each backward evenly into input and weight gradients.
+
+    Every schedule ends with a barrier except ZB-H2, which is designed for steps without one.
+    """
     from baftd.pipeline.operations import StageTimes, Times
 
-    # Chimera's two stages of a rank are copies of each other: a micro-batch passes one of them.
+    # In Chimera, a rank's two stages are replicas, and a micro-batch passes through only one of them.
     parts = 1 if made.name == "Chimera" else made.chunks
-    each = []
+    times = []
     for rank in schedule.stage_rank:
-        one, other = forward[rank] / parts, backward[rank] / parts
-        each.append(StageTimes(forward=one, backward=other, input_grad=other / 2, weight_grad=other / 2))
-    return Times(tuple(each), barrier=made.name != "ZB-H2")
+        stage_forward, stage_backward = forward[rank] / parts, backward[rank] / parts
+        times.append(
+            StageTimes(
+                forward=stage_forward,
+                backward=stage_backward,
+                input_grad=stage_backward / 2,
+                weight_grad=stage_backward / 2,
+            )
+        )
+    return Times(tuple(times), barrier=made.name != "ZB-H2")
 
 
 def _looked_at(made: _Made, known: Bubbles, loads: Mapping[tuple[int, ...], PipelineRankLoad]) -> ScheduleBubbles:
-    """Simulate, and let the ladder choose as it does before anything is measured."""
+    """Simulate a schedule, then choose copy strategies and an interval as the daemon does before any measurement."""
     if made.schedule is None:
         return ScheduleBubbles(made.name, made.chunks, made.problem)
     from baftd.pipeline.interval import LONGEST, Interval
@@ -273,32 +283,38 @@ def _looked_at(made: _Made, known: Bubbles, loads: Mapping[tuple[int, ...], Pipe
     from baftd.pipeline.profile import WAKE
     from baftd.pipeline.simulate import simulate
 
-    line = simulate(made.schedule, _stage_times(made, made.schedule, known.forward, known.backward))
-    # One stage does all micro-batches one after the other, and needs no model of them.
-    step = line.period * (known.micro if made.name == NO_PIPELINE else 1)
-    facts = []
-    for place, (nbytes, held) in enumerate(loads.values()):
-        windows = tuple(gap.seconds for gap in line.gaps(place))
+    timeline = simulate(made.schedule, _stage_times(made, made.schedule, known.forward, known.backward))
+    # A single stage runs its micro-batches back to back, so only one was simulated.
+    step = timeline.period * (known.micro if made.name == NO_PIPELINE else 1)
+    rank_infos = []
+    for pipeline_rank, (nbytes, stall_seconds) in enumerate(loads.values()):
+        windows = tuple(gap.seconds for gap in timeline.gaps(pipeline_rank))
         usable = sum(max(0.0, one - WAKE) for one in windows)
-        facts.append(
+        rank_infos.append(
             RankFacts(
-                rank=place, bytes=nbytes, step=step, windows=windows, usable=(usable,), spend=known.spend,
-                rate=known.rate, rate_outside=known.rate, rate_fence=known.rate, held=held,
+                rank=pipeline_rank, bytes=nbytes, step=step, windows=windows, usable=(usable,), spend=known.spend,
+                rate=known.rate, rate_outside=known.rate, rate_fence=known.rate, held=stall_seconds,
             )
         )  # fmt: skip
     fixed = Interval() if known.interval is None else Interval(known.interval.steps, known.interval.seconds)
-    choice = choose(facts, Budget(known.budget), SecondCosts(known.inside, known.outside), fixed)
-    found = []
-    for place, (stages, one) in enumerate(zip(loads, facts, strict=True)):
-        kinds = {kind.value: seconds for kind, seconds in line.idle_by_kind(place).items()}
-        option = choice.ranks[place]
-        found.append(
+    choice = choose(rank_infos, Budget(known.budget), SecondCosts(known.inside, known.outside), fixed)
+    estimates = []
+    for pipeline_rank, (stages, one) in enumerate(zip(loads, rank_infos, strict=True)):
+        kinds = {kind.value: seconds for kind, seconds in timeline.idle_by_kind(pipeline_rank).items()}
+        option = choice.ranks[pipeline_rank]
+        estimates.append(
             StageBubbles(
-                stages, one.bytes, line.idle(place), kinds, sure_bytes(one, known.spend), option.rung, option.cost
+                stages,
+                one.bytes,
+                timeline.idle(pipeline_rank),
+                kinds,
+                sure_bytes(one, known.spend),
+                option.rung,
+                option.cost,
             )
         )
     overhead = choice.overhead(choice.interval)
     return ScheduleBubbles(
-        made.name, made.chunks, "", step, choice.interval, choice.rung, choice.slowest, overhead, tuple(found),
+        made.name, made.chunks, "", step, choice.interval, choice.rung, choice.slowest, overhead, tuple(estimates),
         fits=(fixed.auto and choice.interval < LONGEST) or overhead <= known.budget,
     )  # fmt: skip

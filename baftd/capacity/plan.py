@@ -32,7 +32,7 @@ __all__ = [
 
 @dataclass(frozen=True)
 class Plan:
-    """A layout, the choice that was made for it, and what is said of it."""
+    """The checkpoint plan for a layout: the chosen redundancy mode, the limits that it was chosen for, and totals."""
 
     source: Source
     nodes: tuple[str, ...]
@@ -47,9 +47,9 @@ class Plan:
     stages: list[StageRow]
     savers: list[SaverRow]
     domains: Mapping[str, str]
-    """What fails together with a node; empty: nothing does."""
+    """The failure domain of each node. Empty if nodes fail independently."""
     nodes_are: str
-    """Said behind their number: that they are a guess."""
+    """Text to print after the number of nodes if that number is an assumption."""
 
     @staticmethod
     def of(
@@ -68,9 +68,23 @@ class Plan:
         slots: int | None = None,
         nodes_are: str = "",
     ) -> Plan:
-        """Choose a mode, prove that it saves every byte, and count. Sizes are bytes: window_bytes of each rank a step,
-        network_bytes of each node a step, node_memory of each node; None where nothing is known. domains: see
-        `Protection.of`. slots: of each rank, where they are set to a number."""
+        """Choose a redundancy mode, verify that it saves every byte, and compute the totals.
+
+        Args:
+            source: The layout to plan for.
+            nodes: The node name of each rank.
+            requested_mode: The value of the `redundancy` setting.
+            window_bytes: Bytes that a rank can copy in its windows per step, or None if unknown.
+            network_bytes: Bytes that a node can send per step, or None if unknown.
+            node_memory: Bytes of shared memory per node, or None if unknown.
+            durable: Whether there is a durable tier.
+            copies: Peer replicas of each node's shards.
+            group: Nodes per parity group.
+            max_lost_nodes: Analyze failures of up to this many nodes.
+            domains: The failure domain of each node.
+            slots: Slots per rank, if the `slots` setting is a number.
+            nodes_note: Text to print after the number of nodes.
+        """
         from baftd.checkpoint.planning.assignment import divide
         from baftd.checkpoint.planning.commit_plan import CommitPlan
         from baftd.checkpoint.redundancy.modes import choose
@@ -98,7 +112,7 @@ class Plan:
             source=source,
             nodes=nodes,
             choice=choice,
-            commit=CommitPlan.of(chosen),  # proves that every byte is saved
+            commit=CommitPlan.of(chosen),  # verifies that every byte is saved
             divided=divided,
             wanted=wanted,
             window_bytes=window_bytes,
@@ -113,23 +127,23 @@ class Plan:
 
     @property
     def offer(self) -> Offer:
-        """The mode that was chosen."""
+        """The chosen mode, with its costs."""
         return self.choice.offer
 
     @property
     def notes(self) -> list[str]:
-        """What the plan reckons with, but cannot be had yet."""
+        """Notes about features that the plan assumes but this version does not support."""
         if _can_be_set(self.choice.mode):
             return []
-        return [f'this version knows no redundancy = "{self.choice.mode}": it is planned for a later one']
+        return [f'this version does not support redundancy = "{self.choice.mode}"; it is planned for a later one']
 
     def fullest_node(self) -> str:
-        """The node whose slots need most."""
+        """Return the node whose slots need the most memory."""
         memory = self.offer.memory
         return max(memory, key=lambda node: (memory[node].total, node))
 
     def refusal(self) -> NoRoom | None:
-        """Why the slots do not fit, if they do not."""
+        """Return an error with suggestions if the slots do not fit into a node's memory, or None if they do."""
         from baftd.checkpoint.redundancy.memory_estimate import room_problem
 
         limit = self.node_memory
@@ -139,13 +153,13 @@ class Plan:
         if not problem:
             return None
         need = self.offer.node_memory
-        ways = ["give it more shared memory", "spread the job over more nodes (--ranks-per-node)"]
+        remedies = ["add shared memory", "spread the job over more nodes (--ranks-per-node)"]
         fitting = [one for one in self.choice.offers if one.node_memory <= limit and _can_be_set(one.mode)]
         if fitting:
             best = min(fitting, key=lambda one: (not one.survives, one.node_memory, one.mode))
-            but = "" if best.survives else ", which survives the loss of no node"
-            ways.append(f"take --redundancy {best.mode} ({format_bytes(best.node_memory)}{but})")
-        advice = join_words(ways, "or")
+            caveat = "" if best.survives else ", which does not survive a node failure"
+            remedies.append(f"use --redundancy {best.mode} ({format_bytes(best.node_memory)}{caveat})")
+        advice = join_words(remedies, "or")
         return NoRoom(
             f"slots do not fit: {problem}.",
             hint=f"{advice[0].upper()}{advice[1:]}.",
@@ -154,7 +168,7 @@ class Plan:
 
 
 def _can_be_set(mode: Redundancy) -> bool:
-    """Whether the daemon's setting takes it."""
+    """Return True if the `redundancy` setting accepts `mode`."""
     from baftd.settings import SETTINGS
 
     try:
@@ -165,7 +179,7 @@ def _can_be_set(mode: Redundancy) -> bool:
 
 
 def broken_domains(plan: Plan) -> list[str]:
-    """Failure domains whose loss takes a step from memory."""
+    """Return the failure domains whose loss destroys the in-memory checkpoint."""
     members: dict[str, list[str]] = {}
     for node in plan.offer.survival.nodes:
         members.setdefault(plan.domains.get(node, node), []).append(node)
@@ -173,12 +187,12 @@ def broken_domains(plan: Plan) -> list[str]:
 
 
 def steps_per_snapshot(fill: float) -> int | None:
-    """Steps that a snapshot takes; None: it never gets done."""
+    """Return the steps needed for a snapshot that takes `fill` times one step's capacity, or None if it never ends."""
     return None if isinf(fill) else max(1, ceil(fill))
 
 
 def join_words(words: Sequence[str], last: str) -> str:
-    """ "a", "a and b", "a, b and c"."""
+    """Join words with a final conjunction: "a", "a and b", "a, b and c"."""
     return f" {last} ".join([*([", ".join(words[:-1])] if words[:-1] else []), words[-1]])
 
 

@@ -21,15 +21,23 @@ if TYPE_CHECKING:
 __all__ = ["Restore", "restore_onto"]
 
 _STAGE = re.compile(r"(model\.|optim\.\d+\.)?stage(\d+)\.")
-"""What the PyTorch adapter puts before names of a pipeline stage's tensors."""
+"""The prefix that the PyTorch adapter adds to the names of a pipeline stage's tensors."""
 
 
 @dataclass(frozen=True)
 class Restore:
-    """A restore onto another layout. read: bytes that a new rank reads. sources: ranks whose shards it reads.
-    given: bytes that are read of a shard. whole: bytes of the shards that a new rank opens, all together: what it would
-    read if shards could only be read whole. own: tensors of which several ranks have saved one of their own: a restore
-    takes them over only where all have the same bytes, which a plan cannot know."""
+    """The reads of a restore onto a different layout. All fields except `words` are keys of the `--json` output.
+
+    Attributes:
+        words: A description of the target layout.
+        ranks: The number of target ranks.
+        read: Bytes that each target rank reads.
+        sources: The number of saved shards that each target rank reads from.
+        given: Bytes that are read from each saved shard.
+        whole: Total size of the shards that each target rank opens, which it would have to read without partial reads.
+        own: Rank-local tensors that several ranks saved. A restore accepts them only if all copies are identical, which
+            a plan cannot know.
+    """
 
     words: str
     ranks: int
@@ -41,7 +49,7 @@ class Restore:
 
 
 def restore_onto(saved: Assignment, target: Source) -> Restore:
-    """Plan all reads. Raises LayoutError naming tensor, rank and range for each thing that nobody saved."""
+    """Plan all reads. Raise `LayoutError` with the tensor, rank and range of anything that no rank saved."""
     from baftd.checkpoint.planning.reshard import reshard
     from baftd.checkpoint.sharding.ranges import volume
 
@@ -49,20 +57,20 @@ def restore_onto(saved: Assignment, target: Source) -> Restore:
     exact = _all_stages(old) == _all_stages(new)
     owners = Counter(tensor.name for tensor in old.tensors if tensor.owner is not None)
     base = _base_names(old, new)
-    taken = {base(tensor.name) for tensor in new.tensors}
-    own = tuple(sorted(name for name, number in owners.items() if number > 1 and base(name) in taken))
+    target_names = {base(tensor.name) for tensor in new.tensors}
+    own = tuple(sorted(name for name, number in owners.items() if number > 1 and base(name) in target_names))
     read, sources, whole = [], [], []
     given = Counter[int](dict.fromkeys(range(saved.layout.world), 0))
     plan = reshard(old, saved, new, same_bytes=_supposed_equal, base=base, exact=exact)
     for fills in plan.values():
-        mine = Counter[int]()
+        bytes_by_source = Counter[int]()
         for fill in fills:
             for one in fill.reads:
-                mine[one.source.rank] += volume(one.box) * fill.wanted.itemsize
-        given.update(mine)
-        read.append(mine.total())
-        sources.append(len(mine))
-        whole.append(sum(saved.bytes_of(rank) for rank in mine))
+                bytes_by_source[one.source.rank] += volume(one.box) * fill.wanted.itemsize
+        given.update(bytes_by_source)
+        read.append(bytes_by_source.total())
+        sources.append(len(bytes_by_source))
+        whole.append(sum(saved.bytes_of(rank) for rank in bytes_by_source))
     return Restore(
         target.words,
         new.world,
@@ -75,7 +83,7 @@ def restore_onto(saved: Assignment, target: Source) -> Restore:
 
 
 def _supposed_equal(a: SavedTensor, b: SavedTensor, _: Box) -> bool:
-    """Tensors that ranks have for themselves are supposed to be equal where they have one name; two names are two."""
+    """Assume that rank-local tensors are equal if and only if they have the same name."""
     return a.entry.name == b.entry.name
 
 
@@ -85,8 +93,10 @@ def _all_stages(layout: Layout) -> set[int]:
 
 
 def _base_names(*layouts: Layout) -> Callable[[str], str]:
-    """Names without the stage that the adapter put before them, so that a tensor is found in whichever stage it lies.
-    A name that begins so by itself, on ranks of other stages, stays."""
+    """Return a function that strips the adapter's stage prefix, so that a tensor is found in any stage.
+
+    A name that only looks prefixed, because its ranks belong to other stages, is left unchanged.
+    """
     bases: dict[str, str] = {}
     for layout in layouts:
         for tensor in layout.tensors:

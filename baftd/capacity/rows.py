@@ -20,7 +20,7 @@ __all__ = ["SaverRow", "Spread", "StageRow", "saver_rows", "share_rows", "stage_
 
 @dataclass(frozen=True)
 class Spread:
-    """The least, the middle and the most of some ranks, in bytes."""
+    """The minimum (`least`), median and maximum (`most`) of a value over ranks. The field names are `--json` keys."""
 
     least: int
     median: int
@@ -28,7 +28,7 @@ class Spread:
 
     @staticmethod
     def of(values: Sequence[int]) -> Spread:
-        """Of at least one value."""
+        """Summarize a non-empty sequence."""
         return Spread(min(values), int(statistics.median_low(values)), max(values))
 
     def __str__(self) -> str:
@@ -40,8 +40,11 @@ class Spread:
 
 @dataclass(frozen=True)
 class StageRow:
-    """The ranks of one stage (of several, where ranks hold several). divided: after deduplication; saved: by the mode
-    that was chosen."""
+    """Bytes per rank for the ranks that hold one set of stages. The field names are `--json` keys.
+
+    `held` is the state on the rank, `divided` its share after deduplication, and `saved` what it saves in the chosen
+    mode.
+    """
 
     stages: tuple[int, ...]
     ranks: int
@@ -52,8 +55,10 @@ class StageRow:
 
 @dataclass(frozen=True)
 class SaverRow:
-    """All ranges that lie on equally many ranks, which differ in these axes. copy: bytes, each once. each: what one of
-    `ranks` ranks saves of them."""
+    """The tensor ranges that are replicated on `holders` ranks along `axes`. The field names are `--json` keys.
+
+    `copy` is their size in bytes without duplicates, and `each` the bytes that each of the `ranks` saving ranks saves.
+    """
 
     stages: tuple[tuple[int, ...], ...]
     axes: tuple[str, ...]
@@ -64,16 +69,16 @@ class SaverRow:
 
 
 def stages_of(layout: Layout, rank: int) -> tuple[int, ...]:
-    """Stages of a rank; empty where nothing is known."""
+    """Return a rank's pipeline stages, or () if they are unknown."""
     place = layout.place(rank)
     return () if place is None else place.stages
 
 
 def stage_rows(layout: Layout, divided: Assignment, chosen: Assignment) -> list[StageRow]:
-    """One row for each set of stages that ranks hold."""
+    """Return one row for each set of stages that ranks hold."""
     ranks_of: dict[tuple[int, ...], list[int]] = {}
     for rank in range(layout.world):
-        # Of a bidirectional pipeline one rank has stages 0 and 3, another 3 and 0.
+        # In a bidirectional pipeline, one rank has stages (0, 3) and another (3, 0).
         ranks_of.setdefault(tuple(sorted(stages_of(layout, rank))), []).append(rank)
     return [
         StageRow(
@@ -88,27 +93,29 @@ def stage_rows(layout: Layout, divided: Assignment, chosen: Assignment) -> list[
 
 
 def saver_rows(layout: Layout, assignment: Assignment) -> list[SaverRow]:
-    """Who saves what. Stages whose rows read alike are one row."""
+    """Return one row for each combination of stages, replication axes and number of replicas."""
     places = [layout.place(rank) for rank in range(layout.world)]
-    at = [place.coordinates if place is not None else {} for place in places]
-    found: dict[tuple[tuple[tuple[int, ...], ...], tuple[str, ...], int], tuple[int, dict[int, int]]] = {}
+    coordinates = [place.coordinates if place is not None else {} for place in places]
+    groups: dict[tuple[tuple[tuple[int, ...], ...], tuple[str, ...], int], tuple[int, dict[int, int]]] = {}
     for one in assignment.classes:
         stages = tuple(sorted({tuple(sorted(stages_of(layout, rank))) for rank in one.holders}))
-        key = stages, _axes(one.holders, at), len(one.holders)
-        copy, taken = found.setdefault(key, (0, {}))
+        key = stages, _axes(one.holders, coordinates), len(one.holders)
+        unique_bytes, bytes_by_rank = groups.setdefault(key, (0, {}))
         for rank, nbytes in one.taken.items():
-            taken[rank] = taken.get(rank, 0) + nbytes
-        found[key] = copy + one.nbytes, taken
+            bytes_by_rank[rank] = bytes_by_rank.get(rank, 0) + nbytes
+        groups[key] = unique_bytes + one.nbytes, bytes_by_rank
     rows = [
-        SaverRow(stages, axes, holders, len(taken), copy, Spread.of(list(taken.values()) or [0]))
-        for (stages, axes, holders), (copy, taken) in found.items()
+        SaverRow(
+            stages, axes, holders, len(bytes_by_rank), unique_bytes, Spread.of(list(bytes_by_rank.values()) or [0])
+        )
+        for (stages, axes, holders), (unique_bytes, bytes_by_rank) in groups.items()
     ]
     rows.sort(key=lambda row: (row.stages, row.holders, row.axes))
     return rows
 
 
 def share_rows(layout: Layout, assignment: Assignment, rank: int) -> list[tuple[str, str, int]]:
-    """(tensor, range, bytes) of what a rank saves."""
+    """Return (tensor, range, bytes) for everything that `rank` saves."""
     from baftd.checkpoint.sharding.ranges import said, volume
 
     rows = []
@@ -119,14 +126,14 @@ def share_rows(layout: Layout, assignment: Assignment, rank: int) -> list[tuple[
 
 
 def _axes(holders: Sequence[int], at: Sequence[Mapping[str, int]]) -> tuple[str, ...]:
-    """The fewest axes that tell the holders apart and make a full grid of them; none where there are no such axes."""
+    """Return the fewest mesh axes along which `holders` form a full grid, or () if there are none."""
     if len(holders) == 1 or not at[holders[0]]:
         return ()
-    # Expert layers see the same ranks along other axes: they come into play only where the usual ones do not do.
-    known = sorted(at[holders[0]], key=lambda axis: (axis in ("ep", "etp", "edp"), axis))
-    varying = [axis for axis in known if len({at[rank].get(axis) for rank in holders}) > 1]
-    for many in range(1, len(varying) + 1):
-        for axes in combinations(varying, many):
+    # The expert axes are a second view of the same ranks. Use them only if the regular axes are not enough.
+    candidates = sorted(at[holders[0]], key=lambda axis: (axis in ("ep", "etp", "edp"), axis))
+    varying = [axis for axis in candidates if len({at[rank].get(axis) for rank in holders}) > 1]
+    for count in range(1, len(varying) + 1):
+        for axes in combinations(varying, count):
             sizes = 1
             for axis in axes:
                 sizes *= len({at[rank].get(axis) for rank in holders})

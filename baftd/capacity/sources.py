@@ -34,24 +34,29 @@ __all__ = [
 
 @dataclass(frozen=True)
 class JobPacing:
-    """How often a job is to have snapshots: by the settings of a running job's daemon, or by this command's."""
+    """The inputs that determine the snapshot interval, from a running job's daemon or from local settings."""
 
     budget: float
-    """Part of the step time that they may cost."""
+    """The overhead budget, as a fraction of the step time."""
     interval: Every | None = None
-    """None: as few steps as that allows."""
+    """The fixed interval, or None for the shortest one within the budget."""
     held: Mapping[int, float] = field(default_factory=dict)
-    """Seconds for which a snapshot holds each rank, where they were measured."""
+    """The measured stall time per snapshot in seconds, by rank."""
 
 
 @dataclass(frozen=True)
 class Source:
-    """A layout, and what is known beside it.
+    """A layout to plan for, and what else is known about the job.
 
-    words: what it is, for people. node_of_rank: None where nodes are not known. durable: of a running job. slots: of
-    each rank, where the settings of a running job name a number; None: as many as tiers need. small_bytes: room for
-    small state, by rank; empty: the least there is. slot_bytes: slots of this job, on this node now. pacing: of a
-    running job.
+    Attributes:
+        layout: The tensors and ranges that each rank holds.
+        description: A description for the user.
+        node_of_rank: The node name of each rank, or None if unknown.
+        slots: Slots per rank if a running job sets a number, or None for as many as the tiers need.
+        durable: Whether a running job has a durable tier.
+        aux_bytes: Bytes reserved for auxiliary state, by rank. Empty means the minimum.
+        slot_bytes: Bytes that the job's slots currently occupy on this node.
+        pacing: A running job's overhead budget and interval.
     """
 
     layout: Layout
@@ -70,17 +75,17 @@ def source_from_job(reply: LayoutReply) -> Source:
 
     if reply.problem or not reply.layout:
         raise BaftError(
-            f"job {reply.job} has no whole layout: {reply.problem or 'nothing is declared yet'}",
+            f"job {reply.job} has no complete layout: {reply.problem or 'no tensors are registered yet'}",
             hint=_who_is_missing(reply),
         )
     nodes = {rank.rank: rank.node for rank in reply.ranks}
     layout = Layout.decode(reply.layout)
-    as_needed = (4, 5) if reply.durable else (3, 4, 5)  # what "auto" makes of it, alone or in a cluster
+    auto_slots = (4, 5) if reply.durable else (3, 4, 5)  # the values that "auto" can resolve to
     return Source(
         layout=layout,
         words=f"job {reply.job}, epoch {reply.epoch}, {layout.world} rank{'s' * (layout.world != 1)}",
         node_of_rank=tuple(nodes[rank] for rank in range(layout.world)) if len(nodes) == layout.world else None,
-        slots=None if reply.slots in (0, *as_needed) else reply.slots,
+        slots=None if reply.slots in (0, *auto_slots) else reply.slots,
         durable=reply.durable,
         small_bytes={rank.rank: rank.small_room for rank in reply.ranks},
         slot_bytes=sum(rank.image_bytes * rank.slots for rank in reply.ranks),
@@ -92,7 +97,7 @@ def _pacing(reply: LayoutReply) -> JobPacing | None:
     from baftd.settings import Every
 
     if reply.overhead_budget is None:
-        return None  # an older daemon says nothing of it
+        return None  # older daemons do not report it
     fixed = reply.interval_steps or reply.interval_seconds
     return JobPacing(
         reply.overhead_budget,
@@ -105,11 +110,13 @@ def _who_is_missing(reply: LayoutReply) -> str:
     if not reply.missing:
         return ""
     ranks = ", ".join(str(rank) for rank in reply.missing[:8])
-    return f"Ranks that have declared nothing here: {ranks}{' ...' if len(reply.missing) > 8 else ''}."
+    return f"Ranks that have not registered here: {ranks}{' ...' if len(reply.missing) > 8 else ''}."
 
 
 def layout_file(path: Path) -> Source:
-    """A declaration, or a layout that was saved. Raises UsageError, LayoutError and FormatError naming the file."""
+    """Load a layout declaration or a saved layout. Raise `UsageError`, `LayoutError` or `FormatError` if it is
+    invalid.
+    """
     from baftd.checkpoint.sharding.layout import Layout
     from baftd.errors import FormatError
     from baftd.formats.declared_layout import layout_from_declaration
@@ -124,13 +131,15 @@ def layout_file(path: Path) -> Source:
         try:
             layout = Layout.decode(data)
         except FormatError as error:
-            raise FormatError(f"{path}: {error.message}", hint="Declarations end with .toml or .json.") from None
+            raise FormatError(
+                f"{path}: {error.message}", hint="Declaration files must end with .toml or .json."
+            ) from None
         kind = "layout"
     return Source(layout, f"{kind} {path.name}, {layout.world} ranks", nodes_of(layout))
 
 
 def nodes_of(layout: Layout) -> tuple[str, ...] | None:
-    """The node of each rank, where the layout says it of all."""
+    """Return the node name of each rank, or None unless the layout has one for every rank."""
     places = [layout.place(rank) for rank in range(layout.world)]
     names = tuple(place.node for place in places if place is not None and place.node)
     return names if len(names) == layout.world else None
@@ -142,34 +151,38 @@ def source_from_mindspore(
     """Load a layout from MindSpore strategy and group files. `world` and `stages` default to what the files imply."""
     from baftd.formats.mindspore_layout import layout_from_merged_strategy, layout_from_strategy_files
 
-    found = find_strategy(folder, "--mindspore", other=shapes_file)
+    strategy = find_strategy(folder, "--mindspore", other=shapes_file)
     for flag, value in (("world", world), ("pp", stages)):
         if value == 0:
-            raise UsageError(f"--{flag} 0: a job has at least one rank and one stage.")
-    if not (world or found.ranks):
-        raise UsageError(f"{found.merged} is merged: without group files (*rank<N>*.pb) give --world.")
-    stages = stages or (found.stages if world else max(found.stages, -(-found.ranks // found.devices)))
-    world = world or max(found.ranks, stages * found.devices)
-    found.check_ranks(world, stages)
+            raise UsageError(f"--{flag} 0: a job needs at least one rank and one stage.")
+    if not (world or strategy.ranks):
+        raise UsageError(
+            f"{strategy.merged} is a merged strategy file: without group files (*rank<N>*.pb), --world is required."
+        )
+    stages = stages or (strategy.stages if world else max(strategy.stages, -(-strategy.ranks // strategy.devices)))
+    world = world or max(strategy.ranks, stages * strategy.devices)
+    strategy.check_ranks(world, stages)
     shapes, dtypes = read_shapes(shapes_file)
     options: dict[str, Any] = {
-        "groups": {rank: read_file(path) for rank, path in found.groups.items()} or None,
-        "group_sources": {rank: str(path) for rank, path in found.groups.items()},
+        "groups": {rank: read_file(path) for rank, path in strategy.groups.items()} or None,
+        "group_sources": {rank: str(path) for rank, path in strategy.groups.items()},
         "stages": stages,
         "shapes": shapes,
         "dtypes": dtypes,
         "dtype": dtype or "F32",
     }
-    if found.merged is not None:
-        layout = layout_from_merged_strategy(found.data[found.merged], str(found.merged), world=world, **options)
+    if strategy.merged is not None:
+        layout = layout_from_merged_strategy(
+            strategy.data[strategy.merged], str(strategy.merged), world=world, **options
+        )
     else:
-        layout = layout_from_strategy_files(found.by_rank(), world=world, sources=found.sources(), **options)
-    words = f"MindSpore strategy in {folder.name}, {layout.world} ranks, {stages} stage{'s' * (stages != 1)}"
-    return Source(layout, words)
+        layout = layout_from_strategy_files(strategy.by_rank(), world=world, sources=strategy.sources(), **options)
+    description = f"MindSpore strategy in {folder.name}, {layout.world} ranks, {stages} stage{'s' * (stages != 1)}"
+    return Source(layout, description)
 
 
 def read_shapes(path: Path | None) -> tuple[dict[str, list[int]] | None, dict[str, str] | None]:
-    """Whole shapes, and types, from `{"name": [4, 8], "other": {"shape": [8], "dtype": "F32"}}`."""
+    """Read global shapes and dtypes from a file like `{"name": [4, 8], "other": {"shape": [8], "dtype": "F32"}}`."""
     if path is None:
         return None, None
     from baftd.formats.strict_table import StrictTable
@@ -177,9 +190,9 @@ def read_shapes(path: Path | None) -> tuple[dict[str, list[int]] | None, dict[st
     try:
         given = json.loads(decode_text(read_file(path), str(path)))
     except ValueError as error:
-        raise UsageError(f"{path} is not JSON: {error}.") from None
+        raise UsageError(f"{path} is not valid JSON: {error}.") from None
     if not isinstance(given, dict):
-        raise UsageError(f'{path} is not a table of shapes: {{"name": [4, 8]}}.')
+        raise UsageError(f'{path} is not a JSON object of shapes, such as {{"name": [4, 8]}}.')
     table = StrictTable(given, str(path))
     shapes, dtypes = {}, {}
     for name in table:
@@ -196,7 +209,7 @@ def read_shapes(path: Path | None) -> tuple[dict[str, list[int]] | None, dict[st
 
 
 def said_parallel(parallel: ParallelDescription) -> str:
-    """Degrees that are not 1, and the number of ranks."""
+    """Format the parallelism degrees other than 1, and the number of ranks."""
     words = [f"{name} {getattr(parallel, name)}" for name in ("tp", "cp", "dp", "pp") if getattr(parallel, name) > 1]
     words = [" x ".join(words)] if words else []
     words += [f"{name} {getattr(parallel, name)}" for name in ("ep", "vpp") if getattr(parallel, name) > 1]

@@ -1,1 +1,1 @@
-"""The command `baftd`: one file a verb."""
+"""The `baftd` command line: argument parsing and rendering. Library code belongs in other packages."""

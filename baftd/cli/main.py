@@ -1,4 +1,4 @@
-"""`baftd VERB ...`: the parser, and what every error becomes.
+"""Entry point of `baftd SUBCOMMAND ...`: parse the arguments and turn errors into exit codes.
 
 Exit codes: 0 ok, 1 error, 2 usage, 3 nothing restorable, 4 verification failed, 5 degraded, 6 daemon or coordinator
 unreachable, 75 try again, 130 interrupted.
@@ -24,48 +24,48 @@ from baftd.errors import BaftError, UsageError
 __all__ = ["build_parser", "main"]
 
 VERBS = {
-    "start": "start the daemon of this node",
-    "stop": "end the daemon; training goes on",
-    "status": "state of the daemon and its jobs",
+    "start": "start the daemon on this node",
+    "stop": "stop the daemon; training continues",
+    "status": "show the state of the jobs and the daemon",
     "list": "list checkpoints",
     "show": "show one step and its tensors",
     "trace": "write a timeline of a job's steps",
-    "verify": "recompute digests of checkpoints",
-    "plan": "what checkpoints of a job cost and survive",
-    "restore": "fix from where a job goes on, or export a checkpoint",
+    "verify": "check checkpoints against their digests",
+    "plan": "estimate checkpoint cost and fault tolerance",
+    "restore": "select the checkpoint to resume from, or export one",
     "pin": "keep a checkpoint until it is unpinned",
     "unpin": "remove pins from a checkpoint",
     "fork": "create a new job from a copy of a checkpoint",
     "rm": "remove a checkpoint or a whole job",
-    "import": "take a checkpoint of MindSpore in as a step of a job",
-    "adopt": "take jobs of a daemon that was alone into Redis",
-    "keygen": "make this node's key for speaking to other nodes",
-    "gc": "remove slots and checkpoints that nobody needs",
-    "doctor": "check this machine, its settings and its daemon",
+    "import": "import a MindSpore checkpoint as a step of a job",
+    "adopt": "migrate single-node jobs to Redis",
+    "keygen": "generate this node's key for connecting to other nodes",
+    "gc": "remove unused slots and checkpoints",
+    "doctor": "check this machine, the settings and the daemon",
     "config": "show the settings and where each value comes from",
     "version": "print versions",
 }
-"""Each one is a module of this package with `add_arguments(parser)` and `run(arguments) -> exit code`."""
+"""Subcommands and their summaries. Each has a module in `baftd.cli.commands`."""
 
 _MODULES = {"list": "list_", "import": "import_"}
-"""Modules of verbs whose names mean something in Python."""
+"""Module names of subcommands that collide with a Python keyword or builtin."""
 
 _EPILOG = """\
 exit codes: 0 ok, 1 error, 2 usage, 3 nothing restorable, 4 verification failed, 5 degraded,
             6 daemon or coordinator unreachable, 75 try again
-settings:   `baftd config show --origin` prints all of them and where each value comes from
+settings:   `baftd config show --origin` prints every value and where it comes from
 """
 
 
 class _Parser(argparse.ArgumentParser):
-    """Mistakes in the arguments are errors like all others. Raises UsageError."""
+    """An argument parser that raises `UsageError` instead of exiting."""
 
     def error(self, message: str) -> NoReturn:
-        raise UsageError(f"{message.removesuffix('.')}.", hint=f"`{self.prog} --help` shows what it takes.")
+        raise UsageError(f"{message.removesuffix('.')}.", hint=f"Run `{self.prog} --help` for usage.")
 
 
 def build_parser(verb: str | None = None) -> argparse.ArgumentParser:
-    """All verbs, and the arguments of `verb`: the other modules are not even imported."""
+    """Build the parser with all subcommands, but import the module and add the arguments only for subcommand `verb`."""
     parser = _Parser(
         prog="baftd",
         description="A checkpoint daemon for distributed training.",
@@ -74,20 +74,24 @@ def build_parser(verb: str | None = None) -> argparse.ArgumentParser:
         allow_abbrev=False,
     )
     parser.add_argument("--version", action="version", version=f"baftd {__version__}")
-    verbs = parser.add_subparsers(dest="verb", metavar="VERB", required=True, parser_class=_Parser)
-    for name, text in VERBS.items():
-        added = verbs.add_parser(name, help=text, allow_abbrev=False)
+    subparsers = parser.add_subparsers(dest="verb", metavar="SUBCOMMAND", required=True, parser_class=_Parser)
+    for name, summary in VERBS.items():
+        subparser = subparsers.add_parser(name, help=summary, allow_abbrev=False)
         if name == verb:
             module = importlib.import_module(f"baftd.cli.commands.{_MODULES.get(name, name)}")
-            added.description = module.__doc__
-            added.formatter_class = argparse.RawDescriptionHelpFormatter
-            module.add_arguments(added)
-            added.set_defaults(run=module.run)
+            subparser.description = module.__doc__
+            subparser.formatter_class = argparse.RawDescriptionHelpFormatter
+            module.add_arguments(subparser)
+            subparser.set_defaults(run=module.run)
     return parser
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Run one command and return its exit code. Without `argv` the process is ours, and may end here."""
+    """Run one command and return its exit code.
+
+    Args:
+        argv: The arguments, without the program name. If None, use `sys.argv`; the process may then exit directly.
+    """
     if argv is not None:
         return _run(list(argv))
     code = _run(sys.argv[1:])
@@ -97,13 +101,16 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _leave(code: int) -> None:
-    """End the process without Python's own end: a thread of the library for object stores that has yet to return from
-    an answered request would find the interpreter gone, and abort the process."""
+    """Exit without finalizing the interpreter.
+
+    An obstore thread that is still returning from a completed request would abort the process if the interpreter were
+    gone.
+    """
     for thread in threading.enumerate():
         if thread is not threading.current_thread() and not thread.daemon:
             thread.join()
     for stream in (sys.stdout, sys.stderr):
-        with contextlib.suppress(OSError, ValueError):  # as after `baftd list | head`
+        with contextlib.suppress(OSError, ValueError):  # for example after `baftd list | head`
             stream.flush()
     os._exit(code)
 
@@ -111,16 +118,16 @@ def _leave(code: int) -> None:
 def _run(arguments: list[str]) -> int:
     if arguments and not arguments[0].startswith("-") and arguments[0] not in VERBS:
         near = difflib.get_close_matches(arguments[0], VERBS, n=1)
-        hint = f"Did you mean {near[0]!r}?" if near else f"There are {', '.join(VERBS)}."
-        print(f"baftd: there is no verb {arguments[0]!r}. {hint}", file=sys.stderr)
+        hint = f"Did you mean {near[0]!r}?" if near else f"Available subcommands: {', '.join(VERBS)}."
+        print(f"baftd: unknown subcommand {arguments[0]!r}. {hint}", file=sys.stderr)
         return 2
     if isinstance(sys.stdout, io.TextIOWrapper):
-        # Names are any Unicode; a terminal that cannot show them gets their escapes, not a traceback.
+        # Names can be any Unicode. Escape what the terminal cannot encode instead of raising.
         sys.stdout.reconfigure(errors="backslashreplace")
     try:
         parsed, unknown = build_parser(arguments[0] if arguments else None).parse_known_args(arguments)
         if unknown:
-            hint = f"`baftd {parsed.verb} --help` shows what it takes."
+            hint = f"Run `baftd {parsed.verb} --help` for usage."
             raise UsageError(f"unrecognized arguments: {' '.join(unknown)}.", hint=hint)
         code = int(parsed.run(parsed))
         sys.stdout.flush()
@@ -132,7 +139,7 @@ def _run(arguments: list[str]) -> int:
         print("baftd: interrupted.", file=sys.stderr)
         return 130
     except BrokenPipeError:
-        # The reader went away (`baftd list | head`): nothing more to say, and nothing for the interpreter to flush.
+        # The reader closed the pipe (`baftd list | head`). Redirect stdout so that the final flush cannot fail.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return 1
 

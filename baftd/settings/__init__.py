@@ -1,9 +1,13 @@
-"""Settings: one table, five sources, the origin of every value.
+"""Define and load baftd's settings, and record where each value came from.
 
-flag > BAFTD_* variable > ./baftd.toml > /etc/baftd/baftd.toml > default
+The sources, from highest to lowest precedence:
 
-settings = load_settings(flags={"durable_dir": "/ckpt"})
-settings.durable_dir, settings.origin("durable_dir")        # PosixPath('/ckpt'), '--durable-dir'
+    flag > BAFTD_* variable > ./baftd.toml > /etc/baftd/baftd.toml > default
+
+Example:
+
+    settings = load_settings(flags={"durable_dir": "/ckpt"})
+    settings.durable_dir, settings.origin("durable_dir")        # PosixPath('/ckpt'), '--durable-dir'
 """
 
 from baftd.settings.load import FILES, OTHER_VARIABLES, load_settings

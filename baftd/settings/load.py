@@ -1,4 +1,4 @@
-"""Reading settings from flags, variables and files; every mistake names its line or variable."""
+"""Load settings from flags, environment variables and files. Errors name the flag, variable or line at fault."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ else:
 __all__ = ["FILES", "OTHER_VARIABLES", "load_settings"]
 
 FILES = ("/etc/baftd/baftd.toml", "./baftd.toml")
-"""Files that are read, later ones over earlier ones; `./` is relative to the working directory."""
+"""Settings files. Later ones override earlier ones, and `./` is relative to the working directory."""
 
 OTHER_VARIABLES = frozenset({"BAFTD_INCARNATION"})
-"""Variables of ours that are not settings: they differ at every start of a job."""
+"""`BAFTD_*` variables that are not settings, because they change with every run of a job."""
 
 _MAX_FILE = 1 << 20
 
@@ -38,36 +38,45 @@ def load_settings(
     cwd: str | os.PathLike[str] | None = None,
     files: Sequence[str | os.PathLike[str]] | None = None,
 ) -> Settings:
-    """Read all sources and return the checked settings.
+    """Read all sources and return the validated settings.
 
-    `flags` maps setting names to text (or already typed values); a None value is a flag that was not given.
-    Raises `SettingsError` naming the file and line, the variable or the flag.
+    Args:
+        flags: Values by setting name, as text or already typed. None means that the flag was not given.
+        environ: Environment variables. Defaults to `os.environ`.
+        cwd: Directory for relative file names. Defaults to the working directory.
+        files: Settings files, lowest precedence first. Defaults to `FILES`.
+
+    Returns:
+        The settings, with the origin of each value.
+
+    Raises:
+        SettingsError: A setting is unknown or invalid. The message names the flag, variable, or file and line.
     """
     environ = os.environ if environ is None else environ
     directory = Path(cwd) if cwd is not None else Path()
     values: dict[str, Any] = {}
     origins: dict[str, str] = {}
 
-    def take(name: str, value: object, origin: str) -> None:
+    def assign(name: str, value: object, origin: str) -> None:
         try:
             values[name] = SETTINGS[name].parse(value)
         except ValueError as error:
-            named = origin in (SETTINGS[name].flag, SETTINGS[name].variable)  # a file's line does not say the name
+            named = origin in (SETTINGS[name].flag, SETTINGS[name].variable)  # unlike file:line, these name the setting
             raise SettingsError(f"{origin if named else f'{origin}: {name}'}: {error}.", hint=_see(name)) from None
         origins[name] = origin
 
     for file in FILES if files is None else files:
         for key, value, origin in _read_file(directory / file, str(file)):
-            take(_known(key, list(SETTINGS), f"{origin}: there is no setting"), value, origin)
+            assign(_known(key, list(SETTINGS), f"{origin}: unknown setting"), value, origin)
     variables = {setting.variable: setting.name for setting in SETTINGS.values()}
     for variable in sorted(environ):
         if variable.startswith("BAFTD_") and variable not in OTHER_VARIABLES:
-            known = _known(variable, [*variables, *OTHER_VARIABLES], "there is no variable")
-            take(variables[known], environ[variable], variable)
+            known = _known(variable, [*variables, *OTHER_VARIABLES], "unknown variable")
+            assign(variables[known], environ[variable], variable)
     for key, value in (flags or {}).items():
         if value is not None:
-            name = _known(key, list(SETTINGS), "there is no setting")
-            take(name, value, SETTINGS[name].flag)
+            name = _known(key, list(SETTINGS), "unknown setting")
+            assign(name, value, SETTINGS[name].flag)
     for name, setting in SETTINGS.items():
         if name not in values and callable(setting.default):
             values[name] = setting.default(environ)
@@ -76,7 +85,7 @@ def load_settings(
     if settings.durable_dir is not None and settings.durable_url:
         raise SettingsError(
             f"durable_dir ({settings.origin('durable_dir')}) and durable_url ({settings.origin('durable_url')}) are "
-            "both set; there is one durable tier.",
+            "both set, but only one durable tier is supported.",
             hint="Set one of them to off.",
         )
     return settings
@@ -88,7 +97,7 @@ def _see(name: str) -> str:
 
 
 def _known(key: str, known: Sequence[str], what: str) -> str:
-    """`key` if it is known, else a SettingsError with the nearest known one."""
+    """Return `key` if it is known. Otherwise raise a `SettingsError` that suggests the closest known key."""
     if key in known:
         return key
     folded = {name.lower(): name for name in known}
@@ -98,7 +107,7 @@ def _known(key: str, known: Sequence[str], what: str) -> str:
 
 
 def _read_file(path: Path, shown: str) -> Iterator[tuple[str, object, str]]:
-    """(setting name, value, "file:line") of each key of one file; nothing where there is no such file."""
+    """Yield (setting name, value, "file:line") for each key in a file. A missing file yields nothing."""
     try:
         with path.open("rb") as stream:
             data = stream.read(_MAX_FILE + 1)
@@ -108,15 +117,15 @@ def _read_file(path: Path, shown: str) -> Iterator[tuple[str, object, str]]:
         problem = f"{shown}: cannot be read: {error.strerror}."
         raise SettingsError(problem, hint="Remove it or make it readable.") from error
     if len(data) > _MAX_FILE:
-        raise SettingsError(f"{shown}: larger than 1 MiB; this is no settings file.")
+        raise SettingsError(f"{shown}: larger than 1 MiB, the limit for a settings file.")
     text = decode_text(data, shown, SettingsError)
     try:
         tree = tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
         line_of = re.search(r"at line (\d+)", str(error))
         where = f"{shown}:{line_of[1]}" if line_of else shown
-        hint = syntax_hint(text) or 'Texts and values with a unit stand in quotes: "10 min".'
-        raise SettingsError(f"{where}: not TOML: {error}.", hint=hint) from None
+        hint = syntax_hint(text) or 'Strings and values with a unit need quotes: "10 min".'
+        raise SettingsError(f"{where}: invalid TOML: {error}.", hint=hint) from None
     lines = _lines_of_keys(text)
     seen: dict[str, str] = {}
     for dotted, value in _flatten(tree):
@@ -130,7 +139,9 @@ def _read_file(path: Path, shown: str) -> Iterator[tuple[str, object, str]]:
 
 
 def _flatten(tree: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, object]]:
-    """Keys with dots: `[durable] every = ...` is `durable.every`, another way to write `durable_every`."""
+    """Yield dotted keys. `[durable] every = ...` becomes `durable.every`, an alternative spelling of
+    `durable_every`.
+    """
     for key, value in tree.items():
         if isinstance(value, dict):
             yield from _flatten(value, f"{prefix}{key}.")
@@ -139,8 +150,10 @@ def _flatten(tree: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, o
 
 
 def _lines_of_keys(text: str) -> dict[str, int]:
-    """Dotted key -> line number. A scan for people, run on a text that is known to be TOML: a key inside a string of
-    several lines can at worst give a wrong number in a message."""
+    """Map each dotted key in valid TOML to its line number, for error messages.
+
+    This is a heuristic. At worst, a key inside a multi-line string causes a wrong line number.
+    """
     found: dict[str, int] = {}
     table = ""
     for number, line in enumerate(text.splitlines(), start=1):
@@ -166,7 +179,7 @@ def _check_socket(settings: Settings) -> None:
     length = len(os.fsencode(settings.socket))
     if length > MAX_SOCKET_PATH:
         raise SettingsError(
-            f"{settings.origin('run_dir')}: the socket's path {settings.socket} has {length} bytes; the kernel takes "
-            f"{MAX_SOCKET_PATH}.",
+            f"{settings.origin('run_dir')}: the socket path {settings.socket} has {length} bytes, but the kernel's "
+            f"limit is {MAX_SOCKET_PATH}.",
             hint="Choose a shorter run_dir.",
         )

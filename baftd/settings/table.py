@@ -1,7 +1,7 @@
-"""Every setting of baftd: name, type, default, unit and meaning, in one table.
+"""The name, type, default, unit and description of every setting.
 
-The table is the dataclass itself: `baftd config show`, the flags of `baftd start` and the README's table are made
-from it.
+The `Settings` dataclass is the single source: `baftd config show`, the flags of `baftd start` and the settings
+reference are generated from it.
 """
 
 from __future__ import annotations
@@ -34,24 +34,24 @@ __all__ = ["SETTINGS", "Setting", "Settings", "default_run_dir", "default_state_
 T = TypeVar("T")
 
 MAX_SOCKET_PATH = 106
-"""Longest socket path in bytes: 108 in `sockaddr_un`, less the NUL and one that libzmq keeps."""
+"""Longest socket path in bytes: the 108 of `sockaddr_un`, minus the NUL and one byte that libzmq reserves."""
 
 
 @dataclass(frozen=True)
 class Setting:
-    """One row of the table."""
+    """The definition of one setting."""
 
     name: str
     kind: str
-    """What a value looks like: "path", "size", "duration", "interval", "steps", "number", or the choices."""
+    """The form of a value: "path", "size", "duration", "interval", "steps", "number", or the choices."""
     parse: Callable[[Any], Any]
-    """Raises ValueError with a sentence."""
+    """Converts a raw value. Raises `ValueError` with a message for the user."""
     default: Any
-    """Text of the default; or a function of the environment for those that depend on the user."""
+    """The default as text, or a function of the environment if it depends on the user."""
     default_text: str
     help: str
     reader: str
-    """Who reads it: "daemon", "trainer" or "both"."""
+    """The process that reads the setting: "daemon", "trainer" or "both"."""
     show: Callable[[Any], str]
 
     @property
@@ -75,7 +75,7 @@ def _setting(
     default_text: str = "",
     show: Callable[[Any], str] = str,
 ) -> T:
-    """A dataclass field that carries its row of the table."""
+    """Create a dataclass field with the setting's definition as its metadata."""
     meta = {
         "kind": kind,
         "parse": parse,
@@ -86,8 +86,8 @@ def _setting(
         "show": show,
     }
     if callable(default):
-        made = default
-        return field(default_factory=lambda: made(os.environ), metadata=meta)
+        factory = default
+        return field(default_factory=lambda: factory(os.environ), metadata=meta)
     return field(default=parse(default), metadata=meta)
 
 
@@ -107,7 +107,9 @@ def _path(value: object) -> Path:
         raise ValueError(f"{value!r} is not a path")
     path = Path(value).expanduser()
     if not path.is_absolute():
-        raise ValueError(f"{str(value)!r} is not an absolute path: daemon and trainers may run in other directories")
+        raise ValueError(
+            f"{str(value)!r} is not an absolute path; daemon and trainers may run in different directories"
+        )
     return Path(os.path.normpath(path))
 
 
@@ -130,7 +132,7 @@ def _whole(low: int, high: int) -> Callable[[object], int]:
         if isinstance(value, str) and re.fullmatch(r"\s*-?[0-9]+\s*", value):
             value = int(value)
         if not isinstance(value, int) or isinstance(value, bool):
-            raise ValueError(f"{value!r} is not a whole number")
+            raise ValueError(f"{value!r} is not an integer")
         if not low <= value <= high:
             raise ValueError(f"{value} is not between {low} and {high}")
         return value
@@ -141,7 +143,7 @@ def _whole(low: int, high: int) -> Callable[[object], int]:
 def _choice(*choices: str) -> Callable[[object], str]:
     def parse(value: object) -> str:
         if _keyword(value) not in choices:
-            raise ValueError(f"{value!r} is none of {', '.join(choices)}")
+            raise ValueError(f"{value!r} is not one of {', '.join(choices)}")
         return str(_keyword(value))
 
     return parse
@@ -162,7 +164,7 @@ def _slots(value: object) -> int | str:
     try:
         return _whole(2, 16)(value)
     except ValueError as error:
-        raise ValueError(f'{error}; expected "auto" or the number of slots of one rank') from None
+        raise ValueError(f'{error}; expected "auto" or the number of slots per rank') from None
 
 
 def _steps_or_off(value: object) -> int:
@@ -175,7 +177,7 @@ def _steps_or_off(value: object) -> int:
 
 
 def _probe(value: object) -> int:
-    """Of every step none would be left to compare with."""
+    """Parse the probe period. A period of 1 is rejected, since it would leave no snapshot to measure."""
     steps = _steps_or_off(value)
     if steps == 1:
         raise ValueError(f'{value!r} would leave every step without a snapshot; expected "2 steps" or more, or "off"')
@@ -183,7 +185,9 @@ def _probe(value: object) -> int:
 
 
 def _interval(value: object) -> Every | None:
-    """None for "auto". Any number without a unit would do for steps and for seconds."""
+    """Parse the snapshot interval, with None for "auto". A unit is required: a bare number could be steps or
+    seconds.
+    """
     if _keyword(value) in ("auto", None):
         return None
     try:
@@ -197,21 +201,21 @@ def _rate(value: object) -> int:
 
 
 def _copies_rate(value: object) -> int:
-    """Two transfers share it, and who sends gives one up that takes less than 1 MB/s."""
+    """Parse the replication rate limit. Two transfers share it, and a sender aborts a transfer below 1 MB/s."""
     rate = _rate(value)
     if 0 < rate < 4_000_000:
-        raise ValueError(f"{value!r} is less than 4 MB/s, at which other nodes would give transfers up")
+        raise ValueError(f"{value!r} is less than 4 MB/s; other nodes would abort such slow transfers")
     return rate
 
 
 def _node(value: object) -> str:
     if not isinstance(value, str) or not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._-]{0,252}", value):
-        raise ValueError(f"{value!r} is no name of a node: letters, digits, '.', '_' and '-', at most 253")
+        raise ValueError(f"{value!r} is not a valid node name; expected at most 253 letters, digits, '.', '_' and '-'")
     return value
 
 
 def _users(value: object) -> tuple[int, ...]:
-    """Numbers of users from ["uid:1001", ...], "uid:1001,uid:1002" or ""."""
+    """Parse user IDs from ["uid:1001", ...], "uid:1001,uid:1002" or ""."""
     items = [part for part in value.split(",") if part.strip()] if isinstance(value, str) else value
     if not isinstance(items, list | tuple):
         raise ValueError(f"{value!r} is not a list of users")
@@ -228,15 +232,15 @@ _DEGREE = re.compile(r"[a-z]+=(?:[0-9]{1,9}|[a-z]+(?:-[a-z]+)*)")
 
 
 def _parallel(value: object) -> str:
-    """Text such as "tp=2,pp=2,dp=2"; what it says is checked where the number of ranks is known."""
+    """Parse degrees such as "tp=2,pp=2,dp=2". Their values are validated later, when the world size is known."""
     if _keyword(value) in ("", "off", None):
         return ""
     if not isinstance(value, str):
-        raise ValueError(f'{value!r} is not a text such as "tp=2,pp=2,dp=2"')
+        raise ValueError(f'{value!r} is not a string such as "tp=2,pp=2,dp=2"')
     words = [word.strip() for word in value.lower().replace(";", ",").split(",") if word.strip()]
     for word in words:
         if not _DEGREE.fullmatch(word.replace(" ", "")):
-            raise ValueError(f'{word!r} is not understood; expected degrees such as "tp=2,pp=2,dp=2"')
+            raise ValueError(f'{word!r} is invalid; expected degrees such as "tp=2,pp=2,dp=2"')
     return ",".join(word.replace(" ", "") for word in words)
 
 
@@ -245,29 +249,31 @@ def _redis(value: object) -> str:
         return ""
     parts = urlsplit(value) if isinstance(value, str) else None
     if parts is None or parts.scheme not in ("redis", "rediss", "unix") or not (parts.hostname or parts.path):
-        raise ValueError(  # the value may hold a password
-            'this is no address of a Redis server; expected "redis://host:6379", "rediss://host:6379" (with TLS) or '
-            '"unix:///path/of/the.sock"'
+        raise ValueError(  # do not echo the value: it may contain a password
+            'invalid Redis URL; expected "redis://host:6379", "rediss://host:6379" (with TLS) or '
+            '"unix:///path/to/redis.sock"'
         )
     return str(value)
 
 
 def _store(value: object) -> str:
-    """Address of a prefix in an object store, without a slash at its end."""
+    """Parse the URL of an object store prefix, and return it without a trailing slash."""
     if _keyword(value) in ("", "off"):
         return ""
     parts = urlsplit(value) if isinstance(value, str) else None
-    whole = parts is not None and (parts.path.startswith("/") if parts.scheme == "file" else bool(parts.netloc))
-    if parts is None or parts.scheme not in ("s3", "gs", "az", "file") or not whole:
-        raise ValueError(  # the value may hold a secret
-            'this is no address in an object store; expected "s3://bucket/prefix", "gs://bucket/prefix", '
+    has_location = parts is not None and (parts.path.startswith("/") if parts.scheme == "file" else bool(parts.netloc))
+    if parts is None or parts.scheme not in ("s3", "gs", "az", "file") or not has_location:
+        raise ValueError(  # do not echo the value: it may contain a secret
+            'invalid object store URL; expected "s3://bucket/prefix", "gs://bucket/prefix", '
             '"az://container/prefix" or "file:///directory"'
         )
     if "@" in parts.netloc or parts.query or parts.fragment or (parts.scheme == "file" and parts.netloc):
-        raise ValueError("an address in an object store has only a bucket and a prefix; keys belong to the environment")
+        raise ValueError(
+            "an object store URL may contain only a bucket and a prefix; pass credentials in the environment"
+        )
     names = [name for name in parts.path.split("/") if name]
     if any(name in (".", "..") or not re.fullmatch(r"[A-Za-z0-9._=+-]+", name) for name in names):
-        raise ValueError("a prefix in an object store has letters, digits, '.', '_', '=', '+', '-' and '/' only")
+        raise ValueError("an object store prefix may contain only letters, digits, '.', '_', '=', '+', '-' and '/'")
     return f"{parts.scheme}://{'/'.join([parts.netloc, *names])}"
 
 
@@ -276,19 +282,21 @@ def _endpoint(value: object) -> str:
         return ""
     parts = urlsplit(value) if isinstance(value, str) else None
     if parts is None or parts.scheme not in ("http", "https") or not parts.hostname or "@" in parts.netloc:
-        raise ValueError('this is no address of a server; expected one such as "https://minio:9000", without keys')
+        raise ValueError('invalid endpoint; expected a URL such as "https://minio:9000", without credentials')
     return str(value).rstrip("/")
 
 
 def _show_redis(value: str) -> str:
-    """Without user and password."""
+    """Format a Redis URL without its user name and password."""
     parts = urlsplit(value)
     return urlunsplit(parts._replace(netloc=parts.netloc.rpartition("@")[2])) if value else "off"
 
 
 def _label(value: object) -> str:
     if not isinstance(value, str) or not re.fullmatch(r"[A-Za-z0-9._/:-]{0,128}", value):
-        raise ValueError(f"{value!r} is no label: letters, digits, '.', '_', '/', ':' and '-', at most 128")
+        raise ValueError(
+            f"{value!r} is not a valid label; expected at most 128 letters, digits, '.', '_', '/', ':' and '-'"
+        )
     return "" if value == "none" else value
 
 
@@ -307,7 +315,7 @@ def _lease(value: object) -> float:
 
 
 def _listen(value: object) -> str:
-    """Where to listen: "auto", or an address."""
+    """Parse a listen address, or "auto"."""
     if not isinstance(value, str):
         raise ValueError(f'{value!r} is neither "auto" nor an address')
     if _keyword(value) in ("auto", ""):
@@ -319,7 +327,7 @@ def _listen(value: object) -> str:
 
 
 def default_run_dir(environ: Mapping[str, str]) -> Path:
-    """/run/baftd for root, else $XDG_RUNTIME_DIR/baftd, else a directory of the user's own under /run/user or /tmp."""
+    """Return /run/baftd for root, else $XDG_RUNTIME_DIR/baftd, else a per-user directory under /run/user or /tmp."""
     if os.geteuid() == 0:
         return Path("/run/baftd")
     runtime = environ.get("XDG_RUNTIME_DIR", "")
@@ -330,7 +338,7 @@ def default_run_dir(environ: Mapping[str, str]) -> Path:
 
 
 def default_state_dir(environ: Mapping[str, str]) -> Path:
-    """/var/lib/baftd for root, else $XDG_STATE_HOME/baftd, else ~/.local/state/baftd."""
+    """Return /var/lib/baftd for root, else $XDG_STATE_HOME/baftd, else ~/.local/state/baftd."""
     if os.geteuid() == 0:
         return Path("/var/lib/baftd")
     state = environ.get("XDG_STATE_HOME", "")
@@ -359,104 +367,105 @@ def _show_off(value: object) -> str:
 
 @dataclass(frozen=True, kw_only=True)
 class Settings:
-    """All settings of one process, checked. `Settings()` holds the defaults; `load_settings` reads the sources."""
+    """The validated settings of one process. `Settings()` has the defaults; `load_settings` reads all sources."""
 
     run_dir: Path = _setting(
-        _path, default_run_dir, "directory of socket, lock and log, mode 0700",
+        _path, default_run_dir, "directory for the daemon's socket, lock and log (mode 0700)",
         kind="path", reader="both", default_text="`$XDG_RUNTIME_DIR/baftd`; root: `/run/baftd`",
     )  # fmt: skip
     state_dir: Path = _setting(
-        _path, default_state_dir, "directory of history and manifests; must survive a reboot",
+        _path, default_state_dir, "directory for job history and manifests; must survive a reboot",
         kind="path", default_text="`~/.local/state/baftd`; root: `/var/lib/baftd`",
     )  # fmt: skip
-    shm_dir: Path = _setting(_path, "/dev/shm", "tmpfs that holds the slots", kind="path")
+    shm_dir: Path = _setting(_path, "/dev/shm", "tmpfs for the slots (snapshot buffers)", kind="path")
     node: str = _setting(_node, _default_node, "name of this node", kind="name", default_text="host name")
     redis: str = _setting(
         _redis, "",
-        "server that coordinates several nodes: redis://, rediss:// or unix://; off: this node is alone. "
-        "Jobs of a daemon that was alone: `baftd adopt`",
+        "Redis server that coordinates several nodes (redis://, rediss:// or unix://); off: single node. "
+        "Migrate existing single-node jobs with `baftd adopt`",
         kind="address or off", default_text="off", show=_show_redis,
     )  # fmt: skip
     redis_password_file: Path | None = _setting(
-        _optional_path, "", "file with the password for `redis`, in place of one in the address",
+        _optional_path, "", "file with the password for `redis`, instead of a password in the URL",
         kind="path or off", default_text="off", show=_show_off,
     )  # fmt: skip
     redis_ca: Path | None = _setting(
-        _optional_path, "", "certificate that signed that of a rediss:// server; off: the system's are believed",
+        _optional_path, "", "CA certificate for a rediss:// server; off: use the system's CAs",
         kind="path or off", default_text="off", show=_show_off,
     )  # fmt: skip
     node_lease: float = _setting(
-        _lease, "10 s", "a node that was silent for so long is taken for lost",
+        _lease, "10 s", "time without a heartbeat after which a node is considered lost",
         kind="duration", show=format_duration,
     )  # fmt: skip
     domain: str = _setting(
-        _label, "", "what fails together with this node: the label of its rack, power supply or switch",
+        _label, "", "failure domain of this node, such as its rack, power supply or switch",
         kind="label", default_text="none", show=lambda label: label or "none",
     )  # fmt: skip
     listen: str = _setting(
         _listen, "auto",
-        "where daemons of other nodes reach this one; auto: with keys port 7411 of the address that faces `redis`, "
-        "without keys this host alone",
+        "address on which other nodes' daemons connect; auto: with keys, port 7411 on the interface that reaches "
+        "`redis`; without keys, this host only",
         kind="auto or address",
     )  # fmt: skip
     bulk_listen: str = _setting(
-        _listen, "auto", "where they fetch the bytes of shards; auto: as for `listen`, with port 7412",
+        _listen, "auto", "address for shard transfers between nodes; auto: like `listen`, with port 7412",
         kind="auto or address",
     )  # fmt: skip
     bulk_tls: bool = _setting(
-        _flag, "false", "encrypt the bytes of shards on their way to other nodes; all nodes alike. Needs keys",
+        _flag, "false", "encrypt shard transfers between nodes; requires keys, and must match on all nodes",
         kind="true or false", show=_show_flag,
     )  # fmt: skip
     keys_dir: Path | None = _setting(
         lambda value: None if _keyword(value) in ("auto", "") else _path(value), "auto",
-        "directory of this node's key (`baftd keygen`) and of `allowed`, the list of all nodes' keys",
+        "directory for this node's key (`baftd keygen`) and for `allowed`, the list of all nodes' keys",
         kind="path", default_text="`<state_dir>/.keys`", show=lambda path: str(path or "auto"),
     )  # fmt: skip
     clients: tuple[int, ...] = _setting(
-        _users, "", 'other users whose training processes may join, such as `["uid:1001"]`',
+        _users, "", 'other users whose trainers may connect, such as `["uid:1001"]`',
         kind="users", default_text="none",
         show=lambda users: ", ".join(f"uid:{user}" for user in users) or "none",
     )  # fmt: skip
 
     interval: Every | None = _setting(
         _interval, "auto",
-        "from one snapshot in memory to the next: steps or time; auto: the fewest steps that `overhead_budget` allows",
+        "steps or time between in-memory snapshots; auto: the shortest interval within `overhead_budget`",
         kind="auto or interval", show=lambda interval: "auto" if interval is None else str(interval),
     )  # fmt: skip
     overhead_budget: float = _setting(
-        parse_share, "1 %", "how much longer snapshots may make a step", kind="share", show=format_share
+        parse_share, "1 %", "maximum increase in step time due to snapshots", kind="share", show=format_share
     )
     overhead_probe: int = _setting(
         _probe, "64 steps",
-        "with `interval` auto one step in this many, at random, is left without a snapshot, to measure what they cost",
+        "with `interval` auto, skip the snapshot of one random step in this many, to measure the overhead",
         kind="steps or off", show=lambda steps: str(Every(steps=steps)) if steps else "off",
     )  # fmt: skip
     slots: int | str = _setting(
         _slots,
         "auto",
-        "slots of each rank; auto: 3, with a durable tier 4, with copies on other nodes 5",
+        "snapshot buffers per rank; auto: 3, or 4 with a durable tier, or 5 with peer replicas",
         kind="auto or number",
     )
     redundancy: str = _setting(
         _choice("auto", "replicas", "peer", "parity", "none"), "auto",
-        "copies on other nodes; auto: of what these do not hold themselves; replicas: only where they hold the same "
-        "tensors; peer: of everything; parity: less, the exclusive or of a group's shards, for one loss in each group; "
-        "none: of no tensors, and on a single node one rank saves each byte of equal ranges",
+        "how shards are replicated to other nodes; auto: send the tensors that the other node does not hold itself; "
+        "replicas: use only nodes that hold the same tensors; peer: send full shards; parity: store the XOR of a "
+        "group's shards, which is smaller and survives one failure per group; none: replicate no tensors, and on a "
+        "single node save duplicated ranges only once",
         kind="auto, replicas, peer, parity or none",
     )  # fmt: skip
-    parity_group: int = _setting(_whole(2, 64), "4", "nodes of a parity group, at most", kind="number")
-    copies: int = _setting(_whole(1, 16), "1", "nodes that hold copies of a node's shards", kind="number")
+    parity_group: int = _setting(_whole(2, 64), "4", "maximum nodes per parity group", kind="number")
+    copies: int = _setting(_whole(1, 16), "1", "peer replicas of each node's shards", kind="number")
     copies_every: float = _setting(
-        parse_duration, "2 s", "at least so long from one copy of a job's shards to the next",
+        parse_duration, "2 s", "minimum time between replications of a job's shards",
         kind="duration", show=format_duration,
     )  # fmt: skip
     copies_rate: int = _setting(
         _copies_rate, "off",
-        'most bytes a second that this node fetches for copies of other nodes\' shards: "4 MB/s" or more',
+        'rate limit for receiving replicas from other nodes; at least "4 MB/s"',
         kind="size/s or off", show=lambda rate: f"{format_size(rate)}/s" if rate else "off",
     )  # fmt: skip
     memory_reserve: int = _setting(
-        parse_size, "16 MiB", "room in `shm_dir` and in memory that slots leave free", kind="size", show=_show_size
+        parse_size, "16 MiB", "space that slots leave free in `shm_dir` and in memory", kind="size", show=_show_size
     )
     memory_retention: float = _setting(
         parse_duration, "24 h", "how long slots of a crashed or unfinished job are kept",
@@ -464,33 +473,31 @@ class Settings:
     )  # fmt: skip
 
     durable_dir: Path | None = _setting(
-        _optional_path, "", "directory of durable checkpoints; off: the durable tier is off",
+        _optional_path, "", "directory for durable checkpoints; off: no durable directory",
         kind="path or off", default_text="off", show=_show_off,
     )  # fmt: skip
     durable_url: str = _setting(
         _store, "",
-        "prefix in an object store that all nodes share, in place of `durable_dir`, such as `s3://bucket/prefix`; also "
-        "gs://, az:// and file://. Keys and region come from where the store's own tools have them",
+        "object store prefix shared by all nodes, instead of `durable_dir`, such as `s3://bucket/prefix`; also gs://, "
+        "az:// and file://. Credentials and region come from the provider's usual sources",
         kind="address or off", default_text="off", show=_show_off,
     )  # fmt: skip
     durable_endpoint: str = _setting(
-        _endpoint, "auto", 'server of `durable_url` if it is not the provider\'s own, such as "https://minio:9000"',
+        _endpoint, "auto", 'custom endpoint for `durable_url`, such as "https://minio:9000"',
         kind="auto or address", show=lambda address: address or "auto",
     )  # fmt: skip
     durable_timeout: float = _setting(
-        _patience, "30 min", "how long a shard may take into `durable_url` until its step is given up",
+        _patience, "30 min", "time limit for uploading a shard to `durable_url`, after which its step is aborted",
         kind="duration", show=format_duration,
     )  # fmt: skip
-    durable_every: Every = _setting(
-        parse_every, "10 min", "how often a committed step is made durable: steps or time", kind="interval"
-    )
-    durable_keep: int = _setting(_whole(1, 1 << 20), "3", "newest durable checkpoints that are kept", kind="number")
+    durable_every: Every = _setting(parse_every, "10 min", "steps or time between durable checkpoints", kind="interval")
+    durable_keep: int = _setting(_whole(1, 1 << 20), "3", "number of recent durable checkpoints to keep", kind="number")
     durable_keep_every: int = _setting(
-        _steps_or_off, "off", "keep also every durable checkpoint whose step this number divides",
+        _steps_or_off, "off", "also keep every durable checkpoint whose step is a multiple of this number",
         kind="steps or off", show=lambda steps: str(Every(steps=steps)) if steps else "off",
     )  # fmt: skip
     abandoned_retention: float = _setting(
-        parse_duration, "7 days", "how long durable checkpoints of an abandoned branch are kept",
+        parse_duration, "7 days", "how long durable checkpoints abandoned by a rollback are kept",
         kind="duration", show=format_duration,
     )  # fmt: skip
     divergence_check: bool = _setting(
@@ -498,10 +505,14 @@ class Settings:
         kind="true or false", show=_show_flag,
     )  # fmt: skip
     durable_readback: bool = _setting(
-        _flag, "false", "read each durable shard again before it counts", kind="true or false", show=_show_flag
+        _flag,
+        "false",
+        "read back and verify each durable shard before committing it",
+        kind="true or false",
+        show=_show_flag,
     )
     durable_rate: int = _setting(
-        _rate, "off", 'most bytes a second written to the durable tier, such as "500 MB/s"',
+        _rate, "off", 'rate limit for writes to the durable tier, such as "500 MB/s"',
         kind="size/s or off", show=lambda rate: f"{format_size(rate)}/s" if rate else "off",
     )  # fmt: skip
 
@@ -510,52 +521,50 @@ class Settings:
         kind="duration", reader="trainer", show=format_duration,
     )  # fmt: skip
     rendezvous_timeout: float = _setting(
-        parse_duration, "5 min", "how long a start of a job waits for all its ranks",
+        parse_duration, "5 min", "how long a starting job waits for all of its ranks",
         kind="duration", show=format_duration,
     )  # fmt: skip
     restore_wait: float = _setting(
         parse_duration, "60 s",
-        "how long a new start of a job waits for a live predecessor (then `resume()` raises `TryAgain`)",
+        "how long a restarted job waits for the previous run to exit before `resume()` raises `TryAgain`",
         kind="duration", show=format_duration,
     )  # fmt: skip
     declare_timeout: float = _setting(
-        parse_duration, "5 min", "how long a training process waits for its slots to be laid out",
+        parse_duration, "5 min", "how long a trainer waits for its slots to be allocated",
         kind="duration", reader="trainer", show=format_duration,
     )  # fmt: skip
     exit_wait: float = _setting(
         parse_duration, "20 s",
-        "how long a training process that ends early (SIGTERM, an error) may be held, until its newest step is safe",
+        "how long a trainer that exits early (SIGTERM, an error) waits for its newest step to be saved",
         kind="duration", reader="trainer", show=format_duration,
     )  # fmt: skip
     strict: bool = _setting(
-        _flag, "false", "raise in the training loop what is otherwise a skipped snapshot and a warning",
+        _flag, "false", "raise in the training loop instead of skipping a snapshot with a warning",
         kind="true or false", reader="trainer", show=_show_flag,
     )  # fmt: skip
     audit: int = _setting(
         _audit, "auto",
-        "compare every byte of every N-th snapshot; 0: never; auto: the first and occasional later ones",
+        "compare every N-th snapshot with the live state, byte by byte; 0: never; auto: the first, then occasionally",
         kind="auto or number", reader="trainer", show=lambda every: "auto" if every < 0 else str(every),
     )  # fmt: skip
     engine: str = _setting(
-        _choice("auto", "native", "python"), "auto", "copy engine; auto: native where its extension was built",
+        _choice("auto", "native", "python"), "auto", "copy engine; auto: native if its extension was built",
         kind="auto, native or python", reader="trainer",
     )  # fmt: skip
 
     parallel: str = _setting(
-        _parallel, "", 'degrees of parallelism of the job, such as `"tp=2,pp=2,dp=2"`; where `attach()` is not told',
+        _parallel, "", 'parallelism degrees of the job, such as `"tp=2,pp=2,dp=2"`, if not passed to `attach()`',
         kind="degrees or off", reader="trainer", default_text="off", show=_show_off,
     )  # fmt: skip
 
     log_level: str = _setting(
-        _log_level, "info", "least level of log lines of the daemon",
+        _log_level, "info", "minimum level of the daemon's log",
         kind="debug, info, warning or error",
     )  # fmt: skip
-    log_format: str = _setting(
-        _choice("logfmt", "json"), "logfmt", "form of the daemon's log lines", kind="logfmt or json"
-    )
+    log_format: str = _setting(_choice("logfmt", "json"), "logfmt", "format of the daemon's log", kind="logfmt or json")
 
     origins: Mapping[str, str] = field(default_factory=dict, repr=False, compare=False)
-    """Setting name -> where its value came from ("--node", "BAFTD_NODE", "./baftd.toml:3"); missing: default."""
+    """The origin of each value ("--node", "BAFTD_NODE", "./baftd.toml:3") by setting name. Defaults are omitted."""
 
     @property
     def socket(self) -> Path:
@@ -564,29 +573,29 @@ class Settings:
 
     @property
     def keys(self) -> Path:
-        """Where the keys lie. No job can have its name, so that it is not taken for one."""
+        """The key directory. Its default name is not a valid job name, so it cannot collide with a job's directory."""
         return self.keys_dir or self.state_dir / ".keys"
 
     @property
     def durable_place(self) -> str:
-        """Where durable checkpoints lie: a directory, or an address in an object store; empty: nowhere."""
+        """The directory or object store URL of the durable tier, or "" if it is off."""
         return self.durable_url or str(self.durable_dir or "")
 
     @property
     def first_interval(self) -> int:
-        """Steps between snapshots before anything was measured."""
+        """The number of steps between snapshots before any measurement."""
         return self.interval.steps or 1 if self.interval is not None else 1
 
     def origin(self, name: str) -> str:
-        """Where the value of `name` came from."""
+        """Return the flag, variable or "file:line" that set the setting `name`, or "default"."""
         return self.origins.get(name, "default")
 
     def shown(self, name: str) -> str:
-        """The value as text that the setting's parser reads back."""
+        """Return the value of the setting `name` as text that its parser accepts."""
         return SETTINGS[name].show(getattr(self, name))
 
 
 SETTINGS: Mapping[str, Setting] = {
     entry.name: Setting(name=entry.name, **entry.metadata) for entry in fields(Settings) if entry.metadata
 }
-"""The table, in the order in which it is shown."""
+"""All settings by name, in display order."""

@@ -1,7 +1,7 @@
-"""Values with units, as pure functions: sizes ("4 GiB"), durations ("10 min"), intervals ("100 steps"), shares ("1 %").
+"""Parse and format sizes ("4 GiB"), durations ("10 min"), intervals ("100 steps") and percentages ("1 %").
 
-Every function takes what a flag, a variable or a TOML file holds and raises `ValueError` with a sentence that says what
-was expected. A bare number is refused wherever more than one unit could be meant.
+Each parser accepts a value from a flag, a variable or a TOML file, and raises `ValueError` with a message that gives
+the expected form. A bare number is rejected if its unit would be ambiguous.
 """
 
 from __future__ import annotations
@@ -88,7 +88,7 @@ def _to_bytes(value: object, number: Fraction, unit: str, expected: str) -> int:
         raise ValueError(f"{value!r} is ambiguous; write {prefix}iB (powers of 1024) or {prefix}B (powers of 1000)")
     factor = _SIZE_UNITS.get(unit.lower())
     if factor is None:
-        raise ValueError(f"{value!r}: there is no unit of size {unit!r}; expected {expected}")
+        raise ValueError(f"{value!r}: unknown size unit {unit!r}; expected {expected}")
     size = number * factor
     if size < 0 or size > _MAX_SIZE:
         raise ValueError(f"{value!r} is not between 0 and {format_size(_MAX_SIZE)}")
@@ -112,7 +112,7 @@ def parse_duration(value: object) -> float:
             raise ValueError(f'{value!r} is ambiguous: "M" can mean months or millions; write "m" for minutes')
         factor = _TIME_UNITS.get(unit.lower())
         if factor is None:
-            raise ValueError(f"{value!r}: there is no unit of time {unit!r}; expected {expected}")
+            raise ValueError(f"{value!r}: unknown time unit {unit!r}; expected {expected}")
         if factor >= previous:
             raise ValueError(f"{value!r}: units must go from largest to smallest; expected {expected}")
         seconds, previous = seconds + number * Fraction(factor), factor
@@ -123,14 +123,16 @@ def parse_duration(value: object) -> float:
 
 @dataclass(frozen=True)
 class Every:
-    """An interval, counted either in steps or in seconds; the other one is 0."""
+    """An interval in either steps or seconds. The other field is 0."""
 
     steps: int = 0
     seconds: float = 0.0
 
     def __post_init__(self) -> None:
         if (self.steps > 0) == (self.seconds > 0) or self.steps < 0 or not 0 <= self.seconds < math.inf:
-            raise ValueError(f"an interval is steps or seconds and positive, not {self.steps} and {self.seconds}")
+            raise ValueError(
+                f"expected either steps or seconds to be positive, got {self.steps} steps and {self.seconds} s"
+            )
 
     def __str__(self) -> str:
         if self.seconds:
@@ -139,7 +141,7 @@ class Every:
 
 
 def parse_every(value: object) -> Every:
-    """An interval from "100 steps", "10 min" or "every step"."""
+    """Parse an interval such as "100 steps", "10 min" or "every step". Raise `ValueError` if it is invalid."""
     return _every(value, '"100 steps", "10 min" or "every step"')
 
 
@@ -156,16 +158,16 @@ def _every(value: object, expected: str) -> Every:
         if unit == "":
             raise ValueError(f"{value!r} has no unit: steps or time? Expected {expected}")
         if unit.lower() not in _TIME_UNITS:
-            raise ValueError(f"{value!r}: there is no interval in {unit!r}; expected {expected}")
+            raise ValueError(f"{value!r}: unknown interval unit {unit!r}; expected {expected}")
     seconds = parse_duration(text)
     if seconds == 0:
-        raise ValueError(f"{value!r} is no interval; expected {expected}")
+        raise ValueError(f"{value!r} is not a positive interval; expected {expected}")
     return Every(seconds=seconds)
 
 
 def _steps(value: object, number: Fraction) -> int:
     if number > _MAX_STEPS:
-        raise ValueError(f"{value!r} is more than {_MAX_STEPS:,} steps, the most that can be said")
+        raise ValueError(f"{value!r} exceeds the maximum of {_MAX_STEPS:,} steps")
     if number != int(number):
         raise ValueError(f"{value!r} is not a whole number of steps")
     if number < 1:
@@ -174,7 +176,7 @@ def _steps(value: object, number: Fraction) -> int:
 
 
 def parse_steps(value: object) -> int:
-    """A positive number of steps from 100, "100", "100 steps" or "every step"; no time is meant: no unit is needed."""
+    """Parse a positive number of steps from 100, "100", "100 steps" or "every step". The unit is optional."""
     expected = 'a number of steps such as "100 steps"'
     if isinstance(value, bool | float):
         raise ValueError(f"{value!r} is not a whole number of steps; expected {expected}")
@@ -190,24 +192,24 @@ def parse_steps(value: object) -> int:
 
 
 def parse_share(value: object) -> float:
-    """A part of a whole (0.01) from "1 %", "0.5%". Above 0, at most 100 %."""
-    expected = 'a share such as "1 %"'
+    """Parse a percentage such as "1 %" or "0.5%" into a fraction in (0, 1]. Raise `ValueError` if it is invalid."""
+    expected = 'a percentage such as "1 %"'
     match = re.fullmatch(rf"\s*({_NUMBER})\s*%\s*", value) if isinstance(value, str) else None
     if match is None:
-        raise ValueError(f"{value!r} is not a share of something; expected {expected}")
+        raise ValueError(f"{value!r} is not a percentage; expected {expected}")
     percent = float(match[1])
     if not 0 < percent <= 100:
-        raise ValueError(f"{value!r} is not above 0 % and at most 100 %")
+        raise ValueError(f"{value!r} is out of range; expected above 0 % and at most 100 %")
     return percent / 100
 
 
 def format_share(share: float) -> str:
-    """Text that `parse_share` reads back to the same number."""
+    """Format a fraction as a percentage that `parse_share` parses back to the same value."""
     return f"{100 * share:.10g} %"
 
 
 def format_size(size: int) -> str:
-    """Text that `parse_size` reads back to the same number; the shortest exact form in binary units."""
+    """Format bytes in the largest binary unit that is exact, so that `parse_size` returns the same value."""
     if size == 0:
         return "0"
     for power, letter in ((5, "P"), (4, "T"), (3, "G"), (2, "M"), (1, "K")):
@@ -217,7 +219,7 @@ def format_size(size: int) -> str:
 
 
 def format_duration(seconds: float) -> str:
-    """Text that `parse_duration` reads back to the same number."""
+    """Format seconds as text that `parse_duration` parses back to the same value."""
     if seconds == 0:
         return "0"
     for unit, factor in (("h", 3600.0), ("min", 60.0), ("s", 1.0)):

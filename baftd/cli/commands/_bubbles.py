@@ -1,4 +1,4 @@
-"""`baftd show --bubbles`: predicted and measured gaps of a job's ranks, and what is copied in them."""
+"""Implement `baftd show --bubbles`: the predicted and measured bubbles of each rank, and the bytes copied in them."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ __all__ = ["show_bubbles"]
 
 
 def show_bubbles(arguments: argparse.Namespace) -> int:
-    """Ask the daemon of this node and print. Raises `BaftError` where no rank has told anything yet."""
+    """Query the local daemon and print the bubbles. Raise `BaftError` if no rank has reported step timings yet."""
     from baftd.wire.messages import BubblesReply, BubblesRequest
 
     settings = settings_of(arguments)
@@ -27,8 +27,8 @@ def show_bubbles(arguments: argparse.Namespace) -> int:
         reply = ask(connection, BubblesRequest(job=job), BubblesReply)
     if not reply.rows and reply.pacing is None:
         raise BaftError(
-            f"no rank of job {reply.job} on this node has told what it did in a step.",
-            hint="Timings come with every step of a process that is attached; `baftd status` shows which are.",
+            f"no rank of job {reply.job} on this node has reported step timings.",
+            hint="Attached trainers report timings after every step. Run `baftd status --verbose` to list them.",
         )
     if arguments.json:
         print_json("bubbles", fields_of(reply))
@@ -39,7 +39,7 @@ def show_bubbles(arguments: argparse.Namespace) -> int:
 
 def _print(reply: BubblesReply) -> None:
     say(
-        f"job {reply.job} epoch {reply.epoch}: {reply.schedule or 'no pipeline schedule is known'}, "
+        f"job {reply.job} epoch {reply.epoch}: {reply.schedule or 'no known pipeline schedule'}, "
         f"measured over {reply.steps} step{'s' if reply.steps != 1 else ''}"
     )
     if reply.pacing is not None:
@@ -48,33 +48,33 @@ def _print(reply: BubblesReply) -> None:
     if reply.rows:
         print()
         print_table(
-            ["rank", "stages", "gap", "a step", "predicted", "measured", "error", "copied in it"],
+            ["rank", "stages", "bubble", "per step", "predicted", "measured", "error", "copied"],
             [_row(row) for row in reply.rows],
-            right=["a step", "predicted", "measured", "error", "copied in it"],
+            right=["per step", "predicted", "measured", "error", "copied"],
         )
         if reply.error is not None:
-            say(f"median error of the prediction: {percent(reply.error)} of the measured length")
+            say(f"median prediction error: {percent(reply.error)} of the measured length")
     ranks = reply.pacing.ranks if reply.pacing is not None else []
     if ranks:
         print()
         print_table(
-            ["rank", "rung", "snapshot", "in windows", "outside", "at fence", "windows a step", "copy rate",
-             "fence wait", "held", "short windows"],
+            ["rank", "strategy", "snapshot", "in windows", "outside", "at barrier", "window time", "copy rate",
+             "barrier wait", "stall", "short windows"],
             [_rank(rank) for rank in ranks],
-            right=["snapshot", "in windows", "outside", "at fence", "windows a step", "copy rate", "fence wait",
-                   "held", "short windows"],
+            right=["snapshot", "in windows", "outside", "at barrier", "window time", "copy rate", "barrier wait",
+                   "stall", "short windows"],
         )  # fmt: skip
 
 
 def _row(row: BubbleRow) -> list[str]:
-    foretold = row.predicted
-    error = abs(foretold - row.measured) / row.measured if foretold is not None and row.measured > 0 else None
+    predicted = row.predicted
+    error = abs(predicted - row.measured) / row.measured if predicted is not None and row.measured > 0 else None
     return [
         str(row.rank),
         ", ".join(map(str, row.stages)) or "-",
         row.kind,
         f"{row.count:.3g}",
-        seconds(foretold) if foretold is not None else "-",
+        seconds(predicted) if predicted is not None else "-",
         seconds(row.measured),
         percent(error) if error is not None else "-",
         format_bytes(row.bytes) if row.bytes else "-",

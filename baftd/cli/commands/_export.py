@@ -1,4 +1,4 @@
-"""`baftd restore --to DIR`: a checkpoint as ordinary files, with a daemon or, from the durable tier, without one."""
+"""Implement `baftd restore --to DIR`, which exports a checkpoint. Durable checkpoints need no running daemon."""
 
 from __future__ import annotations
 
@@ -24,31 +24,33 @@ if TYPE_CHECKING:
 __all__ = ["run_export"]
 
 _SHOWN = 20
-"""Files that are named for people."""
+"""Maximum number of files that the text output lists."""
 
 
 def run_export(arguments: argparse.Namespace, settings: Settings) -> int:
-    """Choose the checkpoint, write it, say what was written."""
-    if not arguments.to:  # or it would be the working directory
-        raise UsageError("--to: the name of the directory is empty.", hint="Name a new directory: --to DIR.")
+    """Select a checkpoint, export it and print the files that were written."""
+    if not arguments.to:  # an empty path would mean the working directory
+        raise UsageError("--to: the directory name is empty.", hint="Name a new directory: --to DIR.")
     if arguments.dry_run or arguments.force:
-        raise UsageError("--dry-run and --force make no sense with --to: an export changes nothing of the job.")
+        raise UsageError("--dry-run and --force cannot be used with --to: an export does not modify the job.")
     begin = time.monotonic()
     line = ProgressLine(silent=arguments.json)
     plan = None if arguments.epoch is not None and _is_durable(arguments, settings) else _plan(arguments, settings)
     try:
         if plan is not None:
-            checkpoint, images = CheckpointId(plan.epoch, plan.step), _planned_images(plan, arguments.job, settings)
+            checkpoint, shards = CheckpointId(plan.epoch, plan.step), _planned_images(plan, arguments.job, settings)
         else:
-            checkpoint, images = _durable_images(arguments, settings)
+            checkpoint, shards = _durable_images(arguments, settings)
         from baftd.convert.shard_download import local_images
 
         def fetched(done: int, total: int) -> None:
             line.show("fetching", done, total)
 
-        root = _root(images[0].path) if images else ""
-        near = Path(arguments.to).absolute().parent
-        with local_images(images, lambda: _tier(settings, root), arguments.job, checkpoint, near, fetched) as files:
+        root = _root(shards[0].path) if shards else ""
+        download_dir = Path(arguments.to).absolute().parent
+        with local_images(
+            shards, lambda: _tier(settings, root), arguments.job, checkpoint, download_dir, fetched
+        ) as files:
             result = _write(files, checkpoint, arguments, line)
     finally:
         line.close()
@@ -105,7 +107,7 @@ def _write(
 
 
 def _plan(arguments: argparse.Namespace, settings: Settings) -> RestoreReply | None:
-    """What the daemon would restore; None where none runs, if there is a durable directory to look into."""
+    """Return the daemon's restore plan, or None if no daemon is running and the durable tier can be read directly."""
     from baftd.wire.messages import RestoreReply, RestoreRequest
 
     request = RestoreRequest(
@@ -121,11 +123,11 @@ def _plan(arguments: argparse.Namespace, settings: Settings) -> RestoreReply | N
 
 
 def _planned_images(plan: RestoreReply, job: str, settings: Settings) -> list[ImageSource]:
-    away = next((one for one in plan.sources if one.tier == "peer" or one.where.startswith("node ")), None)
-    if away is not None:
+    remote = next((one for one in plan.sources if one.tier == "peer" or one.where.startswith("node ")), None)
+    if remote is not None:
         raise UsageError(
-            f"step {plan.step} cannot be exported from here: rank {away.rank} is {away.where}.",
-            hint=f"Export a durable step: `baftd list --job {job}` shows them, --step names one.",
+            f"step {plan.step} cannot be exported from this node: rank {remote.rank} is {remote.where}.",
+            hint=f"Export a durable step instead: list them with `baftd list --job {job}` and select one with --step.",
         )
     return [
         _slot_image(source, plan) if source.tier == "memory" else _shard_image(source, plan, job, settings)
@@ -134,7 +136,9 @@ def _planned_images(plan: RestoreReply, job: str, settings: Settings) -> list[Im
 
 
 def _slot_image(source: RestoreSource, plan: RestoreReply) -> ImageSource:
-    """A slot of this node. It may be filled anew while it is read: the export verifies before and after."""
+    """Locate a shard in a local slot. The slot can be reused during the read, so the export verifies it before and
+    after.
+    """
     from baftd.convert.shard_files import ImageSource
     from baftd.memory.slot_file import IMAGE_OFFSET, SlotFile
 
@@ -142,21 +146,21 @@ def _slot_image(source: RestoreSource, plan: RestoreReply) -> ImageSource:
         slot = SlotFile.open_ro(source.where)
     except OSError as error:
         raise UsageError(
-            f"the slot of rank {source.rank}, {source.where}, cannot be opened: {error.strerror}.",
-            hint="Run the command as the user of the daemon.",
+            f"cannot open the slot of rank {source.rank}, {source.where}: {error.strerror}.",
+            hint="Run the command as the user who runs the daemon.",
         ) from error
     with slot:
         header = slot.read_header()
     if header is None or (header.token.epoch, header.step, header.rank) != (plan.epoch, plan.step, source.rank):
         raise VerificationFailed(
-            f"the slot of rank {source.rank} does not hold step {plan.step} any more: training has gone on.",
-            hint="Run it again, or name an older, durable step with --step.",
+            f"the slot of rank {source.rank} no longer holds step {plan.step}: training has overwritten it.",
+            hint="Run the command again, or select an older, durable step with --step.",
         )
     return ImageSource(source.rank, source.where, IMAGE_OFFSET, header.image_length, header.root_digest)
 
 
 def _shard_image(source: RestoreSource, plan: RestoreReply, job: str, settings: Settings) -> ImageSource:
-    """A shard of the durable tier."""
+    """Locate a shard in the durable tier."""
     from baftd.convert.shard_files import ImageSource
 
     found = _tier(settings, _root(source.where)).describe(job, CheckpointId(plan.epoch, plan.step))
@@ -164,15 +168,15 @@ def _shard_image(source: RestoreSource, plan: RestoreReply, job: str, settings: 
         if part.rank == source.rank:
             return ImageSource(part.rank, part.path, 0, part.nbytes, part.root_digest, changing=False)
     raise VerificationFailed(
-        f"{source.where} has no whole shard of rank {source.rank} any more.", hint=f"`baftd verify --job {job}`."
+        f"{source.where} no longer has a complete shard of rank {source.rank}.", hint=f"Run `baftd verify --job {job}`."
     )
 
 
-# ---------------------------------------------------------------- without one
+# ---------------------------------------------------------------- without a daemon
 
 
 def _root(shard: str) -> str:
-    """The durable tier of a shard at <durable tier>/<job>/<checkpoint>/<file>."""
+    """Return the durable tier's root, given a shard at <root>/<job>/<checkpoint>/<file>."""
     return shard.rsplit("/", 3)[0]
 
 
@@ -196,7 +200,7 @@ def _durable_images(arguments: argparse.Namespace, settings: Settings) -> tuple[
     if not settings.durable_place:
         raise UsageError(
             "the durable tier is off: there are no files to export.",
-            hint="Name its directory with --durable-dir, or its address with --durable-url.",
+            hint="Pass its directory with --durable-dir, or its URL with --durable-url.",
         )
     tier = _tier(settings, settings.durable_place)
     chosen = _choose(tier, arguments, settings.durable_place)
@@ -204,7 +208,7 @@ def _durable_images(arguments: argparse.Namespace, settings: Settings) -> tuple[
 
 
 def _choose(tier: Tier, arguments: argparse.Namespace, root: str) -> CheckpointId:
-    """The newest complete one of the newest epoch that is asked for, preferring those that have not diverged."""
+    """Return the newest complete checkpoint of the newest matching epoch, preferring those that have not diverged."""
     rows = tier.list(arguments.job)
     wanted = [row for row in rows if _is_wanted(row, arguments)]
     if arguments.step is None and wanted:
@@ -214,12 +218,16 @@ def _choose(tier: Tier, arguments: argparse.Namespace, root: str) -> CheckpointI
         if row.state == "complete":
             return row.checkpoint
     if not rows:
-        raise NothingRestorable(f"{root} holds nothing of job {arguments.job}.", hint=f"It holds: {_jobs(tier)}.")
+        raise NothingRestorable(
+            f"{root} has no checkpoints of job {arguments.job}.", hint=f"Jobs found: {_jobs(tier)}."
+        )
     if not wanted:
-        there = ", ".join(str(row.checkpoint) for row in rows[:5])
-        raise NothingRestorable(f"{root} has no such step of job {arguments.job}.", hint=f"The newest are: {there}.")
+        newest = ", ".join(str(row.checkpoint) for row in rows[:5])
+        raise NothingRestorable(
+            f"{root} has no matching checkpoint of job {arguments.job}.", hint=f"The newest are: {newest}."
+        )
     row = wanted[0]
-    raise NothingRestorable(f"{row.path} is {row.state}: {row.reason}.", hint="Name another step with --step.")
+    raise NothingRestorable(f"{row.path} is {row.state}: {row.reason}.", hint="Select another step with --step.")
 
 
 def _is_wanted(row: DurableCheckpoint, arguments: argparse.Namespace) -> bool:
@@ -233,4 +241,4 @@ def _is_wanted(row: DurableCheckpoint, arguments: argparse.Namespace) -> bool:
 
 def _jobs(tier: Tier) -> str:
     jobs = tier.jobs()
-    return ", ".join(jobs[:5]) + (" ..." if len(jobs) > 5 else "") if jobs else "nothing at all"
+    return ", ".join(jobs[:5]) + (" ..." if len(jobs) > 5 else "") if jobs else "none"

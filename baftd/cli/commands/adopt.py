@@ -1,7 +1,8 @@
-"""Take jobs that this node's daemon has coordinated by itself into Redis, so that a cluster goes on from them.
+"""Migrate this node's single-node jobs to Redis, so that a cluster can resume them.
 
-Stop the daemon first and start it with `redis` set afterwards: `baftd stop`, `baftd adopt`, `baftd start`. Training and
-checkpoints stay as they are meanwhile. It may be run again at any time.
+Stop the daemon, run this command, and start the daemon with `redis` set: `baftd stop`,
+`baftd adopt`, `baftd start`. Training and checkpoints are not affected. It is safe to run the
+command again.
 """
 
 from __future__ import annotations
@@ -15,51 +16,51 @@ from baftd.errors import TryAgain, UsageError
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Arguments of `baftd adopt`."""
-    parser.add_argument("--job", type=job_name, help="only this job")
+    """Add the arguments of `baftd adopt`."""
+    parser.add_argument("--job", type=job_name, help="migrate only this job")
     add_json(parser)
     add_settings(parser, ["redis", "redis_password_file", "redis_ca", "run_dir", "state_dir", "node"])
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Keep daemons away, take the jobs over, and print a line for each."""
+    """Take the daemon lock, migrate the jobs and print one line for each."""
     from baftd.wire.credentials import prepare_run_dir
     from baftd.wire.lock import DaemonLock
 
     settings = settings_of(arguments)
     if not settings.redis:
-        raise UsageError("`redis` is off: there is nothing to take jobs into.", hint="Set it in baftd.toml.")
+        raise UsageError("`redis` is not set: there is no server to migrate jobs to.", hint="Set it in baftd.toml.")
     prepare_run_dir(settings.run_dir)
     try:
         lock = DaemonLock(settings.socket.with_suffix(".lock"))
     except TryAgain:
         raise TryAgain(
-            "the daemon runs, and would go on by itself with what is taken over.",
+            "the daemon is running, and would keep coordinating the migrated jobs locally.",
             hint="Stop it first: `baftd stop`, `baftd adopt`, `baftd start`.",
         ) from None
     from baftd.daemon.migrate import Adopted, adopt
 
-    async def take() -> list[Adopted]:
+    async def migrate_all() -> list[Adopted]:
         return [one async for one in adopt(settings, arguments.job)]
 
     try:
-        found = asyncio.run(take())
+        results = asyncio.run(migrate_all())
     finally:
         lock.release()
     if arguments.json:
         rows = [
             {"job": one.job, "epoch": one.epoch, "highest_step": one.highest_step, "error": str(one.error or "")}
-            for one in found
+            for one in results
         ]
         print_json("adopt", {"jobs": rows})
-    for one in found:
+    for one in results:
         if one.error is not None:
             complain(str(one.error))
         elif not arguments.json:
-            # 0: what lies in memory is reported by the daemon, once it runs again
+            # The highest step is 0 if it exists only in memory. The daemon reports such steps when it restarts.
             steps = f", steps up to {one.highest_step}" if one.highest_step else ""
-            say(f"job {one.job}: Redis has it now, epoch {one.epoch}{steps}. Next: `baftd start`.")
-    if not found and not arguments.json:
-        named = f"job {arguments.job}" if arguments.job else "no job"
-        say(f"Nothing to take over: {named} in {settings.state_dir} is coordinated by its daemon alone.")
-    return max((one.error.exit_code for one in found if one.error is not None), default=0)
+            say(f"job {one.job}: migrated to Redis, epoch {one.epoch}{steps}. Next: `baftd start`.")
+    if not results and not arguments.json:
+        named = f"job {arguments.job}" if arguments.job else "job"
+        say(f"Nothing to migrate: {settings.state_dir} has no locally coordinated {named}.")
+    return max((one.error.exit_code for one in results if one.error is not None), default=0)

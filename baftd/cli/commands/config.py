@@ -1,7 +1,7 @@
-"""Print every setting, its value and where the value comes from.
+"""Show every setting with its value.
 
-baftd config show              values
-baftd config show --origin     values, and the flag, variable or file:line each one comes from
+baftd config show              values and descriptions
+baftd config show --origin     values, and the flag, variable or file:line that set each one
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from baftd.cli.common.render import print_table
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Arguments of `baftd config`."""
+    """Add the arguments of `baftd config`."""
     from baftd.settings import SETTINGS
 
     actions = parser.add_subparsers(dest="action", metavar="ACTION", required=True)
@@ -21,13 +21,13 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     show.formatter_class = argparse.RawDescriptionHelpFormatter
     form = show.add_mutually_exclusive_group()
     form.add_argument("--origin", action="store_true", help="print where each value comes from")
-    form.add_argument("--markdown", action="store_true", help="print the table of all settings that the README has")
+    form.add_argument("--markdown", action="store_true", help="print the settings reference as a Markdown table")
     add_json(form)
     add_settings(show, SETTINGS)
 
 
 def markdown() -> str:
-    """The table of all settings, for the README (a test holds the README to it)."""
+    """Return the settings reference as a Markdown table. A test checks that the documentation matches it."""
     from baftd.settings import SETTINGS
 
     lines = ["| setting | value | default | read by | meaning |", "|---|---|---|---|---|"]
@@ -38,7 +38,7 @@ def markdown() -> str:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Print them."""
+    """Print the settings."""
     from baftd.settings import SETTINGS
 
     settings = settings_of(arguments)

@@ -1,6 +1,6 @@
-"""Look at this machine, its settings and its daemon, and say for each thing whether it is fine and what to do.
+"""Check this machine, the settings and the daemon, and suggest a fix for each problem.
 
-Exit code 5 when something must be mended (`fail`); a `warn` is a thing to know.
+Exits with 5 if any check reports `fail`. A `warn` does not affect the exit code.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ if TYPE_CHECKING:
     from baftd.settings import Settings
 
 _TROUBLE = ("internal_errors", "journal_repairs")
-"""Counters of the daemon that somebody should know of."""
-_OURSELVES = re.compile(r" `baftd doctor` \w+ [^`.]*\.")
-"""Advice of the daemon's to do what is being done."""
+"""Daemon counters that cause a warning when they are not zero."""
+_OURSELVES = re.compile(r"(?<=\.) (?:Run )?`baftd doctor` [^`.]*\.")
+"""A sentence that suggests running `baftd doctor`, which is redundant in the doctor's own output."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Arguments of `baftd doctor`."""
+    """Add the arguments of `baftd doctor`."""
     add_json(parser)
     add_settings(
         parser,
@@ -46,13 +46,13 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Check and print."""
+    """Run the checks and print the findings."""
     from baftd.cli.doctor.host import check_machine, check_settings
 
     settings = settings_of(arguments)
     findings = [check_settings(settings), *check_machine(settings)]
     if settings.redis:
-        from baftd.cli.doctor.redis_server import check_redis  # its library takes 0.1 s
+        from baftd.cli.doctor.redis_server import check_redis  # importing redis takes 0.1 s
 
         findings += check_redis(settings)
     findings += _check_daemon(settings)
@@ -61,7 +61,7 @@ def run(arguments: argparse.Namespace) -> int:
         print_json("doctor", {"ok": not failed, "findings": [asdict(finding) for finding in findings]})
     else:
         rows = [[finding.state, finding.name, finding.text] for finding in findings]
-        print_table(["", "what", "found"], rows)
+        print_table(["", "check", "result"], rows)
         advice = [finding for finding in findings if finding.advice]
         if advice:
             print()
@@ -71,14 +71,14 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def _check_daemon(settings: Settings) -> list[Finding]:
-    """Whether it runs, is of this version, and has these settings."""
+    """Check that the daemon is running, has the same version and settings as this command, and reports no problems."""
     from baftd.cli.doctor.host import Finding
     from baftd.cli.doctor.replication import check_copies
     from baftd.settings import SETTINGS
     from baftd.wire.messages import StatusReply, StatusRequest
 
     if not settings.socket.exists():
-        return [Finding("daemon", "warn", "does not run", "`baftd start`.")]
+        return [Finding("daemon", "warn", "not running", "Run `baftd start`.")]
     try:
         with connect(settings) as connection:
             status = ask(connection, StatusRequest(look=True), StatusReply, timeout=20)
@@ -86,35 +86,37 @@ def _check_daemon(settings: Settings) -> list[Finding]:
         advice = f"{error.hint} Its log is {settings.run_dir / 'baftd.log'}."
         return [Finding("daemon", "fail", error.message, advice)]
     except BaftError as error:
-        return [Finding("daemon", "fail", str(error), "Stop the daemon and start the one of this version.")]
-    found = [Finding("daemon", "ok", f"runs on {status.node}, pid {status.pid}, up {age(status.uptime)}")]
-    restart = "`baftd stop`, then `baftd start`."
+        return [Finding("daemon", "fail", str(error), "Restart the daemon with this version of baftd.")]
+    findings = [Finding("daemon", "ok", f"running on {status.node}, pid {status.pid}, up {age(status.uptime)}")]
+    restart = "Restart it: `baftd stop`, then `baftd start`."
     if status.version != __version__:
-        text = f"has version {status.version}, this command {__version__}"
-        found.append(Finding("daemon version", "warn", text, restart))
-    other = [
-        f"{name} is {there or 'off'} there, {settings.shown(name) or 'off'} here"
-        for name, there in status.settings.items()
-        if name in SETTINGS and SETTINGS[name].reader != "trainer" and there != settings.shown(name)
+        text = f"the daemon has version {status.version}, but this command has {__version__}"
+        findings.append(Finding("daemon version", "warn", text, restart))
+    differences = [
+        f"{name} is {daemon_value or 'off'} in the daemon, {settings.shown(name) or 'off'} here"
+        for name, daemon_value in status.settings.items()
+        if name in SETTINGS and SETTINGS[name].reader != "trainer" and daemon_value != settings.shown(name)
     ]
-    if other:
-        advice = "The daemon goes by its own. To give it these: `baftd stop`, then `baftd start`."
-        found.append(Finding("daemon settings", "warn", ", ".join(other), advice))
+    if differences:
+        advice = "The daemon keeps the settings it started with. To apply these, run `baftd stop`, then `baftd start`."
+        findings.append(Finding("daemon settings", "warn", ", ".join(differences), advice))
     if status.disagreement:
-        advice = "Set them alike on all nodes, and start those daemons again."
-        found.append(Finding("cluster settings", "fail", status.disagreement, advice))
+        advice = "Use the same values on all nodes, and restart the daemons that differ."
+        findings.append(Finding("cluster settings", "fail", status.disagreement, advice))
     lost = [f"{node.name} (for {age(node.silent)})" for node in status.nodes if not (node.alive or node.stopped)]
     if lost:
-        advice = "`baftd start` there, if these machines still run: that brings back what their memory holds."
-        found.append(Finding("nodes", "warn", f"silent: {', '.join(lost)}", advice))
+        advice = "If these machines are still up, run `baftd start` on them to recover their in-memory checkpoints."
+        findings.append(Finding("nodes", "warn", f"no heartbeat: {', '.join(lost)}", advice))
     for job in status.jobs:
         if job.durable_failure:
             why = _OURSELVES.sub("", job.durable_failure)
-            advice = f"Mend that: newer steps are tried all the time. `baftd status --job {job.job}` shows it."
-            found.append(Finding("durable steps", "fail", f"job {job.job}: {why}", advice))
-    found += check_copies(status, wanted=settings.redundancy != "none")
-    trouble = [f"{name} {status.counters[name]}" for name in _TROUBLE if status.counters.get(name)]
-    if trouble:
+            advice = (
+                f"Fix the cause; the daemon keeps retrying with newer steps. Check with `baftd status --job {job.job}`."
+            )
+            findings.append(Finding("durable steps", "fail", f"job {job.job}: {why}", advice))
+    findings += check_copies(status, wanted=settings.redundancy != "none")
+    counters = [f"{name} {status.counters[name]}" for name in _TROUBLE if status.counters.get(name)]
+    if counters:
         log = settings.run_dir / "baftd.log"
-        found.append(Finding("daemon counters", "warn", ", ".join(trouble), f"See {log}."))
-    return found
+        findings.append(Finding("daemon counters", "warn", ", ".join(counters), f"See {log}."))
+    return findings

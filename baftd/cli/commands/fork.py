@@ -1,4 +1,7 @@
-"""Create a new job from a full, independent copy of one checkpoint. The source job may keep running."""
+"""Create a new job from a full, independent copy of one checkpoint.
+
+The source job may keep running.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,8 @@ def run(arguments: argparse.Namespace) -> int:
         print_json("fork", fields_of(reply))
         return 0
     say(
-        f"Forked step {reply.step} (epoch {reply.epoch}) of job {reply.job} as {reply.new_job} ({format_bytes(reply.bytes)})."
+        f"Forked step {reply.step} (epoch {reply.epoch}) of job {reply.job} as {reply.new_job} "
+        f"({format_bytes(reply.bytes)})."
     )
     if reply.diverged:
         say(f"It has diverged. To resume from it anyway: `baftd restore --job {reply.new_job} --step {reply.step}`.")

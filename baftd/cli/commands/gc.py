@@ -1,8 +1,9 @@
-"""Remove what no job wants any more: slots of finished or expired jobs, abandoned and superseded checkpoints.
+"""Remove the slots of finished or expired jobs, and abandoned or superseded checkpoints.
 
-A checkpoint that exists only in memory is persisted first. If that is not possible it is kept, unless --force is given.
+A checkpoint that exists only in memory is persisted first. If that is not possible it is kept,
+unless --force is given.
 
-Exit code 5 when the durable tier could not be looked at.
+Exits with 5 if the durable tier could not be read.
 """
 
 from __future__ import annotations
@@ -26,16 +27,16 @@ from baftd.errors import Degraded
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Arguments of `baftd gc`."""
-    parser.add_argument("--dry-run", action="store_true", help="only print what would go")
-    parser.add_argument("--job", type=job_name, help="only this job")
+    """Add the arguments of `baftd gc`."""
+    parser.add_argument("--dry-run", action="store_true", help="only print what would be removed")
+    parser.add_argument("--job", type=job_name, help="clean up only this job")
     parser.add_argument("--force", action="store_true", help="also destroy checkpoints that exist only in memory")
     add_json(parser)
     add_settings(parser, ["run_dir"])
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Ask the daemon and print a line for each thing."""
+    """Run garbage collection in the daemon and print one line for each item."""
     from baftd.wire.messages import GcReply, GcRequest
 
     settings = settings_of(arguments)
@@ -59,5 +60,5 @@ def run(arguments: argparse.Namespace) -> int:
     else:
         say(f"{format_bytes(reply.bytes)} freed.")
     if reply.durable_problem:
-        complain(f"the durable tier could not be swept: {reply.durable_problem}")
+        complain(f"the durable tier could not be cleaned up: {reply.durable_problem}")
     return code

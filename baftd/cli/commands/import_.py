@@ -1,10 +1,11 @@
-"""Take a checkpoint of MindSpore in as a step of a job: the job's next resume() starts from it.
+"""Import a MindSpore checkpoint as a step of a job. The job's next resume() loads it.
 
-    baftd import DIR --job J                       DIR/rank_<r>/*.ckpt or .safetensors; or the file of one rank
-    baftd import DIR --job J --strategy STRATEGY   how it is cut: strategy files, or a merged one [DIR/strategy]
+    baftd import DIR --job J                     DIR/rank_<r>/*.ckpt or *.safetensors, or one file
+    baftd import DIR --job J --strategy PATH     use these strategy files [DIR/strategy]
 
-With the strategy a job of another layout can start from it, too: resume(reshard=True). Only parameters come with the
-files: random numbers begin anew, and the data resumes after --step batches. All ranks must have saved the same step.
+With strategy files, a job with a different layout can load the step with resume(reshard=True).
+The files contain only parameters: random number generators are not restored, and the data resumes
+after --step batches. All ranks must have saved the same step.
 """
 
 from __future__ import annotations
@@ -40,22 +41,26 @@ if TYPE_CHECKING:
     from baftd.wire.messages import StatusReply
 
 _RUNNING = ("joining", "restoring", "training")
-"""States of processes that may save steps."""
+"""States of trainers that may still save steps."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Arguments of `baftd import`."""
-    parser.add_argument("dir", type=Path, metavar="DIR", help="of the checkpoint: rank_<r>/ for each rank")
-    parser.add_argument("--job", type=job_name, required=True, help="a new job, or one that has not been as far")
+    """Add the arguments of `baftd import`."""
+    parser.add_argument("dir", type=Path, metavar="DIR", help="checkpoint directory, with rank_<r>/ for each rank")
+    parser.add_argument("--job", type=job_name, required=True, help="a new job, or one that has not reached the step")
     parser.add_argument("--step", type=step_number, help="batches already trained [step_num, file name or global_step]")
-    parser.add_argument("--strategy", type=Path, metavar="PATH", help="strategy files: a directory, or a merged one")
-    parser.add_argument("--name", metavar="PATTERN", default="*", help="of the files, where ranks have several")
+    parser.add_argument(
+        "--strategy", type=Path, metavar="PATH", help="directory of strategy files, or a merged strategy file"
+    )
+    parser.add_argument(
+        "--name", metavar="PATTERN", default="*", help="file name pattern, if a rank has several checkpoints"
+    )
     add_json(parser)
     add_settings(parser, ["run_dir", "state_dir", "shm_dir", "durable_dir", "durable_url", "durable_endpoint", "node"])
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Read and check the files, look how far the job has been, write the step."""
+    """Validate the files, check the job's existing progress and write the step to the durable tier."""
     from baftd.convert.importer import import_checkpoint
     from baftd.convert.mindspore.importer import find_checkpoints, opened_checkpoints, shards_of
     from baftd.convert.mindspore.progress import read_progress
@@ -72,46 +77,48 @@ def run(arguments: argparse.Namespace) -> int:
     with opened_checkpoints(find_checkpoints(arguments.dir, arguments.name)) as files:
         trained = read_progress(files, arguments.step)
         step = trained.step
-        known = _Known.of(arguments.job, settings, status, tier)
-        known.check(arguments.job, step)
+        job_progress = _Known.of(arguments.job, settings, status, tier)
+        job_progress.check(arguments.job, step)
         strategy = arguments.strategy or arguments.dir / "strategy"
         cuts = None
         if arguments.strategy is not None or strategy.is_dir():
             parts = {rank: {one.name: one.shape for one in file.file.parameters} for rank, file in enumerate(files)}
             cuts = find_strategy(strategy, "--strategy").cuts(world=len(files), part_shapes=parts)
-        shards, left_out = shards_of(files, cuts, trained.epoch_and_batch)
+        shards, skipped = shards_of(files, cuts, trained.epoch_and_batch)
         total = sum(entry.nbytes for shard in shards for entry in shard.entries)
         try:
             for number, file in enumerate(files):
                 line.show("checking", number, len(files))
                 file.check()
-            checkpoint = CheckpointId(known.epoch + 1, step)
-            found = import_checkpoint(
+            checkpoint = CheckpointId(job_progress.epoch + 1, step)
+            imported = import_checkpoint(
                 tier,
                 tempfile.gettempdir() if "://" in root else root,
                 arguments.job,
                 checkpoint,
                 shards,
                 token=Token(checkpoint.epoch, secrets.token_hex(16)),
-                parent=known.parent,
+                parent=job_progress.parent,
                 updates=trained.updates,
                 progress=lambda done: line.show("writing", min(done, total), total),
             )
         finally:
             line.close()
-        notes = _notes(trained.note, left_out, cuts is not None, all(file.file.crc is not None for file in files))
-    _say(arguments, found, total, notes, time.monotonic() - begin)
+        notes = _notes(trained.note, skipped, cuts is not None, all(file.file.crc is not None for file in files))
+    _say(arguments, imported, total, notes, time.monotonic() - begin)
     return 0
 
 
 def _notes(position: str, left_out: list[str], cut: bool, sealed: bool) -> list[str]:
-    notes = [f"Random numbers begin anew: such files have none. {position}"]
+    notes = [f"Random number generators are not restored: the files do not contain their state. {position}"]
     if left_out:
-        notes.append(f"Left out, since they are no parameters that a job needs: {', '.join(left_out[:8])}.")
+        notes.append(f"Skipped entries that are not parameters of the job: {', '.join(left_out[:8])}.")
     if not cut:
-        notes.append("Without strategy files each parameter belongs to its rank alone (--strategy).")
+        notes.append("Without strategy files (--strategy), each parameter is treated as local to its rank.")
         if not sealed:
-            notes.append("Nothing tells whether the files are whole: they have no CRC, and there is no strategy.")
+            notes.append(
+                "The files could not be checked for truncation: they have no CRC, and there are no strategy files."
+            )
     return notes
 
 
@@ -120,24 +127,25 @@ def _say(
 ) -> None:
     step, epoch = found.checkpoint.step, found.checkpoint.epoch
     if arguments.json:
-        facts = {"job": found.job, "epoch": epoch, "step": step, "world": found.world, "path": found.path}
-        print_json("import", {**facts, "bytes": nbytes, "notes": notes, "seconds": round(seconds, 3)})
+        fields = {"job": found.job, "epoch": epoch, "step": step, "world": found.world, "path": found.path}
+        print_json("import", {**fields, "bytes": nbytes, "notes": notes, "seconds": round(seconds, 3)})
         return
     ranks = f"{found.world} rank{'s' * (found.world != 1)}"
     say(
-        f"job {found.job}, step {step} (epoch {epoch}): {ranks}, {format_bytes(nbytes)}, written in {age(max(0.1, seconds))}"
+        f"job {found.job}, step {step} (epoch {epoch}): {ranks}, {format_bytes(nbytes)}, written in "
+        f"{age(max(0.1, seconds))}"
     )
     say(f"  {found.path}")
     for note in notes:
         say(f"note: {note}")
-    say("The next resume() of the job starts from it; with another number of ranks, resume(reshard=True).")
+    say("The job's next resume() loads this step. With a different number of ranks, call resume(reshard=True).")
 
 
-# ---------------------------------------------------------------- what is known of the job
+# ---------------------------------------------------------------- existing state of the job
 
 
 def _status(settings: Settings, job: str) -> StatusReply | None:
-    """What the daemon of this node says of the job; None where none runs."""
+    """Return the local daemon's status for the job, or None if no daemon is running."""
     from baftd.wire.messages import StatusReply, StatusRequest
 
     try:
@@ -148,31 +156,36 @@ def _status(settings: Settings, job: str) -> StatusReply | None:
 
 
 def _durable_place(settings: Settings, status: StatusReply | None) -> str:
-    """Where the job will look for it."""
-    theirs = status.durable_dir if status is not None else ""
-    if status is not None and not theirs:
+    """Return the durable tier in which the job will look for the imported step."""
+    of_daemon = status.durable_dir if status is not None else ""
+    if status is not None and not of_daemon:
         raise UsageError(
-            f"the daemon of {status.node} has no durable tier: it would not find the step.",
+            f"the daemon on {status.node} has no durable tier, so it would not find the imported step.",
             hint="Start it with --durable-dir or --durable-url.",
         )
-    ours = settings.durable_place
+    of_command = settings.durable_place
     if (
-        theirs
-        and ours
-        and theirs != ours
-        and ("://" in theirs + ours or Path(ours).resolve() != Path(theirs).resolve())
+        of_daemon
+        and of_command
+        and of_daemon != of_command
+        and ("://" in of_daemon + of_command or Path(of_command).resolve() != Path(of_daemon).resolve())
     ):
         flag = "--durable-url" if settings.durable_url else "--durable-dir"
-        raise UsageError(f"the durable tier is {ours} here, and {theirs} for the daemon.", hint=f"Leave {flag} out.")
-    if not theirs and not ours:
-        raise UsageError("no durable tier is set.", hint="Name its directory with --durable-dir.")
-    return theirs or ours
+        raise UsageError(f"the durable tier is {of_command} here, but {of_daemon} in the daemon.", hint=f"Omit {flag}.")
+    if not of_daemon and not of_command:
+        raise UsageError("no durable tier is set.", hint="Pass its directory with --durable-dir.")
+    return of_daemon or of_command
 
 
 @dataclass(frozen=True)
 class _Known:
-    """How far a job has been: its newest epoch (0: it is new), its highest step, and the checkpoint to count as the one
-    before: the newest durable one that it could go back to."""
+    """The progress that a job has made before the import.
+
+    Attributes:
+        epoch: The newest epoch, or 0 for a new job.
+        highest: The highest step reached, if any.
+        parent: The parent of the imported step: the newest durable checkpoint that the job could resume from.
+    """
 
     epoch: int
     highest: int | None
@@ -180,7 +193,9 @@ class _Known:
 
     @classmethod
     def of(cls, job: str, settings: Settings, status: StatusReply | None, tier: Tier) -> _Known:
-        """From the daemon, its state directory, and the durable tier. Raises `TryAgain` for a job that runs."""
+        """Read the progress from the daemon, state directory and durable tier. Raise `TryAgain` if the job is
+        running.
+        """
         from baftd.memory.arena import ArenaRoot
 
         running = status.jobs if status is not None else []
@@ -189,8 +204,8 @@ class _Known:
             raise TryAgain(f"job {job} is running: rank {live[0].rank} is pid {live[0].pid}.", hint="Stop it first.")
         if status is None and job in ArenaRoot(settings.shm_dir).jobs():
             raise UsageError(
-                f"job {job} has snapshots in the memory of this node, and no daemon runs that knows them.",
-                hint="Start it with `baftd start`, then import.",
+                f"job {job} has snapshots in this node's memory, but no daemon is running to report their steps.",
+                hint="Run `baftd start`, then import again.",
             )
         history, steps = _history(settings.state_dir / job)
         durable = [one for one in tier.list(job) if one.state == "complete"]
@@ -206,18 +221,21 @@ class _Known:
         )
 
     def check(self, job: str, step: int) -> None:
-        """Raise UsageError where a step would stand behind what the job has reached already."""
+        """Raise `UsageError` unless `step` is later than every step that the job has reached."""
         if step < 1:
-            raise UsageError("step 0 is where a new job begins by itself.", hint="Say which step it is: --step N.")
+            raise UsageError(
+                "cannot import step 0: every new job starts there.", hint="Say which step it is: --step N."
+            )
         if self.highest is not None and self.highest >= step:
             raise UsageError(
-                f"job {job} has been at step {self.highest}: step {step} would take its place, or never be looked at.",
-                hint="Import it as a job of another name, and start that.",
+                f"job {job} has already reached step {self.highest}: importing step {step} would replace it or be "
+                "ignored.",
+                hint="Import it under a new job name, and start that job.",
             )
 
 
 def _history(directory: Path) -> tuple[History, list[int]]:
-    """What the state directory remembers of a job, and the highest steps that stand there."""
+    """Return the job's history from its state directory, and the highest steps recorded there."""
     from baftd.checkpoint.model.history import History
     from baftd.memory.journal import read_journal
 
@@ -225,7 +243,7 @@ def _history(directory: Path) -> tuple[History, list[int]]:
         records = read_journal(directory / "history").all_records
         hints = read_journal(directory / "manifest").all_records
     except OSError as error:
-        hint = "Run it as the user of the daemon."
+        hint = "Run the command as the user who runs the daemon."
         raise BaftError(f"{directory} cannot be read: {error.strerror}.", hint=hint) from error
     history = History.replay(records)
     steps = [int(record["step"]) for record in hints if record.get("k") == "step"]
@@ -233,7 +251,7 @@ def _history(directory: Path) -> tuple[History, list[int]]:
 
 
 def _learn(history: History, durable: list[DurableCheckpoint]) -> None:
-    """Epochs that only the durable tier remembers."""
+    """Add to `history` the epochs that only the durable tier records."""
     from baftd.checkpoint.model.metadata import EpochFacts
 
     history.merge(EpochFacts(one.token, one.world, one.parent) for one in durable if one.token is not None)

@@ -1,7 +1,7 @@
-"""Make this node's key for speaking to the daemons of other nodes, and print its line for the list of allowed keys.
+"""Generate this node's key for authenticating to other daemons, and print its allowlist entry.
 
-Run it on every node. Put the lines of all of them into one file, and that file, as `allowed`, beside the key on every
-node. A key that is there is not touched: its line is printed again.
+Run the command on every node. Collect the printed lines in a file named `allowed`, and copy that
+file into the key directory of every node. An existing key is kept, and its line is printed again.
 """
 
 from __future__ import annotations
@@ -13,30 +13,30 @@ from baftd.cli.common.render import complain
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Arguments of `baftd keygen`."""
-    parser.add_argument("--force", action="store_true", help="make a new key in place of the one that is there")
+    """Add the arguments of `baftd keygen`."""
+    parser.add_argument("--force", action="store_true", help="replace the existing key")
     add_json(parser)
     add_settings(parser, ["keys_dir", "state_dir", "node"])
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Make it if need be; the line goes to stdout, what to do with it to stderr."""
+    """Generate the key if needed. Print its allowlist entry to stdout and the instructions to stderr."""
     from baftd.wire.keys import load_keys, make_keys, read_allowed
 
     settings = settings_of(arguments)
     keys = None if arguments.force else load_keys(settings.keys)
-    made = keys is None
+    created = keys is None
     if keys is None:
         keys = make_keys(settings.keys, force=arguments.force)
     path = settings.keys / "allowed"
     allowed = read_allowed(path)[0].get(keys.public) == settings.node
     if arguments.json:
-        fields = {"node": settings.node, "key": keys.public, "made": made, "allowed": allowed}
+        fields = {"node": settings.node, "key": keys.public, "made": created, "allowed": allowed}
         print_json("key", {**fields, "keys_dir": str(settings.keys)})
         return 0
     print(f"{settings.node} {keys.public}", flush=True)
     if not allowed:
-        complain(f"put this line into {path} on every node, together with those of the other nodes.")
-    if made:
-        complain("a daemon that runs takes the new key when it is started again.")
+        complain(f"add this line to {path} on every node, together with the lines of the other nodes.")
+    if created:
+        complain("restart a running daemon to make it use the new key.")
     return 0

@@ -1,4 +1,4 @@
-"""List the checkpoints that are known, newest first, with the tiers that hold them."""
+"""List checkpoints, newest first, with the tiers that store them."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ if TYPE_CHECKING:
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Arguments of `baftd list`."""
-    parser.add_argument("--job", type=job_name, help="only this job")
+    """Add the arguments of `baftd list`."""
+    parser.add_argument("--job", type=job_name, help="list only this job")
     add_json(parser)
     add_settings(parser, ["run_dir"])
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Ask the daemon and print."""
+    """Query the daemon and print the checkpoints."""
     from baftd.wire.messages import ListReply, ListRequest
 
     settings = settings_of(arguments)
@@ -52,7 +52,7 @@ def run(arguments: argparse.Namespace) -> int:
         for row in reply.rows
     ]
     print_table(
-        ["job", "step", "epoch", "state", "tiers", "parts", "size", "where / why"],
+        ["job", "step", "epoch", "state", "tiers", "parts", "size", "path or reason"],
         rows,
         right=["step", "epoch", "parts", "size"],
     )
@@ -68,12 +68,14 @@ def describe_state(row: CheckpointRow) -> str:
 
 
 def warn_of_absent(nodes: str) -> None:
-    """Say whose memory could not be looked into; "" where all could."""
+    """Warn that the memory of `nodes` could not be inspected. Do nothing if `nodes` is empty."""
     if nodes:
-        complain(f"not known is what lies in the memory of {nodes}. `baftd start` there, if these machines run.")
+        complain(
+            f"the in-memory checkpoints on {nodes} are unknown. If these machines are up, run `baftd start` on them."
+        )
 
 
 def warn_of_durable(reply: ListReply) -> None:
-    """Say that durable checkpoints could not be looked at; none of them is in the reply."""
+    """Warn if the durable tier could not be read, in which case the reply has no durable checkpoints."""
     if reply.durable_problem:
-        complain(f"only what lies in memory is known now: {reply.durable_problem}")
+        complain(f"only in-memory checkpoints are listed: {reply.durable_problem}")

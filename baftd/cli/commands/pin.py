@@ -1,4 +1,7 @@
-"""Keep a checkpoint until it is unpinned. The newest step in memory is written to the durable tier first."""
+"""Keep a checkpoint until it is unpinned.
+
+The newest step in memory is written to the durable tier first.
+"""
 
 from __future__ import annotations
 

@@ -1,14 +1,18 @@
-"""Show what checkpoints of a job cost and survive: bytes of each rank, who saves what, redundancy, memory of each node.
+"""Estimate the cost of checkpointing a job, and the node failures that it survives.
 
-Of a running job, a layout file, MindSpore's strategy files, or a model given by numbers:
+The report covers the bytes that each rank holds and saves, the redundancy modes and the memory of
+each node. The input is a running job, a layout file, MindSpore strategy files or model dimensions:
 
     baftd plan --job gpt
     baftd plan --layout job.toml --ranks-per-node 8
     baftd plan --preset gpt-175b --tp 8 --pp 16 --dp 16 --window-bytes 2GiB --node-memory 512GiB
-    baftd plan --preset gpt-175b --tp 8 --pp 16 --dp 16 --micro 64 --forward-ms 40      how long bubbles are
-    baftd plan --job gpt --step-ms 400                                            without a pipeline: how often
 
-Exit code 5 when the slots do not fit into a node's memory.
+Add timings to estimate pipeline bubbles, the snapshot interval and the overhead:
+
+    baftd plan --preset gpt-175b --tp 8 --pp 16 --dp 16 --micro 64 --forward-ms 40
+    baftd plan --job gpt --step-ms 400
+
+Exits with 5 if the slots do not fit into a node's memory.
 """
 
 from __future__ import annotations
@@ -32,47 +36,65 @@ if TYPE_CHECKING:
 
 _MODES = ("auto", "replicas", "peer", "parity", "none")
 _NODE_RANKS = 8
-"""Ranks of a node where nothing else is known."""
+"""Ranks per node to assume if the layout does not assign ranks to nodes."""
 _MOST_LOST = 32
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Arguments of `baftd plan`."""
+    """Add the arguments of `baftd plan`."""
     add_source_arguments(parser)
-    room = parser.add_argument_group("what there is")
-    room.add_argument("--ranks-per-node", type=count, metavar="N", help=f"[what is known, else {_NODE_RANKS}]")
-    room.add_argument(
-        "--nodes-per-domain", type=count, metavar="N", help="so many nodes, in order, fail together, such as a rack [1]"
+    resources = parser.add_argument_group("cluster resources")
+    resources.add_argument(
+        "--ranks-per-node", type=count, metavar="N", help=f"ranks on each node [from the layout, else {_NODE_RANKS}]"
     )
-    room.add_argument("--window-bytes", type=size, metavar="SIZE", help="a rank can copy in its windows in a step")
-    room.add_argument(
-        "--network-bytes", type=size, metavar="SIZE", help="a node can send in a step; 0: nothing but small states"
+    resources.add_argument(
+        "--nodes-per-domain", type=count, metavar="N", help="consecutive nodes that fail together, such as a rack [1]"
     )
-    room.add_argument(
-        "--node-memory", type=size, metavar="SIZE", help="shared memory of a node [--job: of this node; else any]"
+    resources.add_argument(
+        "--window-bytes", type=size, metavar="SIZE", help="bytes that a rank can copy in its idle windows per step"
     )
-    room.add_argument(
-        "--durable", action=argparse.BooleanOptionalAction, help="a durable tier is on [--job: as it is; else off]"
+    resources.add_argument(
+        "--network-bytes",
+        type=size,
+        metavar="SIZE",
+        help="bytes that a node can send per step; 0: auxiliary state only",
+    )
+    resources.add_argument(
+        "--node-memory",
+        type=size,
+        metavar="SIZE",
+        help="shared memory per node [with --job: this node's; else unlimited]",
+    )
+    resources.add_argument(
+        "--durable",
+        action=argparse.BooleanOptionalAction,
+        help="assume a durable tier [with --job: as configured; else off]",
     )
     add_bubble_arguments(parser)
-    wanted = parser.add_argument_group("what is wanted")
-    wanted.add_argument(
-        "--redundancy", type=str.lower, choices=_MODES, default="auto", help="as the setting of that name [auto]"
+    redundancy = parser.add_argument_group("redundancy")
+    redundancy.add_argument(
+        "--redundancy",
+        type=str.lower,
+        choices=_MODES,
+        default="auto",
+        help="redundancy mode, as in the `redundancy` setting [auto]",
     )
-    wanted.add_argument("--copies", type=count, metavar="K", help="nodes that keep copies of a node's shards [1]")
-    wanted.add_argument("--group", type=count, metavar="G", help="of parity: nodes of a group [4]")
-    wanted.add_argument("--lose", type=count, default=2, metavar="K", help="report losses of up to so many nodes [2]")
-    show = parser.add_argument_group("output")
-    show.add_argument("--onto", type=Path, metavar="FILE", help="what a restore onto that layout or declaration reads")
-    show.add_argument("--show-ranks", type=span, metavar="A:B", help="a line for each rank from A up to, without, B")
-    show.add_argument("--rank", type=count, metavar="R", help="list what this rank saves")
-    show.add_argument("--save-layout", metavar="FILE", help="write the layout, to be read by --layout")
-    add_json(show)
+    redundancy.add_argument("--copies", type=count, metavar="K", help="peer replicas of each node's shards [1]")
+    redundancy.add_argument("--group", type=count, metavar="G", help="nodes per parity group [4]")
+    redundancy.add_argument("--lose", type=count, default=2, metavar="K", help="analyze failures of up to K nodes [2]")
+    output = parser.add_argument_group("output")
+    output.add_argument("--onto", type=Path, metavar="FILE", help="estimate the reads of a restore onto this layout")
+    output.add_argument(
+        "--show-ranks", type=span, metavar="A:B", help="print one line per rank from A to B, excluding B"
+    )
+    output.add_argument("--rank", type=count, metavar="R", help="list the tensor ranges that this rank saves")
+    output.add_argument("--save-layout", metavar="FILE", help="save the layout for later use with --layout")
+    add_json(output)
     add_settings(parser, ["run_dir", "shm_dir", "interval", "overhead_budget"])
 
 
 def size(text: str) -> int:
-    """Argument type: a size with its unit, as bytes."""
+    """Parse a size with a unit, and return it in bytes."""
     from baftd.settings import parse_size
 
     try:
@@ -82,15 +104,15 @@ def size(text: str) -> int:
 
 
 def span(text: str) -> tuple[int, int]:
-    """Argument type: "A:B", either may be left out; B of -1 stands for the end."""
+    """Parse "A:B", where either bound is optional. A missing B is returned as -1."""
     first, colon, last = text.partition(":")
     if not colon or not all(part.isdecimal() or not part for part in (first, last)):
-        raise argparse.ArgumentTypeError(f"{text!r} is not A:B, such as 0:16")
+        raise argparse.ArgumentTypeError(f"{text!r} is not a range of the form A:B, such as 0:16")
     return int(first or 0), int(last) if last else -1
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Read the layout, plan, print."""
+    """Load the layout, compute the plan and print it."""
     if arguments.preset == "list":
         return _list_presets(arguments.json)
     from baftd.cli.plan.report import document, print_plan
@@ -102,13 +124,13 @@ def run(arguments: argparse.Namespace) -> int:
     if arguments.save_layout is not None:
         _save(layout, arguments.save_layout)
     nodes = _nodes(arguments, source)
-    known = arguments.ranks_per_node is not None or source.node_of_rank is not None or layout.world == 1
+    nodes_are_known = arguments.ranks_per_node is not None or source.node_of_rank is not None or layout.world == 1
     others = len(set(nodes)) - 1
     copies = arguments.copies or 1
     if copies > max(1, others):
         raise UsageError(
-            f"--copies {copies}: each copy needs a node of its own, and besides a rank's own there "
-            f"{'is' if others == 1 else 'are'} {others or 'none'} (--ranks-per-node)."
+            f"--copies {copies}: each replica needs a different node, but the number of other nodes is {others} (see "
+            "--ranks-per-node)."
         )
     plan = Plan.of(
         source,
@@ -123,18 +145,18 @@ def run(arguments: argparse.Namespace) -> int:
         lose=arguments.lose,
         domains={} if arguments.nodes_per_domain is None else failure_domains(nodes, arguments.nodes_per_domain),
         slots=source.slots,
-        nodes_are="" if known else f" of up to {_NODE_RANKS} ranks (supposed: --ranks-per-node)",
+        nodes_are="" if nodes_are_known else f" of up to {_NODE_RANKS} ranks (assumed; set --ranks-per-node)",
     )
-    refusal = plan.refusal()
+    memory_error = plan.refusal()
     first, last = arguments.show_ranks or (0, 0)
     ranks = range(first, layout.world if last == -1 else last)
     restore = None if arguments.onto is None else restore_onto(plan.offer.assignment, layout_file(arguments.onto))
     bubbles = read_bubbles(arguments, layout, plan.offer.assignment, _pacing(arguments, source))
     if arguments.json:
-        found = document(plan, ranks, arguments.rank, refusal)
+        fields = document(plan, ranks, arguments.rank, memory_error)
         if bubbles is not None:
-            found["bubbles"] = bubbles_document(bubbles)
-        print_json("plan", found if restore is None else {**found, "restore": restore_document(restore)})
+            fields["bubbles"] = bubbles_document(bubbles)
+        print_json("plan", fields if restore is None else {**fields, "restore": restore_document(restore)})
     else:
         print_plan(plan, ranks, arguments.rank, bubbles=bubbles is not None)
         if bubbles is not None:
@@ -143,44 +165,44 @@ def run(arguments: argparse.Namespace) -> int:
         if restore is not None:
             print()
             said_restore(restore)
-    if refusal is not None:
-        complain(str(refusal))
+    if memory_error is not None:
+        complain(str(memory_error))
         return NoRoom.exit_code
     return 0
 
 
 def _check(arguments: argparse.Namespace, layout: Layout) -> None:
-    """Refuse what makes no sense for this layout."""
+    """Raise `UsageError` for arguments that conflict with each other or with the layout."""
     world = layout.world
     if arguments.rank is not None and arguments.rank >= world:
-        raise UsageError(f"--rank {arguments.rank} is outside of ranks 0 to {world - 1}.")
+        raise UsageError(f"--rank {arguments.rank} is out of range: expected 0 to {world - 1}.")
     if arguments.show_ranks is not None:
         first, last = arguments.show_ranks
         if first >= world or last > world or -1 < last <= first:
             shown = f"{first}:{last if last != -1 else ''}"
-            raise UsageError(f"--show-ranks {shown} names no ranks between 0 and {world}.")
+            raise UsageError(f"--show-ranks {shown} is not a valid range: expected 0 <= A < B <= {world}.")
     for name in ("window_bytes", "ranks_per_node", "nodes_per_domain", "copies", "node_memory", "lose"):
         if getattr(arguments, name) == 0:
-            raise UsageError(f"--{name.replace('_', '-')} is 0: it must be more than 0.")
+            raise UsageError(f"--{name.replace('_', '-')} must be greater than 0.")
     if arguments.lose > _MOST_LOST:
-        raise UsageError(f"--lose {arguments.lose}: losses of up to {_MOST_LOST} nodes are looked at.")
+        raise UsageError(f"--lose {arguments.lose}: at most {_MOST_LOST} failed nodes can be analyzed.")
     if arguments.copies is not None and arguments.redundancy in ("parity", "none"):
-        raise UsageError(f"--copies makes no sense with --redundancy {arguments.redundancy}: it makes none.")
+        raise UsageError(f"--copies cannot be used with --redundancy {arguments.redundancy}, which stores no replicas.")
     if arguments.group is not None and arguments.redundancy not in ("auto", "parity"):
-        raise UsageError(f"--group is of parity, but --redundancy is {arguments.redundancy}.")
+        raise UsageError(f"--group applies only to parity, but --redundancy is {arguments.redundancy}.")
     if arguments.group is not None and arguments.group < 2:
-        raise UsageError(f"--group {arguments.group}: a parity group needs 2 nodes or more.")
+        raise UsageError(f"--group {arguments.group}: a parity group needs at least 2 nodes.")
 
 
 def _nodes(arguments: argparse.Namespace, source: Source) -> tuple[str, ...]:
-    """The node of each rank."""
+    """Return the node name of each rank."""
     if arguments.ranks_per_node is None and source.node_of_rank is not None:
         return source.node_of_rank
     return default_nodes(source.layout.world, arguments.ranks_per_node or _NODE_RANKS)
 
 
 def _node_memory(arguments: argparse.Namespace, source: Source) -> int | None:
-    """Shared memory that slots of this job may take on a node; None: whatever they need."""
+    """Return the bytes of shared memory that the job's slots may use on a node, or None for no limit."""
     if arguments.node_memory is not None:
         given: int = arguments.node_memory
         return given
@@ -191,8 +213,7 @@ def _node_memory(arguments: argparse.Namespace, source: Source) -> int | None:
 
 
 def _pacing(arguments: argparse.Namespace, source: Source) -> JobPacing:
-    """How often there are to be snapshots. Of a running job as its daemon was told: only flags ask for other things
-    than those that are."""
+    """Return the overhead budget and interval. A running job uses its daemon's values unless a flag overrides them."""
     settings, running = settings_of(arguments), source.pacing
     if running is None:
         return JobPacing(settings.overhead_budget, settings.interval)
@@ -205,10 +226,12 @@ def _pacing(arguments: argparse.Namespace, source: Source) -> JobPacing:
 
 
 def _save(layout: Layout, path: str) -> None:
-    """Write the layout so that the file is whole or not there."""
+    """Write the layout to `path` atomically."""
     suffix = Path(path).suffix
     if suffix.lower() in (".toml", ".json"):
-        raise UsageError(f"--save-layout {path}: {suffix} is for declarations by hand; take another ending.")
+        raise UsageError(
+            f"--save-layout {path}: {suffix} is reserved for hand-written declarations; use another extension."
+        )
     try:
         write_output(path, layout.encode(), "--save-layout")
     except OSError as error:
@@ -225,7 +248,7 @@ def _list_presets(as_json: bool) -> int:
         }
         print_json("presets", {"presets": found})
         return 0
-    say("Numbers are those that were published; any of them can be changed by its flag.")
+    say("Presets use the published model dimensions. Override any of them with its flag.")
     rows = [
         [name, str(shape.layers), str(shape.hidden), str(shape.heads), str(shape.experts or "-"), f"{shape.elements:,}"]
         for name, shape in PRESETS.items()

@@ -1,13 +1,15 @@
-"""Fix from where a job goes on, or write a checkpoint as ordinary files.
+"""Select the checkpoint that a job resumes from, or export a checkpoint.
 
-    baftd restore --job J                                  plan, fence, fetch, verify, pin: the next resume() takes it
-    baftd restore --job J --dry-run                        only print the plan
-    baftd restore --job J --to DIR --format safetensors    write one merged file set, whole tensors
-    baftd restore --job J --to DIR --format mindspore      write what mindspore.load_checkpoint opens, for each rank
-    ... --format mindspore --onto STRATEGY                 cut as these strategy files say
+    baftd restore --job J             fence the old run, then fetch, verify and hold the checkpoint
+                                      for the next resume()
+    baftd restore --job J --dry-run   print the plan and change nothing
+    baftd restore --job J --to DIR    export full tensors as one set of safetensors files
+    baftd restore --job J --to DIR --format mindspore [--onto STRATEGY]
+                                      export one file per rank for mindspore.load_checkpoint,
+                                      optionally resharded to the given strategy files
 
-Restarts need no `baftd restore`: resume() finds the newest step by itself. It serves to look first, to choose an older
-step, and to have everything fetched and verified before the trainers start.
+A normal restart does not need this command: resume() finds the newest step. Use it to preview a
+restore, to select an older step, or to fetch and verify the shards before the trainers start.
 """
 
 from __future__ import annotations
@@ -36,37 +38,39 @@ if TYPE_CHECKING:
     from baftd.wire.messages import RestoreReply
 
 _ASSUMED_RATE = {"memory": 2e9, "peer": 1e9, "durable": 1e9}
-"""Bytes a second that the estimate reckons with; the machine's own rates show only when it is done."""
+"""Bytes per second that the time estimate assumes. The actual rates are known only after the restore."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Arguments of `baftd restore`."""
-    parser.add_argument("--job", type=job_name, required=True)
+    """Add the arguments of `baftd restore`."""
+    parser.add_argument("--job", type=job_name, required=True, help="name of the job")
     which = parser.add_mutually_exclusive_group()
-    which.add_argument("--step", type=step_number, help="this step, even if abandoned or diverged [the newest]")
-    which.add_argument("--at-most", type=step_number, metavar="STEP", help="the newest restorable up to this step")
-    parser.add_argument("--epoch", type=step_number, help="the epoch that saved the step, where several did")
+    which.add_argument("--step", type=step_number, help="restore this step, even if abandoned or diverged [the newest]")
+    which.add_argument(
+        "--at-most", type=step_number, metavar="STEP", help="restore the newest restorable step up to STEP"
+    )
+    parser.add_argument("--epoch", type=step_number, help="the epoch that saved the step, if it exists in several")
     parser.add_argument("--dry-run", action="store_true", help="print the plan and change nothing")
-    parser.add_argument("--force", action="store_true", help="also fence processes of the job that are still alive")
-    parser.add_argument("--to", metavar="DIR", help="write the checkpoint's tensors into this new directory instead")
+    parser.add_argument("--force", action="store_true", help="also fence the job's trainers that are still running")
+    parser.add_argument("--to", metavar="DIR", help="export the checkpoint's tensors to this new directory")
     parser.add_argument(
-        "--format", type=str.lower, choices=["safetensors", "mindspore"], help="of the files in DIR [safetensors]"
+        "--format", type=str.lower, choices=["safetensors", "mindspore"], help="export format [safetensors]"
     )
     parser.add_argument(
-        "--files", type=str.lower, choices=["ckpt", "safetensors"], help="with --format mindspore [ckpt]"
+        "--files", type=str.lower, choices=["ckpt", "safetensors"], help="file type for --format mindspore [ckpt]"
     )
     parser.add_argument(
         "--onto",
         type=Path,
         metavar="PATH",
-        help="with --format mindspore: strategy files (a directory, or one file) that say how to cut it anew",
+        help="with --format mindspore: reshard to these strategy files (a directory or one file)",
     )
     add_json(parser)
     add_settings(parser, ["run_dir", "durable_dir", "durable_url", "durable_endpoint"])
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Ask the daemon, print the plan and the next command."""
+    """Request the restore, then print the plan and the next step."""
     from baftd.wire.messages import RestoreReply, RestoreRequest
 
     settings = settings_of(arguments)
@@ -74,13 +78,13 @@ def run(arguments: argparse.Namespace) -> int:
         raise UsageError("--epoch must be at least 1.", hint="`baftd list` shows steps and their epochs.")
     for flag in ("files", "onto"):
         if getattr(arguments, flag) is not None and (arguments.to is None or arguments.format != "mindspore"):
-            raise UsageError(f"--{flag} belongs to --to DIR --format mindspore.")
+            raise UsageError(f"--{flag} requires --to DIR --format mindspore.")
     if arguments.to is not None:
         from baftd.cli.commands._export import run_export
 
         return run_export(arguments, settings)
     if arguments.format is not None:
-        raise UsageError("--format belongs to --to.", hint="Name the new directory for the files with --to DIR.")
+        raise UsageError("--format requires --to.", hint="Pass a new directory for the exported files with --to DIR.")
     if arguments.epoch is not None and arguments.step is None:
         raise UsageError("--epoch needs --step or --to.", hint="`baftd list` shows steps and their epochs.")
     progress = ProgressLine(silent=arguments.json)
@@ -105,7 +109,7 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def _estimate(reply: RestoreReply) -> float:
-    """Seconds to bring the shards into the trainers, one after the other."""
+    """Estimate the seconds needed to load all shards into the trainers sequentially."""
     return round(sum(source.bytes / _ASSUMED_RATE[source.tier] for source in reply.sources), 3)
 
 
@@ -113,25 +117,25 @@ def _print(reply: RestoreReply) -> None:
     total = sum(source.bytes for source in reply.sources)
     ranks = f"{reply.world} rank{'s' if reply.world != 1 else ''}"
     what = f"step {reply.step} (epoch {reply.epoch}, {reply.updates} updates), {ranks}, {format_bytes(total)}"
-    say(f"{'would restore' if reply.dry_run else 'restore plan of'} job {reply.job}: {what}")
+    say(f"{'would restore' if reply.dry_run else 'restore plan for'} job {reply.job}: {what}")
     print_table(
         ["  rank", "tier", "size", "from"],
         [[f"  {source.rank}", source.tier, format_bytes(source.bytes), source.where] for source in reply.sources],
         right=["size"],
     )
     for line in reply.passed_over:
-        say(f"passed over: {line}")
+        say(f"skipped: {line}")
     for line in reply.fenced:
-        say(f"{'still trains, and would be fenced' if reply.dry_run else 'fenced'}: {line}")
+        say(f"{'still training, would be fenced' if reply.dry_run else 'fenced'}: {line}")
     reached = f" (the job had reached {reply.step + reply.lost_steps})" if reply.lost_steps else ""
     say(f"steps lost: {reply.lost_steps}{reached}")
     if reply.dry_run:
-        say(f"estimate: {age(max(0.1, _estimate(reply)))} until the ranks have their state; nothing was changed.")
+        say(f"estimate: {age(max(0.1, _estimate(reply)))} to load the state into the ranks; nothing was changed.")
         return
-    say(f"fetched, verified and pinned in {reply.seconds:.1f} s; the next resume() of the job takes this plan.")
+    say(f"fetched and verified in {reply.seconds:.1f} s; the checkpoint is held for the job's next resume().")
     if reply.nodes > 1:
-        say(f"next: start the job again with {ranks}, on all of its nodes, as you started it before.")
+        say(f"next: restart the job with {ranks} on all of its nodes, using the same command as before.")
     else:
-        say(f"next: start the job again with {ranks}, as you started it before, for example")
+        say(f"next: restart the job with {ranks}, using the same command as before, for example")
         say(f"    torchrun --nproc-per-node {reply.world} train.py" if reply.world > 1 else "    python train.py")
-    say("With another number of ranks, or in another layout, the script must call resume(reshard=True).")
+    say("With a different number of ranks or a different layout, the script must call resume(reshard=True).")

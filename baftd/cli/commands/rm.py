@@ -70,8 +70,8 @@ def _confirm(arguments: argparse.Namespace) -> None:
 
 
 def _print(reply: RemoveReply) -> None:
-    verb = "Would remove" if reply.dry_run else "Removed"
-    say(f"{verb} job {reply.job} and its history." if reply.whole_job else f"{verb} from job {reply.job}:")
+    action = "Would remove" if reply.dry_run else "Removed"
+    say(f"{action} job {reply.job} and its history." if reply.whole_job else f"{action} from job {reply.job}:")
     if reply.checkpoints:
         rows = [
             [str(row.step), str(row.epoch), "+".join(row.tiers), format_bytes(row.bytes), ", ".join(row.pins) or "-"]

@@ -1,5 +1,8 @@
-"""Show everything that is known of one step: tiers, parts, where it lies, why it is not offered; and its tensors. With
---bubbles: the gaps of a running job's ranks, predicted and measured, and what is copied in them."""
+"""Show one step: its tiers, shards and locations, and why it cannot be restored if it cannot.
+
+With --tensors, also list its tensors. With --bubbles, show the predicted and measured pipeline
+bubbles of a running job instead, and the bytes copied in them.
+"""
 
 from __future__ import annotations
 
@@ -29,18 +32,22 @@ if TYPE_CHECKING:
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Arguments of `baftd show`."""
-    parser.add_argument("step", type=step_number, metavar="STEP", nargs="?", help="[with --bubbles none]")
-    parser.add_argument("--job", type=job_name, help="[the only one]")
+    """Add the arguments of `baftd show`."""
+    parser.add_argument(
+        "step", type=step_number, metavar="STEP", nargs="?", help="the step to show; omit it with --bubbles"
+    )
+    parser.add_argument("--job", type=job_name, help="name of the job; optional if there is only one")
     parser.add_argument("--epoch", type=step_number, help="only this epoch (step numbers repeat after a rollback)")
     parser.add_argument("--tensors", action="store_true", help="list the tensors of its durable shards")
-    parser.add_argument("--bubbles", action="store_true", help="predicted and measured gaps of a running job")
+    parser.add_argument(
+        "--bubbles", action="store_true", help="show the predicted and measured bubbles of a running job"
+    )
     add_json(parser)
     add_settings(parser, ["run_dir"])
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Ask the daemon for the list and print what it says of this step."""
+    """Query the daemon's checkpoint list and print the entries for the step."""
     from baftd.wire.messages import ListReply, ListRequest
 
     if arguments.bubbles:
@@ -48,12 +55,12 @@ def run(arguments: argparse.Namespace) -> int:
 
         if arguments.step is not None or arguments.epoch is not None or arguments.tensors:
             raise UsageError(
-                "the bubbles of a job are those of its newest steps: --bubbles goes with no step, epoch or tensors.",
-                hint="`baftd trace --steps A:B -o t.json` shows single steps.",
+                "--bubbles reports the job's latest steps and cannot be used with STEP, --epoch or --tensors.",
+                hint="Use `baftd trace --steps A:B -o t.json` to inspect individual steps.",
             )
         return show_bubbles(arguments)
     if arguments.step is None:
-        raise UsageError("STEP is missing.", hint="`baftd list` shows them; `baftd show --bubbles` needs none.")
+        raise UsageError("STEP is missing.", hint="Run `baftd list` to see the steps, or use --bubbles.")
     settings = settings_of(arguments)
     with connect(settings) as connection:
         reply = ask(connection, ListRequest(job=arguments.job), ListReply)
@@ -65,10 +72,10 @@ def run(arguments: argparse.Namespace) -> int:
     jobs = sorted({row.job for row in rows})
     if len(jobs) > 1:
         problem = f"step {arguments.step} exists in several jobs: {', '.join(jobs)}."
-        raise UsageError(problem, hint="Name one with --job.")
+        raise UsageError(problem, hint="Select one with --job.")
     if not rows and reply.durable_problem:
         raise Degraded(
-            f"step {arguments.step} is not in memory, and the durable tier tells nothing: {reply.durable_problem}"
+            f"step {arguments.step} is not in memory, and the durable tier cannot be read: {reply.durable_problem}"
         )
     warn_of_durable(reply)
     if not rows:
@@ -88,7 +95,7 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def _no_checkpoint(arguments: argparse.Namespace, rows: Sequence[CheckpointRow]) -> BaftError:
-    """What is not there, and which command shows or makes what is."""
+    """Build the error for a missing checkpoint, with a hint at the command that lists existing ones."""
     epoch = f" in epoch {arguments.epoch}" if arguments.epoch is not None else ""
     job = f" of job {arguments.job}" if arguments.job else ""
     problem = f"no checkpoint of step {arguments.step}{job}{epoch}."
@@ -96,8 +103,10 @@ def _no_checkpoint(arguments: argparse.Namespace, rows: Sequence[CheckpointRow])
         known = ", ".join(f"{row.job} {row.step}" + (f" (epoch {row.epoch})" if epoch else "") for row in rows[:3])
         return BaftError(problem, hint=f"The newest are: {known}. `baftd list{_of(arguments)}` shows all of them.")
     if job:
-        return BaftError(problem, hint="There is none of this job at all; `baftd list` shows those of other jobs.")
-    return BaftError(problem, hint="There is none at all here; `baftd status` shows which jobs run and how far.")
+        return BaftError(problem, hint="This job has no checkpoints; `baftd list` shows those of other jobs.")
+    return BaftError(
+        problem, hint="There are no checkpoints here; `baftd status` shows the running jobs and their steps."
+    )
 
 
 def _of(arguments: argparse.Namespace) -> str:
@@ -119,22 +128,22 @@ def _print(row: CheckpointRow) -> None:
 
 
 def _where(place: ShardPlaces) -> str:
-    """ "ranks 0-7 on node-a, copies on node-b"."""
+    """Format the location of shards, such as "ranks 0-7 on node-a, replicas on node-b"."""
     from baftd.checkpoint.recovery.planner import name_ranks
 
     slots = f" on {', '.join(place.nodes)}" if place.nodes else ""
-    copies = f"{',' * bool(slots)} copies on {', '.join(place.copies)}" if place.copies else ""
+    copies = f"{',' * bool(slots)} replicas on {', '.join(place.copies)}" if place.copies else ""
     return f"{name_ranks(place.ranks)}{slots}{copies}"
 
 
 def _tensors(row: CheckpointRow) -> list[dict[str, Any]]:
-    """Entries of all durable shards of a checkpoint, read from the files' headers."""
+    """Read the tensor entries from the headers of a checkpoint's durable shards."""
     from baftd.checkpoint.serialization.header import header_length, parse_image_header
 
     if not row.path:
         raise UsageError(
             f"step {row.step} (epoch {row.epoch}) is not durable: its tensors can only be listed from files.",
-            hint="Leave --tensors out.",
+            hint="Omit --tensors.",
         )
     found: list[dict[str, Any]] = []
     for path in sorted(Path(row.path).glob("rank-*.safetensors")):
@@ -163,7 +172,7 @@ def _tensors(row: CheckpointRow) -> list[dict[str, Any]]:
 
 def _print_tensors(tensors: list[dict[str, Any]]) -> None:
     print_table(
-        ["rank", "tensor", "dtype", "shape", "size", "kind", "ranges of the whole"],
+        ["rank", "tensor", "dtype", "shape", "size", "kind", "global ranges"],
         [
             [
                 str(int(item["rank"])),

@@ -1,7 +1,8 @@
-"""Start the daemon of this node and wait until it answers.
+"""Start the daemon on this node and wait until it is ready.
 
-Without --foreground it goes on in the background, its log is `baftd.log` in the run directory. Starting a daemon that
-runs already is no error: the command says so and exits with 0 (5 if that daemon has other settings than asked for).
+The daemon runs in the background and logs to `baftd.log` in the run directory, unless --foreground
+is given. If a daemon is already running, the command exits with 0, or with 5 if that daemon has
+different settings.
 """
 
 from __future__ import annotations
@@ -28,19 +29,23 @@ if TYPE_CHECKING:
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Arguments of `baftd start`."""
+    """Add the arguments of `baftd start`."""
     from baftd.settings import SETTINGS
 
-    parser.add_argument("--foreground", action="store_true", help="stay attached, log to stderr")
-    parser.add_argument("--detached", action="store_true", help=argparse.SUPPRESS)  # the background half of a start
+    parser.add_argument("--foreground", action="store_true", help="run in the foreground and log to stderr")
+    parser.add_argument("--detached", action="store_true", help=argparse.SUPPRESS)  # marks the background process
     parser.add_argument(
-        "--wait", type=positive, default="30 s", metavar="DURATION", help="how long to wait until it answers [30 s]"
+        "--wait",
+        type=positive,
+        default="30 s",
+        metavar="DURATION",
+        help="how long to wait until the daemon is ready [30 s]",
     )
     add_settings(parser, [name for name, setting in SETTINGS.items() if setting.reader != "trainer"])
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Serve (--foreground), or start a process that does and wait for it."""
+    """Run the daemon in this process (--foreground), or spawn it and wait until it is ready."""
     settings = settings_of(arguments)
     if arguments.foreground:
         return _serve(settings, detached=arguments.detached)
@@ -50,7 +55,7 @@ def run(arguments: argparse.Namespace) -> int:
     return _spawn(settings, _flags(arguments), arguments.wait)
 
 
-# ---------------------------------------------------------------- the daemon itself
+# ---------------------------------------------------------------- running the daemon
 
 
 def _serve(settings: Settings, *, detached: bool) -> int:
@@ -58,16 +63,16 @@ def _serve(settings: Settings, *, detached: bool) -> int:
 
     os.umask(0o077)
     with contextlib.suppress(OSError):
-        Path("/proc/self/comm").write_text("baftd")  # what `pgrep` and `top` show
+        Path("/proc/self/comm").write_text("baftd")  # the name that `pgrep` and `top` show
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if hard != resource.RLIM_INFINITY and soft < hard:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))  # several descriptors for each rank
+        resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))  # each rank needs several descriptors
     telemetry.configure(
         level=settings.log_level, format=settings.log_format, path=_log_path(settings) if detached else None
     )
     if detached:
-        os.chdir("/")  # keeps no file system busy
-        signal.signal(signal.SIGHUP, signal.SIG_IGN)  # the end of somebody's login is not the end of the daemon
+        os.chdir("/")  # do not keep a file system busy
+        signal.signal(signal.SIGHUP, signal.SIG_IGN)  # keep running after the user logs out
     from baftd.daemon.service import run_daemon
 
     run_daemon(settings)
@@ -78,12 +83,15 @@ def _log_path(settings: Settings) -> Path:
     return settings.run_dir / "baftd.log"
 
 
-# ---------------------------------------------------------------- starting it
+# ---------------------------------------------------------------- spawning the daemon
 
 
 def _running(settings: Settings, *, hangs: bool = False, progress: ProgressLine | None = None) -> StatusReply | None:
-    """What a daemon that answers here says; None when none does. `hangs`: raises `Unreachable` for one that listens
-    and says nothing, beside which no other can run."""
+    """Return the status of the local daemon, or None if none responds.
+
+    With `raise_if_hung`, raise `Unreachable` if a daemon holds the socket but does not respond, since no other daemon
+    can start in that case.
+    """
     from baftd.wire.messages import StatusReply, StatusRequest
 
     if not settings.socket.exists():
@@ -94,37 +102,37 @@ def _running(settings: Settings, *, hangs: bool = False, progress: ProgressLine 
         except Unreachable:
             if hangs and not connection.nobody:
                 raise
-            return None  # a stale socket, or a daemon that has yet to begin
+            return None  # a stale socket, or a daemon that is still starting
 
 
 def _already(settings: Settings, status: StatusReply) -> int:
     if status.ending:
         raise TryAgain(
-            f"the daemon (pid {status.pid}) was told to end, and does when {status.ending} is durable.",
-            hint="Start one when it has ended; `baftd stop --force` ends it at once.",
+            f"the daemon (pid {status.pid}) is stopping, and exits when {status.ending} is durable.",
+            hint="Start a new daemon after it has exited, or stop it immediately with `baftd stop --force`.",
         )
-    asked = {
+    compared = {
         "node": (settings.node, status.node),
         "shm_dir": (str(settings.shm_dir), status.shm_dir),
         "durable_url" if settings.durable_url else "durable_dir": (settings.durable_place, status.durable_dir),
         "redis": (_without_password(settings.redis), status.coordinator if "://" in status.coordinator else ""),
     }
-    other = [
-        f"{name}={there or 'off'} (asked for: {here or 'off'})"
-        for name, (here, there) in asked.items()
-        if here != there
+    differences = [
+        f"{name}={actual or 'off'} (requested: {requested or 'off'})"
+        for name, (requested, actual) in compared.items()
+        if requested != actual
     ]
-    if other:
+    if differences:
         raise Degraded(
-            f"baftd runs already on {status.node} (pid {status.pid}), but with {', '.join(other)}.",
-            hint="`baftd stop`, then start it again, to take the new settings.",
+            f"baftd is already running on {status.node} (pid {status.pid}), but with {', '.join(differences)}.",
+            hint="Run `baftd stop`, then start it again to apply the new settings.",
         )
-    say(f"baftd runs already on {status.node} (pid {status.pid}).")
+    say(f"baftd is already running on {status.node} (pid {status.pid}).")
     return 0
 
 
 def _flags(arguments: argparse.Namespace) -> list[str]:
-    """The settings flags of this command line, for the process in the background."""
+    """Return this command's settings flags, to pass on to the background process."""
     from baftd.settings import SETTINGS
 
     return [
@@ -135,8 +143,11 @@ def _flags(arguments: argparse.Namespace) -> list[str]:
 
 
 def _command() -> list[str]:
-    """How to run this program again: by its script where there is one (no module of the working directory is in the
-    way then, and it looks right in `ps`)."""
+    """Return the command that runs this program again.
+
+    The `baftd` script is preferred: modules in the working directory cannot shadow imports, and `ps` shows a clear
+    name.
+    """
     script = Path(sys.argv[0])
     if script.name == "baftd" and script.is_file():
         return [sys.executable, str(script.resolve())]
@@ -163,42 +174,42 @@ def _spawn(settings: Settings, flags: list[str], wait: float) -> int:
         status = _running(settings, progress=progress)
         progress.close()
         if status is not None and status.pid == process.pid:
-            say(f"baftd runs on {status.node} (pid {status.pid}); log {log}, socket {settings.socket}.")
+            say(f"baftd is running on {status.node} (pid {status.pid}); log {log}, socket {settings.socket}.")
             durable = f"in {status.durable_dir}" if status.durable_dir else "off"
             say(f"Slots in {status.shm_dir}, durable tier {durable}.")
             _warn_of_durable(settings)
             _warn_of_redis(status)
             _warn_of_logout(settings)
-            process.returncode = 0  # it lives on: nobody is to wait for it, and no warning is due
+            process.returncode = 0  # the daemon outlives this process; prevent Popen's ResourceWarning
             return 0
         if process.poll() is not None:
             if status is not None:
-                return _already(settings, status)  # another start was faster
-            words = _last_words(log, begin)
-            complain(f"the daemon ended at once (exit code {process.returncode}): {words}")
+                return _already(settings, status)  # a concurrent `baftd start` won the race
+            last_line = _last_words(log, begin)
+            complain(f"the daemon exited during startup (exit code {process.returncode}): {last_line}")
             complain(f"its log is {log}.")
             return process.returncode if process.returncode > 0 else 1
         if time.monotonic() > deadline:
             process.returncode = 0
             raise TryAgain(
-                f"the daemon (pid {process.pid}) does not answer after {wait:g} s; it was left running. "
-                f"The last line of its log: {_last_words(log, begin)}",
-                hint=f"See {log}; `baftd status` tells when it is ready.",
+                f"the daemon (pid {process.pid}) did not respond within {wait:g} s and was left running. Last log "
+                f"line: {_last_words(log, begin)}",
+                hint=f"See {log}. Run `baftd status` to check whether it is ready.",
             )
         time.sleep(0.03)
 
 
 def _warn_of_durable(settings: Settings) -> None:
-    """A durable tier that cannot be used now stops nothing, but nobody should find out at the first crash."""
+    """Warn if the durable tier is unusable. The daemon still runs, but the user should know before the first crash."""
     from baftd.cli.doctor.host import check_durable_tier
 
-    found = check_durable_tier(settings)
-    if found.state == "fail":
-        place = settings.durable_place
-        why = found.text.rpartition(f"{place}: ")[2].rstrip(".")
+    finding = check_durable_tier(settings)
+    if finding.state == "fail":
+        location = settings.durable_place
+        reason = finding.text.rpartition(f"{location}: ")[2].rstrip(".")
         complain(
-            f"the durable tier in {place} cannot be used ({why}): until it can, checkpoints stay in memory, and a job "
-            f"whose only checkpoint lies there does not start. {found.advice}".rstrip()
+            f"the durable tier in {location} cannot be used ({reason}). Until this is fixed, checkpoints stay in "
+            f"memory, and a job whose only checkpoint is in that tier cannot start. {finding.advice}".rstrip()
         )
 
 
@@ -212,11 +223,11 @@ def _warn_of_logout(settings: Settings) -> None:
 
 
 def _warn_of_redis(status: StatusReply) -> None:
-    """A Redis that does not answer stops no training, but no job can start before it does."""
+    """Warn if Redis is unreachable. Training continues without it, but no job can start."""
     if status.coordinator_away is not None:
         complain(
-            f"{status.coordinator} does not answer ({status.coordinator_why}). Until it does no job can start or "
-            "resume; those that train go on. `baftd doctor` looks closer."
+            f"{status.coordinator} is unavailable ({status.coordinator_why}). Running jobs continue, but no job can "
+            "start or resume until it is back. Run `baftd doctor` to diagnose it."
         )
 
 
@@ -227,7 +238,7 @@ def _without_password(address: str | None) -> str:
 
 
 def _open_log(settings: Settings, log: Path) -> int:
-    """The log file, opened for appending: ours, private, no link."""
+    """Open the log for appending. It must be a regular file that this user owns, and not a symlink."""
     from baftd.wire.credentials import prepare_run_dir
 
     prepare_run_dir(settings.run_dir)
@@ -235,22 +246,24 @@ def _open_log(settings: Settings, log: Path) -> int:
         descriptor = os.open(log, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
     except OSError as error:
         raise UsageError(
-            f"the log {log} cannot be opened: {error.strerror}.", hint="Name another directory with --run-dir."
+            f"the log {log} cannot be opened: {error.strerror}.", hint="Choose another directory with --run-dir."
         ) from error
     found = os.fstat(descriptor)
     if not stat.S_ISREG(found.st_mode) or found.st_uid != os.geteuid():
         os.close(descriptor)
-        raise UsageError(f"{log} is not a file of uid {os.geteuid()}.", hint="Name another directory with --run-dir.")
+        raise UsageError(
+            f"{log} is not a regular file owned by uid {os.geteuid()}.", hint="Choose another directory with --run-dir."
+        )
     return descriptor
 
 
 def _last_words(log: Path, begin: int) -> str:
-    """The most telling line that was written since `begin`: the error's sentence, else the last line."""
+    """Return the last error message logged after offset `begin`, or else the last line."""
     try:
         with log.open("rb") as stream:
             stream.seek(begin)
             lines = stream.read(1 << 20).decode(errors="replace").strip().splitlines()
     except OSError as error:
         return f"(the log cannot be read: {error.strerror})"
-    told = [line.removeprefix("baftd: ") for line in lines if line.startswith("baftd: ")]
-    return (told or lines or ["(it wrote nothing)"])[-1]
+    errors = [line.removeprefix("baftd: ") for line in lines if line.startswith("baftd: ")]
+    return (errors or lines or ["(the log is empty)"])[-1]

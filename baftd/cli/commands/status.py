@@ -133,7 +133,8 @@ def _daemon_problems(reply: StatusReply) -> list[str]:
 def _daemon_lines(reply: StatusReply, *, verbose: bool) -> Iterator[str]:
     if reply.nodes:
         yield from _node_lines(reply.nodes)
-    yield f"baftd {reply.version} on {reply.node}, pid {reply.pid}, up {age(reply.uptime)}, coordinator {reply.coordinator}"
+    daemon = f"baftd {reply.version} on {reply.node}, pid {reply.pid}, up {age(reply.uptime)}"
+    yield f"{daemon}, coordinator {reply.coordinator}"
     yield f"durable tier {'in ' + reply.durable_dir if reply.durable_dir else 'off'}"
     if verbose:
         yield f"slots in {reply.shm_dir}, daemon memory {format_bytes(reply.rss_bytes)} resident"

@@ -1,7 +1,7 @@
-"""End the daemon of this node and wait until it has gone.
+"""Stop the daemon on this node and wait until it has exited.
 
-Running durable writes are finished first (--force: they are abandoned). Slots stay in shared memory, training goes on
-without snapshots until a daemon runs again.
+Durable writes in progress are completed first, unless --force is given. Slots stay in shared
+memory. Training continues without snapshots until a daemon is started again.
 """
 
 from __future__ import annotations
@@ -23,20 +23,24 @@ if TYPE_CHECKING:
     from baftd.wire.messages import StatusReply
 
 _HELD = 3.0
-"""Seconds for the process to go when the daemon has closed everything."""
+"""Seconds to wait for the process to exit after the daemon has removed its socket."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Arguments of `baftd stop`."""
-    parser.add_argument("--force", action="store_true", help="do not wait for running durable writes")
+    """Add the arguments of `baftd stop`."""
+    parser.add_argument("--force", action="store_true", help="do not wait for durable writes in progress")
     parser.add_argument(
-        "--timeout", type=positive, default="2 min", metavar="DURATION", help="how long to wait for the end [2 min]"
+        "--timeout",
+        type=positive,
+        default="2 min",
+        metavar="DURATION",
+        help="how long to wait for the daemon to exit [2 min]",
     )
     add_settings(parser, ["run_dir"])
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Ask, then wait."""
+    """Ask the daemon to stop and wait for it to exit."""
     from baftd.wire.messages import StatusReply, StatusRequest
 
     settings = settings_of(arguments)
@@ -47,28 +51,29 @@ def run(arguments: argparse.Namespace) -> int:
         except Unreachable:
             if not connection.nobody:
                 raise
-            say(f"baftd does not run in {settings.run_dir}.")
+            say(f"baftd is not running in {settings.run_dir}.")
             return 0
         process = _held(status.pid)
         if process is not None:
             stack.callback(process.close)
         progress = ProgressLine()
         stack.callback(progress.close)
-        seen = [status]
+        statuses = [status]
         try:
-            held = _wait(arguments, settings.socket, connection, process, seen, progress)
+            is_blocked = _wait(arguments, settings.socket, connection, process, statuses, progress)
         except KeyboardInterrupt:
             progress.close()
-            complain(f"the daemon (pid {status.pid}) was told to end and will; `baftd stop --force` ends it at once.")
+            complain(f"the daemon (pid {status.pid}) is still stopping; `baftd stop --force` stops it immediately.")
             raise
-    for job in seen[-1].jobs:
+    for job in statuses[-1].jobs:
         if job.durable_failure:
             durable = job.committed.get("durable", 0)
             complain(
-                f"job {job.job} is at step {job.highest_step}, and durable up to step {durable}: "
-                f"the rest lies in memory, which a reboot loses. {job.durable_failure}"
+                f"job {job.job} is at step {job.highest_step}, but durable only up to step {durable}: later steps "
+                f"exist only in memory and are lost on reboot. {job.durable_failure}"
             )
-    say(f"baftd (pid {status.pid}) has ended{'; its process goes when a file system lets go of it' if held else ''}.")
+    note = "; its process is blocked on a file system and exits when that responds" if is_blocked else ""
+    say(f"baftd (pid {status.pid}) has stopped{note}.")
     return 0
 
 
@@ -80,13 +85,18 @@ def _wait(
     seen: list[StatusReply],
     progress: ProgressLine,
 ) -> bool:
-    """Tell the daemon to end until it has, and say what it waits for; what it says of itself is added to `seen`.
-    Whether its process is held by the kernel, and nothing else of it is left. Raises `TryAgain` at the end of the
-    time."""
+    """Ask the daemon to stop, and show what it is waiting for. Status replies are appended to `statuses`.
+
+    Returns:
+        True if the daemon has shut down but its process is still blocked in the kernel.
+
+    Raises:
+        TryAgain: The daemon is still running after --timeout.
+    """
     from baftd.wire.messages import Ack, StatusReply, StatusRequest, StopRequest
 
     deadline = time.monotonic() + arguments.timeout
-    asked, look, gone = False, 0.0, 0.0
+    acknowledged, next_poll, socket_removed_at = False, 0.0, 0.0
 
     def ending() -> str:
         with contextlib.suppress(Unreachable):
@@ -95,34 +105,34 @@ def _wait(
 
     while socket.exists() or (process is not None and process.alive()):
         now = time.monotonic()
-        gone = 0.0 if socket.exists() else gone or now
-        if gone and now - gone > _HELD:
+        socket_removed_at = 0.0 if socket.exists() else socket_removed_at or now
+        if socket_removed_at and now - socket_removed_at > _HELD:
             return True
         if now > deadline:
             raise _still_runs(arguments, seen[0].pid, ending())
-        if not asked:
-            # A daemon that ends at once may do so before its answer is on the way: its end is answer enough.
+        if not acknowledged:
+            # The daemon may exit before it sends the reply, which is just as good.
             with contextlib.suppress(Unreachable):
                 ask(connection, StopRequest(force=arguments.force), Ack, timeout=1.0)
-                asked, look = True, time.monotonic() + 0.5
-        elif now > look and not arguments.force and not gone:
-            if what := ending():
-                progress.show(f"waiting until {what} is durable; `baftd stop --force` gives that up", 0, 0)
-            look = time.monotonic() + 1.0
+                acknowledged, next_poll = True, time.monotonic() + 0.5
+        elif now > next_poll and not arguments.force and not socket_removed_at:
+            if pending := ending():
+                progress.show(f"waiting until {pending} is durable; `baftd stop --force` stops without waiting", 0, 0)
+            next_poll = time.monotonic() + 1.0
         else:
             time.sleep(0.02)
     return False
 
 
 def _still_runs(arguments: argparse.Namespace, pid: int, ending: str) -> TryAgain:
-    what = f"the daemon (pid {pid}) was told to end but still runs after {arguments.timeout:g} s."
+    message = f"the daemon (pid {pid}) is still running {arguments.timeout:g} s after the stop request."
     if ending and not arguments.force:
-        return TryAgain(what, hint=f"It ends when {ending} is durable: wait, or `baftd stop --force`.")
-    return TryAgain(what, hint=f"Wait, or `kill -9 {pid}`: what is in memory stays for the next daemon.")
+        return TryAgain(message, hint=f"It exits when {ending} is durable. Wait, or run `baftd stop --force`.")
+    return TryAgain(message, hint=f"Wait, or run `kill -9 {pid}`. In-memory checkpoints are kept for the next daemon.")
 
 
 def _held(pid: int) -> ProcessHandle | None:
-    """A handle on the daemon's process; None where it is gone already or cannot be held (then its socket tells)."""
+    """Return a handle to the daemon's process, or None if it has exited or cannot be opened (then watch the socket)."""
     from baftd.memory.processes import ProcessHandle
     from baftd.procfs import start_time
 

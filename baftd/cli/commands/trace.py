@@ -1,4 +1,7 @@
-"""Write what the ranks of a job and the daemon did in a span of steps to a file that https://ui.perfetto.dev opens."""
+"""Write a timeline of a job's ranks and the daemon over a range of steps.
+
+Open the file at https://ui.perfetto.dev.
+"""
 
 from __future__ import annotations
 
@@ -31,22 +34,22 @@ if TYPE_CHECKING:
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Arguments of `baftd trace`."""
-    parser.add_argument("--job", type=job_name, help="[the only one]")
+    """Add the arguments of `baftd trace`."""
+    parser.add_argument("--job", type=job_name, help="name of the job; optional if there is only one")
     parser.add_argument(
         "--steps", type=steps_range, metavar="A:B", default=(0, MOST_STEP),
-        help="from step A to step B, both included; either may be left out; one number: that step [all that are kept]",
+        help="steps A to B inclusive (either is optional), or a single step [all retained steps]",
     )  # fmt: skip
-    parser.add_argument("-o", "--output", required=True, metavar="FILE", help="file to write; -: standard output")
+    parser.add_argument("-o", "--output", required=True, metavar="FILE", help="output file, or - for standard output")
     add_json(parser)
     add_settings(parser, ["run_dir"])
 
 
 def steps_range(text: str) -> tuple[int, int]:
-    """Argument type: "A:B", "A:", ":B" or "A"."""
+    """Parse "A:B", "A:", ":B" or "A" into an inclusive range of steps."""
     first, colon, last = text.partition(":")
     if not all(part.isdecimal() or (colon and not part) for part in (first, last if colon else first)):
-        raise argparse.ArgumentTypeError(f"{text!r} is not a span of steps: 120:160, 120:, :160 or 120")
+        raise argparse.ArgumentTypeError(f"{text!r} is not a range of steps, such as 120:160, 120:, :160 or 120")
     begin = step_number(first) if first else 0
     end = begin if not colon else step_number(last) if last else MOST_STEP
     if end < begin:
@@ -55,12 +58,14 @@ def steps_range(text: str) -> tuple[int, int]:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Ask the daemon of this node and write the file."""
-    plain = arguments.output == "-" or is_standard_output(arguments.output)  # then nothing else may stand there
-    if not plain:
+    """Fetch the trace from the local daemon and write it."""
+    to_stdout = arguments.output == "-" or is_standard_output(arguments.output)  # if so, print nothing else
+    if not to_stdout:
         check_output(arguments.output, "-o")
-    if arguments.json and plain:
-        raise UsageError("with --json the trace itself cannot go to standard output.", hint="Name a file: -o t.json.")
+    if arguments.json and to_stdout:
+        raise UsageError(
+            "--json cannot be used when the trace is written to standard output.", hint="Name a file: -o t.json."
+        )
     settings = settings_of(arguments)
     first, last = arguments.steps
     with connect(settings) as connection:
@@ -71,7 +76,7 @@ def run(arguments: argparse.Namespace) -> int:
 
     document = chrome_trace(reply.job, [_node(reply)])
     text = json.dumps(document, separators=(",", ":"), allow_nan=False) + "\n"
-    if plain:
+    if to_stdout:
         sys.stdout.write(text)
         return 0
     written = arguments.output
@@ -80,14 +85,17 @@ def run(arguments: argparse.Namespace) -> int:
     ranks = sorted({step.rank for step in reply.steps})
     slices = sum(event["ph"] == "X" for event in document["traceEvents"])
     if arguments.json:
-        facts = {"job": reply.job, "node": reply.node, "epoch": reply.epoch, "path": written, "bytes": len(text)}
-        print_json("trace", {**facts, "steps": [steps[0], steps[-1]], "ranks": ranks, "slices": slices})
+        fields = {"job": reply.job, "node": reply.node, "epoch": reply.epoch, "path": written, "bytes": len(text)}
+        print_json("trace", {**fields, "steps": [steps[0], steps[-1]], "ranks": ranks, "slices": slices})
         return 0
-    few = f"step {steps[0]}" if len(steps) == 1 else f"steps {steps[0]} to {steps[-1]}"
-    of = f"rank {ranks[0]}" if len(ranks) == 1 else f"{len(ranks)} ranks"
-    say(f"{written}: {few} of {of} of job {reply.job} on {reply.node}, {slices} slices, {format_bytes(len(text))}")
+    step_text = f"step {steps[0]}" if len(steps) == 1 else f"steps {steps[0]} to {steps[-1]}"
+    rank_text = f"rank {ranks[0]}" if len(ranks) == 1 else f"{len(ranks)} ranks"
+    say(
+        f"{written}: {step_text} of {rank_text} of job {reply.job} on {reply.node}, "
+        f"{slices} slices, {format_bytes(len(text))}"
+    )
     if steps[0] > first > 0 or steps[-1] < last < MOST_STEP:
-        say(f"asked for were {_asked(first, last)}; kept are {reply.kept[0]} to {reply.kept[1]}")
+        say(f"requested {_asked(first, last)}; only steps {reply.kept[0]} to {reply.kept[1]} are retained")
     say("Open it at https://ui.perfetto.dev (or chrome://tracing).")
     return 0
 
@@ -99,22 +107,22 @@ def _ask(connection: Connection, job: str, first: int, last: int) -> TraceReply:
 
 
 def _nothing(reply: TraceReply, first: int, last: int) -> BaftError:
-    """What is wrong, and what to do, where no step was found."""
+    """Build the error for a trace without any of the requested steps."""
     if reply.kept == (0, 0):
         return BaftError(
-            f"no rank of job {reply.job} on {reply.node} has told what it did in a step.",
-            hint="Timings come with every step of a process that is attached; `baftd status` shows which are.",
+            f"no rank of job {reply.job} on {reply.node} has reported step timings.",
+            hint="Attached trainers report timings after every step. Run `baftd status --verbose` to list them.",
         )
     asked, oldest, newest = _asked(first, last), *reply.kept
     if first > newest:
         return BaftError(
-            f"job {reply.job}: no rank on {reply.node} has told of {asked} yet; the newest step is {newest}.",
-            hint=f"Kept are steps {oldest} to {newest}; every rank tells of a step soon after it has ended.",
+            f"job {reply.job}: no rank on {reply.node} has reported {asked} yet; the newest step is {newest}.",
+            hint=f"Steps {oldest} to {newest} are retained. Each rank reports a step shortly after it ends.",
         )
     return BaftError(
-        f"job {reply.job}: {asked} {'is' if first == last else 'are'} not kept on {reply.node}; steps {oldest} to "
-        f"{newest} are.",
-        hint="Only the newest steps are kept." if last < oldest else "",
+        f"job {reply.job}: {asked} {'is' if first == last else 'are'} not retained on {reply.node}; available steps "
+        f"are {oldest} to {newest}.",
+        hint="Only the newest steps are retained." if last < oldest else "",
     )
 
 
@@ -138,7 +146,7 @@ def _node(reply: TraceReply) -> NodeTrace:
 
 
 def _write(path: str, data: bytes) -> None:
-    """Raises `BaftError`."""
+    """Write the trace file. Raise `BaftError` on failure."""
     try:
         write_output(path, data, "-o")
     except OSError as error:

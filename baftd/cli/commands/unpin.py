@@ -1,4 +1,7 @@
-"""Remove all pins of a step, or one label. Retention applies again to a checkpoint that has no pin left."""
+"""Remove all pins of a step, or one label.
+
+The retention policy applies again to a checkpoint that has no pin left.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,9 @@ from baftd.errors import UsageError
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the command's arguments."""
-    parser.add_argument("step", type=step_number, metavar="STEP", nargs="?", help="optional with --label")
+    parser.add_argument(
+        "step", type=step_number, metavar="STEP", nargs="?", help="the step to unpin; optional with --label"
+    )
     parser.add_argument("--label", help="remove only this pin")
     add_common_arguments(parser)
 

@@ -1,7 +1,8 @@
-"""Read the bytes of checkpoints again and compare them with their digests.
+"""Read checkpoints back and compare them with their digests.
 
-Exit code 4 when a shard is not what its digest says; that checkpoint is quarantined and not offered any more. Exit code
-5 when the durable tier could not be asked: what lies in memory is read all the same.
+Exits with 4 if a shard does not match its digest. That checkpoint is quarantined and no longer
+used for restores. Exits with 5 if the durable tier could not be read; checkpoints in memory are
+still verified.
 """
 
 from __future__ import annotations
@@ -26,16 +27,16 @@ from baftd.errors import Degraded, VerificationFailed
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Arguments of `baftd verify`."""
-    parser.add_argument("step", nargs="?", type=step_number, metavar="STEP", help="only this step [all]")
-    parser.add_argument("--job", type=job_name, required=True)
-    parser.add_argument("--epoch", type=step_number, help="only this epoch")
+    """Add the arguments of `baftd verify`."""
+    parser.add_argument("step", nargs="?", type=step_number, metavar="STEP", help="verify only this step [all]")
+    parser.add_argument("--job", type=job_name, required=True, help="name of the job")
+    parser.add_argument("--epoch", type=step_number, help="verify only this epoch")
     add_json(parser)
     add_settings(parser, ["run_dir"])
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Ask the daemon and print a line a shard."""
+    """Run the verification in the daemon and print one line per shard."""
     from baftd.wire.messages import VerifyReply, VerifyRequest
 
     settings = settings_of(arguments)
@@ -55,15 +56,15 @@ def run(arguments: argparse.Namespace) -> int:
     for line in reply.lines:
         say(line)
     if not reply.ok:
-        say("Damaged: see the lines above; `baftd list` shows what is left.")
+        say("Corruption found: see the lines above. Run `baftd list` to see the remaining checkpoints.")
     else:
-        whole = "All that lies in memory is verified." if reply.durable_problem else "All verified."
-        say(whole if reply.lines else "Nothing was read: no whole shard lies on this node.")
+        summary = "All in-memory shards verified." if reply.durable_problem else "All verified."
+        say(summary if reply.lines else "Nothing was verified: this node has no complete shard.")
     if reply.none_whole and not reply.durable_problem:
         say("None of these steps can be restored: shards are missing. `baftd restore --dry-run` says where they were.")
     if reply.elsewhere:
-        say(f"Not read: what is in {' and in '.join(reply.elsewhere)}. `baftd verify` there does it.")
+        say(f"Not verified: shards in {' and in '.join(reply.elsewhere)}. Run `baftd verify` on those nodes.")
     warn_of_absent(reply.absent)
     if reply.durable_problem:
-        complain(f"the durable tier could not be asked, so what lies there is not verified: {reply.durable_problem}")
+        complain(f"the durable tier could not be read, so its checkpoints were not verified: {reply.durable_problem}")
     return code

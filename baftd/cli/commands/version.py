@@ -1,4 +1,4 @@
-"""Print the version of this command, of the protocol, and of what it stands on."""
+"""Print the versions of baftd, its protocol and Python."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from baftd.cli.common.options import add_json, print_json
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Arguments of `baftd version`."""
+    """Add the arguments of `baftd version`."""
     add_json(parser)
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Print it."""
+    """Print the versions."""
     from baftd.wire.messages import PROTOCOL
 
     if arguments.json:

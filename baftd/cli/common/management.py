@@ -44,5 +44,5 @@ def send(arguments: argparse.Namespace, request: ManagementRequest, reply_type: 
 
 def _epoch(text: str) -> int:
     if not text.isdecimal() or not 1 <= int(text) <= MOST_STEP:
-        raise argparse.ArgumentTypeError(f"{text!r} is not an epoch: a whole number, 1 or greater")
+        raise argparse.ArgumentTypeError(f"{text!r} is not a valid epoch: expected a positive integer")
     return int(text)

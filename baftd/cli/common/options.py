@@ -1,4 +1,4 @@
-"""What the verbs share: settings flags, the connection, answers as JSON, errors as sentences."""
+"""Helpers shared by the subcommands: settings flags, daemon requests, JSON output and error output."""
 
 from __future__ import annotations
 
@@ -35,11 +35,10 @@ __all__ = [
 ]
 
 JSON_VERSION = 1
-"""Of every document that `--json` prints. Fields are added under the same number; a field that changes its meaning or
-goes raises it."""
+"""Version of every `--json` document. Adding a field keeps it; removing one or changing its meaning increments it."""
 
 MOST_STEP = LARGEST
-"""Messages hold no larger numbers."""
+"""The largest step that a protocol message can carry."""
 
 R = TypeVar("R")
 
@@ -48,12 +47,12 @@ R = TypeVar("R")
 
 
 def add_json(parser: argparse._ActionsContainer) -> None:
-    """`--json`, for verbs that read."""
+    """Add the `--json` flag."""
     parser.add_argument("--json", action="store_true", help="print one JSON document (versioned) instead of text")
 
 
 def add_settings(parser: argparse.ArgumentParser, names: Iterable[str]) -> None:
-    """A flag for each of these settings."""
+    """Add a flag for each of the named settings."""
     from baftd.settings import SETTINGS
 
     group = parser.add_argument_group("settings (flag > BAFTD_* > ./baftd.toml > /etc/baftd/baftd.toml > default)")
@@ -67,7 +66,7 @@ def add_settings(parser: argparse.ArgumentParser, names: Iterable[str]) -> None:
 
 
 def settings_of(arguments: argparse.Namespace) -> Settings:
-    """The settings with this command's flags on top."""
+    """Load the settings, with this command's flags taking precedence."""
     from baftd.settings import load_settings
 
     prefix = "setting_"
@@ -76,16 +75,16 @@ def settings_of(arguments: argparse.Namespace) -> Settings:
 
 
 def step_number(text: str) -> int:
-    """Argument type: a step, 0 or greater."""
+    """Parse a step number, which must not be negative."""
     if not text.isdecimal():
-        raise argparse.ArgumentTypeError(f"{text!r} is not a step: a whole number, 0 or greater")
+        raise argparse.ArgumentTypeError(f"{text!r} is not a valid step: expected a non-negative integer")
     if len(text.lstrip("0")) > len(str(MOST_STEP)) or int(text) > MOST_STEP:
-        raise argparse.ArgumentTypeError(f"{text!r} is not a step: no job gets as far as that")
+        raise argparse.ArgumentTypeError(f"{text!r} is not a valid step: the maximum is {MOST_STEP}")
     return int(text)
 
 
 def positive(text: str) -> float:
-    """Argument type: a duration with a unit, as seconds."""
+    """Parse a duration with a unit, and return it in seconds."""
     from baftd.settings import parse_duration
 
     try:
@@ -95,7 +94,7 @@ def positive(text: str) -> float:
 
 
 def job_name(text: str) -> str:
-    """Argument type: a job's name."""
+    """Validate a job name."""
     from baftd.checkpoint.model.ids import check_job_name
     from baftd.errors import JobNameError
 
@@ -109,15 +108,17 @@ def job_name(text: str) -> str:
 
 
 def connect(settings: Settings, *, timeout: float = 5.0) -> Connection:
-    """A connection to the node's daemon; `Unreachable` shows at the first request."""
+    """Return a connection to the local daemon. If it is not running, the first request raises `Unreachable`."""
     from baftd.wire.client import Connection
 
     return Connection(settings.socket, connect_timeout=timeout)
 
 
 def ask(connection: Connection, message: Any, kind: type[R], *, timeout: float = 30.0, progress: Any = None) -> R:
-    """The answer to `message`, which must be a `kind`. Raises what the daemon answered with. Who waits for more than
-    some seconds is told so, by `progress` if it is a `ProgressLine`."""
+    """Send `message` and return the reply, which must have type `kind`. An error reply is raised as its exception.
+
+    If the daemon takes more than a few seconds, print a notice, through `progress` if that is a `ProgressLine`.
+    """
     line = progress if isinstance(progress, ProgressLine) else ProgressLine()
     try:
         reply = connection.request(
@@ -128,27 +129,28 @@ def ask(connection: Connection, message: Any, kind: type[R], *, timeout: float =
             line.close()
     if not isinstance(reply, kind):
         raise ProtocolError(
-            f"the daemon answered {type(message).__name__} with {type(reply).__name__}, not {kind.__name__}.",
+            f"unexpected reply to {type(message).__name__} from the daemon: expected {kind.__name__}, got "
+            f"{type(reply).__name__}.",
             field="type",
-            hint="Do daemon and command have the same version? `baftd doctor` compares them.",
+            hint="Run `baftd doctor` to check that the daemon and this command have the same version.",
         )
     return reply
 
 
 def only_job(connection: Connection) -> str:
-    """The one job of this node. Raises `UsageError` where there are several, `BaftError` where there is none."""
+    """Return the only job on this node. Raise `UsageError` if there are several, and `BaftError` if there is none."""
     from baftd.wire.messages import StatusReply, StatusRequest
 
     jobs = [job.job for job in ask(connection, StatusRequest(job=None), StatusReply).jobs]
     if not jobs:
-        raise BaftError("no job runs on this node.", hint="`baftd list` shows the checkpoints that there are.")
+        raise BaftError("no job is running on this node.", hint="Run `baftd list` to see existing checkpoints.")
     if len(jobs) > 1:
-        raise UsageError(f"there are several jobs on this node: {', '.join(jobs)}.", hint="Name one with --job.")
+        raise UsageError(f"there are several jobs on this node: {', '.join(jobs)}.", hint="Select one with --job.")
     return jobs[0]
 
 
 class ProgressLine:
-    """Shows the parts of a long answer on stderr: a line that rewrites itself on a terminal, else a line a change."""
+    """A progress indicator on stderr. It rewrites one line on a terminal, and otherwise prints one line per phase."""
 
     def __init__(self, *, silent: bool = False) -> None:
         self._silent = silent
@@ -157,14 +159,14 @@ class ProgressLine:
         self._open = False
 
     def __call__(self, part: Progress | ResumeProgress) -> None:
-        """Show a part of the daemon's answer."""
+        """Show a progress message from the daemon."""
         from baftd.wire.messages import Progress
 
         if isinstance(part, Progress):
             self.show(part.what, part.done, part.total)
 
     def show(self, what: str, done: int, total: int) -> None:
-        """Show that `done` of `total` (0: unknown) is done of `what`."""
+        """Show the progress of phase `what`. A `total` of 0 means that it is unknown."""
         if self._silent:
             return
         if self._live:
@@ -178,7 +180,7 @@ class ProgressLine:
         sys.stderr.flush()
 
     def close(self) -> None:
-        """Leave the line clean."""
+        """Erase the progress line."""
         if self._open:
             sys.stderr.write("\r\x1b[K")
             sys.stderr.flush()
@@ -189,7 +191,9 @@ class ProgressLine:
 
 
 def print_json(kind: str, fields: Mapping[str, Any]) -> None:
-    """One document: `{"version": 1, "kind": kind, ...}`; a field "version" of a reply is the daemon's."""
+    """Print `{"version": 1, "kind": kind, ...}`. A "version" in `fields` is the daemon's and becomes
+    "daemon_version".
+    """
     renamed = {"daemon_version" if name == "version" else name: value for name, value in fields.items()}
     document = {"version": JSON_VERSION, "kind": kind, **renamed}
     unicode = (sys.stdout.encoding or "").lower().replace("-", "").startswith("utf")
@@ -197,7 +201,7 @@ def print_json(kind: str, fields: Mapping[str, Any]) -> None:
 
 
 def fields_of(reply: Any) -> dict[str, Any]:
-    """A message as plain values, without what only the wire needs."""
+    """Convert a reply to built-in types, without the protocol's envelope fields."""
     import msgspec
 
     plain = msgspec.to_builtins(reply)
@@ -205,7 +209,7 @@ def fields_of(reply: Any) -> dict[str, Any]:
 
 
 def print_error(error: BaftError, *, as_json: bool) -> None:
-    """The sentence on stderr; with `as_json` also a document on stdout, so that a reader always finds one there."""
+    """Print the error to stderr. With `as_json`, also print an error document, so that stdout is always valid JSON."""
     complain(str(error))
     if as_json:
         field = {"field": error.field} if isinstance(error, ProtocolError) and error.field else {}

@@ -1,4 +1,4 @@
-"""Writing a file that the user has named: whole or not at all, and never in the place of something that is no file."""
+"""Write user-specified output files atomically, without ever replacing a device or pipe."""
 
 from __future__ import annotations
 
@@ -14,42 +14,47 @@ from baftd.errors import UsageError
 __all__ = ["check_output", "is_standard_output", "write_output"]
 
 _MOST_LINKS = 40
-"""The kernel follows no more."""
+"""The kernel's limit on symlinks in a path."""
 
 
 def check_output(path: str | Path, flag: str) -> None:
-    """Refuse what cannot name a file to write; nothing is opened. Raises UsageError."""
+    """Raise `UsageError` if `path` cannot be an output file. The file is not opened."""
     name = os.fspath(path)
     if not name:
-        raise UsageError(f"{flag}: the name of the file is empty.", hint=f"Name a file: {flag} FILE.")
+        raise UsageError(f"{flag}: the file name is empty.", hint=f"Name a file: {flag} FILE.")
     found = _stat(name)
     if found is None:
         if name.endswith("/"):
-            raise UsageError(f"{flag} {name} names a directory, which is not there.", hint="Name a file.")
+            raise UsageError(f"{flag} {name} names a directory that does not exist.", hint="Name a file.")
     elif stat.S_ISDIR(found.st_mode):
         raise UsageError(f"{flag} {name} is a directory.", hint="Name a file in it.")
     elif stat.S_ISBLK(found.st_mode):
-        raise UsageError(f"{flag} {name} is a disk: its contents would be lost.", hint="Name a file.")
+        raise UsageError(f"{flag} {name} is a block device: writing would destroy its contents.", hint="Name a file.")
 
 
 def is_standard_output(path: str | Path) -> bool:
-    """Whether this is where standard output goes: `/dev/stdout`, or the file that the shell has sent it to."""
+    """Return True if `path` is standard output: `/dev/stdout`, or the file that the shell redirected it to."""
     found = _stat(os.fspath(path))
-    with suppress(OSError, ValueError):  # replaced by something without a descriptor
+    with suppress(OSError, ValueError):  # sys.stdout may be an object without a descriptor
         return found is not None and os.path.samestat(found, os.fstat(sys.stdout.fileno()))
     return False
 
 
 def write_output(path: str | Path, data: bytes, flag: str) -> None:
-    """Write `data` to what `path` names. Raises UsageError for such a name, OSError.
+    """Write `data` to `path`.
 
-    A regular file, behind links too, is replaced at once and keeps its mode; a new one is whole or not there. Anything
-    else (a pipe, a terminal, `/dev/null`) is written to as it is: renaming a file onto it would remove it."""
+    A regular file, even behind symlinks, is replaced atomically and keeps its mode. A new file is created atomically.
+    Anything else (a pipe, a terminal, `/dev/null`) is written in place, because a rename would remove it.
+
+    Raises:
+        UsageError: `path` cannot be an output file.
+        OSError: The write failed.
+    """
     check_output(path, flag)
     name = os.fspath(path)
     try:
         found = os.stat(name)
-    except FileNotFoundError:  # anything else, such as links in a circle, is no place for a new file
+    except FileNotFoundError:  # other errors, such as a symlink loop, must not lead to creating a file
         found = None
     if found is not None and (not stat.S_ISREG(found.st_mode) or _of_a_process(name)):
         _write_through(name, data)
@@ -58,7 +63,7 @@ def write_output(path: str | Path, data: bytes, flag: str) -> None:
 
 
 def _stat(name: str) -> os.stat_result | None:
-    """Of what is behind the links; None: nothing that can be seen, opening it will tell why."""
+    """Stat `name`, following symlinks. Return None on failure; opening the file will report the cause."""
     try:
         return os.stat(name)
     except OSError:
@@ -66,7 +71,9 @@ def _stat(name: str) -> os.stat_result | None:
 
 
 def _of_a_process(name: str) -> bool:
-    """Whether links lead through `/proc/PID/fd`: what is meant is an open file, whose name may be another's by now."""
+    """Return True if `name` resolves through `/proc/PID/fd`. It then means an open file, whose path may have been
+    reused.
+    """
     for _ in range(_MOST_LINKS):
         folder = os.path.realpath(os.path.dirname(name) or ".")
         if folder.startswith("/proc/"):
@@ -78,7 +85,7 @@ def _of_a_process(name: str) -> bool:
 
 
 def _write_through(name: str, data: bytes) -> None:
-    # Not to become this process's terminal, should it be one.
+    # O_NOCTTY: if this is a terminal, it must not become the controlling terminal.
     descriptor = os.open(name, os.O_WRONLY | os.O_TRUNC | os.O_NOCTTY | os.O_CLOEXEC)
     with open(descriptor, "wb", buffering=0) as stream:
         _write_all(stream.fileno(), data)
@@ -92,7 +99,7 @@ def _replace(name: str, data: bytes, before: os.stat_result | None) -> None:
         try:
             _write_all(descriptor, data)
             if before is not None:
-                # Root writes into a user's file: it stays the user's. The owner first, since that clears mode bits.
+                # Keep the owner when root replaces a user's file. Set it first, because chown clears mode bits.
                 with suppress(PermissionError):
                     os.fchown(descriptor, before.st_uid, before.st_gid)
                 os.fchmod(descriptor, stat.S_IMODE(before.st_mode))
@@ -106,6 +113,6 @@ def _replace(name: str, data: bytes, before: os.stat_result | None) -> None:
 
 
 def _write_all(descriptor: int, data: bytes) -> None:
-    left = memoryview(data)
-    while left:
-        left = left[os.write(descriptor, left) :]
+    remaining = memoryview(data)
+    while remaining:
+        remaining = remaining[os.write(descriptor, remaining) :]

@@ -1,4 +1,4 @@
-"""Text for people: tables, sizes, ages."""
+"""Print and format text output: lines, tables and durations."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _WORD = re.compile(r"( *)((?:`[^`]{1,80}`|[^ ])+)")
 
 
 def printable(text: str) -> str:
-    """Lines hold text of others (reasons, names, paths): no control characters reach a terminal."""
+    """Replace control characters, so that external text (reasons, names, paths) cannot send escapes to a terminal."""
     return "".join(character if character.isprintable() else "�" for character in text)
 
 
@@ -52,12 +52,12 @@ def pluralize(count: int, noun: str) -> str:
 
 
 def complain(text: str) -> None:
-    """Print one line on stderr, in the form of all errors."""
+    """Print one line to stderr with the "baftd:" prefix."""
     print(f"baftd: {printable(text)}", file=sys.stderr)
 
 
 def age(seconds: float) -> str:
-    """A duration with its largest unit: "3 min", "2.5 h"."""
+    """Format a duration in a suitable unit, such as "3 min" or "2.5 h"."""
     for unit, factor, limit in (("s", 1.0, 120.0), ("min", 60.0, 7200.0), ("h", 3600.0, 172800.0)):
         if seconds < limit:
             value = seconds / factor
@@ -66,8 +66,7 @@ def age(seconds: float) -> str:
 
 
 def print_table(columns: Sequence[str], rows: Sequence[Sequence[str]], *, right: Sequence[str] = ()) -> None:
-    """Print aligned columns; `right` names those that hold numbers. On a terminal long cells wrap, elsewhere a row is
-    always one line."""
+    """Print aligned columns, right-justifying those named in `right`. Long cells wrap only on a terminal."""
     from rich.console import Console
     from rich.markup import escape
     from rich.table import Table

@@ -1,7 +1,7 @@
-"""Work that a file system may hold for ever: done by a child, which is left behind if it does not come back.
+"""Run file system calls that may hang forever in a child process, which is abandoned on timeout.
 
-No signal ends a process that waits for a disk or a server of files that has gone, and a thread would keep the whole
-process from ending.
+No signal can end a process that is blocked on a failed disk or file server, and a blocked thread would keep the whole
+process from exiting.
 """
 
 from __future__ import annotations
@@ -16,34 +16,34 @@ from collections.abc import Callable
 __all__ = ["aside"]
 
 _REAPED = 0.2
-"""Seconds for a child to die that nothing holds."""
+"""Seconds to wait for a killed child to exit."""
 
 
 def aside(work: Callable[[], str], seconds: float) -> str | None:
-    """What `work` returns, done in a child; None if that takes longer than `seconds`, or if the child fails."""
+    """Run `work` in a child process and return its result, or None if it fails or exceeds `timeout` seconds."""
     reader, writer = os.pipe()
     child = os.fork()
     if child == 0:
         with contextlib.suppress(BaseException):
-            nothing = os.open(os.devnull, os.O_RDWR)
-            for stream in (0, 1, 2):  # whoever reads what this command says must not wait for the child
-                os.dup2(nothing, stream)
-            with open(writer, "w", encoding="utf-8") as answer:
-                answer.write(work())
+            devnull = os.open(os.devnull, os.O_RDWR)
+            for stream in (0, 1, 2):  # a reader of this command's output must not wait for the child
+                os.dup2(devnull, stream)
+            with open(writer, "w", encoding="utf-8") as pipe:
+                pipe.write(work())
         os._exit(0)
     os.close(writer)
     try:
-        found, deadline = b"", time.monotonic() + seconds
+        output, deadline = b"", time.monotonic() + seconds
         while select.select([reader], [], [], max(0.0, deadline - time.monotonic()))[0]:
-            part = os.read(reader, 1 << 16)
-            if not part:
+            chunk = os.read(reader, 1 << 16)
+            if not chunk:
                 os.waitpid(child, 0)
-                return found.decode("utf-8") or None
-            found += part
+                return output.decode("utf-8") or None
+            output += chunk
         os.kill(child, signal.SIGKILL)
-        until = time.monotonic() + _REAPED
-        while not os.waitpid(child, os.WNOHANG)[0] and time.monotonic() < until:
-            time.sleep(0.005)  # else it ends when the file system lets go of it, and is nobody's child by then
+        reap_deadline = time.monotonic() + _REAPED
+        while not os.waitpid(child, os.WNOHANG)[0] and time.monotonic() < reap_deadline:
+            time.sleep(0.005)  # a child that stays blocked is orphaned and exits later
         return None
     finally:
         os.close(reader)

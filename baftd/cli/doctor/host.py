@@ -1,5 +1,8 @@
-"""What `baftd doctor` looks at on this machine. Every check is a function from readings to findings; none changes
-anything but for one small file that is written to and removed from the durable directory."""
+"""Checks of the local machine for `baftd doctor`.
+
+Each check turns readings into findings. The only side effect is one small file that is written to the durable tier and
+removed again.
+"""
 
 from __future__ import annotations
 
@@ -30,13 +33,13 @@ from baftd.syscalls import pidfd_open
 __all__ = ["Finding", "check_machine", "check_settings"]
 
 LOOK_WITHIN = 5.0
-"""Seconds for the file system of the durable directory to answer."""
+"""Seconds to wait for the durable directory's file system to respond."""
 _IN_MEMORY = ("tmpfs", "ramfs", "hugetlbfs")
 
 
 @dataclass(frozen=True)
 class Finding:
-    """One line of the doctor."""
+    """The result of one check: one row of the doctor's output, with optional advice."""
 
     name: str
     state: Literal["ok", "warn", "fail"]
@@ -45,7 +48,7 @@ class Finding:
 
 
 def check_machine(settings: Settings) -> list[Finding]:
-    """Everything that does not need a daemon."""
+    """Run all checks that do not need a daemon."""
     found = [
         check_versions(),
         check_kernel(),
@@ -63,7 +66,7 @@ def check_machine(settings: Settings) -> list[Finding]:
 
 
 def check_settings(settings: Settings) -> Finding:
-    """Which settings are not defaults."""
+    """Report the settings that differ from their defaults."""
     changed = [f"{name}={settings.shown(name)} ({origin})" for name, origin in settings.origins.items()]
     return Finding("settings", "ok", ", ".join(changed) if changed else "all defaults")
 
@@ -72,7 +75,7 @@ def check_settings(settings: Settings) -> Finding:
 
 
 def check_versions() -> Finding:
-    """Python and the libraries baftd stands on."""
+    """Report the versions of Python and the required libraries."""
     import zmq
 
     parts = [f"Python {platform.python_version()}", f"libzmq {zmq.zmq_version()}"]
@@ -80,12 +83,13 @@ def check_versions() -> Finding:
         try:
             parts.append(f"{name} {metadata.version(name)}")
         except metadata.PackageNotFoundError:
-            return Finding("versions", "fail", f"{name} is not installed", "Install baftd again: `pip install baftd`.")
+            advice = "Run `pip install .` in the baftd checkout."
+            return Finding("versions", "fail", f"{name} is not installed", advice)
     return Finding("versions", "ok", ", ".join(parts))
 
 
 def check_kernel() -> Finding:
-    """How the death of a process is seen."""
+    """Check that the kernel supports pidfd, which the daemon uses to detect process exits."""
     release = platform.release()
     if sys.platform != "linux":
         return Finding("kernel", "fail", f"{sys.platform} is not Linux", "baftd runs on Linux only.")
@@ -95,35 +99,40 @@ def check_kernel() -> Finding:
         return Finding(
             "kernel",
             "warn",
-            f"Linux {release}, pidfd_open: {error.strerror}; a dead trainer is known by its record lock instead",
-            "Linux 5.3 or newer has it; a container's seccomp profile may forbid it.",
+            f"Linux {release}, pidfd_open: {error.strerror}; trainer exits are detected through record locks instead",
+            "pidfd_open needs Linux 5.3 or newer, and a container's seccomp profile must allow it.",
         )
     return Finding("kernel", "ok", f"Linux {release}, pidfd works")
 
 
 def check_ticks() -> Finding:
-    """Start times of processes, by which a reused PID is told."""
+    """Check that process start times are readable. They are needed to detect PID reuse."""
     ticks = os.sysconf("SC_CLK_TCK")
     if start_time(os.getpid()) is None:
         return Finding("process times", "fail", "/proc/self/stat cannot be read", "Mount /proc in this container.")
-    return Finding("process times", "ok", f"{ticks} clock ticks a second")
+    return Finding("process times", "ok", f"{ticks} clock ticks per second")
 
 
 def check_engine() -> Finding:
-    """Whether the copy engine was built, and with the digest inside."""
-    advice = "Install gcc, python3-dev and libxxhash-dev, then `pip install --force-reinstall --no-deps baftd`."
+    """Check that the native copy engine was built, with digest support."""
+    advice = (
+        "Install gcc, python3-dev and libxxhash-dev, then run `pip install --force-reinstall --no-deps .` in the "
+        "baftd checkout."
+    )
     try:
         from baft_client.engine.factory import load_engine
     except ImportError as error:
-        return Finding("copy engine", "fail", f"baft_client cannot be imported: {error}", "Install baftd again.")
+        return Finding("copy engine", "fail", f"baft_client cannot be imported: {error}", "Reinstall baftd.")
     try:
         engine = load_engine(None, prefer="native")
     except UsageError as error:
-        return Finding("copy engine", "warn", f"{error.message} The Python engine is used: slower", advice)
+        return Finding("copy engine", "warn", f"{error.message} Using the slower Python engine", advice)
     try:
         if not engine.digests:
-            return Finding("copy engine", "warn", "native, built without xxhash: the daemon digests", advice)
-        return Finding("copy engine", "ok", "native, digests while it copies")
+            return Finding(
+                "copy engine", "warn", "native, built without xxhash: the daemon computes the digests", advice
+            )
+        return Finding("copy engine", "ok", "native, computes digests while copying")
     finally:
         engine.stop()
 
@@ -132,7 +141,7 @@ def check_engine() -> Finding:
 
 
 def check_memory(shm_dir: Path) -> list[Finding]:
-    """The tmpfs of the slots, the machine's memory, the cgroup's limits, swap."""
+    """Check the slots' tmpfs, host memory, cgroup limits and swap."""
     try:
         found = preflight.read(shm_dir)
     except OSError as error:
@@ -141,44 +150,50 @@ def check_memory(shm_dir: Path) -> list[Finding]:
 
 
 def check_shm(found: preflight.Readings) -> Finding:
-    """The tmpfs of the slots."""
+    """Check the tmpfs that holds the slots."""
     name = f"slots ({found.shm_dir})"
     text = f"{format_bytes(found.fs_free)} free of {format_bytes(found.fs_total)}"
-    more = "Docker: --shm-size=16g; Kubernetes: an emptyDir with medium Memory; else `mount -o remount,size=...`."
+    resize_advice = (
+        "Docker: --shm-size=16g; Kubernetes: an emptyDir with medium Memory; else `mount -o remount,size=...`."
+    )
     if not os.access(found.shm_dir, os.W_OK | os.X_OK):
-        return Finding(name, "fail", f"{text}, but this user may not write there", f"`chmod 1777 {found.shm_dir}`.")
+        return Finding(name, "fail", f"{text}, but not writable by this user", f"Run `chmod 1777 {found.shm_dir}`.")
     if found.fs_type not in ("", *_IN_MEMORY):
-        return Finding(name, "warn", f"{text}, but it is {found.fs_type}: a disk", "Set shm_dir to a tmpfs.")
+        return Finding(name, "warn", f"{text}, but {found.fs_type} is disk-backed", "Set shm_dir to a tmpfs.")
     if found.fs_total <= preflight.DOCKER_SHM:
-        return Finding(name, "warn", f"{text}: no more than a container's default", more)
+        return Finding(name, "warn", f"{text}: no larger than a container's default", resize_advice)
     if found.fs_free < found.fs_total // 10:
-        return Finding(name, "warn", f"{text}: nearly full", "`baftd gc --dry-run` shows what could go.")
+        return Finding(name, "warn", f"{text}: nearly full", "Run `baftd gc --dry-run` to see what can be removed.")
     return Finding(name, "ok", text)
 
 
 def check_available(found: preflight.Readings) -> Finding:
-    """What slots may take: the machine's memory and the cgroup's limit, past which the daemon is killed."""
+    """Check the memory available for slots: host memory and the cgroup limit, above which the daemon is killed."""
     text = f"{format_bytes(found.memory_available)} available of {format_bytes(found.memory_total)}"
     if not found.cgroups:
         return Finding("memory", "ok", f"{text}, no cgroup limit")
-    tight = min(found.cgroups, key=lambda group: group.available)
-    text += f", {format_bytes(tight.available)} below the limit of cgroup {tight.path} ({format_bytes(tight.limit)})"
-    if tight.available < tight.limit // 10:
+    tightest = min(found.cgroups, key=lambda group: group.available)
+    text += f", {format_bytes(tightest.available)} below the limit of cgroup {tightest.path}"
+    text += f" ({format_bytes(tightest.limit)})"
+    if tightest.available < tightest.limit // 10:
         return Finding("memory", "warn", f"{text}: nearly reached", "Raise the limit: slots are charged to it.")
     return Finding("memory", "ok", text)
 
 
 def check_swap(found: preflight.Readings) -> Finding:
-    """tmpfs pages can be swapped out, which makes a snapshot as slow as the disk."""
+    """Warn if swap is on: tmpfs pages can be swapped out, which makes a snapshot as slow as the disk."""
     if found.swap_total:
         advice = "Train with swap off (`swapoff -a`) or with memory to spare."
-        text = f"{format_bytes(found.swap_total - found.swap_free)} used of {format_bytes(found.swap_total)}: slots can be swapped out"
+        text = (
+            f"{format_bytes(found.swap_total - found.swap_free)} used of {format_bytes(found.swap_total)}: slots can "
+            "be swapped out"
+        )
         return Finding("swap", "warn", text, advice)
     return Finding("swap", "ok", "none")
 
 
 def check_limits() -> Finding:
-    """Limits of this login, which a daemon started from it inherits."""
+    """Check this shell's resource limits, which a daemon started from it inherits."""
     files = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     locked = resource.getrlimit(resource.RLIMIT_MEMLOCK)[0]
     written = resource.getrlimit(resource.RLIMIT_FSIZE)[0]
@@ -188,10 +203,11 @@ def check_limits() -> Finding:
             "limits",
             "warn",
             f"{text}, files of at most {format_bytes(written)}",
-            "`ulimit -f unlimited` before the start.",
+            "Run `ulimit -f unlimited` before starting the daemon.",
         )
     if files != resource.RLIM_INFINITY and files < 4096:
-        return Finding("limits", "warn", f"{text}: few for many ranks", "`ulimit -Hn 65536` before the start.")
+        advice = "Run `ulimit -Hn 65536` before starting the daemon."
+        return Finding("limits", "warn", f"{text}: the file limit is too low for many ranks", advice)
     return Finding("limits", "ok", text)
 
 
@@ -203,21 +219,21 @@ def _limit(value: int, show: Callable[[int], str] = str) -> str:
 
 
 def check_run_dir(directory: Path) -> Finding:
-    """The directory of socket, lock and log."""
+    """Check the directory that holds the socket, lock and log."""
     name = f"run directory ({directory})"
     try:
         found = directory.lstat()
     except FileNotFoundError:
-        return Finding(name, "ok", "does not exist yet; `baftd start` makes it")
+        return Finding(name, "ok", "does not exist yet; `baftd start` creates it")
     except OSError as error:
-        return Finding(name, "fail", f"{error.strerror}", "Set run_dir to a directory of yours.")
+        return Finding(name, "fail", f"{error.strerror}", "Set run_dir to a directory that you own.")
     if not stat.S_ISDIR(found.st_mode):
-        return Finding(name, "fail", "is no directory", "Set run_dir to a directory of yours.")
+        return Finding(name, "fail", "is not a directory", "Set run_dir to a directory that you own.")
     if found.st_uid != os.geteuid():
-        return Finding(name, "fail", f"belongs to uid {found.st_uid}", "Set run_dir to a directory of yours.")
+        return Finding(name, "fail", f"belongs to uid {found.st_uid}", "Set run_dir to a directory that you own.")
     if found.st_mode & 0o077:
-        return Finding(name, "fail", f"mode {stat.S_IMODE(found.st_mode):04o}", f"`chmod 700 {directory}`.")
-    return Finding(name, "ok", "yours, mode 0700")
+        return Finding(name, "fail", f"mode {stat.S_IMODE(found.st_mode):04o}", f"Run `chmod 700 {directory}`.")
+    return Finding(name, "ok", "owned by you, mode 0700")
 
 
 def check_login(run_dir: Path, shm_dir: Path | None = None, policy: LogoutPolicy | None = None) -> Finding | None:
@@ -233,25 +249,27 @@ def check_login(run_dir: Path, shm_dir: Path | None = None, policy: LogoutPolicy
     if not at_risk:
         return None
     if policy.lingers:
-        return Finding("login session", "ok", "lingers")
+        return Finding("login session", "ok", "lingering is enabled")
     text = f"systemd-logind can remove {' and '.join(at_risk)} when your last session on this host ends"
     advice = f"Run `loginctl enable-linger {policy.user}`, or ask an administrator to run it."
     return Finding("login session", "warn", text, advice)
 
 
 def check_state_dir(directory: Path) -> Finding:
-    """History and manifests must survive a reboot."""
+    """Check the directory of the history and manifests, which must survive a reboot."""
     name = f"state directory ({directory})"
-    there = _nearest(directory)
-    if not os.access(there, os.W_OK | os.X_OK):
-        return Finding(name, "fail", f"{there} cannot be written to", "Set state_dir to a directory of yours.")
-    if preflight.read(there).fs_type in _IN_MEMORY:
-        return Finding(name, "warn", "lies on a tmpfs: a reboot loses the history", "Set state_dir to a disk.")
-    return Finding(name, "ok", "writable" if there == directory else "does not exist yet; `baftd start` makes it")
+    existing = _nearest(directory)
+    if not os.access(existing, os.W_OK | os.X_OK):
+        return Finding(name, "fail", f"{existing} is not writable", "Set state_dir to a directory that you own.")
+    if preflight.read(existing).fs_type in _IN_MEMORY:
+        return Finding(
+            name, "warn", "is on a tmpfs: a reboot loses the history", "Set state_dir to a directory on disk."
+        )
+    return Finding(name, "ok", "writable" if existing == directory else "does not exist yet; `baftd start` creates it")
 
 
 def check_durable_tier(settings: Settings) -> Finding:
-    """The durable tier, be it a directory or a store."""
+    """Check the durable tier, whether it is a directory or an object store."""
     if settings.durable_url:
         return check_store(settings)
     directory = settings.durable_dir
@@ -260,14 +278,13 @@ def check_durable_tier(settings: Settings) -> Finding:
     found = aside(lambda: json.dumps(asdict(check_durable(directory))), LOOK_WITHIN)
     if found is not None:
         return Finding(**json.loads(found))
-    text = f"the file system there has not answered for {LOOK_WITHIN:g} s"
-    advice = "See whether its server or disk is there (`dmesg`, `mount`); until then nothing becomes durable."
+    text = f"the file system did not respond within {LOOK_WITHIN:g} s"
+    advice = "Check its server or disk (`dmesg`, `mount`). No checkpoint becomes durable until it responds."
     return Finding(f"durable tier ({directory})", "fail", text, advice)
 
 
 def check_store(settings: Settings) -> Finding:
-    """An object store: whether it answers, takes an object that is not there yet, refuses it the second time, and
-    removes it."""
+    """Check that the object store supports listing, conditional creation and deletion."""
     from baftd.storage.objectstore.client import ObjectStoreAt
     from baftd.storage.objectstore.multipart_gc import S3Uploads
 
@@ -276,7 +293,7 @@ def check_store(settings: Settings) -> Finding:
     begin = time.monotonic()
     try:
         store = ObjectStoreAt(settings.durable_url, endpoint=settings.durable_endpoint, clock=time.monotonic)
-        store = store.doing("trying the store")
+        store = store.doing("probing the store")
         store.children("")
         first, second = store.create(probe, b"baftd doctor"), store.create(probe, b"baftd doctor")
         store.remove([probe])
@@ -284,11 +301,14 @@ def check_store(settings: Settings) -> Finding:
         return Finding(name, "fail", error.message, _store_advice(error, settings.durable_url))
     seconds = (time.monotonic() - begin) / 4
     if (first, second) != (True, False):
-        text = "it lets an object be created twice, so two starts of a job could take one epoch"
-        return Finding(name, "fail", text, "Use a store that knows `If-None-Match: *`.")
-    text = f"answers in {1000 * seconds:.0f} ms; may list, create and remove"
+        text = "the store does not enforce conditional writes, so two runs of a job could claim the same epoch"
+        return Finding(name, "fail", text, "Use a store that supports `If-None-Match: *`.")
+    text = f"responds in {1000 * seconds:.0f} ms; list, create and delete are allowed"
     if settings.durable_url.startswith("s3://") and S3Uploads.of(settings.durable_url, "") is None:
-        rule = "With keys of a role, a lifecycle rule (AbortIncompleteMultipartUpload) has to end interrupted uploads."
+        rule = (
+            "With role credentials, add a lifecycle rule (AbortIncompleteMultipartUpload) to clean up interrupted "
+            "uploads."
+        )
         return Finding(name, "ok", text, rule)
     return Finding(name, "ok", text)
 
@@ -309,23 +329,28 @@ def _store_advice(error: BaftError, url: str) -> str:
 
 
 def check_durable(directory: Path | None) -> Finding:
-    """The durable tier: room, direct writes, and whether it outlives a reboot."""
+    """Check a durable directory: free space, O_DIRECT support, and whether it survives a reboot."""
     if directory is None:
         advice = "Set durable_dir or durable_url; without it nothing survives a reboot."
         return Finding("durable tier", "warn", "off", advice)
     name = f"durable tier ({directory})"
     if not directory.is_dir():
         state: Literal["warn", "fail"] = "warn" if os.access(_nearest(directory), os.W_OK | os.X_OK) else "fail"
-        return Finding(name, state, "does not exist", f"`mkdir -p {directory}`.")
+        return Finding(name, state, "does not exist", f"Run `mkdir -p {directory}`.")
     if not os.access(directory, os.W_OK | os.X_OK):
-        return Finding(name, "fail", "cannot be written to", "Is it mounted read-only, or another user's?")
+        return Finding(
+            name, "fail", "is not writable", "Check its owner and mode, and whether it is mounted read-only."
+        )
     found = preflight.read(directory)
-    text = f"{format_bytes(found.fs_free)} free of {format_bytes(found.fs_total)}{f' on {found.fs_type}' if found.fs_type else ''}"
+    fs_type = f" on {found.fs_type}" if found.fs_type else ""
+    text = f"{format_bytes(found.fs_free)} free of {format_bytes(found.fs_total)}{fs_type}"
     if not found.fs_free:
         advice = "Free space there, lower durable_keep, or set another durable_dir."
-        return Finding(name, "fail", f"{text}: full, nothing becomes durable", advice)
+        return Finding(name, "fail", f"{text}: full, no checkpoint can be written", advice)
     if found.fs_type in _IN_MEMORY:
-        return Finding(name, "warn", f"{text}: nothing there survives a reboot", "Set it to a disk.")
+        return Finding(
+            name, "warn", f"{text}: nothing there survives a reboot", "Set durable_dir to a directory on disk."
+        )
     problem = _direct_write(directory)
     if problem:
         return Finding(name, "warn", f"{text}; no O_DIRECT ({problem}): writes are buffered, which costs more CPU")
@@ -333,7 +358,7 @@ def check_durable(directory: Path | None) -> Finding:
 
 
 def check_keys(settings: Settings) -> Finding | None:
-    """This node's key, and the list of those that may speak to it. None where no other node takes part."""
+    """Check this node's key and the allowlist. Return None for a single node without keys."""
     from baftd.wire.keys import load_keys, read_allowed
 
     name = f"keys ({settings.keys})"
@@ -342,24 +367,24 @@ def check_keys(settings: Settings) -> Finding | None:
     except UsageError as error:
         return Finding(name, "fail", error.message, error.hint)
     if keys is None:
-        text = "none: daemons of other hosts cannot speak to this one"
-        return Finding(name, "warn", text, "`baftd keygen` on every node.") if settings.redis else None
+        text = "none: daemons on other hosts cannot connect to this one"
+        return Finding(name, "warn", text, "Run `baftd keygen` on every node.") if settings.redis else None
     path = settings.keys / "allowed"
     nodes, problems = read_allowed(path)
     listed = nodes.get(keys.public)
     if listed != settings.node:
-        advice = f"`baftd keygen` prints the line that belongs into {path} on every node."
-        why = f"gives it to {listed}" if listed else (problems or ["does not have it"])[0]
+        advice = f"Add the line that `baftd keygen` prints to {path} on every node."
+        why = f"assigns it to {listed}" if listed else (problems or ["does not list it"])[0]
         return Finding(name, "fail", f"{settings.node} has a key, but {path.name}: {why}", advice)
     if problems:
-        return Finding(name, "warn", f"{path.name}: {'; '.join(problems[:3])}", f"Mend {path}.")
-    return Finding(name, "ok", f"{len(set(nodes.values()))} nodes are allowed, this one among them")
+        return Finding(name, "warn", f"{path.name}: {'; '.join(problems[:3])}", f"Fix {path}.")
+    return Finding(name, "ok", f"{len(set(nodes.values()))} nodes are allowed, including this one")
 
 
 def _direct_write(directory: Path) -> str:
-    """Write one block past the page cache and remove it; the kernel's reason when it refuses."""
+    """Write and remove one block with O_DIRECT. Return the kernel's error text, or "" on success."""
     path = directory / f".baftd-doctor-{os.getpid()}"
-    block = mmap.mmap(-1, 4096)  # page-aligned, as O_DIRECT wants it
+    block = mmap.mmap(-1, 4096)  # page-aligned, as O_DIRECT requires
     try:
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_DIRECT | os.O_CLOEXEC, 0o600)
     except OSError as error:
@@ -378,7 +403,7 @@ def _direct_write(directory: Path) -> str:
 
 
 def _nearest(directory: Path) -> Path:
-    """`directory`, or the nearest of its parents that exists."""
+    """Return `directory`, or its nearest ancestor that exists."""
     while not directory.exists() and directory != directory.parent:
         directory = directory.parent
     return directory

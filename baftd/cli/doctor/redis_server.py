@@ -1,6 +1,6 @@
-"""What `baftd doctor` looks at in the Redis that coordinates several nodes: readings first, then a finding for each.
+"""Checks of the Redis server for `baftd doctor`: take readings, then derive findings from them.
 
-Nothing that is there is changed: what the user may do is tried at one key of its own, which is removed again.
+Existing data is not modified. Permissions are tested on a temporary key, which is removed afterwards.
 """
 
 from __future__ import annotations
@@ -28,16 +28,16 @@ from baftd.settings.addresses import is_loopback
 __all__ = ["COMMANDS", "Readings", "check_redis", "judge", "read"]
 
 OLDEST = (6, 2)
-"""First version of Redis that has all that the scripts ask for. Valkey says that it is Redis 7.2."""
+"""The oldest Redis version that supports the Lua scripts. Valkey reports itself as Redis 7.2."""
 SLOW = 0.005
-"""Seconds of a round trip from which on ranks feel it: each snapshot is reported in one."""
+"""Round-trip seconds above which ranks are affected. Reporting a snapshot takes one round trip."""
 _PINGS = 9
 _WRITE_ERRORS = ("MISCONF", "NOREPLICAS")
 """Error codes of a server that rejects writes. redis-py has no exception classes for them."""
 
 _SCRIPT = "return 1"
 COMMANDS: Sequence[tuple[str, ...]] = (
-    ("UNLINK", "KEY"),  # first: where it is refused nothing may be left behind
+    ("UNLINK", "KEY"),  # first, so that no key is created that cannot be removed
     ("TIME",),
     ("EVAL", _SCRIPT, "1", "KEY"),
     ("EVALSHA", hashlib.sha1(_SCRIPT.encode(), usedforsecurity=False).hexdigest(), "1", "KEY"),
@@ -69,29 +69,29 @@ COMMANDS: Sequence[tuple[str, ...]] = (
     ("HLEN", "baft:nodes"),
     ("ZSCORE", "baft:nodes:seen", ""),
 )
-"""Every command that daemons send or their scripts call, tried in this order. KEY: one of the doctor's own."""
+"""Every command that the daemons or their scripts use, in test order. KEY stands for the temporary key."""
 
 
 @dataclass(frozen=True)
 class Readings:
-    """What the server says of itself, and what it let this user do."""
+    """The server's reported state, and the commands that it rejected for this user."""
 
     info: Mapping[str, str]
     """Fields of INFO: server, persistence, memory, replication."""
     pings: Sequence[float]
-    """Seconds of round trips."""
+    """Round-trip times in seconds."""
     config: Mapping[str, str] = field(default_factory=dict)
-    """Of CONFIG GET; what it does not tell this user is missing."""
+    """Results of CONFIG GET. Parameters that this user may not read are missing."""
     refused: Mapping[str, str] = field(default_factory=dict)
-    """Commands that this user may not use, or not with keys of baftd, and why."""
+    """The server's error for each command that this user may not run, at all or on baftd's keys."""
 
 
 def check_redis(settings: Settings) -> list[Finding]:
-    """All findings. `redis` must be set."""
+    """Run all Redis checks. The `redis` setting must be set."""
     try:
         address = Address.read(settings.redis, settings.redis_password_file, settings.redis_ca)
     except UsageError as error:
-        return [Finding("redis", "fail", error.message, error.hint or "Name a file that this user may read.")]
+        return [Finding("redis", "fail", error.message, error.hint or "Use a file that this user can read.")]
     return asyncio.run(_check(address))
 
 
@@ -124,36 +124,37 @@ def _connection_advice(link: RedisLink, error: BaftError) -> str:
 
 
 async def read(link: RedisLink) -> Readings:
-    """Ask for everything. Raises `Unreachable`, `BaftError`."""
+    """Query the server's state and test each command. Raise `Unreachable` or `BaftError` if the server is unusable."""
     info: dict[str, str] = {}
     for section in ("server", "persistence", "memory", "replication"):
         info |= info_fields(await link.ask("INFO", section))
     pings = []
     for _ in range(_PINGS):
         begin = time.perf_counter()
-        await _refusal(link, "PING")  # a refusal takes as long as an answer
+        await _refusal(link, "PING")  # a rejected PING measures the round trip too
         pings.append(time.perf_counter() - begin)
     config: dict[str, str] = {}
     for name in ("appendfsync", "save"):
         with contextlib.suppress(BaftError):
-            found = await link.ask("CONFIG", "GET", name)
-            config |= {name: found[1].decode()} if found else {}
-    own = f"baft:{{doctor-{secrets.token_hex(8)}}}:state"
+            reply = await link.ask("CONFIG", "GET", name)
+            config |= {name: reply[1].decode()} if reply else {}
+    temporary_key = f"baft:{{doctor-{secrets.token_hex(8)}}}:state"
     refused: dict[str, str] = {}
     for command in COMMANDS:
         try:
-            why = await _refusal(link, *(own if word == "KEY" else word for word in command))
-        except Unreachable as error:  # out of memory, or unable to write: the other findings say more
+            rejection = await _refusal(link, *(temporary_key if word == "KEY" else word for word in command))
+        except Unreachable as error:  # out of memory or unable to write; other findings give details
             refused[command[0]] = str(error)
             break
-        if why:
-            refused.setdefault(command[0], why)
+        if rejection:
+            refused.setdefault(command[0], rejection)
             if command[0] == "UNLINK":
                 break
     return Readings(info, pings, config, refused)
 
 
 async def _refusal(link: RedisLink, *command: str) -> str:
+    """Run a command. Return the server's error text, or "" on success."""
     try:
         await link.ask(*command)
     except Unreachable:
@@ -164,7 +165,7 @@ async def _refusal(link: RedisLink, *command: str) -> str:
 
 
 def judge(address: Address, found: Readings) -> list[Finding]:
-    """A finding for each thing."""
+    """Turn the readings into one finding per topic."""
     return [
         _server(address, found),
         _persistence(found),
@@ -179,35 +180,35 @@ def _server(address: Address, found: Readings) -> Finding:
     name = "Valkey" if found.info.get("server_name") == "valkey" else "Redis"
     version = found.info.get("valkey_version") or found.info.get("redis_version", "?")
     seconds = statistics.median(found.pings)
-    text = f"{name} {version} at {address}, answers in {1000 * seconds:.1f} ms"
+    text = f"{name} {version} at {address}, responds in {1000 * seconds:.1f} ms"
     numbers = tuple(int(part) for part in re.findall(r"\d+", found.info.get("redis_version", ""))[:2])
     if numbers < OLDEST:
-        return Finding("redis", "fail", text, f"Redis {OLDEST[0]}.{OLDEST[1]} or newer is needed, or Valkey.")
+        return Finding("redis", "fail", text, f"Redis {OLDEST[0]}.{OLDEST[1]} or newer, or Valkey, is required.")
     if seconds > SLOW:
-        return Finding("redis", "warn", f"{text}: slow", "Put it into the network of the nodes, on a host with time.")
+        return Finding("redis", "warn", f"{text}: slow", "Run it on the nodes' network, on a lightly loaded host.")
     return Finding("redis", "ok", text)
 
 
 def _persistence(found: Readings) -> Finding:
     name = "redis persistence"
     if found.info.get("aof_enabled") != "1":
-        kept = "but for its last snapshot, " if found.config.get("save") else ""
-        return Finding(
-            name, "warn", f"off: {kept}what is decided is lost when it ends, until the daemons have told it again",
-            "`appendonly yes` in redis.conf, or `CONFIG SET appendonly yes`.",
-        )  # fmt: skip
+        scope = "since its last snapshot " if found.config.get("save") else ""
+        text = f"off: coordinator state {scope}is lost when Redis restarts, until the daemons report it again"
+        return Finding(name, "warn", text, "Set `appendonly yes` in redis.conf, or run `CONFIG SET appendonly yes`.")
     if found.info.get("aof_last_write_status", "ok") != "ok":
-        return Finding(name, "fail", "its append-only file cannot be written", "Is its disk full? See its log.")
-    synced = found.config.get("appendfsync")
-    lost = {
+        return Finding(name, "fail", "its append-only file cannot be written", "Check its disk space and its log.")
+    fsync_policy = found.config.get("appendfsync")
+    loss_by_policy = {
         "always": "nothing is lost",
-        "everysec": "at most the last second or two are lost with its machine",
-        "no": "half a minute may be lost with its machine",
+        "everysec": "a host failure loses at most 1 to 2 s of writes",
+        "no": "a host failure may lose about 30 s of writes",
     }
-    if synced is None:
-        return Finding(name, "ok", "append-only file; how often it is synced cannot be seen: CONFIG GET is refused")
-    advice = "`appendfsync everysec`." if synced == "no" else ""
-    return Finding(name, "warn" if advice else "ok", f"append-only file, {lost.get(synced, synced)}", advice)
+    if fsync_policy is None:
+        return Finding(name, "ok", "append-only file; the fsync policy is unknown because CONFIG GET is denied")
+    advice = "Set `appendfsync everysec`." if fsync_policy == "no" else ""
+    return Finding(
+        name, "warn" if advice else "ok", f"append-only file, {loss_by_policy.get(fsync_policy, fsync_policy)}", advice
+    )
 
 
 def _memory(info: Mapping[str, str]) -> Finding:
@@ -218,24 +219,26 @@ def _memory(info: Mapping[str, str]) -> Finding:
         return Finding(name, "ok", f"{format_bytes(used)} used, no limit")
     text = f"{format_bytes(used)} used of {format_bytes(limit)}, {policy}"
     if policy != "noeviction":
-        text += ": when it is full it throws away what jobs need"
-        return Finding(name, "fail", text, "`maxmemory-policy noeviction` in redis.conf.")
+        text += ": when memory is full, Redis evicts keys that jobs need"
+        return Finding(name, "fail", text, "Set `maxmemory-policy noeviction` in redis.conf.")
     if used >= limit:
-        return Finding(name, "fail", f"{text}: full, it takes no reports", "Raise `maxmemory`.")
+        return Finding(name, "fail", f"{text}: full, so it rejects the daemons' reports", "Raise `maxmemory`.")
     if used > 0.9 * limit:
-        return Finding(name, "warn", f"{text}: nearly full, then it takes no reports", "Raise `maxmemory`.")
+        return Finding(name, "warn", f"{text}: nearly full; it rejects reports when full", "Raise `maxmemory`.")
     return Finding(name, "ok", text)
 
 
 def _rights(address: Address, refused: Mapping[str, str]) -> Finding:
     user = urlsplit(address.url).username or "default"
     if not refused:
-        return Finding("redis rights", "ok", f"user {user} may do all that is needed")
+        return Finding("redis rights", "ok", f"user {user} has all required permissions")
     names, why = ", ".join(refused), next(iter(refused.values()))
     if "permission" not in why.lower():
-        return Finding("redis rights", "fail", f"{names} fail ({why})", "See the other findings, and the server's log.")
+        return Finding(
+            "redis rights", "fail", f"{names} failed ({why})", "See the other findings, and the server's log."
+        )
     allow = " ".join(f"+{name.lower()}" for name in sorted({command[0] for command in COMMANDS}))
-    advice = f"`ACL SETUSER {user} ~baft:* +info +ping {allow}`."
+    advice = f"Run `ACL SETUSER {user} ~baft:* +info +ping {allow}`."
     return Finding("redis rights", "fail", f"user {user} may not use {names} ({why})", advice)
 
 
@@ -245,8 +248,10 @@ def _encryption(address: Address) -> Finding:
         return Finding("redis encryption", "ok", "TLS")
     if parts.scheme == "unix" or parts.hostname == "localhost" or is_loopback(parts.hostname or ""):
         return Finding("redis encryption", "ok", "none, and none is needed on this host")
-    advice = "Give it a certificate and use rediss://, unless the network is yours alone."
-    return Finding("redis encryption", "warn", "none: the network sees the password and what is decided", advice)
+    advice = "Configure TLS on the server and use rediss://, unless the network is private."
+    return Finding(
+        "redis encryption", "warn", "none: the password and coordinator state are sent in plain text", advice
+    )
 
 
 def _replicas(info: Mapping[str, str]) -> Finding:
@@ -254,7 +259,9 @@ def _replicas(info: Mapping[str, str]) -> Finding:
     replicas = [value for key, value in info.items() if re.fullmatch(r"slave\d+", key)]
     behind = [value for value in replicas if "state=online" not in value]
     if behind:
-        return Finding(name, "warn", f"{len(behind)} of {len(replicas)} do not follow ({behind[0]})", "See their logs.")
+        return Finding(
+            name, "warn", f"{len(behind)} of {len(replicas)} are not online ({behind[0]})", "See their logs."
+        )
     if replicas:
-        return Finding(name, "ok", f"{len(replicas)} follow")
-    return Finding(name, "ok", "none: while it is away no start and no restore is decided, training goes on")
+        return Finding(name, "ok", f"{len(replicas)} online")
+    return Finding(name, "ok", "none: while Redis is down, training continues but no job can start or restore")

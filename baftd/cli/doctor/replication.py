@@ -1,4 +1,4 @@
-"""What `baftd doctor` says of copies on other nodes: could they be made, and are they?"""
+"""Checks of peer replication for `baftd doctor`: whether it is possible, and whether it works."""
 
 from __future__ import annotations
 
@@ -16,54 +16,70 @@ _NAME = "copies on other nodes"
 
 
 def check_copies(status: StatusReply, *, wanted: bool) -> list[Finding]:
-    """Findings of a daemon that was asked to look around; none where it is alone by its settings. `wanted`: the
-    settings want copies."""
+    """Check replication, given the reply to a status request with `look=True`.
+
+    Return no findings for a single-node daemon. `enabled` is whether the settings ask for replicas.
+    """
     if not status.nodes:
         return []
     if not wanted:
         advice = (
-            "Leave redundancy at auto, unless other nodes hold the same tensors, or each node's loss may cost all "
-            "since the newest durable step."
+            "Set redundancy to auto, unless other nodes hold the same tensors or it is acceptable for a node "
+            "failure to lose every step since the newest durable one."
         )
-        return [Finding(_NAME, "warn", 'none are made of tensors: redundancy = "none"', advice)]
+        return [Finding(_NAME, "warn", 'tensors are not replicated: redundancy = "none"', advice)]
     alive = [node for node in status.nodes if node.alive]
     others = [node for node in alive if node.name != status.node]
     if not others:
-        advice = "`baftd start` on other nodes, with the same `redis`."
-        return [Finding(_NAME, "warn", "no other node is there", advice)]
+        advice = "Run `baftd start` on other nodes, with the same `redis` setting."
+        return [Finding(_NAME, "warn", "no other node is available", advice)]
     advice = (
-        "See whether its daemon runs (`baftd status` there). If it does, TCP ports 7411 and 7412 must be open between "
-        "all nodes; see `listen` and `bulk_listen`."
+        "Check that its daemon is running (`baftd status` on that node). If it is, open TCP ports 7411 and 7412 "
+        "between all nodes; see `listen` and `bulk_listen`."
     )
-    found = [Finding(_NAME, "fail", f"{node.name}: {node.problem}", advice) for node in others if node.problem]
+    findings = [Finding(_NAME, "fail", f"{node.name}: {node.problem}", advice) for node in others if node.problem]
     domains = {node.domain for node in alive}
     if len(domains) == 1 and domains != {""}:
-        text = f"all nodes are in failure domain {domains.pop()}: its loss takes the copies too"
-        found.append(Finding(_NAME, "warn", text, "Add nodes of another domain, or keep a durable tier."))
-    away = [node.name for node in status.nodes if not node.alive]
-    room = {node.name: node.free for node in others if node.free is not None}
+        text = f"all nodes are in failure domain {domains.pop()}: if it fails, the replicas are lost too"
+        findings.append(Finding(_NAME, "warn", text, "Add nodes in another domain, or use a durable tier."))
+    unreachable = [node.name for node in status.nodes if not node.alive]
+    free_bytes = {node.name: node.free for node in others if node.free is not None}
     for job in status.jobs:
         if job.node_loss is not None and job.node_loss.gone:
-            text = f"job {job.job}: {node_loss_line(job.node_loss, away)}"
-            again = "Start the job again: then copies are made anew."
-            if away:
-                again = f"`baftd start` on {', '.join(away[:4])}: a job whose ranks live goes on. Else start it again."
-            found.append(Finding(_NAME, "warn", text, again))
+            text = f"job {job.job}: {node_loss_line(job.node_loss, unreachable)}"
+            next_step = "Restart the job to create new replicas."
+            if unreachable:
+                next_step = (
+                    f"Run `baftd start` on {', '.join(unreachable[:4])}: the job continues if its ranks are still "
+                    "alive. Otherwise, restart the job."
+                )
+            findings.append(Finding(_NAME, "warn", text, next_step))
         elif job.node_loss is not None and (job.node_loss.late or job.node_loss.why):
             state: Literal["warn", "fail"] = "fail" if job.node_loss.late else "warn"
             text = f"job {job.job}: {node_loss_line(job.node_loss)}"
-            found.append(Finding(_NAME, state, text, f"Mend that; `baftd status --job {job.job} --watch` shows it."))
-        elif job.node_loss is not None and not job.copies_on and room and max(room.values()) < (need := _need(job)):
-            most = max(room, key=lambda node: room[node])
-            text = f"job {job.job} may need {format_bytes(need)} on another node; {most} has most free, {format_bytes(room[most])}"
-            found.append(Finding(_NAME, "warn", text, "`baftd plan` says what is needed; free memory there."))
-    if not found:
-        least = f", {format_bytes(min(room.values()))} or more free on each" if room else ""
-        found.append(Finding(_NAME, "ok", f"can lie on {len(others)} other node{'s' * (len(others) > 1)}{least}"))
-    return found
+            next_step = f"Fix the cause, and follow it with `baftd status --job {job.job} --watch`."
+            findings.append(Finding(_NAME, state, text, next_step))
+        elif (
+            job.node_loss is not None
+            and not job.copies_on
+            and free_bytes
+            and max(free_bytes.values()) < (need := _need(job))
+        ):
+            freest = max(free_bytes, key=lambda node: free_bytes[node])
+            text = (
+                f"job {job.job} may need {format_bytes(need)} on another node, but the most free memory is "
+                f"{format_bytes(free_bytes[freest])}, on {freest}"
+            )
+            findings.append(Finding(_NAME, "warn", text, "Free memory on that node; `baftd plan` shows how much."))
+    if not findings:
+        free_note = f", {format_bytes(min(free_bytes.values()))} or more free on each" if free_bytes else ""
+        findings.append(
+            Finding(_NAME, "ok", f"can be stored on {len(others)} other node{'s' * (len(others) > 1)}{free_note}")
+        )
+    return findings
 
 
 def _need(job: JobStatus) -> int:
-    """Bytes of copies of all shards of this node, if their keeper holds nothing of them itself."""
+    """Return the bytes needed to replicate all of this node's shards on a node that shares no tensors with it."""
     slots = max((len(client.slots) for client in job.clients), default=0)
     return PLACES * job.slot_bytes // max(1, slots)

@@ -1,4 +1,4 @@
-"""What `baftd plan` found: worked out once, then printed for people or for programs."""
+"""Render a capacity plan as text or as JSON."""
 
 from __future__ import annotations
 
@@ -24,36 +24,36 @@ __all__ = ["document", "print_plan"]
 _SETS_IN_JSON = 1000
 _SETS_SHOWN = 3
 _FROM = {"parity": "from the parity of its group"}
-_COPIES = "from copies on other nodes"
+_COPIES = "from replicas on other nodes"
 _MEANS = {
-    "auto": "other nodes keep copies of each node's shards, without what they hold themselves",
-    "replicas": "nodes that hold the same tensors keep copies of what is not the same",
-    "peer": "other nodes keep copies of each node's shards, whole",
-    "parity": "groups of nodes keep the exclusive or of their shards",
-    "none": "no other node keeps anything",
+    "auto": "other nodes store replicas of each node's shards, except for the tensors that they hold themselves",
+    "replicas": "nodes that hold the same tensors store replicas of the rest",
+    "peer": "other nodes store full replicas of each node's shards",
+    "parity": "each group of nodes stores the XOR of its shards",
+    "none": "nothing is stored on other nodes",
 }
 
 
-# ---------------------------------------------------------------- for people
+# ---------------------------------------------------------------- text output
 
 
 def print_plan(plan: Plan, ranks: range, rank: int | None, *, bubbles: bool = False) -> None:
-    """Print everything: a table of stages, savers and modes, and sentences. bubbles: what fits into them follows."""
+    """Print the tables of stages, savers and modes, and a summary. `bubbles` is True if bubble estimates follow."""
     layout = plan.source.layout
     nodes = len(set(plan.nodes))
     say(f"{plan.source.words}, on {nodes} node{'s' * (nodes != 1)}{plan.nodes_are}")
     times = layout.held_bytes / layout.unique_bytes if layout.unique_bytes else 1.0
     say(
-        f"{len(layout.tensors)} tensors of {format_bytes(layout.unique_bytes)}; on all ranks together "
-        f"{format_bytes(layout.held_bytes)}, {times:.2f} times as much"
+        f"{len(layout.tensors)} tensors, {format_bytes(layout.unique_bytes)} unique; "
+        f"{format_bytes(layout.held_bytes)} on all ranks together ({times:.2f}x)"
     )
     print()
     rows = [[stages, str(count), *rest] for stages, count, *rest in merged_stage_rows(plan.stages)]
-    columns = ["stages", "ranks", "a rank holds", "divided among replicas"]
+    columns = ["stages", "ranks", "state per rank", "after deduplication"]
     print_table(columns, rows, right=columns[1:])
     print()
     saved = [[stages, held, str(count), *rest] for stages, held, count, *rest in merged_saver_rows(plan.savers)]
-    columns = ["stages", "held by", "savers", "one copy", "each saves"]
+    columns = ["stages", "held by", "savers", "unique size", "saved per rank"]
     print_table(columns, saved, right=columns[2:])
     print()
     _print_modes(plan)
@@ -61,7 +61,7 @@ def print_plan(plan: Plan, ranks: range, rank: int | None, *, bubbles: bool = Fa
     say(f"redundancy: {said_choice(plan)}")
     for line in (_said_windows(plan, bubbles), _said_network(plan), _said_memory(plan), _said_commit(plan)):
         say(line)
-    say("when nodes are lost:")
+    say("node failures:")
     for sentence in survival_sentences(plan):
         say(f"  {sentence}")
     for note in plan.notes:
@@ -96,8 +96,16 @@ def _print_modes(plan: Plan) -> None:
                 _said_problem(plan, offer),
             ]
         )
-    columns = ["mode", "a rank copies", "of windows", "a node sends", "of network", "node memory", "one node lost"]
-    print_table([*columns, "but"], rows, right=columns[1:6])
+    columns = [
+        "mode",
+        "copy per rank",
+        "of windows",
+        "sent per node",
+        "of network",
+        "node memory",
+        "survives node loss",
+    ]
+    print_table([*columns, "problem"], rows, right=columns[1:6])
 
 
 def _print_ranks(plan: Plan, ranks: range) -> None:
@@ -120,19 +128,19 @@ def _print_ranks(plan: Plan, ranks: range) -> None:
                 format_bytes(saved),
             ]
         )
-    columns = ["rank", "node", "stages", "at", "holds", "divided", "saves"]
-    print_table(columns, rows, right=["rank", "holds", "divided", "saves"])
+    columns = ["rank", "node", "stages", "coordinates", "holds", "deduplicated", "saves"]
+    print_table(columns, rows, right=["rank", "holds", "deduplicated", "saves"])
 
 
 def _said_problem(plan: Plan, offer: Offer) -> str:
-    """Why a mode will not do; short, since the row has the numbers."""
+    """Return briefly why a mode is unsuitable. The table row already has the numbers."""
     if plan.node_memory is not None and offer.node_memory > plan.node_memory:
         return f"{format_bytes(offer.node_memory - plan.node_memory)} of node memory missing"
     return offer.problem
 
 
 def said_choice(plan: Plan) -> str:
-    """The mode, what it does, and why it will not do."""
+    """Describe the chosen mode and its problem, if it has one."""
     offer = plan.offer
     if len(set(plan.nodes)) == 1:
         divided = offer.assignment.mode == "divided"
@@ -147,33 +155,31 @@ def _percent(fill: float) -> str:
 
 def _said_windows(plan: Plan, bubbles: bool) -> str:
     assignment = plan.offer.assignment
-    most = f"{format_bytes(assignment.bytes_of(assignment.fullest))} a step (rank {assignment.fullest})"
+    needed = f"{format_bytes(assignment.bytes_of(assignment.fullest))} per step (rank {assignment.fullest})"
     if plan.window_bytes is None:
         if bubbles:
-            return f"windows: a rank must copy up to {most}; what bubbles hold of that is said below"
-        return f"windows: a rank must copy up to {most}; whether that fits is not known (--window-bytes)"
-    can = f"a rank must copy up to {most} and can copy {format_bytes(plan.window_bytes)}"
+            return f"windows: a rank must copy up to {needed}; see below for how much fits into bubbles"
+        return f"windows: a rank must copy up to {needed}; pass --window-bytes to check that it fits"
+    comparison = f"a rank must copy up to {needed} and can copy {format_bytes(plan.window_bytes)}"
     if plan.offer.window_fill <= 1:
-        return f"windows: {can}: fits, {plan.offer.window_fill:.0%} full"
+        return f"windows: {comparison}: fits, {plan.offer.window_fill:.0%} full"
     steps = ceil(plan.offer.window_fill)
-    return f'windows: {can}: a snapshot takes {steps} steps (interval = "{steps} steps")'
+    return f'windows: {comparison}: a snapshot takes {steps} steps (interval = "{steps} steps")'
 
 
 def _said_network(plan: Plan) -> str:
     sent = plan.offer.network_bytes
     if not sent:
-        some = any(plan.offer.protection.peers.values())
-        return f"network: nothing {'but small states ' if some else ''}is sent to other nodes"
+        has_peers = any(plan.offer.protection.peers.values())
+        return f"network: nothing {'but auxiliary state ' if has_peers else ''}is sent to other nodes"
     if plan.network_bytes is None:
-        return (
-            f"network: a node must send {format_bytes(sent)} for a step; whether it can is not known (--network-bytes)"
-        )
-    can = f"a node must send {format_bytes(sent)} for a step and can send {format_bytes(plan.network_bytes)}"
+        return f"network: a node must send {format_bytes(sent)} per step; pass --network-bytes to check that it fits"
+    comparison = f"a node must send {format_bytes(sent)} per step and can send {format_bytes(plan.network_bytes)}"
     if plan.offer.network_fill <= 1:
-        return f"network: {can}: every step fits"
+        return f"network: {comparison}: every step fits"
     if isinf(plan.offer.network_fill):
-        return f"network: {can}"
-    return f"network: {can}: one step of {ceil(plan.offer.network_fill)} reaches other nodes"
+        return f"network: {comparison}"
+    return f"network: {comparison}: one step in {ceil(plan.offer.network_fill)} is replicated"
 
 
 def _said_memory(plan: Plan) -> str:
@@ -187,36 +193,38 @@ def _said_memory(plan: Plan) -> str:
 
 def _said_commit(plan: Plan) -> str:
     parts = sum(part.kind == "ranges" for part in plan.commit.parts)
-    small = len(plan.commit.parts) - parts
-    return f"commit plan: {parts} part{'s' * (parts != 1)} for every byte, {small} for the ranks' small states"
+    aux_parts = len(plan.commit.parts) - parts
+    return f"commit plan: {parts} part{'s' * (parts != 1)} for the tensors, {aux_parts} for the ranks' auxiliary state"
 
 
 def survival_sentences(plan: Plan) -> list[str]:
-    """What is left when nodes are lost: first how many of them are survived, then the sets that break a step."""
+    """Describe node failures: first how many are survivable, then the sets of nodes that lose the in-memory step."""
     survival = plan.offer.survival
     nodes = len(survival.nodes)
-    said = []
-    whole = [number for number in range(1, plan.lose + 1) if survival.survives_any(number)]
-    if whole:
-        which = "any one node" if whole[-1] == 1 else f"any {whole[-1]} nodes"
-        said.append(f"{which}: whole, {_FROM.get(plan.choice.mode, _COPIES)}")
-    left = "the newest durable step remains" if survival.durable else "nothing remains, there is no durable tier"
+    lines = []
+    survivable = [number for number in range(1, plan.lose + 1) if survival.survives_any(number)]
+    if survivable:
+        which = "any one node" if survivable[-1] == 1 else f"any {survivable[-1]} nodes"
+        lines.append(f"{which}: recoverable {_FROM.get(plan.choice.mode, _COPIES)}")
+    fallback = (
+        "the newest durable step remains" if survival.durable else "nothing remains, because there is no durable tier"
+    )
     if plan.domains:
         broken = len(broken_domains(plan))
-        of = len(set(plan.domains.values()))
-        said.append(
-            f"{broken} of {of} failure domains, each as a whole: lost in memory; {left}"
+        total = len(set(plan.domains.values()))
+        lines.append(
+            f"{broken} of {total} failure domains: in-memory checkpoint lost; {fallback}"
             if broken
-            else f"any one of {of} failure domains: whole, {_FROM.get(plan.choice.mode, _COPIES)}"
+            else f"any one of {total} failure domains: recoverable {_FROM.get(plan.choice.mode, _COPIES)}"
         )
     for number in sorted({len(one) for one in survival.breaking if len(one) <= plan.lose}):
         sets = [one for one in survival.breaking if len(one) == number]
-        said.append(f"{_said_sets(sets, number, nodes)}: lost in memory; {left}")
-    return said
+        lines.append(f"{_said_sets(sets, number, nodes)}: in-memory checkpoint lost; {fallback}")
+    return lines
 
 
 def _said_sets(sets: list[frozenset[str]], number: int, nodes: int) -> str:
-    """Sets of `number` nodes in words, the first few by name."""
+    """Describe sets of `number` nodes, naming the first few."""
     together = " together" if number > 1 else ""
     if len(sets) == comb(nodes, number):
         return ("the node" if nodes == 1 else "any one node") if number == 1 else f"any {number} nodes together"
@@ -226,16 +234,16 @@ def _said_sets(sets: list[frozenset[str]], number: int, nodes: int) -> str:
     return f"{named}; or {rest} other {other}" if rest > 0 else named
 
 
-# ---------------------------------------------------------------- for programs
+# ---------------------------------------------------------------- JSON output
 
 
 def document(plan: Plan, ranks: range, rank: int | None, refusal: NoRoom | None) -> dict[str, Any]:
-    """The same as one document. Sizes are bytes; a stage is a list, since a rank may hold several."""
+    """Return the plan as JSON values. Sizes are bytes. Stages are lists, since a rank may hold several."""
     layout = plan.source.layout
     offer = plan.offer
     needs = {node: {**asdict(memory), "total": memory.total} for node, memory in offer.memory.items()}
     breaking = [sorted(one) for one in offer.survival.breaking if len(one) <= plan.lose]
-    found: dict[str, Any] = {
+    fields: dict[str, Any] = {
         "source": plan.source.words,
         "world": layout.world,
         "nodes": len(set(plan.nodes)),
@@ -272,25 +280,25 @@ def document(plan: Plan, ranks: range, rank: int | None, refusal: NoRoom | None)
             "durable": offer.survival.durable,
             "any": {str(count): offer.survival.survives_any(count) for count in range(1, plan.lose + 1)},
             "breaking": breaking[:_SETS_IN_JSON],
-            "breaking_small_state": [],  # small states lie where the shards do
-            "sets": {"breaking": len(breaking), "breaking_small_state": 0},  # of which the first are listed
+            "breaking_small_state": [],  # auxiliary state is replicated with the shards
+            "sets": {"breaking": len(breaking), "breaking_small_state": 0},  # totals; the lists may be truncated
             "breaking_domains": broken_domains(plan),
             "sentences": survival_sentences(plan),
         },
     }
     if plan.notes:
-        found["notes"] = plan.notes
+        fields["notes"] = plan.notes
     if refusal is not None:
-        found["refused"] = {"code": refusal.code, "message": refusal.message, "hint": refusal.hint}
+        fields["refused"] = {"code": refusal.code, "message": refusal.message, "hint": refusal.hint}
     if len(ranks):
-        found["ranks"] = [_rank(plan, one) for one in ranks]
+        fields["ranks"] = [_rank(plan, one) for one in ranks]
     if rank is not None:
         shares = share_rows(layout, offer.assignment, rank)
-        found["rank"] = {
+        fields["rank"] = {
             **_rank(plan, rank),
             "shares": [{"tensor": name, "range": where, "bytes": nbytes} for name, where, nbytes in shares],
         }
-    return found
+    return fields
 
 
 def _offer(plan: Plan, offer: Offer) -> dict[str, Any]:
@@ -308,7 +316,7 @@ def _offer(plan: Plan, offer: Offer) -> dict[str, Any]:
 
 
 def _fill(fill: float, limit: int | None) -> float | None:
-    """A share of what there is; None: it is not known, or there is nothing to share."""
+    """Round a fraction of a limit. Return None if the limit is unknown or zero."""
     return None if limit is None or isinf(fill) else round(fill, 4)
 
 

@@ -1,4 +1,4 @@
-"""`baftd plan --onto FILE`: what each rank of another layout would read out of the shards that are saved."""
+"""Render the result of `baftd plan --onto FILE`: the reads of a restore onto a different layout."""
 
 from __future__ import annotations
 
@@ -15,20 +15,20 @@ _OWN_SHOWN = 3
 
 
 def said_restore(restore: Restore) -> None:
-    """Print it for people."""
-    many = f"{restore.sources.least}-{restore.sources.most}"
+    """Print the estimate as text."""
+    count = f"{restore.sources.least}-{restore.sources.most}"
     if restore.sources.least == restore.sources.most:
-        many = str(restore.sources.most)
-    shards = f"{many} shard{'s' * (restore.sources.most != 1)} of up to {format_bytes(restore.whole.most)} together"
-    say(f"a restore onto {restore.words}:")
-    say(f"  each of {restore.ranks} ranks reads {restore.read}, out of {shards}")
-    say(f"  of each shard {restore.given} are read, by all ranks together")
+        count = str(restore.sources.most)
+    shards = f"{count} shard{'s' * (restore.sources.most != 1)} of up to {format_bytes(restore.whole.most)} in total"
+    say(f"restore onto {restore.words}:")
+    say(f"  each of {restore.ranks} ranks reads {restore.read} from {shards}")
+    say(f"  all ranks together read {restore.given} of each shard")
     if restore.own:
         more = f" and {len(restore.own) - _OWN_SHOWN} more" if len(restore.own) > _OWN_SHOWN else ""
         named = ", ".join(restore.own[:_OWN_SHOWN]) + more
-        say(f"  only where all ranks that have one of their own have the same bytes: {named}")
+        say(f"  rank-local tensors, restorable only if identical on all ranks that saved them: {named}")
 
 
 def restore_document(restore: Restore) -> dict[str, Any]:
-    """The same as a document."""
+    """Return the estimate as JSON values."""
     return {"onto": restore.words, **{key: value for key, value in asdict(restore).items() if key != "words"}}

@@ -1,4 +1,4 @@
-"""Where `baftd plan` gets its layout from: a running job, a file, MindSpore's strategy files, or numbers of a model."""
+"""The flags that select the layout for `baftd plan`: a running job, a file, strategy files or model dimensions."""
 
 from __future__ import annotations
 
@@ -20,26 +20,26 @@ if TYPE_CHECKING:
 __all__ = ["_shapes", "add_source_arguments", "count", "layout_file", "read_source", "whole_numbers"]
 
 _MODEL = {
-    "layers": "layers",
-    "hidden": "width of the model",
+    "layers": "number of layers",
+    "hidden": "hidden size",
     "heads": "attention heads",
-    "kv_heads": "key-value heads [as many as heads]",
-    "ffn": "width of the feed-forward layer [4 x hidden]",
-    "vocab": "size of the vocabulary",
-    "seq": "positions, where they are learned",
-    "experts": "experts of each layer [none]",
+    "kv_heads": "key-value heads [same as --heads]",
+    "ffn": "hidden size of the feed-forward layer [4 x hidden]",
+    "vocab": "vocabulary size",
+    "seq": "sequence length, for learned position embeddings",
+    "experts": "experts per layer [none]",
 }
 _FIELDS = {"seq": "sequence"}
-"""Flags whose field of `TransformerShape` has another name."""
+"""Flags whose `TransformerShape` field has a different name."""
 _PARALLEL = {
-    "tp": "tensor parallel",
-    "pp": "pipeline stages [--mindspore: as the files say]",
-    "dp": "data parallel",
-    "cp": "context parallel",
-    "ep": "expert parallel, within dp x cp",
-    "etp": "tensor parallel of expert layers [tp]",
-    "vpp": "model chunks of each pipeline rank (interleaved schedule)",
-    "zero": "0: optimizer states whole on every data-parallel rank, 1: divided, 3: parameters too [0]",
+    "tp": "tensor parallel size",
+    "pp": "pipeline parallel size [with --mindspore: from the files]",
+    "dp": "data parallel size",
+    "cp": "context parallel size",
+    "ep": "expert parallel size, within dp x cp",
+    "etp": "tensor parallel size of expert layers [tp]",
+    "vpp": "model chunks per pipeline rank (interleaved schedule)",
+    "zero": "ZeRO stage: 0 replicates optimizer state, 1 shards it, 3 also shards parameters [0]",
 }
 _OTHERS = ("order", "stage_layers", "dtype", "optimizer", "style")
 _STYLES: dict[str, dict[str, Any]] = {
@@ -51,69 +51,76 @@ _MOST_COUNT = 10**9 - 1
 
 
 def add_source_arguments(parser: argparse.ArgumentParser) -> None:
-    """The flags that say what is planned for."""
-    group = parser.add_argument_group("what is planned for (one of these)")
-    one = group.add_mutually_exclusive_group()
-    one.add_argument("--job", type=job_name, help="a job that runs on this node")
-    one.add_argument("--layout", type=Path, metavar="FILE", help="a declaration (.toml, .json), or a saved layout")
-    one.add_argument("--mindspore", type=Path, metavar="DIR", help="directory of MindSpore's strategy and group files")
-    one.add_argument("--preset", metavar="NAME", help="a published model, such as gpt-175b; `--preset list` names them")
-    group.add_argument(
-        "--shapes", type=Path, metavar="FILE", help="with --mindspore: JSON of whole shapes by parameter"
+    """Add the flags that select or describe the layout."""
+    group = parser.add_argument_group("layout source (choose one)")
+    choice = group.add_mutually_exclusive_group()
+    choice.add_argument("--job", type=job_name, help="a job that is running on this node")
+    choice.add_argument(
+        "--layout", type=Path, metavar="FILE", help="a layout declaration (.toml, .json) or saved layout"
     )
-    model = parser.add_argument_group("a model by its numbers (or changes of the preset)")
+    choice.add_argument("--mindspore", type=Path, metavar="DIR", help="directory of MindSpore strategy and group files")
+    choice.add_argument(
+        "--preset", metavar="NAME", help="a published model, such as gpt-175b; `--preset list` lists them"
+    )
+    group.add_argument(
+        "--shapes", type=Path, metavar="FILE", help="with --mindspore: JSON file with each parameter's global shape"
+    )
+    model = parser.add_argument_group("model dimensions (also override a preset)")
     for name, text in _MODEL.items():
         model.add_argument(f"--{name.replace('_', '-')}", type=count, metavar="N", help=text)
     model.add_argument(
         "--style", type=str.lower, choices=list(_STYLES), help="gpt: biases, learned positions, tied embedding [gpt]"
     )
-    model.add_argument("--dtype", metavar="TYPE", help="of parameters: BF16, F16, F32 ... [BF16]")
+    model.add_argument("--dtype", metavar="TYPE", help="parameter dtype: BF16, F16, F32 ... [BF16]")
     model.add_argument(
-        "--optimizer", type=str.lower, choices=list(_OPTIMIZERS), help="its states are F32, with a master weight [adam]"
+        "--optimizer",
+        type=str.lower,
+        choices=list(_OPTIMIZERS),
+        help="optimizer, with F32 state and master weights [adam]",
     )
-    parallel = parser.add_argument_group("how it is cut (Megatron's words)")
+    parallel = parser.add_argument_group("parallelism (Megatron-LM terms)")
     for name, text in _PARALLEL.items():
         parallel.add_argument(f"--{name}", type=count, metavar="N", help=text)
-    parallel.add_argument("--order", metavar="WORDS", help="axes, the fastest first [tp-cp-ep-dp-pp]")
+    parallel.add_argument("--order", metavar="AXES", help="rank order, fastest-varying axis first [tp-cp-ep-dp-pp]")
     parallel.add_argument(
-        "--world", type=count, metavar="N", help="ranks (of --mindspore too); dp follows where it is not given"
+        "--world", type=count, metavar="N", help="world size, also for --mindspore; determines dp if that is not given"
     )
-    parallel.add_argument("--stage-layers", metavar="LIST", help="layers of each stage, such as 7,8x14,7 [equal]")
+    parallel.add_argument("--stage-layers", metavar="LIST", help="layers per stage, such as 7,8x14,7 [equal]")
 
 
 def count(text: str) -> int:
-    """Argument type: a whole number, 0 or greater."""
+    """Parse a non-negative integer."""
     if not (text.isascii() and text.isdigit()):
-        raise argparse.ArgumentTypeError(f"{text!r} is not a whole number, 0 or greater")
+        raise argparse.ArgumentTypeError(f"{text!r} is not a non-negative integer")
     if len(text.lstrip("0")) > len(str(_MOST_COUNT)):
-        raise argparse.ArgumentTypeError(f"{text!r} is more than {_MOST_COUNT:,}, the most that is taken")
+        raise argparse.ArgumentTypeError(f"{text!r} exceeds the maximum of {_MOST_COUNT:,}")
     return int(text)
 
 
 def whole_numbers(text: str) -> tuple[int, ...]:
-    """Numbers from "7,8x14,7": a number, or NUMBERxTIMES. Raises UsageError."""
+    """Parse a list such as "7,8x14,7", in which 8x14 repeats 8 fourteen times. Raise `UsageError` if it is invalid."""
     found: list[int] = []
     for part in text.split(","):
         match = re.fullmatch(r"\s*([0-9]{1,6})(?:x([0-9]{1,4}))?\s*", part)
         if match is None:
-            raise UsageError(f"--stage-layers {text}: {part!r} is no number and no NUMBERxTIMES, such as 8x14.")
+            raise UsageError(f"--stage-layers {text}: {part!r} is neither a number nor NUMBERxTIMES, such as 8x14.")
         found += [int(match[1])] * int(match[2] or 1)
     return tuple(found)
 
 
 def read_source(arguments: argparse.Namespace) -> Source:
-    """The layout that the arguments ask for. Raises UsageError for flags that contradict each other."""
+    """Load the layout that the arguments select. Raise `UsageError` for conflicting flags."""
     model = [name for name in _MODEL if getattr(arguments, name) is not None]
-    cut = [name for name in (*_PARALLEL, *_OTHERS, "world") if getattr(arguments, name) is not None]
+    parallel = [name for name in (*_PARALLEL, *_OTHERS, "world") if getattr(arguments, name) is not None]
     given = [f"--{name}" for name in ("job", "layout", "mindspore") if getattr(arguments, name) is not None]
     if arguments.shapes is not None and given != ["--mindspore"]:
-        raise UsageError("--shapes is only read with --mindspore.")
+        raise UsageError("--shapes requires --mindspore.")
     if given:
         allowed = {"pp", "world", "dtype"} if given == ["--mindspore"] else set()
-        wrong = [name for name in (*model, *cut) if name not in allowed]
-        if wrong:
-            flag = f"--{wrong[0].replace('_', '-')}"
-            raise UsageError(f"{flag} describes a model by numbers, but {given[0]} says all of that itself.")
+        conflicting = [name for name in (*model, *parallel) if name not in allowed]
+        if conflicting:
+            flag = f"--{conflicting[0].replace('_', '-')}"
+            raise UsageError(f"{flag} cannot be used with {given[0]}, which already defines the layout.")
         if arguments.job is not None:
             return _from_job(arguments)
         if arguments.layout is not None:
@@ -127,7 +134,8 @@ def read_source(arguments: argparse.Namespace) -> Source:
         )
     if arguments.preset is None and not model:
         raise UsageError(
-            "nothing to plan for.", hint="Give --job, --layout, --mindspore, --preset, or --layers and its like."
+            "nothing to plan for.",
+            hint="Pass --job, --layout, --mindspore, --preset, or model dimensions such as --layers.",
         )
     return _from_numbers(arguments)
 
@@ -153,13 +161,13 @@ def _from_numbers(arguments: argparse.Namespace) -> Source:
 
 
 def _dtype(text: str) -> str:
-    """The type of safetensors that this names. Raises UsageError."""
+    """Return the safetensors name of a dtype. Raise `UsageError` if it is unknown."""
     from baftd.checkpoint.serialization.shard import NATIVE_DTYPES
     from baftd.formats.strict_table import nearest
 
     name = text.upper().replace("BFLOAT", "BF").replace("FLOAT", "F").replace("FP", "F")
     if name not in NATIVE_DTYPES:
-        raise UsageError(f"--dtype {text}: there is no such type{nearest(name, NATIVE_DTYPES)}.")
+        raise UsageError(f"--dtype {text}: unknown dtype{nearest(name, NATIVE_DTYPES)}.")
     return name
 
 
@@ -167,30 +175,32 @@ def _shape_of(arguments: argparse.Namespace) -> tuple[TransformerShape, str]:
     from baftd.formats.presets import preset
     from baftd.formats.transformer import TransformerShape
 
-    numbers = {
+    dimensions = {
         _FIELDS.get(name, name): getattr(arguments, name) for name in _MODEL if getattr(arguments, name) is not None
     }
     style = _STYLES[arguments.style] if arguments.style else {}
     if arguments.preset is not None:
         if arguments.style:
             raise UsageError(
-                f"--style says how a model by numbers is built, but preset {arguments.preset} says so itself."
+                f"--style cannot be used with preset {arguments.preset}, which defines its own architecture."
             )
-        changed = " with other " + ", ".join(numbers) if numbers else ""
+        changed = " with modified " + ", ".join(dimensions) if dimensions else ""
         found = preset(arguments.preset)
-        if "sequence" in numbers and not found.learned_positions:
-            raise UsageError(f"--seq counts positions that are learned, but {arguments.preset} learns none.")
-        return replace(found, **numbers), arguments.preset + changed
-    missing = [name for name in ("layers", "hidden", "heads", "vocab") if name not in numbers]
+        if "sequence" in dimensions and not found.learned_positions:
+            raise UsageError(f"--seq applies to learned position embeddings, but {arguments.preset} has none.")
+        return replace(found, **dimensions), arguments.preset + changed
+    missing = [name for name in ("layers", "hidden", "heads", "vocab") if name not in dimensions]
     if missing:
-        raise UsageError(f"a model by numbers needs --{', --'.join(missing)} too.", hint="Or take a --preset.")
+        raise UsageError(f"missing model dimensions: --{', --'.join(missing)}.", hint="Or use --preset.")
     if not style.get("learned_positions", True):
-        if "sequence" in numbers:
-            raise UsageError(f"--seq counts positions that are learned, but --style {arguments.style} learns none.")
-        numbers["sequence"] = 1
-    if "sequence" not in numbers:
-        raise UsageError("a model by numbers needs --seq too.", hint="Or --style llama, which learns no positions.")
-    return TransformerShape(**numbers, **style), f"{arguments.style or 'gpt'} model"
+        if "sequence" in dimensions:
+            raise UsageError(f"--seq applies to learned position embeddings, but --style {arguments.style} has none.")
+        dimensions["sequence"] = 1
+    if "sequence" not in dimensions:
+        raise UsageError(
+            "missing model dimensions: --seq.", hint="Or use --style llama, which has no learned positions."
+        )
+    return TransformerShape(**dimensions, **style), f"{arguments.style or 'gpt'} model"
 
 
 def _parallel_of(arguments: argparse.Namespace) -> ParallelDescription:

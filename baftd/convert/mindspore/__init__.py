@@ -1,1 +1,1 @@
-"""Export to and import from MindSpore's checkpoint files, without MindSpore."""
+"""Export and import MindSpore checkpoint files. MindSpore does not have to be installed."""

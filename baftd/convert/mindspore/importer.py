@@ -1,4 +1,4 @@
-"""Checkpoint files of MindSpore as the shards of a job: found, checked whole, and read piece by piece."""
+"""Find and validate MindSpore checkpoint files, and present them as the shards of a job, to be read in pieces."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ __all__ = ["OpenCheckpoint", "find_checkpoints", "opened_checkpoints", "shards_o
 _FORMS = (".ckpt", ".safetensors")
 _RANK = re.compile(r"rank_(0|[1-9][0-9]{0,6})")
 _COUNTERS = frozenset({"epoch_num", "step_num"})
-"""What `ModelCheckpoint` saves beside the parameters where `append_info` asks for it."""
+"""Counters that `ModelCheckpoint` saves with the parameters if `append_info` requests them."""
 _SCALARS = {"Int32": "<i", "Int64": "<q", "UInt32": "<I", "UInt64": "<Q", "Float32": "<f", "Float64": "<d"}
 _BLOCK = 1 << 20
 _NAMED = 8
@@ -39,9 +39,14 @@ _NAME_HINT = "Pass a file name or a pattern that matches one file per rank, e.g.
 
 
 def find_checkpoints(where: Path, pattern: str) -> list[Path]:
-    """The checkpoint file of each rank, in `where`/rank_<r>/; or of the only one, in `where` itself or `where`.
+    """Return the checkpoint file of each rank.
 
-    pattern: of file names, where there are several. Raises UsageError for a rank that has none or several.
+    Args:
+        location: A directory with a rank_<r>/ subdirectory per rank; or, for a single rank, its directory or file.
+        pattern: The file name pattern, for directories with several checkpoints.
+
+    Raises:
+        UsageError: A rank has no matching file, or more than one.
     """
     try:
         if where.is_file():
@@ -52,7 +57,7 @@ def find_checkpoints(where: Path, pattern: str) -> list[Path]:
     missing = next((rank for rank in range(len(folders)) if rank not in folders), None)
     if missing is not None:
         raise UsageError(
-            f"{where} has rank_{max(folders)}, but no rank_{missing}.", hint="Bring the files of all ranks there."
+            f"{where} has rank_{max(folders)}, but no rank_{missing}.", hint="Copy the files of all ranks into it."
         )
     searched = [folders[rank] for rank in sorted(folders)] or [where]
     parent, name = os.path.split(pattern)
@@ -78,12 +83,12 @@ def _only_file(folder: Path, pattern: str) -> Path:
     names = ", ".join(path.name for path in found[:_NAMED]) + (" ..." if len(found) > _NAMED else "")
     raise UsageError(
         f"{folder} has {len(found)} checkpoint files: {names}.",
-        hint="Say which one, for all ranks: --name '*-5_100.ckpt'.",
+        hint="Select one with a pattern for all ranks, e.g. --name '*-5_100.ckpt'.",
     )
 
 
 class OpenCheckpoint:
-    """An open checkpoint file. Raises FormatError for one that is none."""
+    """An open checkpoint file. The constructor raises `FormatError` if the file is not a checkpoint."""
 
     def __init__(self, path: Path, fd: int) -> None:
         self.path = path
@@ -94,7 +99,7 @@ class OpenCheckpoint:
         self.parameters: Mapping[str, Parameter] = {one.name: one for one in self.file.parameters}
 
     def check(self) -> None:
-        """Compare all bytes with the CRC that the file has, if any. Raises VerificationFailed."""
+        """Verify the file's CRC, if it has one. Raise `VerificationFailed` on a mismatch."""
         if self.file.crc is None:
             return
         crc = 0
@@ -106,10 +111,10 @@ class OpenCheckpoint:
             for at in range(start, start + length, _BLOCK):
                 crc = zlib.crc32(self._read(at, min(_BLOCK, start + length - at)), crc)
         if crc != self.file.crc:
-            raise VerificationFailed(f"{self.path} is damaged: its bytes have not the CRC that stands in it.")
+            raise VerificationFailed(f"{self.path} is corrupt: its contents do not match its CRC.")
 
     def fill(self, parameter: Parameter, offset: int, buffer: memoryview) -> None:
-        """The bytes of a parameter from `offset` on. Raises VerificationFailed when the file has changed."""
+        """Read a parameter's bytes from `offset` into `buffer`. Raise `VerificationFailed` if the file has changed."""
         done = 0
         for start, length in parameter.spans:
             if offset < length and done < len(buffer):
@@ -117,11 +122,12 @@ class OpenCheckpoint:
                 with _reading(self.path):
                     count = os.preadv(self._fd, [part], start + offset)
                 if count != len(part):
-                    raise VerificationFailed(f"{self.path} was cut off while it was read.")
+                    raise VerificationFailed(f"{self.path} was truncated while it was being read.")
                 done += len(part)
             offset = max(0, offset - length)
         if self._stat() != self._state:
-            raise VerificationFailed(f"{self.path} has changed while it was read.", hint="Import it when it is whole.")
+            hint = "Import it again after it has been written completely."
+            raise VerificationFailed(f"{self.path} changed while it was being read.", hint=hint)
 
     def read_integer(self, name: str) -> int | None:
         """Return the value of a parameter that holds a single whole number, or None if it holds anything else."""
@@ -153,7 +159,7 @@ def _reading(path: Path) -> Iterator[None]:
 
 @contextmanager
 def opened_checkpoints(paths: Sequence[Path]) -> Iterator[list[OpenCheckpoint]]:
-    """The files of a checkpoint, by rank. Raises UsageError, FormatError naming the file."""
+    """Open the files of a checkpoint, in rank order. Raise `UsageError` or `FormatError` with the file's name."""
     with ExitStack() as stack:
         files = []
         for path in paths:
@@ -161,11 +167,12 @@ def opened_checkpoints(paths: Sequence[Path]) -> Iterator[list[OpenCheckpoint]]:
                 fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
                 stack.callback(os.close, fd)
                 files.append(OpenCheckpoint(path, fd))
-        bare = next((file for file in files if file.file.crc is None), None)
-        sealed = next((file for file in files if file.file.crc is not None), None)
-        if bare is not None and sealed is not None:
+        without_crc = next((file for file in files if file.file.crc is None), None)
+        with_crc = next((file for file in files if file.file.crc is not None), None)
+        if without_crc is not None and with_crc is not None:
             raise FormatError(
-                f"{bare.path} has no CRC at its end, and {sealed.path} has: it is cut off, or of another checkpoint."
+                f"{without_crc.path} has no trailing CRC, but {with_crc.path} has one: "
+                "the former is truncated, or belongs to another checkpoint."
             )
         yield files
 
@@ -173,25 +180,28 @@ def opened_checkpoints(paths: Sequence[Path]) -> Iterator[list[OpenCheckpoint]]:
 def shards_of(
     files: Sequence[OpenCheckpoint], cuts: JobCuts | None, epoch_and_batch: tuple[int, int] | None = None
 ) -> tuple[list[ForeignShard], list[str]]:
-    """The shard of each rank, and the names of what was left out because it is no parameter.
+    """Return the shard of each rank, and the names of the entries that were skipped because they are not parameters.
 
-    cuts: None where no strategy is known; then each rank's parameters are its own. Raises FormatError naming file and
-    parameters for a file that lacks what the strategy names, LayoutError for one that has another shape.
+    If `cuts` is None, no strategy is known, and each rank's parameters are treated as rank-local.
+
+    Raises:
+        FormatError: A file lacks a parameter that the strategy names.
+        LayoutError: A parameter's shape does not match the strategy.
     """
     shards: list[ForeignShard] = []
-    left_out: dict[str, None] = {}
+    skipped: dict[str, None] = {}
     for rank, file in enumerate(files):
         sources = {name: (file, one) for name, one in file.parameters.items()}
         _complete(sources, files, cuts, rank)
-        # A parameter that several stages share is named on the first of them alone.
+        # A parameter that several stages share appears only in the strategy of the first.
         stages = () if cuts is None else (cuts.of(rank), *cuts.stages)
         named = {name: stage[name] for stage in reversed(stages) for name in sources if name in stage}
-        left_out |= dict.fromkeys(file.file.left_out)
+        skipped |= dict.fromkeys(file.file.left_out)
         entries: list[TensorEntry] = []
         chosen: list[tuple[OpenCheckpoint, Parameter]] = []
         for name, (source, one) in sorted(sources.items()):
             if name not in named and (name.startswith(TRANSIENT) or (name in _COUNTERS and not one.shape)):
-                left_out[name] = None
+                skipped[name] = None
                 continue
             entries.append(_entry(one, rank, source, named.get(name), 0 if cuts is None else rank % cuts.devices))
             chosen.append((source, one))
@@ -201,7 +211,7 @@ def shards_of(
         if cuts is not None:
             state["strategy"] = encode_cuts(named, len(cuts.stages))
         shards.append(ForeignShard(entries, _filler(chosen), state_tree.encode(state)))
-    return shards, list(left_out)
+    return shards, list(skipped)
 
 
 def _filler(chosen: Sequence[tuple[OpenCheckpoint, Parameter]]) -> Callable[[int, int, memoryview], None]:
@@ -218,13 +228,13 @@ def _complete(
     cuts: JobCuts | None,
     rank: int,
 ) -> None:
-    """Bring in what replicas have saved instead (`remove_redundancy`). Raises FormatError for what nobody has."""
+    """Add the parameters that `remove_redundancy` saved only on a replica. Raise `FormatError` if no rank has one."""
     shared = files[rank].file.shared
     if cuts is None:
         if shared:
             raise UsageError(
                 f"{files[rank].path} was saved with remove_redundancy: other ranks have some of its parameters.",
-                hint="Say how they are cut: --strategy DIR.",
+                hint="Pass the strategy files with --strategy DIR.",
             )
         return
     missing = [name for name in sorted(cuts.of(rank)) if name not in sources]
@@ -240,21 +250,21 @@ def _complete(
         more = f" and {len(missing) - _NAMED} more" if len(missing) > _NAMED else ""
         raise FormatError(
             f"{files[rank].path} has no parameter {', '.join(missing[:_NAMED])}{more}, which the strategy of rank "
-            f"{rank} names: it is cut off, or of another network.",
-            hint="If only weights were saved, give a strategy file of them alone (only_trainable_params=True).",
+            f"{rank} names: the file is truncated, or belongs to another network.",
+            hint="If only weights were saved, pass a strategy file for the weights only (only_trainable_params=True).",
         )
 
 
 def _entry(one: Parameter, rank: int, source: OpenCheckpoint, cut: Cut | None, device: int) -> TensorEntry:
-    """A parameter as a rank's shard has it: a range of the whole where the strategy says which."""
+    """Return the shard entry for a parameter, with its global range if the strategy defines one."""
     dtype = tag_of(one.dtype)
     if cut is None:
         return TensorEntry(one.name, dtype, one.shape, one.nbytes)
     box = cut.box(device, tensor=one.name, rank=rank)
     if tuple(stop - start for start, stop in box) != one.shape:
         raise LayoutError(
-            f"{source.path}: parameter {one.name!r} has shape {one.shape}, and by the strategy rank {rank} holds "
-            f"{said(box)} of it: they are of different jobs.",
+            f"{source.path}: parameter {one.name!r} has shape {one.shape}, but the strategy assigns {said(box)} to "
+            f"rank {rank}: the checkpoint and the strategy belong to different jobs.",
             tensor=one.name,
             rank=rank,
             ranges=said(box),

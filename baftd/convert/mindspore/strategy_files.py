@@ -1,4 +1,4 @@
-"""MindSpore's strategy files where a flag names a directory of them, or one file: found by rank and read."""
+"""Find and read MindSpore strategy files, given a directory of per-rank files or a single file."""
 
 from __future__ import annotations
 
@@ -23,11 +23,18 @@ _RANK = re.compile(r"rank[_-]?([0-9]{1,6})(?![0-9])")
 
 @dataclass(frozen=True)
 class FoundStrategy:
-    """Files of one job.
+    """The strategy and group files of one job.
 
-    files, groups: strategy and group files by rank. merged: the one strategy file of all ranks, where there is that.
-    data: content of the strategy files. stages, devices: pipeline stages that they name (1 where they name none), and
-    ranks of each. names: of the parameters that a checkpoint needs. left_out: a sentence about files without a rank.
+    Attributes:
+        folder: The path that was searched.
+        files: The strategy file of each rank.
+        merged: The merged strategy file for all ranks, if there is one.
+        groups: The group file of each rank.
+        data: The contents of the strategy files.
+        stages: The number of pipeline stages in the files, or 1 if they name none.
+        devices: Ranks per stage.
+        names: The parameters that a checkpoint must contain.
+        skipped_note: A sentence for hints about files that were skipped because their name has no rank.
     """
 
     folder: Path
@@ -42,15 +49,15 @@ class FoundStrategy:
 
     @property
     def ranks(self) -> int:
-        """Ranks of which there are files: up to the highest."""
+        """The highest rank that has a file, plus one."""
         return max((*self.files, *self.groups), default=-1) + 1
 
     def by_rank(self) -> dict[int, bytes]:
-        """Content of each rank's strategy file."""
+        """Return the contents of each rank's strategy file."""
         return {rank: self.data[path] for rank, path in self.files.items()}
 
     def sources(self) -> dict[int, str]:
-        """Their names, for errors."""
+        """Return the path of each rank's strategy file, for error messages."""
         return {rank: str(path) for rank, path in self.files.items()}
 
     def cuts(
@@ -60,10 +67,16 @@ class FoundStrategy:
         shapes: Mapping[str, Sequence[int]] | None = None,
         part_shapes: Mapping[int, Mapping[str, Sequence[int]]] | None = None,
     ) -> JobCuts:
-        """How they cut the parameters of a job. One file a stage will do.
+        """Return the sharding of the job's parameters. One file per stage is enough.
 
-        world: ranks of the job; 0: as many as the files are for. shapes, part_shapes: of whole parameters, and of what
-        ranks have of them: binary files have none. Raises LayoutError and FormatError naming the file.
+        Args:
+            world: The number of ranks, or 0 to derive it from the files.
+            shapes: Global parameter shapes. Binary strategy files contain no shapes.
+            part_shapes: The local parameter shapes of each rank, as an alternative to `shapes`.
+
+        Raises:
+            LayoutError: The files do not describe a valid sharding.
+            FormatError: A file is malformed.
         """
         from baftd.formats.mindspore_layout import cuts_from_merged_strategy, cuts_from_strategy_files
 
@@ -75,28 +88,34 @@ class FoundStrategy:
         files, sources = self.by_rank(), self.sources()
         for rank in range(world):
             stage = rank // self.devices
-            alike = next((one for one in sorted(self.files) if one // self.devices == stage), None)
-            if rank not in files and alike is not None:
-                files[rank], sources[rank] = files[alike], sources[alike]
+            same_stage = next((one for one in sorted(self.files) if one // self.devices == stage), None)
+            if rank not in files and same_stage is not None:
+                files[rank], sources[rank] = files[same_stage], sources[same_stage]
         return cuts_from_strategy_files(files, world, stages, shapes, part_shapes=part_shapes, sources=sources)
 
     def check_ranks(self, world: int, stages: int) -> None:
-        """Raise LayoutError where a rank of a job of `world` ranks in `stages` stages has no file."""
+        """Raise `LayoutError` if a rank has no strategy file, for a job with `world` ranks in `stages` stages."""
         missing = next((rank for rank in range(world) if rank not in self.files), None)
         if self.merged is None and missing is not None and world == stages * self.devices:
-            each = f"{stages} stage{'s' * (stages != 1)} of {self.devices} ranks by dev_matrix"
+            each = f"{stages} stage{'s' * (stages != 1)} of {self.devices} ranks according to dev_matrix"
             raise LayoutError(
                 f"{self.folder}: rank {missing} of {world} has no strategy file ({each}).",
-                hint=f"Every rank writes one, *rank<N>*.ckpt (or .json); or give the merged one alone.{self.left_out}",
+                hint="Every rank writes a *rank<N>*.ckpt (or .json) file. Or pass only the merged "
+                f"file.{self.left_out}",
                 rank=missing,
             )
 
 
 def find_strategy(where: Path, flag: str, *, other: Path | None = None) -> FoundStrategy:
-    """Find and read the strategy files that `flag` names: a directory, or one file (merged; that of any rank will do
-    for a job of one stage). other: a file in there that is none.
+    """Find and read the strategy files at `location`.
 
-    Raises UsageError where there is none, or two of one rank.
+    Args:
+        location: A directory, or a single file: a merged one or, for a job with one stage, that of any rank.
+        flag: The flag that gave `location`, for error messages.
+        ignore: A file in the directory that is not a strategy file.
+
+    Raises:
+        UsageError: There is no strategy file, or a rank has two.
     """
     other = other and other.resolve()
     try:
@@ -108,19 +127,18 @@ def find_strategy(where: Path, flag: str, *, other: Path | None = None) -> Found
     files = _by_rank(strategies, where) if where.is_dir() else {}
     merged = strategies[0] if not files and len(strategies) == 1 else None
     nameless = [path.name for path in strategies if path not in files.values()]
-    left_out = f" Left out, without rank<N> in the name: {', '.join(nameless[:4])}." if nameless else ""
+    skipped_note = f" Skipped files without rank<N> in the name: {', '.join(nameless[:4])}." if nameless else ""
     if not files and merged is None:
         raise UsageError(
             f"{where} has no strategy file.",
-            hint=f"They are called *rank<N>*.ckpt (or .json), one for each rank; or give a merged one alone.{left_out}",
+            hint=f"Expected one *rank<N>*.ckpt (or .json) file per rank, or a single merged file.{skipped_note}",
         )
     data = {path: read_file(path) for path in ([merged] if merged is not None else files.values())}
-    return FoundStrategy(where, files, merged, groups, data, *_described(data), left_out)
+    return FoundStrategy(where, files, merged, groups, data, *_described(data), skipped_note)
 
 
 def _described(files: Mapping[Path, bytes]) -> tuple[int, int, frozenset[str]]:
-    """Pipeline stages of a job, as its strategy files tell them (1 where they say nothing), the ranks of each, and the
-    names of parameters."""
+    """Return the number of pipeline stages (1 if the files name none), the ranks per stage and the parameter names."""
     from baftd.formats.mindspore_layout import TRANSIENT
     from baftd.formats.mindspore_strategy import parse_strategy
 
@@ -128,7 +146,7 @@ def _described(files: Mapping[Path, bytes]) -> tuple[int, int, frozenset[str]]:
     different = {data: path for path, data in files.items()}
     parsed = [parse_strategy(data, str(path)) for data, path in different.items()]
     devices = {file.source: prod(next(iter(file.tensors.values())).dev_matrix) for file in parsed}
-    # As most files say: one of another job is told by comparing it with the others.
+    # Use the majority. A file from another job is detected later, by comparison with the others.
     usual, _ = Counter(devices[str(different[data])] for data in files.values()).most_common(1)[0]
     names = {
         tensor.name for file in parsed for tensor in file.tensors.values() if not tensor.name.startswith(TRANSIENT)
@@ -137,7 +155,7 @@ def _described(files: Mapping[Path, bytes]) -> tuple[int, int, frozenset[str]]:
 
 
 def _by_rank(paths: Sequence[Path], folder: Path) -> dict[int, Path]:
-    """Files by the rank in their names; others are left out."""
+    """Return the files by the rank in their names, skipping names without one."""
     found: dict[int, Path] = {}
     for path in paths:
         match = _RANK.search(path.name)
@@ -147,17 +165,17 @@ def _by_rank(paths: Sequence[Path], folder: Path) -> dict[int, Path]:
         if rank in found:
             raise UsageError(
                 f"{folder} has two files of rank {rank}: {found[rank].name} and {path.name}.",
-                hint="Put the strategy and group files of one job, and nothing else, into a folder.",
+                hint="Use a directory that contains only the strategy and group files of one job.",
             )
         found[rank] = path
     return found
 
 
 def read_file(path: Path) -> bytes:
-    """Content of a file that describes a layout. Raises UsageError for one that cannot be read, or is too large."""
+    """Read a layout or strategy file. Raise `UsageError` if it is unreadable or too large."""
     try:
         if path.stat().st_size > _MOST_BYTES:
-            raise UsageError(f"{path} is larger than {_MOST_BYTES >> 20} MiB: no layout is.")
+            raise UsageError(f"{path} is larger than {_MOST_BYTES >> 20} MiB, the limit for a layout file.")
         return path.read_bytes()
     except OSError as error:
         raise UsageError(f"{path} cannot be read: {error.strerror}.") from error
