@@ -1,4 +1,4 @@
-"""Fixtures of the command line's tests."""
+"""Fixtures for the CLI tests."""
 
 from __future__ import annotations
 

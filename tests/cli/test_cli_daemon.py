@@ -63,7 +63,7 @@ def ended(pid: int) -> bool:
 def test_start_status_stop(shell: Shell) -> None:
     done = shell("start", "--durable-dir", str(shell.dirs.durable))
     assert done.returncode == 0, done.stderr
-    assert "baftd runs on node-a (pid " in done.stdout
+    assert "baftd is running on node-a (pid " in done.stdout
     assert str(shell.dirs.durable) in done.stdout
     status = shell.status()
     pid = status["pid"]
@@ -81,7 +81,7 @@ def test_start_status_stop(shell: Shell) -> None:
         assert read.returncode == 0, read.stdout + read.stderr
 
     again = shell("start", durable_dir=str(shell.dirs.durable))
-    assert (again.returncode, again.stdout) == (0, f"baftd runs already on node-a (pid {pid}).\n")
+    assert (again.returncode, again.stdout) == (0, f"baftd is already running on node-a (pid {pid}).\n")
     other = shell("start")
     assert other.returncode == 5
     assert "durable_dir" in other.stderr

@@ -103,8 +103,8 @@ def test_keys(tmp_path: Path) -> None:
     allowed = settings.keys / "allowed"
     for text, state, words in (
         (None, "fail", "No such file"),
-        (f"gpu-2 {'0' * 64}\n", "fail", "does not have it"),
-        (f"gpu-2 {key}\n", "fail", "gives it to gpu-2"),
+        (f"gpu-2 {'0' * 64}\n", "fail", "does not list it"),
+        (f"gpu-2 {key}\n", "fail", "assigns it to gpu-2"),
         (f"gpu-1 {key}\ngpu-2\n", "warn", "line 2"),
         (f"gpu-1 {key}\ngpu-2 {'0' * 64}\n", "ok", "2 nodes"),
     ):
@@ -142,7 +142,7 @@ def test_the_command(run_dirs: RunDirs, capsys: pytest.CaptureFixture[str], monk
             monkeypatch.setenv(name, value)
     assert main(["doctor"]) == 0
     out = capsys.readouterr().out
-    assert "does not run" in out
+    assert "not running" in out
     assert "daemon: `baftd start`." in out
     run_dirs.run.mkdir()
     run_dirs.run.chmod(0o777)
@@ -177,10 +177,10 @@ def cluster(**changes: Any) -> StatusReply:
 def test_copies_on_other_nodes() -> None:
     healthy = cluster()
     (fine,) = check_copies(healthy, wanted=True)
-    assert (fine.state, fine.text) == ("ok", "can lie on 2 other nodes, 6.00 GiB or more free on each")
+    assert (fine.state, fine.text) == ("ok", "can be stored on 2 other nodes, 6.00 GiB or more free on each")
     assert check_copies(cluster(nodes=[]), wanted=True) == []
-    assert check_copies(healthy, wanted=False)[0].text == 'none are made of tensors: redundancy = "none"'
-    assert check_copies(cluster(nodes=healthy.nodes[::3]), wanted=True)[0].text == "no other node is there"
+    assert check_copies(healthy, wanted=False)[0].text == 'tensors are not replicated: redundancy = "none"'
+    assert check_copies(cluster(nodes=healthy.nodes[::3]), wanted=True)[0].text == "no other node is available"
 
     together = [msgspec.structs.replace(node, domain="rack1") for node in healthy.nodes]
     assert "all nodes are in failure domain rack1" in check_copies(cluster(nodes=together), wanted=True)[0].text
@@ -195,14 +195,14 @@ def test_copies_on_other_nodes() -> None:
     assert failing.text.endswith("no copies for 17 min: node c: no room")
     lost = msgspec.structs.replace(late, node_loss=NodeLossStatus(steps=9, step=0, gone=True, goes_on=7))
     (waiting,) = check_copies(cluster(jobs=[lost]), wanted=True)
-    said = "`baftd start` on gone: a job whose ranks live goes on. Else start it again."
+    said = "Run `baftd start` on gone: the job continues if its ranks are still alive. Otherwise, restart the job."
     assert (waiting.state, waiting.advice) == ("warn", said)
     here = [node for node in healthy.nodes if node.alive]
     (waiting,) = check_copies(cluster(jobs=[lost], nodes=here), wanted=True)
-    assert (waiting.state, waiting.advice) == ("warn", "Start the job again: then copies are made anew.")
+    assert (waiting.state, waiting.advice) == ("warn", "Restart the job to create new replicas.")
     large = msgspec.structs.replace(late, node_loss=NodeLossStatus(steps=9, step=0), slot_bytes=30 * GB)
     (tight,) = check_copies(cluster(jobs=[large]), wanted=True)
-    assert tight.text == "job gpt may need 12.0 GiB on another node; b has most free, 8.00 GiB"
+    assert tight.text == "job gpt may need 12.0 GiB on another node, but the most free memory is 8.00 GiB, on b"
 
 
 def test_a_node_whose_port_is_shut() -> None:

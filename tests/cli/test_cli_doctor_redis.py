@@ -39,7 +39,7 @@ def test_a_healthy_server() -> None:
     found = by_name(judge(TLS, HEALTHY))
     assert {finding.state for finding in found.values()} == {"ok"}
     assert "answers in 0.2 ms" in found["redis"].text
-    assert "last second" in found["persistence"].text
+    assert "at most 1 to 2 s" in found["persistence"].text
 
 
 @pytest.mark.parametrize(
@@ -47,12 +47,12 @@ def test_a_healthy_server() -> None:
     [
         ("redis", "fail", "Redis 6.0.16", {"redis_version": "6.0.16"}),
         ("redis", "ok", "Valkey 8.1", {"redis_version": "7.2.4", "server_name": "valkey", "valkey_version": "8.1.0"}),
-        ("persistence", "warn", "off: what is decided", {"aof_enabled": "0"}),
+        ("persistence", "warn", "off: coordinator state is lost", {"aof_enabled": "0"}),
         ("persistence", "fail", "cannot be written", {"aof_last_write_status": "err"}),
-        ("memory", "fail", "throws away", {"maxmemory_policy": "allkeys-lru"}),
+        ("memory", "fail", "evicts keys", {"maxmemory_policy": "allkeys-lru"}),
         ("memory", "warn", "nearly full", {"used_memory": "7900000"}),
         ("memory", "ok", "no limit", {"maxmemory": "0", "maxmemory_policy": "allkeys-lru"}),
-        ("replicas", "warn", "1 of 1 do not follow", {"slave0": "ip=10.0.0.2,port=6379,state=wait_bgsave"}),
+        ("replicas", "warn", "1 of 1 are not online", {"slave0": "ip=10.0.0.2,port=6379,state=wait_bgsave"}),
     ],
 )
 def test_what_is_wrong_is_named(name: str, state: str, words: str, info: dict[str, str]) -> None:
@@ -64,7 +64,7 @@ def test_what_is_wrong_is_named(name: str, state: str, words: str, info: dict[st
 def test_slow_unencrypted_and_unseen() -> None:
     found = by_name(judge(Address("redis://10.0.0.1"), replace(HEALTHY, pings=[0.02, 0.03, 0.001], config={})))
     assert [found[name].state for name in ("redis", "encryption", "persistence")] == ["warn", "warn", "ok"]
-    assert "cannot be seen" in found["persistence"].text
+    assert "fsync policy is unknown" in found["persistence"].text
     assert by_name(judge(Address("redis://[::1]:6379"), HEALTHY))["encryption"].state == "ok"
 
 

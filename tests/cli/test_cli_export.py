@@ -208,7 +208,7 @@ def test_an_export_to_no_name_is_not_one_to_the_working_directory(
     monkeypatch.chdir(tmp_path / "empty")
     code, _, err = cli("restore", "--job", "gpt", "--to", "", "--durable-dir", str(cli.dirs.durable))
     assert code == 2
-    assert "--to: the name of the directory is empty" in err
+    assert "--to: the directory name is empty" in err
     assert os.listdir(tmp_path / "empty") == []
 
 
@@ -218,8 +218,8 @@ def test_exports_that_cannot_be(cli: Cli) -> None:
     where = ("--to", out, "--durable-dir", str(cli.dirs.durable))
     for arguments, code, words in (
         (("--job", "bert", *where), 3, ["nothing of job bert", "It holds: gpt"]),
-        (("--job", "gpt", "--step", "5", *where), 3, ["no such step", "step-4.e1"]),
-        (("--job", "gpt", "--epoch", "9", *where), 3, ["no such step"]),
+        (("--job", "gpt", "--step", "5", *where), 3, ["no matching checkpoint", "step-4.e1"]),
+        (("--job", "gpt", "--epoch", "9", *where), 3, ["no matching checkpoint"]),
         (("--job", "gpt", "--force", *where), 2, ["--force"]),
         (("--job", "gpt", "--to", out), 6, ["no daemon"]),
         (("--job", "gpt", "--epoch", "1", "--to", out), 2, ["--durable-dir"]),
@@ -277,7 +277,7 @@ def test_a_slot_that_went_on(cli: Cli, serve: Serve) -> None:
     serve({RestoreRequest: plan_of(*sources, step=6)})
     code, _, err = cli("restore", "--job", "gpt", "--to", str(cli.dirs.base / "out"))
     assert code == 4
-    assert "does not hold step 6 any more" in err
+    assert "no longer holds step 6" in err
 
 
 def test_the_daemons_refusal(cli: Cli, serve: Serve) -> None:
@@ -308,5 +308,5 @@ def test_a_shard_that_is_no_slot_of_this_node(
     serve({RestoreRequest: plan_of(RestoreSource(rank=0, tier=tier, where=where, bytes=1), step=6)})
     code, _, err = cli("restore", "--job", "gpt", "--to", str(cli.dirs.base / "out"))
     assert code == 2
-    assert f"step 6 cannot be exported from here: rank 0 is {where}" in err
+    assert f"step 6 cannot be exported from this node: rank 0 is {where}" in err
     assert "baftd list --job gpt" in err

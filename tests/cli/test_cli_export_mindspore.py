@@ -36,7 +36,7 @@ def test_every_rank_gets_what_it_had(cli: Cli, name: str, strategy: bool) -> Non
         if by_hand:  # uneven parts, of which nothing tells that MindSpore cut them
             expected |= {name: ("Float32", (32, 16), values[name].tobytes()) for name in values if "embedding" in name}
         assert found == expected
-    assert by_hand == any("Whole on each rank" in note for note in document["notes"])
+    assert by_hand == any("Exported in full to each rank" in note for note in document["notes"])
     with opened_checkpoints(find_checkpoints(out, "*")) as files:
         parts = {rank: {one.name: one.shape for one in file.file.parameters} for rank, file in enumerate(files)}
         cuts = find_strategy(out / "strategy", "--strategy").cuts(world=job.world, part_shapes=parts)
@@ -66,7 +66,7 @@ def test_onto_the_strategy_of_another_job(cli: Cli, tmp_path: Path) -> None:
     merged.write_bytes(sample("dp2mp2_nested").files[0])
     code, _, err = cli(*WORDS, "other", *given, str(merged))
     assert code == 2
-    assert "any.ckpt does not fit what was saved: tensor 'adam_m.net.layers.0.left': nobody saved it" in err
+    assert "any.ckpt does not match the checkpoint: tensor 'adam_m.net.layers.0.left': no rank saved it" in err
     assert not (cli.dirs.base / "other").exists()
 
 
@@ -92,8 +92,8 @@ def test_what_a_strategy_does_not_name(cli: Cli, tmp_path: Path) -> None:
     code, document = cli.json(*WORDS, "out", "--durable-dir", str(cli.dirs.durable), "--onto", str(tmp_path))
     assert code == 0
     notes = " ".join(document["notes"])
-    assert "Left out, since the strategy files do not say how to cut them: moment." in notes
-    assert "since ranks had different ones: rate." in notes
+    assert "Skipped, because the strategy files do not define their sharding: moment." in notes
+    assert "because the ranks' values differ: rate." in notes
     found = [read_back(cli.dirs.base / "out" / f"rank_{rank}" / "gpt-8.ckpt") for rank in range(4)]
     assert [one["named"][2] for one in found] == [b"\x00", b"\x00", b"\x01", b"\x01"]
     assert [one["rate"][2] for one in found] == [bytes([40]), bytes([41])] * 2
@@ -125,8 +125,8 @@ def test_replicas_that_were_saved_once_are_on_every_rank(cli: Cli) -> None:
 @pytest.mark.parametrize(
     ("arguments", "words"),
     [
-        (("--files", "ckpt"), "--files belongs to --to DIR --format mindspore"),
-        (("--to", "out", "--onto", "x"), "--onto belongs to --to DIR --format mindspore"),
+        (("--files", "ckpt"), "--files requires --to DIR --format mindspore"),
+        (("--to", "out", "--onto", "x"), "--onto requires --to DIR --format mindspore"),
         (("--to", "out", "--format", "mindspore", "--onto", "/nowhere"), "--onto /nowhere cannot be read"),
     ],
 )

@@ -55,7 +55,7 @@ def test_a_daemon_that_a_signal_holds_goes_on_by_the_command_that_is_named(daemo
 def test_stopping_a_daemon_that_was_killed_is_no_error(daemon: Daemon, cli: Cli) -> None:
     daemon.kill()
     assert cli.dirs.socket.exists()
-    assert cli("stop")[:2] == (0, f"baftd does not run in {cli.dirs.run}.\n")
+    assert cli("stop")[:2] == (0, f"baftd is not running in {cli.dirs.run}.\n")
 
 
 # ---------------------------------------------------------------- the durable directory
@@ -132,8 +132,8 @@ def test_who_stops_a_daemon_hears_what_lies_in_memory_alone(run_dirs: RunDirs, c
             assert (code, re.search(r"^fail +durable steps +job gpt: ", out, re.M) is not None) == (5, True), out
             code, out, err = cli("stop")
         ended.result(20)
-    assert "job gpt is at step 1, and durable up to step 0: the rest lies in memory, which a reboot loses." in err
-    assert (code, "has ended; its process goes when" in out) == (0, True)  # its process is the test's
+    assert "job gpt is at step 1, but durable only up to step 0: later steps exist only in memory" in err
+    assert (code, "has stopped; its process is blocked" in out) == (0, True)  # its process is the test's
 
 
 def test_threads_that_hang_keep_no_daemon(disk: HangingDisk) -> None:

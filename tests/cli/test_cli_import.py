@@ -86,7 +86,7 @@ def test_all_that_was_exported_comes_back(cli: Cli, exported: Path, form: str) -
     code, document = cli.json("import", str(exported / form), "--job", "new", "--durable-dir", str(cli.dirs.durable))
     assert (code, document["kind"], document["step"], document["epoch"], document["world"]) == (0, "import", 7, 1, 8)
     (note,) = document["notes"]
-    assert note.startswith("Random numbers begin anew")
+    assert note.startswith("Random number generators are not restored")
     for rank in range(8):
         check_image(Path(document["path"], f"rank-{rank:05d}.safetensors").read_bytes(), rank)
     tier = DirectoryTier(cli.dirs.durable, node="n0")
@@ -129,7 +129,7 @@ def test_snapshots_that_no_daemon_knows_are_not_passed_over(cli: Cli, daemon: Da
     given = ("import", str(exported / "ckpt"), "--durable-dir", str(cli.dirs.durable), "--job")
     code, _, err = cli(*given, JOB)
     assert code == 2
-    assert f"job {JOB} has snapshots in the memory of this node" in err
+    assert f"job {JOB} has snapshots in this node's memory" in err
     assert cli(*given, "other")[0] == 0
     code, _, err = cli(*given, "other")
     assert code == 2
@@ -178,7 +178,7 @@ def test_damage_is_found(cli: Cli, copy: Path) -> None:
     file = copy / "rank_3" / "gpt-7.ckpt"
     data = bytearray(file.read_bytes())
     file.write_bytes(data[:-17])
-    assert "rank_3/gpt-7.ckpt has no CRC at its end" in refused(cli, copy)
+    assert "rank_3/gpt-7.ckpt has no trailing CRC" in refused(cli, copy)
     file.write_bytes(data[:-40])
     assert "rank_3/gpt-7.ckpt: byte" in refused(cli, copy)
     data[records(Path(str(file).replace("rank_3", "rank_2")))[0] - 1] ^= 1
@@ -228,7 +228,7 @@ def test_which_files_are_meant(cli: Cli, copy: Path) -> None:
     assert "cannot be read: No such file" in refused(cli, copy / "nothing")
     (copy / "empty").mkdir()
     assert "empty has no checkpoint file" in refused(cli, copy / "empty")
-    assert "step 0 is where a new job begins" in refused(cli, copy / "rank_0", "--step", "0")
+    assert "cannot import step 0" in refused(cli, copy / "rank_0", "--step", "0")
 
 
 def test_one_rank_without_a_strategy(cli: Cli, copy: Path) -> None:
@@ -236,7 +236,7 @@ def test_one_rank_without_a_strategy(cli: Cli, copy: Path) -> None:
     code, out, _ = cli(*given, "--json")
     document = json.loads(out)
     assert (code, document["world"], document["step"]) == (0, 1, 7)
-    assert "Without strategy files each parameter belongs to its rank alone (--strategy)." in document["notes"]
+    assert "Without strategy files (--strategy), each parameter is treated as local to its rank." in document["notes"]
     check_image(Path(document["path"], "rank-00000.safetensors").read_bytes(), 0, cut=False)
 
 

@@ -76,8 +76,8 @@ def test_the_life_of_a_job(job_daemon: Daemon, cli: Cli) -> None:
         code, out, err = cli("restore", "--job", JOB)
         assert code == 75, out
         assert f"pid {first.process.pid}" in err
-        code, out, _ = cli("status")
-        assert "committed(memory): step " in out
+        code, out, _ = cli("status", "--verbose")
+        assert "  memory   step " in out
         assert re.search(rf"0 +{first.process.pid} +training", out)
         os.kill(first.process.pid, signal.SIGKILL)
         first.end()
@@ -104,7 +104,7 @@ def test_the_life_of_a_job(job_daemon: Daemon, cli: Cli) -> None:
         assert code == 0, err
         assert f"step {newest} " in out
         assert "next resume()" in out
-        assert f"goes on from step {newest}, which is kept" in cli("status")[1]
+        assert f"resumed from step {newest}, which is kept" in cli("status")[1]
         assert cli.json("status")[1]["jobs"][0]["restored"] == newest
         second = Run(job_daemon, newest + 50, 2)
         runs.append(second)
@@ -145,7 +145,7 @@ def test_a_durable_directory_that_fails_is_told_by_status(job_daemon: Daemon, cl
         assert run.end() == 0, run.text
     finally:
         run.kill()
-    assert re.search(f"not durable: .*{cli.dirs.durable}", cli("status")[1])
+    assert re.search(f"not durable: .*{cli.dirs.durable}", " ".join(cli("status")[1].split()))
     assert str(cli.dirs.durable) in cli.json("status")[1]["jobs"][0]["durable_failure"]
     assert cli.json("restore", "--job", JOB, "--dry-run")[1]["step"] == 50
 

@@ -13,7 +13,7 @@ def test_keygen(cli: Cli) -> None:
     assert line.split()[0] == "gpu-1"
     assert len(line.split()[1]) == 64
     assert str(keys / "allowed") in advice
-    assert "started again" in advice
+    assert "restart a running daemon" in advice
     (keys / "allowed").write_text(line)
     assert cli("keygen", *flags) == (0, line, ""), "a key that is there stays"
     code, document = cli.json("keygen", *flags)

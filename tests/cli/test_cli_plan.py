@@ -5,14 +5,13 @@ from __future__ import annotations
 import json
 import re
 from pathlib import Path
-from typing import Any
 
 import pytest
 
-from baftd.checkpoint.sharding.layout import Layout, LayoutBuilder, RankPlace
-from baftd.checkpoint.sharding.ranges import whole
-from baftd.wire.messages import LayoutReply, LayoutRequest, RankLayout
+from baftd.checkpoint.sharding.layout import Layout
+from baftd.wire.messages import LayoutRequest
 from scripts.harness.daemon import ROOT
+from tests.cli.samples import running
 from tests.support.cli import Cli, Serve
 
 MIB = 1 << 20
@@ -60,15 +59,15 @@ def test_the_table(cli: Cli, declared: Path) -> None:
     code, out, err = cli("plan", "--layout", str(declared), "--ranks-per-node", "2", "--durable")
     assert (code, err) == (0, "")
     assert "declaration two-stages.json, 4 ranks, on 2 nodes\n" in out
-    assert "3 tensors of 10.0 MiB; on all ranks together 24.0 MiB, 2.40 times as much" in out
+    assert "3 tensors, 10.0 MiB unique; 24.0 MiB on all ranks together (2.40x)" in out
     assert re.search(r"^0-1 +4 +6\.00 MiB +2\.50 MiB$", out, re.MULTILINE)
     assert re.search(r"^0-1 +2 ranks along dp +4 +8\.00 MiB +4\.00 MiB$", out, re.MULTILINE)
     assert re.search(r"^0 and 1 +4 ranks along dp x pp +4 +2\.00 MiB +2\.00 MiB$", out, re.MULTILINE)
-    assert "redundancy: auto: other nodes keep copies of each node's shards, without what they hold themselves\n" in out
-    assert "a node must send 8.00 MiB for a step; whether it can is not known" in out  # the other one has the tied one
-    assert "whether that fits is not known (--window-bytes)" in out
-    assert "  any one node: whole, from copies on other nodes" in out
-    assert "  any 2 nodes together: lost in memory; the newest durable step remains" in out
+    assert "redundancy: auto: other nodes store replicas of each node's shards, except for the tensors that" in out
+    assert "a node must send 8.00 MiB per step; pass --network-bytes to check" in out  # the other one has the tied one
+    assert "pass --window-bytes to check that it fits" in out
+    assert "  any one node: recoverable from replicas on other nodes" in out
+    assert "  any 2 nodes together: in-memory checkpoint lost; the newest durable step remains" in out
 
 
 def test_replicas_where_each_lies_on_a_node_of_its_own(cli: Cli, declared: Path) -> None:
@@ -77,18 +76,18 @@ def test_replicas_where_each_lies_on_a_node_of_its_own(cli: Cli, declared: Path)
     code, found = cli.json(*given, "--lose", "3")
     assert code == 0
     assert found["redundancy"]["mode"] == "replicas"
-    assert "\ncommit plan: 3 parts for every byte, 4 for the ranks' small states\n" in cli(*given)[1]
+    assert "\ncommit plan: 3 parts for the tensors, 4 for the ranks' auxiliary state\n" in cli(*given)[1]
     assert found["survival"]["sets"] == {"breaking": 2, "breaking_small_state": 0}
     assert found["bytes"]["saved"] == 24 * MIB
     assert found["survival"]["any"] == {"1": True, "2": False, "3": False}
     assert found["survival"]["breaking"] == [["node-0", "node-1"], ["node-2", "node-3"]]
     assert found["survival"]["sentences"] == [
-        "any one node: whole, from copies on other nodes",
-        "node-0 and node-1 together; node-2 and node-3 together: lost in memory; "
-        "nothing remains, there is no durable tier",
+        "any one node: recoverable from replicas on other nodes",
+        "node-0 and node-1 together; node-2 and node-3 together: in-memory checkpoint lost; "
+        "nothing remains, because there is no durable tier",
     ]
     assert found["network"]["needed"] == 0
-    assert "network: nothing but small states is sent to other nodes" in cli(*given)[1]
+    assert "network: nothing but auxiliary state is sent to other nodes" in cli(*given)[1]
     nodes = found["memory"]["nodes"]
     assert nodes["node-0"]["slots"] >= 3 * 6 * MIB
 
@@ -101,7 +100,7 @@ def test_windows_and_network_that_do_not_hold_a_step(cli: Cli, declared: Path) -
     code, out, _ = cli(*given, "--window-bytes", "1 MiB", "--network-bytes", "2 MiB")
     assert code == 0
     assert 'can copy 1.00 MiB: a snapshot takes 6 steps (interval = "6 steps")' in out
-    assert "a node must send 12.0 MiB for a step and can send 2.00 MiB: one step of 6 reaches other nodes" in out
+    assert "a node must send 12.0 MiB per step and can send 2.00 MiB: one step in 6 is replicated" in out
     _, out, _ = cli(*given, "--window-bytes", "12 MiB", "--network-bytes", "12 MiB")
     assert "can copy 12.0 MiB: fits, 50% full" in out
     assert "every step fits" in out
@@ -113,9 +112,9 @@ def test_memory_that_is_not_there_is_refused_with_the_number(cli: Cli, declared:
     assert code == 5
     assert "memory: own slots " in out  # the table is there nevertheless
     assert re.search(r"slots do not fit: node node-\d needs own slots .* MiB of shared memory, and 20\.0 MiB are", err)
-    assert err.endswith("Give it more shared memory or spread the job over more nodes (--ranks-per-node).\n")
+    assert err.endswith("Add shared memory or spread the job over more nodes (--ranks-per-node).\n")
     _, _, err = cli(*given, "--node-memory", "60 MiB")
-    assert re.search(r"or take --redundancy none \([\d.]+ MiB, which survives the loss of no node\)\.\n$", err)
+    assert re.search(r"or use --redundancy none \([\d.]+ MiB, which does not survive a node failure\)\.\n$", err)
     code, found = cli.json(*given, "--node-memory", "20 MiB")
     assert code == 5
     assert found["refused"]["code"] == "no_room"
@@ -133,11 +132,11 @@ def test_what_needs_less_memory_is_named(cli: Cli, declared: Path) -> None:
     assert needs["none"] < needs["replicas"] < needs["auto"] < needs["peer"]
     code, _, err = cli(*given, "--node-memory", f"{needs['auto'] - 1} B")
     assert code == 5
-    assert re.search(r"or take --redundancy replicas \([\d.]+ MiB\)\.\n$", err)
+    assert re.search(r"or use --redundancy replicas \([\d.]+ MiB\)\.\n$", err)
     code, out, err = cli(*given, "--redundancy", "none", "--node-memory", f"{needs['none'] - 1} B")
     assert code == 5
     assert "MiB of node memory missing" in out
-    assert "Give it more shared memory or spread the job over more nodes (--ranks-per-node)." in err
+    assert "Add shared memory or spread the job over more nodes (--ranks-per-node)." in err
 
 
 def test_failure_domains(cli: Cli, declared: Path) -> None:
@@ -145,9 +144,9 @@ def test_failure_domains(cli: Cli, declared: Path) -> None:
     given = ("plan", "--layout", str(declared), "--ranks-per-node", "1", "--nodes-per-domain")
     _, found = cli.json(*given, "2", "--redundancy", "peer")
     assert found["survival"]["breaking_domains"] == ["node-0", "node-2"]  # likeness goes first
-    assert "2 of 2 failure domains, each as a whole: lost in memory; " in found["survival"]["sentences"][1]
+    assert "2 of 2 failure domains: in-memory checkpoint lost; " in found["survival"]["sentences"][1]
     _, found = cli.json(*given, "1")
-    assert found["survival"]["sentences"][1] == "any one of 4 failure domains: whole, from copies on other nodes"
+    assert found["survival"]["sentences"][1] == "any one of 4 failure domains: recoverable from replicas on other nodes"
 
 
 def test_the_fullest_of_nodes_is_what_counts(cli: Cli, declared: Path) -> None:
@@ -219,15 +218,17 @@ def test_losses_of_three_nodes_are_named(cli: Cli, declared: Path) -> None:
     given = ("plan", "--layout", str(declared), "--ranks-per-node", "1", "--redundancy", "peer", "--copies", "2")
     code, out, _ = cli(*given, "--lose", "3")
     assert code == 0
-    assert "  any 2 nodes: whole, from copies on other nodes" in out
-    assert re.search(r"^  node-0, node-1 and node-2 together; .*: lost in memory; nothing remains", out, re.MULTILINE)
+    assert "  any 2 nodes: recoverable from replicas on other nodes" in out
+    assert re.search(
+        r"^  node-0, node-1 and node-2 together; .*: in-memory checkpoint lost; nothing remains", out, re.MULTILINE
+    )
 
 
 def test_one_node_survives_nothing_and_says_so(cli: Cli, declared: Path) -> None:
     code, out, _ = cli("plan", "--layout", str(declared))
     assert code == 0
     assert "redundancy: auto: there is only one node, and every rank saves all it holds\n" in out
-    assert "  the node: lost in memory; nothing remains, there is no durable tier" in out
+    assert "  the node: in-memory checkpoint lost; nothing remains, because there is no durable tier" in out
     assert "note: " not in out
 
 
@@ -263,7 +264,7 @@ def test_a_restore_onto_another_layout(cli: Cli, declared: Path, tmp_path: Path)
     assert code == 0
     assert "a restore onto declaration one-stage.json, 2 ranks:" in out
     assert "  each of 2 ranks reads 10.0 MiB, out of 4 shards of up to 10.0 MiB together" in out
-    assert "  of each shard 5.00 MiB are read, by all ranks together" in out
+    assert "  all ranks together read 5.00 MiB of each shard" in out
     _, found = cli.json(*given)
     assert found["restore"]["read"] == {"least": 10 * MIB, "median": 10 * MIB, "most": 10 * MIB}
     assert found["restore"]["sources"]["most"] == 4
@@ -285,7 +286,7 @@ def test_what_ranks_have_for_themselves_is_taken_over_only_if_it_is_equal(cli: C
     assert (code, found["restore"]["own"]) == (0, ["own.0", "own.1"])
     assert found["restore"]["read"]["most"] == 256 + 2 * 32
     _, out, _ = cli(*given, str(files[0]))
-    assert "of their own have the same bytes: own.0, own.1, own.2 and 1 more\n" in out
+    assert "identical on all ranks that saved them: own.0, own.1, own.2 and 1 more\n" in out
     _, out, _ = cli("plan", "--layout", str(files[1]), "--onto", str(files[1]), "--rank", "0")
     assert out.endswith("have the same bytes: own.0, own.1\n")
 
@@ -336,7 +337,7 @@ def test_a_large_preset_prints_few_lines(cli: Cli) -> None:
     assert (code, err) == (0, "")
     assert (
         "gpt-175b (174.6 billion parameters), tp 8 x dp 16 x pp 16, 2048 ranks, "
-        "on 256 nodes of up to 8 ranks (supposed: --ranks-per-node)\n"
+        "on 256 nodes of up to 8 ranks (assumed; set --ranks-per-node)\n"
     ) in out
     assert len(out.splitlines()) < 40
     assert re.search(r"^1-14 +1792 +17\.7 GiB +1\.11 GiB$", out, re.MULTILINE)
@@ -359,25 +360,6 @@ def test_the_readme_shows_what_is_printed(cli: Cli) -> None:
 
 
 # ---------------------------------------------------------------- a running job
-
-
-def running(world: int = 2, **changes: Any) -> LayoutReply:
-    builder = LayoutBuilder(world)
-    for rank in range(world):
-        builder.place(RankPlace(rank, stages=(0,), coordinates={"dp": rank}))
-    builder.add("model.w", "F32", (256, 1024), {rank: (whole((256, 1024)),) for rank in range(world)})
-    reply: dict[str, Any] = {
-        "job": "gpt",
-        "epoch": 3,
-        "world": world,
-        "layout": builder.build().encode(),
-        "ranks": [
-            RankLayout(rank=rank, node="here", small_room=MIB, image_bytes=3 * MIB, slots=3) for rank in range(world)
-        ],
-        "slots": 3,
-        "durable": True,
-    }
-    return LayoutReply(**{**reply, **changes})
 
 
 def test_of_a_running_job(cli: Cli, serve: Serve) -> None:
@@ -423,7 +405,7 @@ def test_of_a_job_that_is_not_whole(cli: Cli, serve: Serve) -> None:
     serve({LayoutRequest: running(layout=b"", problem="rank 1 has declared nothing.", missing=[1], ranks=[])})
     code, _, err = cli("plan", "--job", "gpt")
     assert code == 1
-    assert "job gpt has no whole layout: rank 1 has declared nothing. Ranks that have declared nothing here: 1." in err
+    assert "job gpt has no complete layout: rank 1 has declared nothing. Ranks that have not registered here: 1." in err
 
 
 def test_a_layout_of_the_wire_is_the_one_that_is_planned(cli: Cli, serve: Serve, tmp_path: Path) -> None:

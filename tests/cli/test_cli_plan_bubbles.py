@@ -12,16 +12,10 @@ import pytest
 from baftd.capacity import bubbles as plan_bubbles
 from baftd.pipeline.schedules import NAMES
 from scripts.harness.daemon import ROOT
+from tests.cli.samples import FOUR_STAGES
 from tests.support.cli import Cli
 
 MIB = 1 << 20
-FOUR_STAGES = {
-    "world": 4,
-    "order": ["pp"],
-    "axes": {"pp": 4},
-    "tensors": [{"name": "w.{i}", "each": {"i": 4}, "along": {"i": "pp"}, "shape": [1 << 20], "dtype": "F32"}],
-}
-"""4 MiB on each of four stages."""
 
 
 @pytest.fixture(autouse=True)
@@ -129,14 +123,14 @@ def test_a_default_schedule_that_cannot_be_says_why(cli: Cli, given: tuple[str, 
     assert "divides into 2 rounds" in problems[1]
     code, out, _ = cli(*few)
     assert code == 0
-    assert re.search(r"^interleaved, 2 stages a rank .*divides into 2 rounds", out, re.MULTILINE)
+    assert re.search(r"^interleaved, 2 stages per rank .*divides into 2 rounds", out, re.MULTILINE)
 
 
 def test_a_named_schedule_that_cannot_be_says_why_beside_those_that_can(cli: Cli, given: tuple[str, ...]) -> None:
     few = (*given, "--micro", "9", "--forward-ms", "30")
     code, out, err = cli(*few, "--schedules", "interleaved,1F1B")
     assert (code, err) == (0, "")
-    assert re.search(r"^interleaved, 2 stages a rank +- .*divides into 2 rounds", out, re.MULTILINE)
+    assert re.search(r"^interleaved, 2 stages per rank +- .*divides into 2 rounds", out, re.MULTILINE)
     assert re.search(r"^1F1B +1\.080 s ", out, re.MULTILINE)
     found = _bubbles(cli, *few, "--schedules", "interleaved,1F1B")
     assert ["problem" in one for one in found["schedules"]] == [True, False]
@@ -154,7 +148,7 @@ def test_a_schedule_that_is_too_large_to_simulate_says_so_beside_others(
     monkeypatch.setattr(plan_bubbles, "_MOST_OPERATIONS", 100)
     found = _bubbles(cli, *given, "--micro", "8", "--forward-ms", "1", "--schedules", "1F1B,interleaved")
     assert "problem" not in found["schedules"][0]
-    assert "4 ranks with 8 micro-batches and 2 stages are more" in found["schedules"][1]["problem"]
+    assert "4 ranks with 8 micro-batches and 2 stages exceed" in found["schedules"][1]["problem"]
 
 
 @pytest.mark.parametrize("names", [("1F1B GPipe ZB-H1",), ("1F1B", "GPipe", "ZB-H1"), (" 1F1B, GPipe,,ZB-H1 1F1B",)])
@@ -205,7 +199,7 @@ def test_no_interval_is_long_enough(cli: Cli, given: tuple[str, ...]) -> None:
 def test_the_table(cli: Cli, given: tuple[str, ...]) -> None:
     code, out, err = cli(*given, "--micro", "8", "--forward-ms", "30", "--copy-rate", "1 GB")
     assert (code, err) == (0, "")
-    assert "a rank must copy up to 4.00 MiB a step (rank 0); what bubbles hold of that is said below\n" in out
+    assert "a rank must copy up to 4.00 MiB per step (rank 0); see below for how much fits into bubbles\n" in out
     assert "bubbles: 8 micro-batches, forward 30.0 ms, backward 60.0 ms a rank; copying 1 GB/s in 40% of each\n" in out
     assert re.search(r"^1F1B +990\.0 ms +270\.0 ms +27\.3% +windows +every step +\d\.\d\d%$", out, re.MULTILINE)
     assert re.search(r"^ZB-H1 +810\.0 ms +90\.0 ms +11\.1% +windows +every step", out, re.MULTILINE)
@@ -213,7 +207,7 @@ def test_the_table(cli: Cli, given: tuple[str, ...]) -> None:
     _, out, _ = cli(*given, "--micro", "8", "--forward-ms", "10,30,30,10", "--backward-ms", "20", "--schedules", "1F1B")
     assert re.search(r"^0 +4\.00 MiB .*\n1 to 2 +4\.00 MiB .*\n3 +4\.00 MiB", out, re.MULTILINE)
     _, out, _ = cli(*given, "--micro", "8", "--forward-ms", "30")
-    assert "copying 4 GB/s (supposed: --copy-rate)" in out
+    assert "copy rate 4 GB/s (assumed; set --copy-rate)" in out
 
 
 def test_without_its_flags_nothing_is_said_of_bubbles(cli: Cli, given: tuple[str, ...]) -> None:
@@ -235,24 +229,24 @@ def test_a_model_by_numbers(cli: Cli) -> None:
 @pytest.mark.parametrize(
     ("flags", "said"),
     [
-        (("--micro", "8"), "--micro is about bubbles: these need --forward-ms or --step-ms too."),
-        (("--forward-ms", "3"), "--forward-ms is about bubbles: these need --micro too."),
-        (("--copy-rate", "1 GB"), "--copy-rate is about bubbles: these need --micro, and --forward-ms or"),
-        (("--micro", "0"), "--micro is 0: it must be more than 0."),
-        (("--micro", "0", "--forward-ms", "3"), "--micro is 0: it must be more than 0."),
-        (("--micro", "1000000000"), "'1000000000' is more than 999,999,999, the most that is taken"),
-        (("--micro", "8", "--forward-ms", "3", "--step-ms", "90"), "so do --forward-ms"),
+        (("--micro", "8"), "--micro also requires --forward-ms or --step-ms."),
+        (("--forward-ms", "3"), "--forward-ms also requires --micro."),
+        (("--copy-rate", "1 GB"), "--copy-rate also requires --micro, and --forward-ms or"),
+        (("--micro", "0"), "--micro must be greater than 0."),
+        (("--micro", "0", "--forward-ms", "3"), "--micro must be greater than 0."),
+        (("--micro", "1000000000"), "'1000000000' exceeds the maximum of 999,999,999"),
+        (("--micro", "8", "--forward-ms", "3", "--step-ms", "90"), "--step-ms cannot be used with --forward-ms"),
         (("--micro", "8", "--forward-ms", "3,4"), "--forward-ms names 2 times, but the pipeline has 4 ranks"),
         (("--micro", "8", "--forward-ms", "3", "--backward-ms", "1x3"), "--backward-ms names 3 times"),
-        (("--micro", "8", "--step-ms", "3,4"), "--step-ms is one number"),
+        (("--micro", "8", "--step-ms", "3,4"), "--step-ms takes one number"),
         (("--micro", "8", "--forward-ms", "0"), "'0' is not from 0.000001 to 1,000,000,000 milliseconds"),
         (("--micro", "8", "--forward-ms", "1e300"), "'1e300' is not from 0.000001 to 1,000,000,000 milliseconds"),
         (("--micro", "8", "--forward-ms=-3"), "'-3' is not from 0.000001"),
-        (("--micro", "8", "--forward-ms", "3x0"), "'3x0': a number stands for 1 to 9999 ranks"),
-        (("--micro", "8", "--forward-ms", "3", "--schedules", ", "), "--schedules names none"),
+        (("--micro", "8", "--forward-ms", "3x0"), "'3x0': the repeat count must be between 1 and 9999"),
+        (("--micro", "8", "--forward-ms", "3", "--schedules", ", "), "--schedules is empty"),
         (("--micro", "8", "--forward-ms", "x"), "'x' is not a number of milliseconds"),
         (("--micro", "8", "--forward-ms", "3", "--schedules", "2F2B"), "schedule '2F2B' is not known"),
-        (("--micro", "999999", "--forward-ms", "3"), "more operations than are simulated"),
+        (("--micro", "999999", "--forward-ms", "3"), "exceed the simulation limit"),
         (("--micro", "8", "--forward-ms", "3", "--copy-rate", "4"), "'4' has no unit"),
     ],
 )

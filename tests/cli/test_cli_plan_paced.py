@@ -12,8 +12,7 @@ import pytest
 
 from baftd.wire.messages import LayoutReply, LayoutRequest
 from scripts.harness.daemon import Daemon, RunDirs, wait_until
-from tests.cli.test_cli_plan import running
-from tests.cli.test_cli_plan_bubbles import FOUR_STAGES
+from tests.cli.samples import FOUR_STAGES, running
 from tests.daemon.test_pacing import job_of, paced
 from tests.support.cli import Cli, Serve
 
@@ -100,7 +99,7 @@ def test_what_a_snapshot_was_measured_to_hold_counts_as_its_cost(cli: Cli, serve
     assert one["stages"][0]["cost_seconds"] == pytest.approx(0.02, rel=1e-3)
     assert one["interval"] == 26, "20 ms of 100, of which 0.8 % may be spent"
     _, out, _ = cli("plan", *fast)
-    assert "held: a snapshot holds training for 20.0 ms besides, as measured in this job\n" in out
+    assert "stall: each snapshot also stalls training for 20.0 ms, as measured in this job\n" in out
 
 
 def test_a_daemon_tells_its_settings_and_what_it_measured(run_dirs: RunDirs) -> None:
@@ -131,9 +130,9 @@ def test_an_interval_that_is_set_is_kept_and_what_it_costs_is_said(cli: Cli, fil
             assert (f"{one['interval']} steps", one["within_budget"]) == (interval, within)
         code, out, _ = cli("plan", *given, "--interval", interval)
         assert code == 0
-        assert f"interval: {interval}, as it is set" in out
+        assert f"interval: {interval}, fixed" in out
         assert "never" not in out
-        assert ("over the budget at the interval that is set" in out) is not within
+        assert ("over budget at the fixed interval" in out) is not within
         assert ("no interval is long enough" in out) is False
 
 
@@ -156,7 +155,7 @@ def test_one_stage_has_a_rung_and_an_interval(cli: Cli, one: tuple[str, ...]) ->
     assert only["overhead"] == pytest.approx(stage["cost_seconds"] / (only["interval"] * 0.1))
     code, out, err = cli("plan", *one, *STEP)
     assert (code, err) == (0, "")
-    assert "bubbles: none, as all ranks are of one stage; copying 0.01 GB/s\n" in out
+    assert "bubbles: none, because there is only one stage; copy rate 0.01 GB/s\n" in out
     row = rf"^100\.0 ms +4\.00 MiB +{stage['rung']} +\S+ ms +every {only['interval']} steps +0\.\d\d%$"
     assert re.search(row, out, re.MULTILINE)
     assert "1F1B" not in out
@@ -181,9 +180,12 @@ def test_one_stage_for_which_no_interval_is_long_enough(cli: Cli, one: tuple[str
 @pytest.mark.parametrize(
     ("flags", "said"),
     [
-        (("--step-ms", "100", "--schedules", "1F1B"), "--schedules is about a pipeline, but all ranks of this layout"),
-        (("--step-ms", "100", "--chunks", "2"), "--chunks is about a pipeline, but all ranks of this layout"),
-        (("--copy-rate", "1 GB"), "--copy-rate is about bubbles: these need --forward-ms or --step-ms too."),
+        (
+            ("--step-ms", "100", "--schedules", "1F1B"),
+            "--schedules requires a pipeline, but this layout has only one stage",
+        ),
+        (("--step-ms", "100", "--chunks", "2"), "--chunks requires a pipeline, but this layout has only one stage"),
+        (("--copy-rate", "1 GB"), "--copy-rate also requires --forward-ms or --step-ms."),
     ],
 )
 def test_flags_of_a_pipeline_say_that_there_is_none(

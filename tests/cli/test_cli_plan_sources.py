@@ -33,51 +33,51 @@ def layout(tmp_path: Path) -> str:
 @pytest.mark.parametrize(
     ("arguments", "words"),
     [
-        (("plan",), "nothing to plan for. Give --job, --layout"),
+        (("plan",), "nothing to plan for. Pass --job, --layout"),
         (("plan", "--tp", "2"), "nothing to plan for"),
         (("plan", "--preset", "gpt-175"), "there is no preset 'gpt-175'. Did you mean gpt-175b?"),
-        (("plan", "--layers", "4"), "a model by numbers needs --hidden, --heads, --vocab too"),
-        (GPT[:-2], "a model by numbers needs --seq too"),
+        (("plan", "--layers", "4"), "missing model dimensions: --hidden, --heads, --vocab."),
+        (GPT[:-2], "missing model dimensions: --seq."),
         ((*GPT, "--tp", "3"), "4 heads do not divide among tp = 3 ranks"),
         ((*GPT, "--pp", "3"), "4 layers do not divide into 3 stages (pp x vpp). Say how many each stage has: "),
         ((*GPT, "--pp", "2", "--stage-layers", "1,2"), "the stages have 3 layers together, but the model has 4"),
-        ((*GPT, "--pp", "2", "--stage-layers", "1,x"), "'x' is no number and no NUMBERxTIMES"),
+        ((*GPT, "--pp", "2", "--stage-layers", "1,x"), "'x' is neither a number nor NUMBERxTIMES"),
         ((*GPT, "--tp", "2", "--dp", "2", "--world", "8"), "but there are 8 ranks"),
         ((*GPT, "--tp", "4", "--world", "6"), "tp x pp x cp = 4 does not divide 6 ranks"),
         ((*GPT, "--vpp", "2"), "vpp = 2 needs pp of 2 or more"),
         ((*GPT, "--dp", "2", "--ep", "2"), "ep = 2, but the model has no experts"),
         ((*GPT, "--tp", "2", "--etp", "1"), "etp = 1, but the model has no experts"),
-        ((*GPT, "--style", "llama"), "--seq counts positions that are learned, but --style llama learns none"),
-        (("plan", "--preset", "llama-2-7b", "--seq", "8"), "that are learned, but llama-2-7b learns none"),
+        ((*GPT, "--style", "llama"), "learned position embeddings, but --style llama has none"),
+        (("plan", "--preset", "llama-2-7b", "--seq", "8"), "embeddings, but llama-2-7b has none"),
         ((*GPT, "--layers", "10001"), "layers is 10001: no transformer has more than 10000"),
-        ((*GPT, "--tied"), "unrecognized arguments: --tied. `baftd plan --help` shows what it takes."),
+        ((*GPT, "--tied"), "unrecognized arguments: --tied. Run `baftd plan --help` for usage."),
         ((*GPT, "--zero", "4"), "zero = 4 is none of 0, 1, 2 and 3"),
         ((*GPT, "--order", "tp-pp-xx"), "order 'tp-pp-xx' is not made of tp, cp, ep, dp, pp"),
         ((*GPT, "--hidden", "65"), "hidden 65 does not divide into 4 heads"),
-        ((*GPT, "--dtype", "Q7"), "--dtype Q7: there is no such type (there is BOOL, U8, "),
-        ((*GPT, "--dtype", "bfloat15"), "--dtype bfloat15: there is no such type; did you mean 'BF16'?"),
-        ((*GPT, "--stage-layers", ""), "'' is no number and no NUMBERxTIMES"),
-        ((*GPT, "--dp", "16", "--copies", "2"), "and besides a rank's own there is 1 (--ranks-per-node)"),
-        ((*GPT, "--copies", "2"), "and besides a rank's own there are none (--ranks-per-node)"),
-        ((*GPT, "--copies", "2", "--redundancy", "none"), "--copies makes no sense with --redundancy none"),
-        ((*GPT, "--group", "4", "--redundancy", "peer"), "--group is of parity, but --redundancy is peer"),
-        (("plan", "--preset", "gpt-1.3b", "--style", "llama"), "--style says how a model by numbers is built"),
+        ((*GPT, "--dtype", "Q7"), "--dtype Q7: unknown dtype (there is BOOL, U8, "),
+        ((*GPT, "--dtype", "bfloat15"), "--dtype bfloat15: unknown dtype; did you mean 'BF16'?"),
+        ((*GPT, "--stage-layers", ""), "'' is neither a number nor NUMBERxTIMES"),
+        ((*GPT, "--dp", "16", "--copies", "2"), "number of other nodes is 1 (see --ranks-per-node)"),
+        ((*GPT, "--copies", "2"), "number of other nodes is 0 (see --ranks-per-node)"),
+        ((*GPT, "--copies", "2", "--redundancy", "none"), "--copies cannot be used with --redundancy none"),
+        ((*GPT, "--group", "4", "--redundancy", "peer"), "--group applies only to parity, but --redundancy is peer"),
+        (("plan", "--preset", "gpt-1.3b", "--style", "llama"), "--style cannot be used with preset"),
         ((*GPT, "--window-bytes", "4"), "'4' has no unit"),
-        ((*GPT, "--window-bytes", "0"), "--window-bytes is 0: it must be more"),
-        ((*GPT, "--ranks-per-node", "0"), "--ranks-per-node is 0: it must be more"),
-        ((*GPT, "--lose", "0"), "--lose is 0: it must be more"),
-        ((*GPT, "--lose", "33"), "--lose 33: losses of up to 32 nodes are looked at"),
-        ((*GPT, "--copies", "0"), "--copies is 0: it must be more"),
-        ((*GPT, "--group", "1"), "a parity group needs 2 nodes or more"),
-        ((*GPT, "--dp", "2", "--rank", "2"), "--rank 2 is outside of ranks 0 to 1"),
-        ((*GPT, "--dp", "2", "--show-ranks", "2:3"), "--show-ranks 2:3 names no ranks between 0 and 2"),
-        ((*GPT, "--dp", "2", "--show-ranks", "1:1"), "--show-ranks 1:1 names no ranks"),
-        ((*GPT, "--show-ranks", "3"), "'3' is not A:B"),
-        ((*GPT, "--save-layout", "x.toml"), ".toml is for declarations by hand"),
+        ((*GPT, "--window-bytes", "0"), "--window-bytes must be greater than 0"),
+        ((*GPT, "--ranks-per-node", "0"), "--ranks-per-node must be greater than 0"),
+        ((*GPT, "--lose", "0"), "--lose must be greater than 0"),
+        ((*GPT, "--lose", "33"), "--lose 33: at most 32 failed nodes can be analyzed"),
+        ((*GPT, "--copies", "0"), "--copies must be greater than 0"),
+        ((*GPT, "--group", "1"), "a parity group needs at least 2 nodes"),
+        ((*GPT, "--dp", "2", "--rank", "2"), "--rank 2 is out of range: expected 0 to 1"),
+        ((*GPT, "--dp", "2", "--show-ranks", "2:3"), "--show-ranks 2:3 is not a valid range: expected 0 <= A < B <= 2"),
+        ((*GPT, "--dp", "2", "--show-ranks", "1:1"), "--show-ranks 1:1 is not a valid range"),
+        ((*GPT, "--show-ranks", "3"), "'3' is not a range of the form A:B"),
+        ((*GPT, "--save-layout", "x.toml"), ".toml is reserved for hand-written declarations"),
         ((*GPT, "--save-layout", "/nowhere/x"), "--save-layout /nowhere/x cannot be written: No such file"),
-        ((*GPT, "--save-layout", ""), "--save-layout: the name of the file is empty"),
+        ((*GPT, "--save-layout", ""), "--save-layout: the file name is empty"),
         ((*GPT, "--save-layout", "."), "--save-layout . is a directory"),
-        ((*GPT, "--shapes", "x"), "--shapes is only read with --mindspore"),
+        ((*GPT, "--shapes", "x"), "--shapes requires --mindspore"),
         ((*GPT, "--layers", "-1"), "'-1' is not a whole number"),
         (("plan", "--job", "a/b"), "a/b"),
         (("plan", "--job", "gpt", "--layout", "x"), "not allowed with argument --job"),
@@ -97,7 +97,7 @@ def test_contradictions_are_one_sentence(cli: Cli, arguments: tuple[str, ...], w
 def test_a_layout_says_all_of_that_itself(cli: Cli, layout: str, flag: str) -> None:
     code, _, err = cli("plan", "--layout", layout, flag, "2")
     assert code == 2
-    assert f"{flag} describes a model by numbers, but --layout says all of that itself" in err
+    assert f"{flag} cannot be used with --layout, which already defines the layout" in err
 
 
 def test_an_error_is_a_document_too(cli: Cli) -> None:
@@ -199,7 +199,7 @@ def test_names_that_the_terminal_cannot_show(
 
 def test_files_that_are_none(cli: Cli, tmp_path: Path) -> None:
     for name, content, code, words in (
-        ("a.layout", b"nonsense", 4, "Declarations end with .toml or .json."),
+        ("a.layout", b"nonsense", 4, "Declaration files must end with .toml or .json."),
         ("a.toml", b"\xff", 2, "is not UTF-8 text (byte 0)"),
         ("a.json", b"{", 2, "is not JSON"),
         ("b.toml", b"world = 1", 2, "`tensors` is missing"),
@@ -214,11 +214,11 @@ def test_files_that_are_none(cli: Cli, tmp_path: Path) -> None:
 def test_a_folder_without_strategy_files(cli: Cli, tmp_path: Path) -> None:
     code, _, err = cli("plan", "--mindspore", str(tmp_path))
     assert code == 2
-    assert "has no strategy file. They are called *rank<N>*.ckpt (or .json), one for each rank; or give a merged" in err
+    assert "has no strategy file. Expected one *rank<N>*.ckpt (or .json) file per rank, or a single merged" in err
     (tmp_path / "a_rank0.ckpt").write_bytes(b"")
     (tmp_path / "b_rank_0.ckpt").write_bytes(b"")
     code, _, err = cli("plan", "--mindspore", str(tmp_path))
-    assert "two files of rank 0: a_rank0.ckpt and b_rank_0.ckpt. Put the strategy and group files of one job" in err
+    assert "two files of rank 0: a_rank0.ckpt and b_rank_0.ckpt. Use a directory that contains only" in err
 
 
 def shapes_of(name: str, path: Path) -> str:
@@ -253,12 +253,12 @@ def test_what_is_missing_among_strategy_files(cli: Cli, tmp_path: Path) -> None:
 
     shutil.copytree(DATA / "first" / "dp2mp2pp2", folder)
     for flag in ("--world", "--pp"):
-        assert f"{flag} 0: a job has at least one rank" in said(flag, "0")
+        assert f"{flag} 0: a job needs at least one rank" in said(flag, "0")
     (last,) = folder.glob("strategy*rank7.ckpt")
     last.rename(folder / "strategy_7.ckpt")
     err = said()
-    assert f"{folder}: rank 7 of 8 has no strategy file (2 stages of 4 ranks by dev_matrix)" in err
-    assert "Left out, without rank<N> in the name: strategy_7.ckpt." in err
+    assert f"{folder}: rank 7 of 8 has no strategy file (2 stages of 4 ranks according to dev_matrix)" in err
+    assert "Skipped files without rank<N> in the name: strategy_7.ckpt." in err
     for path in folder.glob("group*rank7.pb"):
         path.unlink()
     assert "rank 7 of 8 has no strategy file" in said()
@@ -283,7 +283,7 @@ def test_a_merged_strategy_file(cli: Cli, tmp_path: Path) -> None:
     given = ("plan", "--mindspore", str(folder), "--shapes", shapes)
     code, _, err = cli(*given)
     assert code == 2
-    assert "is merged: without group files (*rank<N>*.pb) give --world" in err
+    assert "without group files (*rank<N>*.pb), --world is required" in err
     code, found = cli.json(*given, "--world", "4")
     assert code == 0
     _, ranked = cli.json("plan", "--mindspore", str(DATA / "first" / "dp2mp2pp1"), "--shapes", shapes)
@@ -299,7 +299,7 @@ def test_strategy_files_that_do_not_fit(cli: Cli, tmp_path: Path) -> None:
     assert code == 2
     assert "world 8 or 1 stages is wrong" in err
     for content, words in (
-        ("[]", "is not a table of shapes"),
+        ("[]", "is not a JSON object of shapes"),
         ("{", "is not JSON"),
         ('{"a": "b"}', "`a` is 'b', not a list or a whole number"),
         ('{"a": {"shape": [1], "dtyp": "F32"}}', "there is no key 'dtyp'; did you mean 'dtype'?"),

@@ -66,7 +66,7 @@ def test_the_doctor_tries_the_store(
 ) -> None:
     settings = cli.dirs.settings()
     found = host.check_durable_tier(settings)
-    assert (found.state, "create and remove" in found.text) == ("ok", True)
+    assert (found.state, "create and delete are allowed" in found.text) == ("ok", True)
     assert found.advice == ""
     with monkeypatch.context() as role:
         role.setattr(multipart_gc, "find_keys", lambda: None)
@@ -106,8 +106,9 @@ def test_the_library_is_imported_where_it_is_needed_and_yields_to_training(cli: 
 def test_a_command_that_asked_the_store_ends_as_it_should(url: str) -> None:
     """The library's threads may still be about to return into an interpreter that has ended."""
     program = (
-        "import sys; from baftd.cli import checks, main; from baftd.settings import load_settings\n"
-        "main._run = lambda arguments: 7 * (checks.check_store(load_settings()).state == 'ok')\n"
+        "import sys; from baftd.cli import main; from baftd.cli.doctor import host\n"
+        "from baftd.settings import load_settings\n"
+        "main._run = lambda arguments: 7 * (host.check_store(load_settings()).state == 'ok')\n"
         "print('said'); sys.exit(main.main())"
     )
     for _ in range(6):
@@ -124,7 +125,7 @@ def test_a_store_that_refuses_hides_nothing_in_memory(
         subprocess.run(job, env=daemon.environ(), cwd=cli.dirs.base, capture_output=True, check=True, timeout=60)
         code, out, err = cli("list")
         assert (code, "memory" in out) == (5, True)
-        assert "only what lies in memory is known now: " in err
+        assert "only in-memory checkpoints are listed: " in err
         assert "the bucket does not exist" in err
         code, out, err = cli("show", "3")
         assert (code, "memory   rank 0 on " in out, "the bucket does not exist" in err) == (0, True, True)
@@ -162,12 +163,12 @@ def test_a_store_that_hangs_holds_up_no_start(cli: Cli, url: str, object_server:
         done = subprocess.run(start, env=environ, capture_output=True, text=True, timeout=60)
         assert done.returncode == 0, done.stderr
         assert f"the durable tier in {url} cannot be used (the store " in done.stderr
-        assert "): until it can, checkpoints stay in memory, and a job whose only checkpoint lies there" in done.stderr
+        assert "). Until this is fixed, checkpoints stay in memory, and a job whose only checkpoint is" in done.stderr
         job = [sys.executable, str(ROOT / "scripts/examples/numpy_job.py"), "3"]
         subprocess.run(job, env=environ, cwd=cli.dirs.base, capture_output=True, check=True, timeout=60)
         code, out, err = cli("verify", "--job", "numpy-job")
-        assert (code, "All that lies in memory is verified." in out) == (5, True)
-        assert "the durable tier could not be asked, so what lies there is not verified: " in err
+        assert (code, "All in-memory shards verified." in out) == (5, True)
+        assert "the durable tier could not be read, so its checkpoints were not verified: " in err
         code, found = cli.json("verify", "--job", "numpy-job")
         assert (code, found["ok"], f"{url}/numpy-job: " in found["durable_problem"]) == (5, True, True)
         code, _, err = cli("verify", "--job", "unheard-of")

@@ -23,15 +23,15 @@ def test_a_timeline_of_a_pipeline_that_trains(run_dirs: RunDirs, cli: Cli, tmp_p
         assert "job pipe epoch 1: " in out
         assert "2 micro-batches" in out
         assert {"fill", "steady", "collective"} <= set(out.split())
-        code, out, _ = cli("status")
-        assert "snapshot every step (a step takes " in out
+        code, out, _ = cli("status", "--verbose")
+        assert "interval: every step (step time " in out
         assert "overhead: " in out
         code, out, err = cli("trace", "--steps", "4:", "-o", str(tmp_path / "t.json"))
         assert (code, err) == (0, "")
         assert "of 2 ranks of job pipe" in out
         code, _, err = cli("trace", "--steps", "1000000:", "-o", str(tmp_path / "none.json"))
         assert code == 1
-        assert "no rank on node-a has told of steps from 1000000 on yet" in err
+        assert "no rank on node-a has reported steps from 1000000 on yet" in err
     document = json.loads((tmp_path / "t.json").read_text())
     tracks = {
         (event["pid"], event["tid"]): event["args"]["name"]

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 
@@ -18,27 +17,22 @@ from baftd.settings import Settings
 from baftd.wire.messages import (
     Ack,
     CheckpointRow,
-    ClientStatus,
     ErrorReply,
     GcReply,
     GcRequest,
-    IncompleteStatus,
-    JobStatus,
     ListReply,
     ListRequest,
-    NodeLossStatus,
-    NodeStatus,
     Progress,
     RestoreReply,
     RestoreRequest,
     RestoreSource,
-    StatusReply,
     StatusRequest,
     StopRequest,
     VerifyReply,
     VerifyRequest,
 )
 from scripts.harness.daemon import RunDirs
+from tests.cli.samples import STATUS
 from tests.support.cli import Cli, Serve
 
 ROWS = [
@@ -72,34 +66,6 @@ ROWS = [
     ),
 ]
 
-STATUS = StatusReply(
-    node="node-a",
-    pid=4321,
-    version=__version__,
-    uptime=250.0,
-    coordinator="in-process",
-    shm_dir="/dev/shm",
-    durable_dir="/ckpt",
-    rss_bytes=50 << 20,
-    counters={"messages": 100, "bad_messages": 2, "internal_errors": 0},
-    jobs=[
-        JobStatus(
-            job="gpt",
-            epoch=2,
-            world=2,
-            highest_step=12,
-            committed={"memory": 12, "durable": 10},
-            clients=[
-                ClientStatus(rank=0, pid=100, state="training", step=12, slots=["committed 12", "free"]),
-                ClientStatus(rank=1, pid=101, state="training", step=12),
-            ],
-            counters={"snapshots": 12, "skipped": 1, "torn": 0},
-            last_skip="step 7, rank 1: no slot was free",
-            held_ms_median=0.42,
-            slot_bytes=12 << 20,
-        )
-    ],
-)
 
 PLAN = RestoreReply(
     job="gpt",
@@ -116,122 +82,6 @@ PLAN = RestoreReply(
     lost_steps=2,
     seconds=1.25,
 )
-
-
-def test_status(cli: Cli, serve: Serve) -> None:
-    server = serve({StatusRequest: STATUS})
-    code, out, err = cli("status")
-    assert (code, err) == (0, "")
-    for text in (
-        f"baftd {__version__} on node-a, pid 4321, up 4.2 min",
-        "durable tier in /ckpt",
-        "bad_messages 2",
-        "job gpt: epoch 2, 2 ranks, highest step 12, slots 12.0 MiB",
-        "committed(memory): step 12\n",
-        "committed(durable): step 10, 2 behind",
-        "snapshots 12, skipped 1",
-        "held 0.42 ms",
-        "last skip: step 7, rank 1: no slot was free",
-        "training",
-        "committed 12; free",
-    ):
-        assert text in out
-    assert "torn" not in out
-    code, document = cli.json("status", "--job", "gpt")
-    assert code == 0
-    assert document["kind"] == "status"
-    assert document["jobs"][0]["committed"] == {"memory": 12, "durable": 10}
-    assert document["daemon_version"] == __version__
-    assert "id" not in document
-    assert server.received[-1].job == "gpt"
-
-
-@pytest.mark.parametrize(
-    ("loss", "said"),
-    [
-        (
-            NodeLossStatus(steps=6, step=1184, tier="peer", seconds=12.0),
-            "losing one node now costs 6 steps (12 s of training): other nodes have copies of step 1184",
-        ),
-        (
-            NodeLossStatus(steps=1, step=900, tier="durable"),
-            "losing one node now costs 1 step, all since step 900 (durable); the first copies for other nodes are on "
-            "their way",
-        ),
-        (
-            NodeLossStatus(steps=700, step=900, tier="durable", waited=720.0, why="node b: no room", late=True),
-            "degraded: losing one node now costs 700 steps, all since step 900 (durable); no copies for 12 min: "
-            "node b: no room",
-        ),
-        (
-            NodeLossStatus(steps=70, step=1, tier="peer", waited=20.0, why="node b: no room"),
-            "losing one node now costs 70 steps: other nodes have copies of step 1; no newer copies for 20 s: "
-            "node b: no room",
-        ),
-        (
-            NodeLossStatus(steps=50, step=0, copies=False),
-            "losing one node now costs everything, 50 steps: no step is safe outside of that node; no copies of "
-            'tensors are made on other nodes (redundancy = "none")',
-        ),
-        (
-            NodeLossStatus(steps=2, step=40, tier="peer", parity=True),
-            "losing one node now costs 2 steps: other nodes can rebuild step 40",
-        ),
-        (
-            NodeLossStatus(steps=4, step=40, tier="peer", gone=True, goes_on=40),
-            "ranks are gone: the next start goes on from step 40, 4 steps back, whichever other node is lost first",
-        ),
-        (
-            NodeLossStatus(steps=9, step=35, tier="durable", gone=True, goes_on=43),
-            "ranks are gone: the next start goes on from step 43, 1 step back; losing another node first costs "
-            "9 steps, all since step 35 (durable)",
-        ),
-    ],
-    ids=["copied", "starting", "late", "failing", "none wanted", "parity", "lost one", "lost one, durable"],
-)
-def test_status_says_what_the_loss_of_a_node_costs(cli: Cli, serve: Serve, loss: NodeLossStatus, said: str) -> None:
-    copies = {"copies_on": ["b"], "copies_kept": [2, 3], "copies_bytes": 2048}
-    job = msgspec.structs.replace(STATUS.jobs[0], node_loss=loss, **copies)
-    serve({StatusRequest: msgspec.structs.replace(STATUS, jobs=[job])})
-    code, out, _ = cli("status")
-    assert f"  {said}\n" in out
-    assert "  copies of this node's ranks are on b; copies of ranks 2-3 are here (2.00 KiB)\n" in out
-    assert code == (5 if loss.late else 0)
-    assert cli.json("status")[1]["jobs"][0]["node_loss"]["steps"] == loss.steps
-
-
-@pytest.mark.parametrize("late", [False, True])
-def test_status_says_why_no_step_is_complete(cli: Cli, serve: Serve, late: bool) -> None:
-    """Also where the rank that is to blame is on another node."""
-    found = IncompleteStatus(steps=41, seconds=720.0, why="step 41, rank 2: no room", late=late)
-    job = msgspec.structs.replace(STATUS.jobs[0], incomplete=found)
-    serve({StatusRequest: msgspec.structs.replace(STATUS, jobs=[job])})
-    code, out, _ = cli("status")
-    said = "no step was complete for 12 min, 41 in a row; the newest: step 41, rank 2: no room; "
-    assert f"  {'degraded: ' if late else ''}{said}" in out
-    assert code == (5 if late else 0)
-
-
-def test_status_calls_parity_by_its_name(cli: Cli, serve: Serve) -> None:
-    job = msgspec.structs.replace(STATUS.jobs[0], copies_on=["b", "c"], parity=True)
-    serve({StatusRequest: msgspec.structs.replace(STATUS, jobs=[job])})
-    assert "  parity of this node's ranks is on b, c\n" in cli("status")[1]
-
-
-@pytest.mark.parametrize(("states", "said"), [(["dead", "left"], True), (["dead", "training"], False), ([], False)])
-def test_status_of_a_job_that_has_ended_names_the_next_command(
-    cli: Cli, serve: Serve, states: list[str], said: bool
-) -> None:
-    clients = [ClientStatus(rank=rank, pid=7, state=state, slots=[]) for rank, state in enumerate(states)]
-    job = msgspec.structs.replace(STATUS.jobs[0], clients=clients)
-    serve({StatusRequest: msgspec.structs.replace(STATUS, jobs=[job])})
-    assert (f"`baftd restore --job {job.job} --dry-run`" in cli("status")[1]) is said
-
-
-def test_status_says_why_there_are_fewer_copies_than_wanted(cli: Cli, serve: Serve) -> None:
-    job = msgspec.structs.replace(STATUS.jobs[0], copies_on=["b"], copies_problem="1 of 2 copies: c: no room")
-    serve({StatusRequest: msgspec.structs.replace(STATUS, jobs=[job])})
-    assert "  copies of this node's ranks are on b (1 of 2 copies: c: no room)\n" in cli("status")[1]
 
 
 def test_list(cli: Cli, serve: Serve) -> None:
@@ -284,52 +134,17 @@ def test_show_where_there_is_nothing_says_what_to_do_next(cli: Cli, serve: Serve
     serve({ListRequest: ListReply(rows=[])})
     code, _, err = cli("show", "11", "--job", "gpt")
     assert code == 1
-    assert "no checkpoint of step 11 of job gpt. There is none of this job at all; `baftd list` shows" in err
+    assert "no checkpoint of step 11 of job gpt. This job has no checkpoints; `baftd list` shows" in err
     code, _, err = cli("show", "11")
     assert code == 1
-    assert "no checkpoint of step 11. There is none at all here; `baftd status` shows" in err
+    assert "no checkpoint of step 11. There are no checkpoints here; `baftd status` shows" in err
 
 
 @pytest.mark.parametrize("step", ["9007199254740992", "9" * 5000])
 def test_a_step_that_no_message_holds(cli: Cli, step: str) -> None:
     code, _, err = cli("show", step)
     assert code == 2
-    assert "no job gets as far as that" in err
-
-
-class _InTurn(list[StatusReply]):
-    """An answer to each request, where the server would send them all to one."""
-
-    def __iter__(self) -> Iterator[StatusReply]:
-        return iter([self.pop(0)])
-
-
-def test_status_of_a_job_that_is_not_there_is_an_error(cli: Cli, serve: Serve) -> None:
-    nothing = msgspec.structs.replace(STATUS, jobs=[])
-    server = serve({StatusRequest: _InTurn([nothing, STATUS])})
-    code, out, err = cli("status", "--job", "nope")
-    assert (code, out) == (1, "")
-    assert f"no job nope runs on {STATUS.node}. There is gpt. `baftd list --job nope` shows" in err
-    server.answers[StatusRequest] = [nothing]
-    code, document = cli.json("status", "--job", "nope")
-    assert (code, document["kind"]) == (1, "error")
-    assert "no job nope runs" in document["error"]["message"]
-    code, out, _ = cli("status")
-    assert code == 0, "no job at all is no error where none is named"
-    assert "No job on this node." in out
-
-
-def test_status_of_a_node_says_what_others_do(cli: Cli, serve: Serve) -> None:
-    nodes = [
-        NodeStatus(name="a", alive=True, silent=0.1),
-        NodeStatus(name="b", alive=False, silent=90.0),
-        NodeStatus(name="c", alive=False, silent=5.0, stopped=True),
-    ]
-    serve({StatusRequest: msgspec.structs.replace(STATUS, jobs=[], nodes=nodes, elsewhere={"bert": ["a", "d"]})})
-    out = cli("status")[1]
-    assert "nodes: 1 alive: a; lost: b (silent for 90 s); stopped: c\n" in out
-    assert "job bert trains on a, d: " in out
-    assert f"job bert has no rank on {STATUS.node}: it trains on a, d. Ask there." in cli("status", "--job", "bert")[2]
+    assert "the maximum is 9007199254740991" in err
 
 
 def test_show_a_step_of_two_jobs(cli: Cli, serve: Serve) -> None:
@@ -368,11 +183,11 @@ def test_restore(cli: Cli, serve: Serve) -> None:
     request = server.received[0]
     assert (request.at_most, request.step, request.force, request.dry_run) == (11, None, True, False)
     for text in (
-        "restore plan of job gpt: step 10 (epoch 2, 10 updates), 2 ranks, 4.66 GiB",
+        "restore plan for job gpt: step 10 (epoch 2, 10 updates), 2 ranks, 4.66 GiB",
         "/ckpt/gpt/step-10.e2/rank-00001.safetensors",
         "passed over: step 12: rank 1 has no verified shard",
         "steps lost: 2 (the job had reached 12)",
-        "verified and pinned in 1.2 s",
+        "fetched and verified in 1.2 s",
         "torchrun --nproc-per-node 2",
     ):
         assert text in out
@@ -447,7 +262,7 @@ def test_no_daemon(cli: Cli, arguments: tuple[str, ...]) -> None:
 
 
 def test_stop_of_nothing(cli: Cli) -> None:
-    assert cli("stop")[:2] == (0, f"baftd does not run in {cli.dirs.run}.\n")
+    assert cli("stop")[:2] == (0, f"baftd is not running in {cli.dirs.run}.\n")
 
 
 def test_stop_of_a_daemon_that_goes_on(cli: Cli, serve: Serve) -> None:
@@ -461,7 +276,7 @@ def test_start_of_a_running_daemon(cli: Cli, serve: Serve, monkeypatch: pytest.M
     monkeypatch.setenv("BAFTD_SHM_DIR", "/dev/shm")
     monkeypatch.setenv("BAFTD_DURABLE_DIR", "/ckpt")
     serve({StatusRequest: STATUS})
-    assert cli("start")[:2] == (0, "baftd runs already on node-a (pid 4321).\n")
+    assert cli("start")[:2] == (0, "baftd is already running on node-a (pid 4321).\n")
     code, _, err = cli("start", "--durable-dir", "/other")
     assert code == 5
     assert "durable_dir=/ckpt (asked for: /other)" in err
@@ -485,7 +300,10 @@ def test_start_says_when_redis_does_not_answer(capsys: pytest.CaptureFixture[str
     assert capsys.readouterr().err == ""
     away = msgspec.structs.replace(STATUS, coordinator="redis://host:6379", coordinator_away=1.0)
     start._warn_of_redis(msgspec.structs.replace(away, coordinator_why="refused"))
-    assert "redis://host:6379 does not answer (refused). Until it does no job can start" in capsys.readouterr().err
+    assert (
+        "redis://host:6379 is unavailable (refused). Running jobs continue, but no job can start"
+        in capsys.readouterr().err
+    )
 
 
 def test_start_says_when_the_durable_directory_cannot_be_used(
@@ -511,7 +329,7 @@ def test_config_show(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
     assert ["node", "here", "./baftd.toml:1"] in lines
     assert ["slots", "6", "--slots"] in lines
     assert ["run_dir", str(cli.dirs.run), "BAFTD_RUN_DIR"] in lines
-    assert "how often a committed step" in cli("config", "show")[1]
+    assert "time between durable checkpoints" in cli("config", "show")[1]
     rows = {row["name"]: row for row in cli.json("config", "show")[1]["settings"]}
     assert rows["node"]["origin"] == "./baftd.toml:1"
     assert rows["durable_every"] == {
@@ -523,7 +341,7 @@ def test_config_show(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
         "variable": "BAFTD_DURABLE_EVERY",
         "flag": "--durable-every",
         "reader": "daemon",
-        "help": "how often a committed step is made durable: steps or time",
+        "help": "steps or time between durable checkpoints",
     }
     (cli.dirs.base / "baftd.toml").write_text('\ndurable_evry = "1 min"\n')
     code, _, err = cli("config", "show")

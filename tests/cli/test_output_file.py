@@ -154,7 +154,7 @@ def test_what_names_no_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
     seen = os.stat(tmp_path)
     disk = os.stat_result((stat.S_IFBLK | 0o660, *tuple(seen)[1:]))
     monkeypatch.setattr(output_file, "_stat", lambda name: disk)
-    with pytest.raises(UsageError, match="is a disk"):
+    with pytest.raises(UsageError, match="is a block device"):
         write_output("/dev/of-the-test", b"", "-o")
 
 

@@ -49,7 +49,7 @@ def test_keywords_ignore_case_in_every_setting() -> None:
         ("memory_retention", "1M", "months"),
         ("durable_every", "1h30", "not a number with a unit"),
         ("durable_every", "30m1h", "largest to smallest"),
-        ("durable_every", "1h 5 steps", "no unit of time"),
+        ("durable_every", "1h 5 steps", "unknown time unit"),
         ("durable_keep_every", "1m", "counted in steps"),
         ("durable_rate", "800 MBPS", "expected a rate"),
         ("durable_rate", "1 GB/min", "expected a rate"),

@@ -1,4 +1,4 @@
-"""The command line, run inside the test's process against directories of the test."""
+"""Run the `baftd` command in the test process, against the test's own directories."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ Serve = Callable[[dict[type, Any]], AnsweringServer]
 
 
 class Cli:
-    """The command, run in this process against directories of the test."""
+    """Runs `baftd` in this process and captures its output."""
 
     def __init__(self, dirs: RunDirs, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
         self.dirs = dirs
@@ -31,7 +31,7 @@ class Cli:
         monkeypatch.chdir(dirs.base)
 
     def __call__(self, *arguments: str) -> tuple[int, str, str]:
-        """Exit code, stdout, stderr."""
+        """Run the command and return its exit code, stdout and stderr."""
         try:
             code = main(arguments)
         except SystemExit as end:
@@ -40,7 +40,7 @@ class Cli:
         return code, captured.out, captured.err
 
     def json(self, *arguments: str) -> tuple[int, dict[str, Any]]:
-        """Exit code and the document."""
+        """Run the command with --json and return its exit code and the parsed document."""
         code, out, _ = self(*arguments, "--json")
         document: dict[str, Any] = json.loads(out)
         assert document["version"] == 1

@@ -102,7 +102,7 @@ def _format_overhead(pacing: PacingStatus) -> str:
         parts.append(f"{percent(pacing.overhead)}{error} measured ({pacing.pairs} pairs of steps)")
     else:
         baseline = (
-            f"about 1 snapshot in {pacing.probe} is skipped as a baseline" if pacing.probe else "no baseline steps"
+            f"about 1 step in {pacing.probe} skips its snapshot as a baseline" if pacing.probe else "no baseline steps"
         )
         parts.append(f"not measured yet ({baseline})")
     expected = f"{percent(pacing.expected)} expected"
