@@ -126,10 +126,12 @@ def test_a_gap_is_refused_and_named() -> None:
     broken = {
         rank: tuple(p for p in pieces if p.tensor != number or rank != 2) for rank, pieces in made._pieces.items()
     }
-    with pytest.raises(LayoutError, match=r"does not save the whole job: tensor 'model': .* has no saver") as caught:
+    with pytest.raises(
+        LayoutError, match=r"does not cover the layout: tensor 'model': .* is not saved by any rank"
+    ) as caught:
         CommitPlan.of(replace(made, _pieces=broken))
     assert caught.value.tensor == "model"
     assert caught.value.ranges.startswith("[")
     stolen = {**made._pieces, 2: (*made._pieces[2], Piece(number, 0, 0, 8))}
-    with pytest.raises(LayoutError, match=r"\[0:1, 0:8\] has two savers"):
+    with pytest.raises(LayoutError, match=r"\[0:1, 0:8\] is saved twice"):
         CommitPlan.of(replace(made, _pieces=stolen))

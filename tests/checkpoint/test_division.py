@@ -132,10 +132,14 @@ def test_only_runs_can_be_cut() -> None:
     held = entry("w", (4, 6))
     part, offset = cut_entry(held, ((1, 2), (2, 5)))
     assert (part.shape, offset) == ((1, 3), (6 + 2) * 4)
-    for ranges, what in (((0, 2), (0, 3)), "no run"), (((0, 5), (0, 6)), "cannot be cut"), (((0, 2),), "cannot be cut"):
+    for ranges, what in (
+        (((0, 2), (0, 3)), "not contiguous"),
+        (((0, 5), (0, 6)), "cannot slice"),
+        (((0, 2),), "cannot slice"),
+    ):
         with pytest.raises(UsageError, match=what):
             cut_entry(held, ranges)
-    with pytest.raises(UsageError, match="cannot be cut"):
+    with pytest.raises(UsageError, match="cannot slice"):
         cut_entry(own("x", (4,)), ((0, 2),))
 
 

@@ -73,7 +73,7 @@ def test_garbage_never_raises(data: bytes) -> None:
 
 def test_what_cannot_be_data_is_refused() -> None:
     for value in (object(), {1, 2}, 1 << 64, "\ud800", [object()]):
-        with pytest.raises(FormatError, match="cannot be written"):
+        with pytest.raises(FormatError, match="cannot encode"):
             encode_record(value)
     deep: list[object] = []
     for _ in range(5000):
@@ -90,9 +90,9 @@ def test_what_cannot_be_data_is_refused() -> None:
     for payload in (b"\xc1", b"\xd4\x01x", b"\x92\x01", b"\x01\x02", b"\xa1\xff", b"\x81\x90\x01", b"", b"\x91" * 5000):
         found = replay(framed(payload))
         assert found.problem is not None
-        assert "not MessagePack" in found.problem, payload
+        assert "not valid MessagePack" in found.problem, payload
     other = replay(framed(b"\x01", version=2))
-    assert other.problem == "a record has framing version 2, this is 1 at byte 0"
+    assert other.problem == "unsupported framing version 2 (expected 1) at byte 0"
     assert not replay(encode_record(random.Random(0).randbytes(100))[: HEADER_BYTES + 5] + b"\xff" * 200).torn
 
 

@@ -176,11 +176,11 @@ def test_scalars_and_tensors_without_elements() -> None:
 @pytest.mark.parametrize(
     ("held", "rank", "ranges", "words"),
     [
-        ({0: rows(0, 5), 1: rows(4, 8)}, 1, "[0:5, 0:4] and [4:8, 0:4]", "neither lies within the other"),
+        ({0: rows(0, 5), 1: rows(4, 8)}, 1, "[0:5, 0:4] and [4:8, 0:4]", "neither contains the other"),
         ({0: rows(0, 3), 1: rows(4, 8)}, 0, "[3:4, 0:4]", "no rank holds [3:4, 0:4]; the nearest range is [0:3, 0:4]"),
-        ({0: rows(0, 8), 1: rows(4, 9)}, 1, "[4:9, 0:4]", "which is no range of shape (8, 4)"),
-        ({0: rows(0, 8), 1: rows(4, 2)}, 1, "[4:2, 0:4]", "which is no range of shape (8, 4)"),
-        ({0: rows(0, 8), 1: (((0, 8),),)}, 1, "[0:8]", "which is no range of shape (8, 4)"),
+        ({0: rows(0, 8), 1: rows(4, 9)}, 1, "[4:9, 0:4]", "which is out of bounds for shape (8, 4)"),
+        ({0: rows(0, 8), 1: rows(4, 2)}, 1, "[4:2, 0:4]", "which is out of bounds for shape (8, 4)"),
+        ({0: rows(0, 8), 1: (((0, 8),),)}, 1, "[0:8]", "which is out of bounds for shape (8, 4)"),
         ({0: rows(0, 8), 7: rows(0, 8)}, 7, "[0:8, 0:4]", "there are 4 ranks"),
         ({0: rows(0, 8), -1: rows(0, 8)}, -1, "[0:8, 0:4]", "there are 4 ranks"),
         ({2: rows(0, 8) + rows(2, 3)}, 2, "[0:8, 0:4] and [2:3, 0:4]", "which share elements"),
@@ -223,30 +223,33 @@ def test_what_is_wrong_by_itself() -> None:
     builder.add("w", "F32", (8, 4), {0: rows(0, 8)})
     builder.own("o", "F32", (2,), 1)
     for bad, words in [
-        (lambda: LayoutBuilder(0), "a layout of 0 ranks"),
-        (lambda: builder.place(RankPlace(0)), "rank 0 is placed twice"),
-        (lambda: builder.place(RankPlace(2)), "rank 2 is placed, but"),
-        (lambda: builder.place(RankPlace(1, (-1,))), "not different numbers from 0 on"),
-        (lambda: builder.place(RankPlace(1, (), {"tp": -1})), "not numbers from 0 on"),
-        (lambda: builder.place(RankPlace(1, node="\ud800")), "not Unicode text"),
+        (lambda: LayoutBuilder(0), "invalid world size: .* got 0"),
+        (lambda: builder.place(RankPlace(0)), "position of rank 0 is given twice"),
+        (lambda: builder.place(RankPlace(2)), "rank 2 is out of range"),
+        (lambda: builder.place(RankPlace(1, (-1,))), "stages must be distinct and non-negative"),
+        (lambda: builder.place(RankPlace(1, (), {"tp": -1})), "coordinates must be non-negative"),
+        (lambda: builder.place(RankPlace(1, node="\ud800")), "must be valid Unicode"),
         (lambda: builder.add("w", "F32", (8, 4), {0: rows(0, 8)}), "declared twice"),
         (lambda: builder.own("o", "F32", (3,), 1), "declared twice by rank 1"),
-        (lambda: builder.add("", "F32", (), {0: ((),)}), "not Unicode text of 1 to"),
-        (lambda: builder.add("a", "C64", (), {0: ((),)}), "'C64': BOOL, .* a type of another name needs its itemsize"),
-        (lambda: builder.add("a", "F32", (), {0: ((),)}, itemsize=8), "an element has 4 bytes"),
-        (lambda: builder.add("a", "C 4", (), {0: ((),)}, itemsize=8), "is not a name"),
-        (lambda: builder.add("a", "C64", (), {0: ((),)}, itemsize=0), "an element of 0 bytes is out of range"),
+        (lambda: builder.add("", "F32", (), {0: ((),)}), "must be valid Unicode of 1 to"),
+        (lambda: builder.add("a", "C64", (), {0: ((),)}), "'C64': expected one of BOOL, .* or an itemsize"),
+        (lambda: builder.add("a", "F32", (), {0: ((),)}, itemsize=8), "expected 4 bytes, got 8"),
+        (lambda: builder.add("a", "C 4", (), {0: ((),)}, itemsize=8), "is not a valid dtype name"),
+        (lambda: builder.add("a", "C64", (), {0: ((),)}, itemsize=0), "itemsize 0 is out of range"),
         (lambda: builder.add("a", "F32", (), {0: ((),)}, kind="odd"), "neither 'stable' nor 'volatile'"),  # type: ignore[arg-type]
         (lambda: builder.add("a", "F32", (1 << 60,), {}), "out of range"),
         (lambda: builder.add("a", "F32", (-1,), {}), "out of range"),
         (lambda: builder.add("a", "F32", (0, 1 << 70), {}), "out of range"),
-        (lambda: builder.place(RankPlace(1, (1 << 70,))), "not different numbers"),
-        (lambda: builder.place(RankPlace(1, (), {"tp": 1 << 70})), "not numbers from 0 on"),
-        (lambda: builder.add("a", "F32", (2,), Holding.own((3,), 0)), r"shape \(2,\), its holding \(3,\)"),
+        (lambda: builder.place(RankPlace(1, (1 << 70,))), "stages must be distinct"),
+        (lambda: builder.place(RankPlace(1, (), {"tp": 1 << 70})), "coordinates must be non-negative"),
+        (
+            lambda: builder.add("a", "F32", (2,), Holding.own((3,), 0)),
+            r"shape \(2,\), but its sharding spec has shape \(3,\)",
+        ),
     ]:
         with pytest.raises(LayoutError, match=words):
             bad()
-    with pytest.raises(ValueError, match="rank 1 is named twice"):
+    with pytest.raises(ValueError, match="rank 1 is listed twice"):
         Holding.of_groups((8, 4), [(rows(0, 4), [0, 1]), (rows(4, 8), [1])])
 
 

@@ -147,7 +147,7 @@ def test_partial_overlaps_are_refused_unless_meant(data: st.DataObject, shape: t
     builder = LayoutBuilder(len(held))
     builder.add("w", "F32", shape, held)
     if crosses:
-        with pytest.raises(LayoutError, match="they overlap, and neither lies within the other"):
+        with pytest.raises(LayoutError, match="they overlap, and neither contains the other"):
             builder.build()
     else:
         builder.build()
@@ -213,7 +213,7 @@ def test_few_bytes_cannot_say_a_list_without_end() -> None:
                   [4, [[0], [], [], [], [0], [], [0]], [], [], [long], [], [[], [0], [0], {}], []],
                   [4, [[0], [], [], [], [0], [], [0]], [], [[[1 << 20], False, [0, 1 << 40], [None]]], [], [],
                    [[], [0], [0], {}], []]):  # fmt: skip
-        with pytest.raises(FormatError, match="stands for more than"):
+        with pytest.raises(FormatError, match="expands to more than"):
             Layout.decode(b"BLO1" + msgpack.packb(value))
     with pytest.raises(FormatError, match="longer than"):
         Layout.decode(bytes(MAX_LAYOUT_BYTES + 1))

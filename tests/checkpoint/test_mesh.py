@@ -90,24 +90,24 @@ def test_parse() -> None:
 @pytest.mark.parametrize(
     ("text", "world", "said"),
     [
-        ("tp=0", None, "tp = 0 is not 1 or more"),
+        ("tp=0", None, "tp must be at least 1, got 0"),
         ("tp=two", None, "tp = 'two' is not a number"),
         ("tp=²", None, "is not a number"),
-        ("tq=2", None, "'tq=2' is not understood"),
-        ("tp=2,tp=2", None, "'tp=2' is not understood"),
-        ("tp", None, "'tp' is not understood"),
+        ("tq=2", None, "cannot parse 'tq=2'"),
+        ("tp=2,tp=2", None, "cannot parse 'tp=2'"),
+        ("tp", None, "cannot parse 'tp'"),
         ("tp=3", 8, "tp x pp x cp = 3 does not divide 8 ranks"),
         ("tp=2,dp=2", 8, "= 4, but there are 8 ranks"),
         ("dp=2", 1, "= 2, but there is 1 rank."),
-        ("zero=4", None, "zero = 4 is none of"),
+        ("zero=4", None, "zero must be 0, 1, 2 or 3, got 4"),
         ("vpp=2", None, "vpp = 2 needs pp"),
         ("ep=3,dp=4", None, "ep 3 x etp 1 does not divide the 4 ranks"),
-        ("order=tp-xp", None, "order 'tp-xp' is not made of"),
+        ("order=tp-xp", None, "order 'tp-xp' must consist of"),
         ("order=tp-tp", None, "each at most once"),
         ("cp=2,order=tp-dp-pp", None, "cp = 2, but order 'tp-dp-pp' lacks it"),
-        ("pp=2,dp=4,cp=2,ep=4,order=tp-cp-ep-pp-dp", None, "would lie in different pipelines"),
+        ("pp=2,dp=4,cp=2,ep=4,order=tp-cp-ep-pp-dp", None, "would put expert and dense layers in different pipelines"),
         ("tp=1024,dp=1024,pp=1024", None, "more than"),
-        ("etp=0", None, "etp = 0 is not 1 or more"),
+        ("etp=0", None, "etp must be at least 1, got 0"),
     ],
 )
 def test_what_does_not_fit_together_is_said(text: str, world: int | None, said: str) -> None:
@@ -137,13 +137,13 @@ def test_what_makes_no_mesh() -> None:
     mesh = Mesh((("pp", 2), ("dp", 2)), (3, 1, 2, 0))
     assert mesh.groups("dp") == ((3, 1), (2, 0))
     for bad, said in [
-        (lambda: Mesh((("a", 2), ("a", 2))), "cannot be told apart"),
-        (lambda: Mesh((("a", 0),)), "has size 0"),
-        (lambda: Mesh((("a", 2),), (0, 0)), "not different numbers"),
-        (lambda: Mesh((("a", 2),), (0, 1, 2)), "do not fill a mesh"),
-        (lambda: Mesh((("a", 1 << 21),)), "larger than"),
+        (lambda: Mesh((("a", 2), ("a", 2))), "'a' is empty or not unique"),
+        (lambda: Mesh((("a", 0),)), "expected at least 1, got 0"),
+        (lambda: Mesh((("a", 2),), (0, 0)), "must be distinct"),
+        (lambda: Mesh((("a", 2),), (0, 1, 2)), "needs 2 ranks, got 3"),
+        (lambda: Mesh((("a", 1 << 21),)), "exceeds the limit"),
         (lambda: mesh.coordinates(4), "rank 4 is not in the mesh"),
-        (lambda: mesh.rank_of({"pp": 0}), "not one for each axis"),
+        (lambda: mesh.rank_of({"pp": 0}), "one coordinate for each axis"),
         (lambda: mesh.rank_of({"pp": 0, "dp": 2}), "dp = 2 is outside"),
         (lambda: mesh.groups("tp"), "has no axis 'tp'"),
     ]:

@@ -14,9 +14,9 @@ def test_disagreement() -> None:
     assert disagreement("n0", many) == ""
     assert disagreement("n0", [*many, lease("gone", "interval 2 steps", alive=False), lease("old", "")]) == ""
     other = [*many, lease("x", "interval 2 steps")]
-    assert disagreement("n0", other) == "n0 has interval 1 step, but there is interval 2 steps on x."
+    assert disagreement("n0", other) == "n0 has interval 1 step, but other nodes have interval 2 steps on x."
     assert disagreement("x", other) == (
-        "x has interval 2 steps, but there is interval 1 step on n0, n1, n2, n3 and 2 more."
+        "x has interval 2 steps, but other nodes have interval 1 step on n0, n1, n2, n3 and 2 more."
     )
     assert disagreement("unknown", other) == ""
 
@@ -28,7 +28,7 @@ def test_only_what_differs_is_said() -> None:
         lease("c", "interval auto, redundancy parity, bulk_tls true"),
     ]
     assert disagreement("a", nodes) == (
-        "a has redundancy parity, bulk_tls false, but there is redundancy peer, bulk_tls false on b; "
+        "a has redundancy parity, bulk_tls false, but other nodes have redundancy peer, bulk_tls false on b; "
         "redundancy parity, bulk_tls true on c."
     )
-    assert disagreement("a", nodes[:2]) == "a has redundancy parity, but there is redundancy peer on b."
+    assert disagreement("a", nodes[:2]) == "a has redundancy parity, but other nodes have redundancy peer on b."

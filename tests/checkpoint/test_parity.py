@@ -117,7 +117,7 @@ def test_there_is_no_parity_of_two_steps_or_starts(held: dict[str, tuple[Chunked
     odd = data.draw(st.sampled_from(shards)).shard
     other = data.draw(st.sampled_from([replace(odd, step=odd.step + 1), replace(odd, token=Token(2, f"{2:032x}"))]))
     mixed = {node: tuple(replace(one, shard=other) if one.shard == odd else one for one in held[node]) for node in held}
-    with pytest.raises(UsageError, match="one step and one start"):
+    with pytest.raises(UsageError, match="the same step and attempt"):
         parity_on(keeper, mixed)
 
 
@@ -260,10 +260,10 @@ def test_the_next_parity_spares_that_which_is_whole_on_all_nodes(start: int, pla
 def test_what_is_missing_for_parity_is_named() -> None:
     held = {node: (chunked(rank, [3]),) for rank, node in enumerate("abcd")}
     found = with_parity(offers(held, {"a"}, {"a"}))
-    assert "what c, d held is missing too" in next(why for one in found for _, rank, why in one.bad if rank == 1)
+    assert "the data of c, d is also missing" in next(why for one in found for _, rank, why in one.bad if rank == 1)
     found = with_parity(offers(held, {"a", "b"}, {"a", "b"}))
     assert [one.source.tier for inventory in found for one in inventory.shards] == ["memory", "memory"]
     said = {rank: why for inventory in found for _, rank, why in inventory.bad}
     assert "it was on node c" in said[2]
-    assert "what d held is missing too" in said[2]
-    assert "what c held is missing too" in said[3]
+    assert "the data of d is also missing" in said[2]
+    assert "the data of c is also missing" in said[3]

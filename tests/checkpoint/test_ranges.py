@@ -99,7 +99,7 @@ def test_flat_ranges_are_boxes_in_order(data: st.DataObject, shape: tuple[int, .
 
 @pytest.mark.parametrize(("start", "stop"), [(-1, 3), (3, 2), (0, 13)])
 def test_a_flat_range_outside_is_refused(start: int, stop: int) -> None:
-    with pytest.raises(ValueError, match=r"no range of a tensor of shape \(3, 4\)"):
+    with pytest.raises(ValueError, match=r"out of bounds for a tensor of shape \(3, 4\)"):
         flat_boxes((3, 4), start, stop)
 
 
@@ -144,7 +144,7 @@ def test_a_tiling_with_a_flaw(tiling: tuple[tuple[int, ...], list[Box]], data: s
     one = data.draw(st.sampled_from([box for box in boxes if volume(box)]))
     lost = [box for box in boxes if box != one]
     assert tiling_problem(lost, shape).endswith("is missing")
-    assert tiling_problem([*boxes, one], shape) == f"the range {said(one)} is there twice"
+    assert tiling_problem([*boxes, one], shape) == f"the range {said(one)} appears twice"
     axis = data.draw(st.integers(0, len(shape) - 1))
     start, stop = one[axis]
     large = (*one[:axis], (start, stop + 1), *one[axis + 1 :])

@@ -123,7 +123,7 @@ def test_the_newest_whole_checkpoint_of_the_line_is_chosen(case: Case, bound: di
         if not highest and not bound:
             assert plan_restore(case.history, case.inventories).checkpoint is None
             return
-        with pytest.raises(NothingRestorable, match=f"has been at step {highest}") as caught:
+        with pytest.raises(NothingRestorable, match=f"had reached step {highest}") as caught:
             plan_restore(case.history, case.inventories, prefer=prefer, **bound)  # type: ignore[arg-type]
         said = str(caught.value).lower()
         assert all(f"step {c.step} (epoch {c.epoch}): " in said for c in asked)
@@ -197,7 +197,7 @@ def test_what_is_missing_is_named_with_its_rank_and_reason() -> None:
     with pytest.raises(NothingRestorable) as caught:
         plan_restore(begun(), [memory(shard(1, 0, 4), bad=(bad,), highest_step=7)])
     assert str(caught.value).startswith(
-        "no step can be restored: the job has been at step 7. "
+        "no step can be restored: the job had reached step 7. "
         "Step 4 (epoch 1): no verified shard of rank 1 (rank 1: its header is torn)."
     )
 

@@ -68,7 +68,7 @@ def test_shards_that_only_one_rank_has_are_sent() -> None:
     assert offer(choice, "auto").network_bytes == 2 * MIB  # two ranks' moments
     assert offer(choice, "peer").network_bytes == 10 * MIB
     alone = choose(data_parallel(sharded=True), NODES, network_bytes=0)
-    assert offer(alone, "auto").problem == "the network carries nothing"
+    assert offer(alone, "auto").problem == "no network bandwidth is available"
 
 
 def test_replicas_need_a_node_with_the_same_tensors() -> None:
@@ -121,7 +121,7 @@ def test_what_makes_no_sense_is_refused() -> None:
         choose(data_parallel(), NODES, wanted="mirror")  # type: ignore[arg-type]
     with pytest.raises(UsageError, match="0 copies"):
         choose(data_parallel(), NODES, copies=0)
-    with pytest.raises(UsageError, match="node of rank 1 is not known"):
+    with pytest.raises(UsageError, match="rank 1 is not assigned to a node"):
         choose(data_parallel(), {0: "a"})
 
 
@@ -183,12 +183,12 @@ def test_too_little_room_is_told_with_the_number() -> None:
     memory = {"a": NodeMemory(slots=3 * MIB, received=2 * MIB), "b": NodeMemory(slots=MIB)}
     assert room_problem(memory, 5 * MIB) == ""
     assert room_problem(memory, 5 * MIB - 1) == (
-        "node a needs own slots 3.00 MiB + copies of other nodes 2.00 MiB = 5.00 MiB of shared memory, and 4.99 MiB are "
-        "there"
+        "node a needs own slots 3.00 MiB + peer replicas 2.00 MiB = 5.00 MiB of shared memory, but only 4.99 MiB is "
+        "available"
     )
     assert room_problem(memory, 1000) == (
-        "node a needs own slots 3.00 MiB + copies of other nodes 2.00 MiB = 5.00 MiB of shared memory, and 0.97 KiB are "
-        "there (2 of 2 nodes do not have enough)"
+        "node a needs own slots 3.00 MiB + peer replicas 2.00 MiB = 5.00 MiB of shared memory, but only 0.97 KiB is "
+        "available (2 of 2 nodes do not have enough)"
     )
     assert room_problem({}, 0) == ""
 

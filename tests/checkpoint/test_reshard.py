@@ -327,14 +327,14 @@ def test_all_that_is_missing_is_named_at_once() -> None:
     fills, problems = find_reads(saved, wanted, rank=6)
     assert [fill.wanted for fill in fills] == wanted[-3:], "nothing is needed for no element"
     assert [str(problem) for problem in problems] == [
-        "tensor 'w' [3:5, 1:3] of rank 6: nobody saved this part of it",
-        "tensor 'flat' [1:2, 1:4], [2:3, 0:1] of rank 6: nobody saved this part of it",
+        "tensor 'w' [3:5, 1:3] of rank 6: no rank saved this range",
+        "tensor 'flat' [1:2, 1:4], [2:3, 0:1] of rank 6: no rank saved this range",
         "tensor 'nowhere' [2:5] of rank 6: nobody saved it",
         "tensor 'u' [0:2] of rank 6: rank 2 saved F32 [2], rank 3 F32 [3]",
         "tensor 'odd' [0:2] of rank 6: rank 2 saved F32 [2], rank 3 F64 [2]",
         "tensor 'mixed' [0:2] of rank 6: rank 0 saved declared parts of it, rank 1 one without ranges",
-        "tensor 'w' [0:1, 0:1] of rank 6: it was saved as F32 [8, 4] and is wanted as F64 [8, 4]",
-        "tensor 'w' [0:1, 0:5] of rank 6: it was saved as F32 [8, 4] and is wanted as F32 [8, 5]",
+        "tensor 'w' [0:1, 0:1] of rank 6: it was saved as F32 [8, 4] but is loaded as F64 [8, 4]",
+        "tensor 'w' [0:1, 0:5] of rank 6: it was saved as F32 [8, 4] but is loaded as F32 [8, 5]",
     ]
     with pytest.raises(LayoutError) as caught:
         plan_reads(saved, wanted, rank=6)

@@ -351,13 +351,13 @@ def test_what_is_wrong_with_an_assignment_is_named() -> None:
     def problem(pieces: Mapping[int, tuple[Piece, ...]]) -> str:
         return coverage_problem(layout, replace(made, _pieces=pieces))
 
-    assert problem({0: (first,)}) == "tensor 'w0': [20:40, 0:100] has no saver"
-    assert problem({1: (second,)}) == "tensor 'w0': [0:20, 0:100] has no saver"
-    assert problem({0: (first,), 1: (Piece(0, 0, 1000, 4000),)}) == "tensor 'w0': [10:20, 0:100] has two savers"
-    assert "rank 2 is to save of [0:40, 0:100], which it does not hold" in problem({0: (first,), 2: (second,)})
-    assert "rank 1 is to save elements 2000:4001" in problem({0: (first,), 1: (Piece(0, 0, 2000, 4001),)})
-    assert "a range that is not divided" in problem({0: (first, Piece(0, 1, 0, 1)), 1: (second,)})
-    with pytest.raises(UsageError, match="divides another layout"):
+    assert problem({0: (first,)}) == "tensor 'w0': [20:40, 0:100] is not saved by any rank"
+    assert problem({1: (second,)}) == "tensor 'w0': [0:20, 0:100] is not saved by any rank"
+    assert problem({0: (first,), 1: (Piece(0, 0, 1000, 4000),)}) == "tensor 'w0': [10:20, 0:100] is saved twice"
+    assert "rank 2 is assigned part of [0:40, 0:100], which it does not hold" in problem({0: (first,), 2: (second,)})
+    assert "rank 1 is assigned the invalid elements 2000:4001" in problem({0: (first,), 1: (Piece(0, 0, 2000, 4001),)})
+    assert "a range that is not deduplicated" in problem({0: (first, Piece(0, 1, 0, 1)), 1: (second,)})
+    with pytest.raises(UsageError, match="made for a different layout"):
         coverage_problem(replicated((41, 100), range(2)), made)
 
 

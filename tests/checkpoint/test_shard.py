@@ -37,11 +37,11 @@ def entry(name: str = "w", shape: tuple[int, ...] = (4, 2), **changes: object) -
 @pytest.mark.parametrize(
     ("bad", "message"),
     [
-        (entry(""), "0 characters"),
-        (entry("n" * 1025), "1025 characters"),
-        (entry("baft.small_state"), "ours"),
-        (entry(".pad.0"), "ours"),
-        (entry("__metadata__"), "ours"),
+        (entry(""), "characters, got 0"),
+        (entry("n" * 1025), "characters, got 1025"),
+        (entry("baft.small_state"), "reserved"),
+        (entry(".pad.0"), "reserved"),
+        (entry("__metadata__"), "reserved"),
         (entry("a\udc80"), "Unicode"),
         (entry(dtype="F 32"), "dtype"),
         (entry(dtype=""), "dtype"),
@@ -50,23 +50,23 @@ def entry(name: str = "w", shape: tuple[int, ...] = (4, 2), **changes: object) -
         (entry(nbytes=-1), "out of range"),
         (entry(nbytes=1 << 60), "out of range"),
         (entry(nbytes=31), "has 32 bytes, not 31"),
-        (entry(aliases=("baft.x",)), "ours"),
-        (entry(ranges=((0, 4), (0, 2))), "go together"),
-        (entry(global_shape=(4, 2)), "go together"),
-        (entry(global_shape=(8, 2, 1), ranges=((0, 4), (0, 2))), "do not fit"),
-        (entry(global_shape=(8, 2), ranges=((5, 9), (0, 2))), "does not lie in 0:8"),
-        (entry(global_shape=(8, 2), ranges=((4, 3), (0, 2))), "does not lie"),
-        (entry(global_shape=(8, 2), ranges=((0, 3), (0, 2))), "cut a part of shape"),
-        (entry(global_shape=(8, 2), ranges=((0, 8),)), "cut a part of shape"),
+        (entry(aliases=("baft.x",)), "reserved"),
+        (entry(ranges=((0, 4), (0, 2))), "must be given together"),
+        (entry(global_shape=(4, 2)), "must be given together"),
+        (entry(global_shape=(8, 2, 1), ranges=((0, 4), (0, 2))), "do not match"),
+        (entry(global_shape=(8, 2), ranges=((5, 9), (0, 2))), "is outside of 0:8"),
+        (entry(global_shape=(8, 2), ranges=((4, 3), (0, 2))), "is outside of"),
+        (entry(global_shape=(8, 2), ranges=((0, 3), (0, 2))), "select a part of shape"),
+        (entry(global_shape=(8, 2), ranges=((0, 8),)), "select a part of shape"),
         (entry(global_shape=(-8, 2), ranges=((0, 4), (0, 2))), "out of range"),
-        (entry(strides=(1,)), "do not fit shape"),
+        (entry(strides=(1,)), "do not match shape"),
         (entry(strides=(1, 5)), "holes"),
         (entry(strides=(2, 2)), "holes"),
         (entry(strides=(0, 1)), "holes"),
     ],
 )
 def test_an_entry_that_makes_no_sense_is_named(bad: TensorEntry, message: str) -> None:
-    with pytest.raises(UsageError, match=r"cannot be declared") as caught:
+    with pytest.raises(UsageError, match=r"cannot register tensor") as caught:
         check_entries([entry("fine"), bad])
     assert message in str(caught.value)
     assert repr(bad.name) in str(caught.value)
@@ -102,9 +102,9 @@ def test_several_ranges_of_one_tensor_have_names_of_their_own() -> None:
         entry("v", global_shape=whole, ranges=((8, 12), (0, 2))),
     ]
     assert check_entries(parts) == ["w@0:4,0:2", "w@8:12,0:2", "v"]
-    with pytest.raises(UsageError, match="declared twice"):
+    with pytest.raises(UsageError, match="registered twice"):
         check_entries([parts[0], parts[0]])
-    with pytest.raises(UsageError, match="declared twice"):
+    with pytest.raises(UsageError, match="registered twice"):
         check_entries([*parts, entry("w@0:4,0:2")])
 
 

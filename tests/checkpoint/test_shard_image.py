@@ -147,7 +147,7 @@ def test_rendering_is_fast() -> None:
 
 def test_numbers_out_of_range_are_refused() -> None:
     layout = planned(WEIGHT, room=100)
-    with pytest.raises(UsageError, match="101 bytes, its room is 100"):
+    with pytest.raises(UsageError, match="101 bytes, but only 100 bytes are reserved"):
         layout.render_header(TOKEN, step=0, updates=0, small_length=101)
     with pytest.raises(UsageError, match="out of range"):
         layout.render_header(TOKEN, step=10**30, updates=0, small_length=0)
@@ -155,7 +155,7 @@ def test_numbers_out_of_range_are_refused() -> None:
         plan_image([WEIGHT], 0, job="gpt", rank=4, world=4)
     with pytest.raises(UsageError, match="job name"):
         plan_image([WEIGHT], 0, job="../x", rank=0, world=1)
-    with pytest.raises(UsageError, match="small state is out of range"):
+    with pytest.raises(UsageError, match="auxiliary state capacity of .* is out of range"):
         plan_image([WEIGHT], -1, job="gpt", rank=0, world=1)
 
 
@@ -224,14 +224,14 @@ DAMAGE = [
     (at(META, "baft.rank", value="-1"), "baft.rank"),
     (at(META, "baft.world", value="x"), "baft.world"),
     (at(META, "baft.world", value="9" * 30), "baft.world"),
-    (at(META, "baft.epoch", value="0"), "epoch 0"),
-    (at(META, "baft.incarnation", value="xyz"), "incarnation"),
+    (at(META, "baft.epoch", value="0"), "invalid epoch: expected at least 1, got 0"),
+    (at(META, "baft.incarnation", value="xyz"), "invalid attempt ID"),
     (at(META, "baft.step", value="1e3"), "baft.step"),
     (at(META, "baft.step", value="\u0661"), "baft.step"),
     (at(META, "baft.updates", delete=True), "baft.updates"),
     (at(META, "baft.entries", value="["), "baft.entries is not JSON"),
     (at(META, "baft.entries", value="[]"), "baft.entries: is not a JSON object"),
-    (at(META, "baft.entries", value='{"a":{},"a":{}}'), "'a' stands there twice"),
+    (at(META, "baft.entries", value='{"a":{},"a":{}}'), "duplicate key 'a'"),
     (at("w", value=5), "w: is not an object"),
     (at("w", "dtype", value="F33"), "w: dtype"),
     (at("w", "dtype", value="F64"), "w: F64"),
@@ -256,18 +256,18 @@ DAMAGE = [
     (in_table(at("s", value=[])), "s: is not an object"),
     (in_table(at("s", "color", value=1)), "keys among"),
     (in_table(at("s", "kind", value="solid")), "kind"),
-    (in_table(at("s", "kind", value=3)), "kind is not a text"),
+    (in_table(at("s", "kind", value=3)), "kind is not a string"),
     (in_table(at("s", "name", value="other")), "names"),
     (in_table(at("s", "aliases", value="tied")), "aliases"),
-    (in_table(at("s", "aliases", value=["w"])), "declared twice"),
+    (in_table(at("s", "aliases", value=["w"])), "registered twice"),
     (in_table(at("s", "ranges", value=[[2, 4, 5], [0, 3]])), "ranges"),
     (in_table(at("s", "ranges", value=3)), "ranges"),
-    (in_table(at("s", "ranges", value=[[2, 4], [1, 3]])), "cut a part"),
-    (in_table(at("s", "global_shape", delete=True)), "go together"),
-    (in_table(at("s", "global_shape", value=[3, 3])), "does not lie"),
+    (in_table(at("s", "ranges", value=[[2, 4], [1, 3]])), "select a part"),
+    (in_table(at("s", "global_shape", delete=True)), "must be given together"),
+    (in_table(at("s", "global_shape", value=[3, 3])), "is outside of"),
     (in_table(at("c", "dtype", value="C128 ")), "dtype"),
     (in_table(at("c", "dtype", delete=True)), "is stored as"),
-    (in_table(at("c", "shape", value=[3])), "where this format puts it"),
+    (in_table(at("c", "shape", value=[3])), "is at offset"),
     (in_table(at("c", "strides", value=[2])), "strides"),
 ]
 
@@ -276,7 +276,7 @@ DAMAGE = [
 def test_every_damaged_field_is_named(change: object, message: str) -> None:
     image = fill(planned(WEIGHT, SHARD, ODD), b"tree")
     assert parse_image_header(image).job == "gpt"
-    with pytest.raises(FormatError, match=r"^image header: ") as caught:
+    with pytest.raises(FormatError, match=r"^shard header: ") as caught:
         parse_image_header(rebuilt(image, change))
     assert message in str(caught.value)
 
@@ -286,7 +286,7 @@ def test_places_that_this_format_does_not_use_are_refused() -> None:
         root["a"]["data_offsets"], root["b"]["data_offsets"] = root["b"]["data_offsets"], root["a"]["data_offsets"]
 
     image = fill(planned(TensorEntry("a", "F32", (2,), 8), TensorEntry("b", "F32", (2,), 8)), b"")
-    with pytest.raises(FormatError, match="where this format puts it"):
+    with pytest.raises(FormatError, match=r"is at offset \d+, expected \d+"):
         parse_image_header(rebuilt(image, swap))
 
 
@@ -305,7 +305,7 @@ def test_places_that_this_format_does_not_use_are_refused() -> None:
         ((4088).to_bytes(8, "little") + b"\xff" * 4088, "not JSON"),
         ((4088).to_bytes(8, "little") + b"{}".ljust(4088, b"\0"), "not JSON"),
         ((4088).to_bytes(8, "little") + b"7".ljust(4088), "not a JSON object"),
-        ((4088).to_bytes(8, "little") + b'{"a":1,"a":2}'.ljust(4088), "'a' stands there twice"),
+        ((4088).to_bytes(8, "little") + b'{"a":1,"a":2}'.ljust(4088), "duplicate key 'a'"),
     ],
 )
 def test_bytes_that_are_no_header(data: bytes, message: str) -> None:

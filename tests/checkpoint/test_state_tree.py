@@ -342,7 +342,7 @@ def ext(code: int, value: Any) -> msgpack.ExtType:
     ids=range(49),
 )  # fmt: skip
 def test_bytes_that_no_encoder_made_are_format_errors(data: bytes) -> None:
-    with pytest.raises(FormatError, match="small state"):
+    with pytest.raises(FormatError, match="auxiliary state"):
         decode(data)
 
 

@@ -96,5 +96,5 @@ def test_parity_groups() -> None:
     assert parity_groups(list("abcde"), 2) == (tuple("ab"), tuple("cde"))
     assert parity_groups(["a"], 2) == (("a",),)
     assert Protection("parity", groups=(("a",),)).group_of("a") == ("a",)
-    with pytest.raises(UsageError, match="a parity group of 1"):
+    with pytest.raises(UsageError, match="at least 2 nodes, got 1"):
         parity_groups(["a"], 1)

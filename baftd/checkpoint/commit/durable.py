@@ -39,7 +39,7 @@ class DurableCommitTracker:
         self.requested_step: int | None = None
         """If set, persist the first committed step at or after this one, regardless of the schedule."""
         self.selected_step = 0
-        """The step from which `Policy.durable_steps` is counted."""
+        """The step from which `CommitPolicy.durable_steps` is counted."""
         self._selected_at = self._previously_selected_at = now
         """When the last two writes were selected. The timer runs across attempts; otherwise a job that restarts more
         often than the interval would never be persisted. The earlier time applies if a restart interrupts the write.

@@ -1,4 +1,4 @@
-"""Instructions of a job's coordinator (`commit.JobCoordinator`) to the shell around it, and what it is set to."""
+"""The events that `JobCoordinator` emits, and its configuration."""
 
 from __future__ import annotations
 
@@ -31,16 +31,18 @@ __all__ = [
 
 @dataclass(frozen=True)
 class Policy:
-    """What a job's coordinator is set to. Steps and seconds of the durable tier: whichever is set; both: either."""
+    """The coordinator's configuration. If both `durable_steps` and `durable_seconds` are set, either triggers a
+    write.
+    """
 
     interval: int = 1
-    """Steps from one snapshot in memory to the next, until nodes propose something else."""
+    """The steps between memory snapshots, until nodes propose another interval."""
     interval_fixed: bool = True
-    """Whether it stays so, whatever they propose."""
+    """If True, proposals never change the interval."""
     copies: bool = False
-    """Whether committed steps are copied to other nodes."""
+    """If True, committed steps are replicated to other nodes."""
     copies_seconds: float = 0.0
-    """At least so long from the beginning of one copy to that of the next."""
+    """The minimum seconds between the starts of two replications."""
     durable: bool = False
     durable_steps: int | None = None
     durable_seconds: float | None = None
@@ -48,7 +50,7 @@ class Policy:
 
 @dataclass(frozen=True)
 class Part:
-    """One rank's verified shard and where it stands."""
+    """One rank's verified shard, the node instance that reported it and, if it is durable, its storage location."""
 
     shard: ShardFacts
     node: str
@@ -56,7 +58,7 @@ class Part:
     place: Record | None = None
 
 
-# ---------------------------------------------------------------- instructions
+# ---------------------------------------------------------------- events
 
 
 @dataclass(frozen=True)
@@ -68,7 +70,7 @@ class Publish:
 
 @dataclass(frozen=True)
 class Joined:
-    """Answer to `join`. `accepted` False: a newer incarnation of this node has joined; this one must not go on."""
+    """The reply to `join`. If `accepted` is False, a newer instance of the node has joined and this one must stop."""
 
     node: str
     incarnation: str
@@ -78,7 +80,7 @@ class Joined:
 
 @dataclass(frozen=True)
 class NotJoined:
-    """Answer to `poll`: the node has not joined this coordinator, or was taken for lost."""
+    """The reply to `poll` if the node has not joined this coordinator or was declared lost."""
 
     node: str
     incarnation: str
@@ -86,7 +88,7 @@ class NotJoined:
 
 @dataclass(frozen=True)
 class Committed:
-    """The checkpoint is committed at the tier."""
+    """The checkpoint is committed in the tier."""
 
     checkpoint: CheckpointId
     tier: Tier
@@ -94,7 +96,7 @@ class Committed:
 
 @dataclass(frozen=True)
 class Withdrawn:
-    """A memory commit has lost shards: the node that held them is gone."""
+    """A memory commit is no longer complete, because a node that held some of its shards is lost."""
 
     checkpoint: CheckpointId
     ranks: tuple[int, ...]
@@ -112,33 +114,36 @@ class Dead:
 
 @dataclass(frozen=True)
 class Quarantined:
-    """Ranks disagree about bytes that must be equal, or a checkpoint failed verification. Log it loudly."""
+    """A checkpoint failed verification, or replicas that must be equal differ. This should be logged as an error."""
 
     checkpoint: CheckpointId
     reason: str
     ranks: tuple[tuple[int, str], ...] = ()
-    """(rank, node)"""
+    """The (rank, node) pairs involved."""
 
 
 @dataclass(frozen=True)
 class WriteManifest:
-    """Every part is durable: `node` writes the manifest of the checkpoint, last, then says `manifest_written`."""
+    """All shards are durable. `node` writes the manifest as the last file, then calls `manifest_written`."""
 
     node: str
     checkpoint: CheckpointId
     token: Token
-    """Of the running start."""
+    """The token of the current attempt."""
     origin: EpochFacts
-    """The start that has saved the checkpoint: the running one, or that whose step it began from."""
+    """The epoch that saved the checkpoint: the current one, or the one that it resumed from."""
     updates: int
     plan_digest: bytes
     parts: tuple[Part, ...]
-    """By rank."""
+    """The shards in rank order."""
 
 
 @dataclass(frozen=True)
 class GivenUp:
-    """The checkpoint does not reach the tier: a part of it cannot be written or copied. `reason` names the node."""
+    """The checkpoint will not reach the tier, because a shard could not be written or replicated.
+
+    `reason` names the node.
+    """
 
     checkpoint: CheckpointId
     rank: int
@@ -148,14 +153,17 @@ class GivenUp:
 
 @dataclass(frozen=True)
 class Retain:
-    """A checkpoint has become durable: apply retention now. Never delete `pinned`."""
+    """A checkpoint has become durable. Apply the retention policy now, but never delete `pinned`."""
 
     pinned: tuple[CheckpointId, ...]
 
 
 @dataclass(frozen=True)
 class Finished:
-    """All ranks have finished. `tier` is the best tier of the last step; memory: slots are kept, say so."""
+    """All ranks have finished. `tier` is the most durable tier that holds the last step.
+
+    If it is "memory", the slots are kept and the user should be notified.
+    """
 
     checkpoint: CheckpointId | None
     tier: Tier
@@ -178,5 +186,5 @@ CoordinatorInstruction: TypeAlias = (
 
 
 def plan_digest(trees: Sequence[bytes]) -> bytes:
-    """16 bytes that identify a commit plan: the layouts of all ranks, in rank order."""
+    """Return a 16-byte ID of a commit plan, from the layout digests of all ranks in rank order."""
     return hashlib.blake2b(b"".join(trees), digest_size=16, person=b"baft plan").digest()

@@ -1,13 +1,14 @@
-"""The coordinator of one job: who may write, what is committed at which tier, what is dead, what becomes durable.
+"""The coordinator state machine of one job. It decides who may write and which steps are committed in each tier.
 
-A state machine for many nodes. Nodes send `Report`, `Skipped` and `RestoredRank`, again and again until answered, in
-any order; the coordinator answers with a `JobView`, which says everything at once. So lost, repeated and delayed
-messages need no care of their own, and one that was wiped is rebuilt by the nodes joining and reporting again.
+Nodes send `ShardReport`, `SkipReport` and `RestoreReport` in any order and repeat them until they are acknowledged. The
+coordinator replies with a `JobView`, a full snapshot of its state. Lost, duplicated and delayed messages therefore need
+no special handling, and a wiped coordinator is rebuilt by the nodes rejoining and reporting again.
 
-A memory commit of step s needs, under the head token, a verified shard of every rank, each in the memory of a node
-whose incarnation is the one known to live now. It supersedes every older step. A step that some rank has passed
-without holding it is dead at once. Durable work is decided at a memory commit, when every rank still holds the step,
-and published in the same view that lets ranks free what is older: the step cannot slip away in between.
+A memory commit requires a verified shard of every rank under the current token, each held by the live instance of a
+node. It supersedes all older steps. A step is aborted as soon as a rank has passed it without holding it, or if ranks
+saved it under different deduplication plans, which could leave ranges unsaved.
+
+`PeerCommitTracker` and `DurableCommitTracker` select committed steps for the other two tiers.
 """
 
 from __future__ import annotations
@@ -80,21 +81,22 @@ __all__ = [
 
 @dataclass(frozen=True)
 class Standing:
-    """What a rank has said about itself: it has passed `passed`, and of the steps up to there holds `held`.
+    """A rank's reported progress: the newest step it has sealed or skipped (`passed`), and the steps it holds.
 
-    Ranks train in step, so a job has few different ones: what is asked of all ranks is asked of these."""
+    Ranks train in lockstep, so a job has few distinct values. Queries over all ranks iterate over those values instead.
+    """
 
     passed: int = -1
     held: frozenset[int] = frozenset()
 
     def missed(self, step: int) -> bool:
-        """Whether the step is behind and not held: it never will be."""
+        """Return True if the rank has passed `step` without holding it, which is final."""
         return step <= self.passed and step not in self.held
 
 
 @dataclass
 class _Group:
-    """How many ranks have one standing, and one that had it."""
+    """The number of ranks with the same progress, and one rank that had it."""
 
     rank: int
     count: int = 0
@@ -102,20 +104,21 @@ class _Group:
 
 @dataclass
 class _Step:
-    """A step that may yet be committed. `first`: a rank whose part is there, and the plan that it was saved under."""
+    """An uncommitted step. `first` is the first rank that reported it, with that rank's deduplication plan."""
 
     first: tuple[int, bytes]
     memory: dict[int, Part] = field(default_factory=dict)
     replicas: dict[bytes, tuple[bytes, Part]] = field(default_factory=dict)
-    """Set of ranges -> digest of its bytes, as the first rank has said that holds it."""
+    """For each set of replicated ranges, the digest from the first rank that reported it."""
     dead: str | None = None
 
 
 class JobCoordinator:
-    """One job's coordinator. Times (`now`) are seconds of one monotonic clock and only compared with each other.
+    """The coordinator of one job. Times (`now`) are seconds on one monotonic clock, and only differences matter.
 
-    `store` names this coordinator's memory: a new one, sorting after the last (`next_incarnation`), whenever what it
-    knew beyond its records is gone. Nodes that see a new store report everything again.
+    `store` identifies this coordinator instance. Whenever its unjournaled state is lost, the caller passes a new ID
+    that
+    sorts after the last one (`next_incarnation`). Nodes that see a new ID report everything again.
     """
 
     agreement_class: type[CadenceAgreement] = CadenceAgreement
@@ -138,7 +141,7 @@ class JobCoordinator:
         self._begin(now)
 
     def _begin(self, now: float) -> None:
-        """Forget what belonged to the epoch before."""
+        """Discard the state of the previous epoch."""
         head = self.history.head
         self._world = head.world if head else 0
         self._cadences.begin(self.history.epoch)
@@ -161,10 +164,10 @@ class JobCoordinator:
     def replay(
         cls, job: str, records: Iterable[Record], *, store: str, policy: Policy, now: float = 0.0
     ) -> JobCoordinator:
-        """The coordinator that wrote these records, as far as they reach: nodes must join and report again."""
-        kept = list(records)
-        self = cls(job, store=store, policy=policy, history=History.replay(kept), now=now)
-        for record in kept:
+        """Rebuild a coordinator from its journal. Nodes must then rejoin and report again."""
+        journal = list(records)
+        self = cls(job, store=store, policy=policy, history=History.replay(journal), now=now)
+        for record in journal:
             if record["k"] == "durable":
                 checkpoint = checkpoint_from(record["checkpoint"])
                 if checkpoint is not None and not self.history.is_abandoned(checkpoint):
@@ -180,7 +183,7 @@ class JobCoordinator:
         return self
 
     def to_records(self) -> tuple[Record, ...]:
-        """Everything that must survive, as few records as possible."""
+        """Return the minimal records that preserve the persistent state."""
         records = list(self.history.to_records())
         records.append(self._cadences.record())
         if self._durable.latest is not None:
@@ -195,42 +198,42 @@ class JobCoordinator:
 
     @property
     def token(self) -> Token | None:
-        """The only token that may write; None before the first epoch."""
+        """The only token that may write, or None before the first epoch."""
         return self.history.token
 
     @property
     def committed(self) -> CheckpointId | None:
-        """Newest checkpoint committed in memory on the line."""
+        """The newest checkpoint in the lineage that is committed in memory."""
         return self._committed
 
     @property
     def peer(self) -> CheckpointId | None:
-        """Newest checkpoint on the line that other nodes hold copies of."""
+        """The newest checkpoint in the lineage that is replicated to other nodes."""
         return self.history.valid(self._peer.latest_checkpoint)
 
     @property
     def durable(self) -> CheckpointId | None:
-        """Newest durable checkpoint on the line."""
+        """The newest durable checkpoint in the lineage."""
         return self._durable.latest
 
     @property
     def intact(self) -> bool:
-        """Whether every node that the memory commit stands on still lives in that incarnation."""
+        """True if every node instance that holds a shard of the memory commit is still alive."""
         return self._intact
 
     @property
     def places(self) -> Mapping[int, tuple[str, str]]:
-        """(node, incarnation) of each rank's shard of the memory commit."""
+        """The (node, instance ID) that holds each rank's shard of the memory commit."""
         return dict(self._committed_parts)
 
     @property
     def nodes(self) -> Mapping[str, str]:
-        """Nodes that have joined and are not lost, with their incarnations."""
+        """The instance ID of each node that has joined and is not lost."""
         return dict(self._nodes)
 
     @property
     def view(self) -> JobView:
-        """All that nodes must know."""
+        """The job state that is published to nodes."""
         if self._view is None:
             committed = self._committed.step if self._committed and self._committed.epoch == self.history.epoch else -1
             self._version += 1
@@ -259,32 +262,32 @@ class JobCoordinator:
     def join(
         self, node: str, incarnation: str, inventory: Inventory | None, now: float
     ) -> Ready[CoordinatorInstruction]:
-        """A daemon has come (again). Its inventory teaches a coordinator that knows less.
+        """Handle a node that joins or rejoins, and learn any history in its inventory that the coordinator lacks.
 
-        A newer incarnation withdraws the shards of the older one: that memory is gone.
+        A newer instance of a node withdraws the shards of the older one, whose memory is gone.
         """
         known = self._nodes.get(node)
         if known is not None and newer_incarnation(known, incarnation):
             return Ready((), (Joined(node, incarnation, False, self.view),))
-        announce: list[CoordinatorInstruction] = []
+        events: list[CoordinatorInstruction] = []
         records: tuple[Record, ...] = ()
         if known is not None and known != incarnation:
-            announce += self._withdraw(node, known, f"node {node} has lost its memory")
-            records = self._leaves(node, known).records  # the view follows below
+            events += self._withdraw(node, known, f"node {node} has lost its memory")
+            records = self._leaves(node, known).records  # The view is published below.
         self._nodes[node] = incarnation
         if inventory is not None:
             records += self._learn(inventory, now)
-        news = () if self._view is not None else (Publish(self.view),)
-        return Ready(records, (*announce, Joined(node, incarnation, True, self.view), *news))
+        publish = () if self._view is not None else (Publish(self.view),)
+        return Ready(records, (*events, Joined(node, incarnation, True, self.view), *publish))
 
     def poll(self, node: str, incarnation: str) -> Ready[CoordinatorInstruction]:
-        """A node asks how things stand (its heartbeat): the view, or that it must join again."""
+        """Reply to a node's heartbeat with the current view, or with a request to rejoin."""
         if self._nodes.get(node) == incarnation:
             return Ready((), (Joined(node, incarnation, True, self.view),))
         return Ready((), (NotJoined(node, incarnation),))
 
     def learn(self, inventory: Inventory, now: float) -> Ready[CoordinatorInstruction]:
-        """What an inventory that is not a node's (a durable directory's manifests) proves to have been."""
+        """Learn history from an inventory that is not a node's, such as the manifests in a durable directory."""
         records = self._learn(inventory, now)
         return Ready(records, (Publish(self.view),) if records else ())
 
@@ -304,28 +307,29 @@ class JobCoordinator:
         return tuple(records)
 
     def node_lost(self, node: str, incarnation: str, reason: str) -> Ready[CoordinatorInstruction]:
-        """The node does not answer any more (its lease is over). If it comes back it joins again."""
+        """Handle the expiry of a node's lease. The node must rejoin if it comes back."""
         if self._nodes.get(node) != incarnation:
             return Ready()
         del self._nodes[node]
-        announce = self._withdraw(node, incarnation, f"node {node} is lost: {reason}")
-        settled = self._leaves(node, incarnation)
-        return Ready(settled.records, (*announce, *settled.announce))
+        events = self._withdraw(node, incarnation, f"node {node} is lost: {reason}")
+        update = self._leaves(node, incarnation)
+        return Ready(update.records, (*events, *update.announce))
 
     def _leaves(self, node: str, incarnation: str) -> Ready[CoordinatorInstruction]:
-        """What a node that is gone had proposed counts no more."""
+        """Discard the schedule proposal of a lost node instance."""
         return self._settle_cadence() if self._cadences.leave(node, incarnation) else Ready()
 
     def _withdraw(self, node: str, incarnation: str, reason: str) -> list[CoordinatorInstruction]:
-        gone = (node, incarnation)
+        """Discard all shards and reports of a lost node instance."""
+        lost = (node, incarnation)
         self._peer.remove_node(node, incarnation)
         for step in self._steps.values():
-            for rank in [r for r, part in step.memory.items() if (part.node, part.incarnation) == gone]:
+            for rank in [r for r, part in step.memory.items() if (part.node, part.incarnation) == lost]:
                 del step.memory[rank]
-        for places in (self._loaded, self._brought):
-            for rank in [r for r, place in places.items() if place == gone]:
-                del places[rank]
-        ranks = tuple(sorted(rank for rank, place in self._committed_parts.items() if place == gone))
+        for by_rank in (self._loaded, self._brought):
+            for rank in [r for r, holder in by_rank.items() if holder == lost]:
+                del by_rank[rank]
+        ranks = tuple(sorted(rank for rank, holder in self._committed_parts.items() if holder == lost))
         for rank in ranks:
             del self._committed_parts[rank]
         if self._committed is None or not ranks or not self._intact:
@@ -336,7 +340,7 @@ class JobCoordinator:
     # ------------------------------------------------------------ snapshot schedule
 
     def set_cadence(self, every: int) -> Ready[CoordinatorInstruction]:
-        """Snapshot every `every` steps, without probes, from a step on that no rank has reached yet."""
+        """Snapshot every `every` steps, without probe steps, starting at a step that no rank has reached yet."""
         records = self._cadences.change(every, 0, self._newest_passed(), self.history.highest_step)
         if not records:
             return Ready()
@@ -344,11 +348,14 @@ class JobCoordinator:
         return Ready(records, (Publish(self.view),))
 
     def propose(self, token: Token, incarnation: str, proposal: CadenceProposal) -> Ready[CoordinatorInstruction]:
-        """A node says which cadence its ranks need; the longest of all live nodes becomes the job's.
+        """Record the snapshot schedule that a node needs. The job uses the longest interval among live nodes.
 
-        Saying it again changes nothing. Where the interval is fixed by the settings it is ignored. `NotJoined` for a
-        node that is not known in this incarnation. Raises `Fenced` for an old token, `UsageError` for a cadence that
-        makes no sense.
+        The call is idempotent, and is ignored if the settings fix the interval. An unknown node instance gets
+        `NodeNotJoined`.
+
+        Raises:
+            Fenced: The token is stale.
+            UsageError: The proposal is invalid.
         """
         proposal.validate()
         self._check(token)
@@ -363,16 +370,16 @@ class JobCoordinator:
         return Ready(records, (Publish(self.view),) if changed else ())
 
     def _go_on(self, announce: list[CoordinatorInstruction]) -> tuple[Record, ...]:
-        """Ranks have gone on: a change of the cadence that had to wait may be due."""
+        """Apply a deferred schedule change, which may be possible now that ranks have advanced."""
         if not self._cadences.waits:
             return ()
-        settled = self._settle_cadence()
-        announce += settled.announce
-        return settled.records
+        update = self._settle_cadence()
+        announce += update.announce
+        return update.records
 
     def _newest_passed(self) -> int | None:
-        """The newest step that any rank of this start has sealed or skipped; None: none has spoken."""
-        return max((standing.passed for standing in self._standings), default=None)
+        """Return the newest step that any rank of this attempt has sealed or skipped, or None if none has reported."""
+        return max((progress.passed for progress in self._standings), default=None)
 
     # ------------------------------------------------------------ restore
 
@@ -387,7 +394,7 @@ class JobCoordinator:
         reshard: bool = False,
         prefer: Mapping[int, str] | None = None,
     ) -> RestorePlan:
-        """What a start of the job would go on from. Changes nothing. See `plan_restore` for arguments and errors."""
+        """Return the plan that a new attempt would resume from, without changing any state. See `plan_restore`."""
         return plan_restore(
             self.history,
             inventories,
@@ -402,11 +409,15 @@ class JobCoordinator:
     def open_epoch(
         self, incarnation: str, plan: RestorePlan, *, world: int, expected: int, now: float
     ) -> Ready[CoordinatorInstruction]:
-        """Fix `plan` as what incarnation `incarnation` begins from, by compare-and-set on the epoch.
+        """Open an epoch for the attempt `incarnation` that resumes from `plan`, by compare-and-set on the epoch number.
 
-        Every older token is fenced by it. `baftd restore` opens an epoch of its own, under an incarnation that no
-        process has: the next start then goes on from there. The same incarnation again changes nothing (its plan
-        stands: `self.history.head.parent`). Raises `EpochConflict` when another was quicker.
+        This fences all older tokens. `baftd restore` opens an epoch under an attempt ID that no process has, and the
+        next
+        attempt resumes from that epoch. Repeating the call changes nothing: the first plan stays
+        (`history.head.parent`).
+
+        Raises:
+            EpochConflict: Another caller opened an epoch first.
         """
         head = self.history.head
         if head is not None and head.token.incarnation == incarnation and head.world == world:
@@ -418,7 +429,7 @@ class JobCoordinator:
         return Ready(tuple(records), (Publish(self.view),))
 
     def source_failed(self, token: Token, bad: BadSource) -> Ready[CoordinatorInstruction]:
-        """A shard of the head's plan turned out to be bad at one place: plan again, then `reparent` if need be."""
+        """Quarantine one source of a shard in the restore plan. The caller then plans again and may call `reparent`."""
         self._check(token)
         records = self.history.quarantine_source(bad)
         if not records:
@@ -426,13 +437,17 @@ class JobCoordinator:
         return Ready(records, (Quarantined(bad.checkpoint, bad.reason, ((bad.rank, bad.node),)),))
 
     def reparent(self, token: Token, plan: RestorePlan) -> Ready[CoordinatorInstruction]:
-        """Let the head begin from an older checkpoint than planned; only before it has made a step.
+        """Make the current epoch resume from an older checkpoint than planned.
 
-        Raises `Fenced` for an old token, `UsageError` when it has begun.
+        Raises:
+            Fenced: The token is stale.
+            UsageError: The epoch has already started training.
         """
         self._check(token)
         if self._ranks or self._committed is not None:
-            raise UsageError(f"epoch {token.epoch} of job {self.job} has begun to train: its plan is fixed.")
+            raise UsageError(
+                f"cannot change the restore plan: epoch {token.epoch} of job {self.job} has already started training."
+            )
         records = self.history.reparent(token, plan.checkpoint)
         if records:
             self._loaded.clear()
@@ -443,7 +458,7 @@ class JobCoordinator:
         return Ready(records, (Publish(self.view),))
 
     def quarantine(self, checkpoint: CheckpointId, reason: str) -> Ready[CoordinatorInstruction]:
-        """The checkpoint failed verification: it is never offered again."""
+        """Exclude a checkpoint that failed verification from all future restores."""
         records = self.history.quarantine(checkpoint, reason)
         if not records:
             return Ready()
@@ -455,45 +470,45 @@ class JobCoordinator:
     # ------------------------------------------------------------ messages from ranks
 
     def hear(self, said: Said, now: float) -> Ready[CoordinatorInstruction]:
-        """A node says something of a rank. Answered with an `Answer`; whatever follows comes with it."""
+        """Dispatch a node's message about a rank. The effects include a `CoordinatorReply`."""
         if isinstance(said, Report):
             return self.report(said, now)
         return self.skip(said, now) if isinstance(said, Skipped) else self.restored(said, now)
 
     def report(self, report: Report, now: float) -> Ready[CoordinatorInstruction]:
-        """A shard is verified at a tier. Answered with an `Answer`; whatever follows comes with it."""
+        """Handle a report that a shard is verified in a tier. The effects include a `CoordinatorReply`."""
         shard = report.shard
         refusal = self._admit(report, shard.token, shard.rank, shard.world)
         if refusal is not None:
             return self._answer(report, refusal[0], refusal[1])
         records = list(self.history.see_step(shard.step))
-        announce: list[CoordinatorInstruction] = self._hear(shard.rank, report.passed, report.held, "it was not kept")
-        records += self._go_on(announce)
-        more = False
+        events: list[CoordinatorInstruction] = self._hear(shard.rank, report.passed, report.held, "it was not kept")
+        records += self._go_on(events)
+        selected = False
         if report.tier == "memory":
-            verdict, detail = self._take_memory(report, records, announce)
-            more = self._choose_copy(now)
-            more = self._decide(now) or more
+            verdict, detail = self._take_memory(report, records, events)
+            selected = self._choose_copy(now)
+            selected = self._decide(now) or selected
         elif report.tier == "peer":
-            verdict, detail = self._take_copy(report, records, announce, now)
+            verdict, detail = self._take_copy(report, records, events, now)
         else:
-            verdict, detail = self._take_durable(report, announce)
-        settled = any(not isinstance(news, Publish) for news in announce)
-        end = self._conclude(now) if settled else Ready[CoordinatorInstruction]()
-        answer = self._answer(report, verdict, detail)
-        news = self._news(announce or more)
-        return Ready((*records, *end.records), (*announce, *answer.announce, *end.announce, *news))
+            verdict, detail = self._take_durable(report, events)
+        has_decision = any(not isinstance(event, Publish) for event in events)
+        end = self._conclude(now) if has_decision else Ready[CoordinatorInstruction]()
+        reply = self._answer(report, verdict, detail)
+        publish = self._news(events or selected)
+        return Ready((*records, *end.records), (*events, *reply.announce, *end.announce, *publish))
 
     def skip(self, skipped: Skipped, now: float) -> Ready[CoordinatorInstruction]:
-        """The rank has no snapshot of the step: it is dead for the whole job, at once."""
+        """Handle a skipped snapshot, which immediately aborts the step for the whole job."""
         refusal = self._admit(skipped, skipped.token, skipped.rank, None)
         records: tuple[Record, ...] = ()
-        announce: list[CoordinatorInstruction] = []
+        events: list[CoordinatorInstruction] = []
         verdict, detail = refusal or (Verdict.DEAD, "")
         if refusal is None:
-            announce = self._hear(skipped.rank, skipped.passed, skipped.held, skipped.reason)
-            records = (*self.history.see_step(skipped.step), *self._go_on(announce))
-        answer = Answer(
+            events = self._hear(skipped.rank, skipped.passed, skipped.held, skipped.reason)
+            records = (*self.history.see_step(skipped.step), *self._go_on(events))
+        reply = Answer(
             skipped.node,
             skipped.incarnation,
             skipped.rank,
@@ -504,41 +519,45 @@ class JobCoordinator:
             self.view,
             detail,
         )
-        events = (*announce, answer, *self._news(announce))
+        actions = (*events, reply, *self._news(events))
         end = self._conclude(now)
-        return Ready((*records, *end.records), (*events, *end.announce))
+        return Ready((*records, *end.records), (*actions, *end.announce))
 
     def restored(self, restored: RestoredRank, now: float) -> Ready[CoordinatorInstruction]:
-        """A rank has loaded what the head epoch began from. When all have, and every shard of it lies in the memory of
-        some node, that checkpoint is whole in memory again.
+        """Handle a report that a rank has loaded the resume checkpoint.
 
-        Its shards are those of the ranks that saved it, however many ranks have loaded it. Where a rank has moved, the
-        node that it has left may hold its shard, too: the one that it is on now answers for it."""
+        The checkpoint is committed in memory again once all ranks have loaded it and each of its shards is in some
+        node's
+        memory. Its shards are those of the ranks that saved it, regardless of how many ranks load it. If a rank has
+        moved, its
+        previous node may also hold its shard, but the current node is responsible for it.
+        """
         head = self.history.head
         refusal = self._admit(restored, restored.token, restored.rank, None)
-        announce: list[CoordinatorInstruction] = []
+        events: list[CoordinatorInstruction] = []
         if refusal is None and (head is None or head.parent != restored.checkpoint):
             refusal = (Verdict.REFUSED, f"epoch {restored.token.epoch} does not begin from {restored.checkpoint}")
         verdict, detail = refusal or (Verdict.PENDING, "")
         if refusal is None and self._committed not in (None, restored.checkpoint):
             verdict = Verdict.COMMITTED
         elif refusal is None:
-            place, before = (restored.node, restored.incarnation), self._committed
+            reporter, committed = (restored.node, restored.incarnation), self._committed
             origin = self.history.find(restored.checkpoint.epoch)
-            saved = origin.world if origin is not None else 0
-            brought = self._brought if before is None else self._committed_parts  # a node that was away is back
-            self._loaded[restored.rank] = place
+            saved_world = origin.world if origin is not None else 0
+            # If it is committed already, a node that was unreachable has come back.
+            holders = self._brought if committed is None else self._committed_parts
+            self._loaded[restored.rank] = reporter
             for rank in restored.held:
-                at = brought.get(rank)
-                if rank < saved and (rank == restored.rank or at is None or at != self._loaded.get(rank)):
-                    brought[rank] = place
-            whole = len(self._loaded) == self._world and len(brought) == saved > 0
-            if before is not None:
-                verdict, self._intact = Verdict.COMMITTED, self._intact or whole
-            elif whole:
+                holder = holders.get(rank)
+                if rank < saved_world and (rank == restored.rank or holder is None or holder != self._loaded.get(rank)):
+                    holders[rank] = reporter
+            complete = len(self._loaded) == self._world and len(holders) == saved_world > 0
+            if committed is not None:
+                verdict, self._intact = Verdict.COMMITTED, self._intact or complete
+            elif complete:
                 verdict = Verdict.COMMITTED
-                announce += self._commit(restored.checkpoint, dict(brought))
-        answer = Answer(
+                events += self._commit(restored.checkpoint, dict(holders))
+        reply = Answer(
             restored.node,
             restored.incarnation,
             restored.rank,
@@ -549,10 +568,10 @@ class JobCoordinator:
             self.view,
             detail,
         )
-        events = (*announce, answer, *self._news(announce))
+        actions = (*events, reply, *self._news(events))
         # All ranks may have finished before the resume checkpoint was committed.
-        end = self._conclude(now) if announce else Ready[CoordinatorInstruction]()
-        return Ready(end.records, (*events, *end.announce))
+        end = self._conclude(now) if events else Ready[CoordinatorInstruction]()
+        return Ready(end.records, (*actions, *end.announce))
 
     def _answer(self, report: Report, verdict: Verdict, detail: str) -> Ready[CoordinatorInstruction]:
         shard = report.shard
@@ -576,7 +595,7 @@ class JobCoordinator:
     def _admit(
         self, message: Report | Skipped | RestoredRank, token: Token, rank: int, world: int | None
     ) -> tuple[Verdict, str] | None:
-        """Why a message counts for nothing, or None."""
+        """Return the verdict and reason for rejecting a message, or None if it is valid."""
         node, incarnation = message.node, message.incarnation
         if message.store != self.store:
             return Verdict.UNKNOWN, "it was said to another coordinator"
@@ -598,11 +617,12 @@ class JobCoordinator:
     def _check(self, token: Token) -> None:
         if token != self.history.token:
             raise Fenced(
-                f"epoch {token.epoch} of job {self.job} may write nothing: epoch {self.history.epoch} is open."
+                f"epoch {token.epoch} of job {self.job} is fenced and cannot write: the current epoch is "
+                f"{self.history.epoch}."
             )
 
     def _hear(self, rank: int, passed: int, held: tuple[int, ...], reason: str) -> list[CoordinatorInstruction]:
-        """A rank has passed `passed` and holds only `held`: what it does not hold, and is not committed, is dead."""
+        """Record a rank's progress, and abort the uncommitted steps up to `passed` that are not in `held`."""
         before = self._ranks.get(rank)
         known = before or Standing()
         if passed < known.passed:
@@ -611,16 +631,16 @@ class JobCoordinator:
         if after == before:
             return []
         self._move(rank, before, after)
-        found: list[CoordinatorInstruction] = []
+        events: list[CoordinatorInstruction] = []
         for number, state in sorted(self._steps.items()):
             if state.dead is None and after.missed(number):
                 state.dead = f"rank {rank}: {reason}"
-                found.append(Dead(CheckpointId(self.history.epoch, number), rank, reason))
+                events.append(Dead(CheckpointId(self.history.epoch, number), rank, reason))
                 self._changed()
-            if state.dead is not None and not any(number in standing.held for standing in self._standings):
+            if state.dead is not None and not any(number in progress.held for progress in self._standings):
                 del self._steps[number]
                 self._changed()
-        return found
+        return events
 
     def _move(self, rank: int, before: Standing | None, after: Standing) -> None:
         self._ranks[rank] = after
@@ -632,14 +652,14 @@ class JobCoordinator:
                 del self._standings[before]
 
     def _missed(self, step: int) -> int | None:
-        """A rank that has passed `step` without holding it."""
-        return min((group.rank for standing, group in self._standings.items() if standing.missed(step)), default=None)
+        """Return a rank that has passed `step` without holding it, if any."""
+        return min((group.rank for progress, group in self._standings.items() if progress.missed(step)), default=None)
 
     def _holds(self, rank: int, step: int) -> bool:
         return step in self._ranks[rank].held
 
     def _news(self, announce: Sequence[CoordinatorInstruction] | bool) -> tuple[CoordinatorInstruction, ...]:
-        """Tell every node when something was decided; a report that only adds up is answered to its node alone."""
+        """Publish the view to all nodes if a decision was made. Otherwise only the reporting node gets a reply."""
         return (Publish(self.view),) if announce else ()
 
     # ------------------------------------------------------------ memory tier
@@ -670,16 +690,16 @@ class JobCoordinator:
             self._changed()
         if state.dead is not None:
             return Verdict.DEAD, state.dead
-        before = state.memory.get(shard.rank)
-        if before is not None and (before.shard.root_digest, before.shard.tree_digest) != (
+        previous = state.memory.get(shard.rank)
+        if previous is not None and (previous.shard.root_digest, previous.shard.tree_digest) != (
             shard.root_digest,
             shard.tree_digest,
         ):
             reason = (
                 f"two different shards claim rank {shard.rank} of step {shard.step}: "
-                f"from node {before.node} and node {report.node}"
+                f"from node {previous.node} and node {report.node}"
             )
-            records += self._quarantine(checkpoint, reason, (before, part), announce)
+            records += self._quarantine(checkpoint, reason, (previous, part), announce)
             return Verdict.QUARANTINED, reason
         state.memory[shard.rank] = part
         first, plan = state.first
@@ -706,16 +726,16 @@ class JobCoordinator:
         return Verdict.COMMITTED, ""
 
     def _complete(self, step: _Step) -> bool:
-        """Whether every part is verified. Those of nodes that are gone have been withdrawn."""
+        """Return True if all shards are verified. Those on lost nodes have already been withdrawn."""
         return len(step.memory) == self._world
 
     def _disagreeing(self, step: _Step, part: Part) -> Part | None:
-        """Another rank's part that holds the same ranges with other bytes."""
+        """Return another rank's shard that has different bytes for the same ranges, if any."""
         for key, digest in part.shard.replicas:
-            said, other = step.replicas.setdefault(key, (digest, part))
+            expected, other = step.replicas.setdefault(key, (digest, part))
             if other.shard.rank == part.shard.rank:
                 step.replicas[key] = (digest, part)
-            elif said != digest:
+            elif expected != digest:
                 return other
         return None
 
@@ -746,26 +766,30 @@ class JobCoordinator:
     # ------------------------------------------------------------ scheduling of the peer and durable tiers
 
     def tick(self, now: float) -> Ready[CoordinatorInstruction]:
-        """Decide what has become due by time; repeat what has not been answered."""
-        announce: list[CoordinatorInstruction] = []
-        decided, copied = self._decide(now), self._choose_copy(now)
-        if decided or copied:
-            announce.append(Publish(self.view))
-        announce += self._durable.manifest_requests(self._nodes)
-        return Ready((), tuple(announce))
+        """Start replication and durable writes whose timers have expired, and repeat an unanswered manifest request."""
+        events: list[CoordinatorInstruction] = []
+        persisting, replicating = self._decide(now), self._choose_copy(now)
+        if persisting or replicating:
+            events.append(Publish(self.view))
+        events += self._durable.manifest_requests(self._nodes)
+        return Ready((), tuple(events))
 
     def next_tick(self, now: float) -> float | None:
-        """Seconds until `tick` may have something to do; None: not before the next report."""
+        """Return the seconds until `tick` may have work, or None if it has none before the next report."""
         waits = (tier.due_in(self._committed, self._answers_for_its_own, now) for tier in (self._peer, self._durable))
         return min((wait for wait in waits if wait is not None), default=None)
 
     def _answers_for_its_own(self) -> bool:
-        """Whether each rank has loaded its own shard of what the epoch began from, and holds it. Where ranks are
-        others, no node can answer for its own."""
+        """Return True if each rank's node holds that rank's own shard of the resume checkpoint.
+
+        This is false after resharding. No node can then replicate or persist that checkpoint for its own ranks.
+        """
         return self._intact and self._committed_parts == self._loaded
 
     def _about(self, report: Report) -> CheckpointId:
-        """Which checkpoint was copied or written: perhaps what the epoch began from, under the running token."""
+        """Return the checkpoint that was replicated or persisted. It may be the resume checkpoint, under the current
+        token.
+        """
         head = self.history.head
         return head.at(report.shard.step) if head is not None else report.shard.checkpoint
 
@@ -774,8 +798,7 @@ class JobCoordinator:
     def copy_failed(
         self, token: Token, step: int, rank: int, reason: str, pause: float, now: float
     ) -> Ready[CoordinatorInstruction]:
-        """A node finds no place for a copy: give the step up, everywhere. The next that is committed in `pause` seconds
-        is tried."""
+        """Abort replication of the step on all nodes. The next attempt to replicate waits for `pause` seconds."""
         checkpoint = self._peer.in_progress
         if token != self.history.token or checkpoint is None or checkpoint.step != step:
             return Ready()
@@ -784,7 +807,7 @@ class JobCoordinator:
         return Ready((), (GivenUp(checkpoint, rank, reason, "peer"), Publish(self.view)))
 
     def _choose_copy(self, now: float) -> bool:
-        """Whether the newest committed step is to be copied from now on; if so it is published with the next view."""
+        """Select the newest committed step for replication if it is due. If True, the caller must publish the view."""
         if self._committed is None or self._peer.due_in(self._committed, self._answers_for_its_own, now) != 0:
             return False
         self._peer.start(self._committed, now)
@@ -794,7 +817,7 @@ class JobCoordinator:
     def _take_copy(
         self, report: Report, records: list[Record], announce: list[CoordinatorInstruction], now: float
     ) -> tuple[Verdict, str]:
-        """A node says that the copies of a rank's shard are safe."""
+        """Handle a report that a rank's shard is replicated."""
         checkpoint = self._about(report)
         if checkpoint != self._peer.in_progress:
             if checkpoint == self._peer.latest_checkpoint:
@@ -808,7 +831,7 @@ class JobCoordinator:
         return Verdict.COMMITTED, ""
 
     def _take_copied(self, copied: Copied) -> Record:
-        """Other nodes hold copies of this checkpoint."""
+        """Record that a checkpoint is fully replicated and return its journal record."""
         self._peer.latest = copied
         self._changed()
         return copied_entry(copied)
@@ -816,12 +839,14 @@ class JobCoordinator:
     # ------------------------------------------------------------ durable tier
 
     def want_durable(self, token: Token, step: int, now: float) -> Ready[CoordinatorInstruction]:
-        """Make the newest step committed in memory, at least `step`, durable as soon as possible.
+        """Request that the newest committed step be persisted as soon as it is at least `step`.
 
-        Raises `Fenced` for an old token, `UsageError` when no durable tier is on.
+        Raises:
+            Fenced: The token is stale.
+            UsageError: No durable tier is configured.
         """
         if not self.policy.durable:
-            raise UsageError("no durable tier is on.", hint="Set durable_dir in baftd.toml.")
+            raise UsageError("no durable tier is configured.", hint="Set durable_dir in baftd.toml.")
         self._check(token)
         head = self.history.head
         if self._durable.latest is not None and head is not None and self._durable.latest >= head.at(step):
@@ -830,43 +855,49 @@ class JobCoordinator:
         return Ready((), (Publish(self.view),)) if self._decide(now) else Ready()
 
     def manifest_written(self, checkpoint: CheckpointId, now: float) -> Ready[CoordinatorInstruction]:
-        """The manifest is on disk: the checkpoint is durable. Saying it twice is harmless."""
+        """Mark the checkpoint durable now that its manifest is stored. The call is idempotent."""
         pending = self._durable.pending
         if pending is None or pending.checkpoint != checkpoint or not pending.complete:
             return Ready()
         self._durable.latest, self._durable.pending = checkpoint, None
         self._changed()
         records: list[Record] = [{"k": "durable", "checkpoint": checkpoint_record(checkpoint)}]
-        announce: list[CoordinatorInstruction] = [Committed(checkpoint, "durable")]
+        events: list[CoordinatorInstruction] = [Committed(checkpoint, "durable")]
         self._decide(now)
-        more = self._conclude(now)
-        announce.append(Retain(self.durable_pins()))
-        return Ready((*records, *more.records), (*announce, *more.announce, Publish(self.view)))
+        end = self._conclude(now)
+        events.append(Retain(self.durable_pins()))
+        return Ready((*records, *end.records), (*events, *end.announce, Publish(self.view)))
 
     def durable_failed(
         self, token: Token, step: int, rank: int, reason: str, now: float
     ) -> Ready[CoordinatorInstruction]:
-        """A part cannot be written: give the step up, everywhere. The next one that is due is taken."""
+        """Abort the durable write of the step on all nodes because one shard failed. The next due step is selected."""
         pending = self._durable.pending
         if token != self.history.token or pending is None or pending.checkpoint.step != step:
             return Ready()
-        given_up = GivenUp(pending.checkpoint, rank, reason)
+        aborted = GivenUp(pending.checkpoint, rank, reason)
         self._gave_up = bool(self._finishing) and pending.checkpoint == self._committed
         self._durable.pending = None
         self._changed()
-        if not self._finishing:  # somebody may wait for a newer one, and commit nothing until it is durable
+        # A trainer may be waiting for a newer step, and commit nothing until that step is durable.
+        if not self._finishing:
             self._decide(now)
-        more = self._conclude(now)
-        return Ready(more.records, (given_up, *more.announce, Publish(self.view)))
+        end = self._conclude(now)
+        return Ready(end.records, (aborted, *end.announce, Publish(self.view)))
 
     def durable_pins(self) -> tuple[CheckpointId, ...]:
-        """Checkpoints that retention must not delete: the one the head began from, until it has its own."""
+        """Return the checkpoints that retention must keep: the newest, the pending one, and the resume checkpoint.
+
+        The resume checkpoint is kept until the current epoch commits its own step.
+        """
         pending = self._durable.pending
         pins = {self.view.restored, self._durable.latest, pending.checkpoint if pending else None}
         return tuple(sorted(pin for pin in pins if pin is not None))
 
     def _decide(self, now: float) -> bool:
-        """Whether the newest committed step is to become durable; if so it is published with the next view."""
+        """Select the newest committed step for a durable write if it is due. If True, the caller must publish the
+        view.
+        """
         candidate = self._durable.candidate(self._committed, self._answers_for_its_own)
         if candidate is None or not self._durable.start_if_due(candidate, now):
             return False
@@ -887,21 +918,25 @@ class JobCoordinator:
     # ------------------------------------------------------------ job completion
 
     def finish(self, token: Token, rank: int, step: int, now: float) -> Ready[CoordinatorInstruction]:
-        """The rank is done. When all are, the newest committed step becomes durable, then slots are free to go.
+        """Record that a rank has finished. Once all have, the newest commit is persisted and the slots are released.
 
-        Steps that may still be committed are waited for. `Finished` follows, at once or later; saying it again is
-        answered again. Raises `Fenced` for an old token.
+        Steps that can still be committed are awaited first. `JobFinished` is emitted now or later, and again if the
+        call is
+        repeated.
+
+        Raises:
+            Fenced: The token is stale.
         """
         self._check(token)
         self._finishing[rank] = step
         return self._conclude(now)
 
     def _conclude(self, now: float) -> Ready[CoordinatorInstruction]:
-        """End the job if all ranks have finished and nothing is under way any more."""
+        """Finish the job if all ranks have finished and no work is in progress."""
         if not self._finishing or len(self._finishing) < self._world or self._durable.pending is not None:
             return Ready()
         if any(state.dead is None for state in self._steps.values()):
-            return Ready()  # some rank holds a step that the others may yet complete
+            return Ready()  # A rank holds a step that the other ranks may still complete.
         committed = self._committed
         if committed is not None and committed == self._durable.latest:
             return self._finished()

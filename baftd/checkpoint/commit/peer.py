@@ -1,8 +1,8 @@
 """The coordinator's peer tier: which committed step is replicated to other nodes, and when that is complete.
 
-One step is replicated at a time. When it completes, the newest step committed in memory is selected, even if no
-further commit arrives, but no sooner than `Policy.copies_seconds` after the previous one started. If the previous round
-transferred only auxiliary state (RNG state, data position) because other nodes hold the same tensors, `LIGHT_SECONDS`
+One step is replicated at a time. When it completes, the newest step committed in memory is selected, even if no further
+commit arrives, but no sooner than `CommitPolicy.copies_seconds` after the previous one started. If the previous round
+transferred only auxiliary state (RNG state, data position) because other nodes hold the same tensors, `MIN_AUX_SECONDS`
 applies instead, so every step that takes at least that long is replicated. The rate therefore follows the network
 bandwidth, and a running transfer is never dropped for a newer step.
 

@@ -1,7 +1,7 @@
-"""What the loss of any one node costs a running job at this moment. Pure.
+"""Compute how much training a running job would lose if one node failed now.
 
-A job that loses a node goes on from the newest step that is whole without it: one of which other nodes hold copies, or
-a durable one. Everything trained since is trained again.
+After a node failure, the job resumes from the newest step that is complete without that node, which is either
+replicated or durable. All later steps must be repeated.
 """
 
 from __future__ import annotations
@@ -14,47 +14,55 @@ from baftd.checkpoint.model.metadata import JobView, Tier
 __all__ = ["CopyWatch", "NodeLoss", "cost_of_a_node"]
 
 FAILING = 300.0
-"""Seconds for which copies may fail before somebody must know."""
+"""Alert if replication has been failing for this many seconds."""
 FAILING_STEPS, SOON = 1000, 60.0
-"""So many steps without copies are too many as well, after so many seconds: a start fails for some."""
+"""Also alert after this many unreplicated steps, but not before this many seconds: brief failures are normal at
+startup.
+"""
 SLOW = 1800.0
-"""Seconds that copies may take while nothing fails."""
+"""Alert if replication lags for this many seconds without any failure."""
 
 
 class CopyWatch:
-    """Since when the newest copies of a job are not of its newest step, and why. Learns from each view."""
+    """Tracks how long replication has lagged behind the newest commit, and why."""
 
     def __init__(self) -> None:
         self._of: tuple[Token | None, Copied | None] = (None, None)
         self._since: float | None = None
         self.problem = ""
-        """Why a step was not copied since the last one that was."""
+        """The reason for the latest failure since the last successful replication."""
 
     def look(self, view: JobView, now: float) -> None:
-        """Take the coordinator's newest word. `now`: monotonic seconds."""
-        of = (view.token, view.copied)
-        if self._of != of:
-            self._of, self._since, self.problem = of, None, ""
-        own = view.committed is not None and view.token is not None and view.committed.epoch == view.token.epoch
-        if self._since is None and own and view.committed != view.peer:
+        """Update from the coordinator's latest view. `now` is monotonic time in seconds."""
+        key = (view.token, view.copied)
+        if self._of != key:
+            self._of, self._since, self.problem = key, None, ""
+        has_own_commit = (
+            view.committed is not None and view.token is not None and view.committed.epoch == view.token.epoch
+        )
+        if self._since is None and has_own_commit and view.committed != view.peer:
             self._since = now
 
     def given_up(self, reason: str) -> None:
-        """A step will not be copied."""
+        """Record that replication of a step was aborted."""
         self.problem = reason
 
     def waited(self, now: float) -> float:
-        """Seconds for which there was something to copy and no newer step became safe."""
+        """Return the seconds for which a step has been waiting without any replication completing."""
         return now - self._since if self._since is not None else 0.0
 
 
 @dataclass(frozen=True)
 class NodeLoss:
-    """`steps` are trained again, from `step` on, which other nodes hold copies of (tier "peer") or which is durable;
-    None: from the beginning.
+    """The cost of losing one node.
 
-    waited: seconds for which no newer copies were made. why: what is in their way; empty: nothing. late: so long that
-    somebody must look.
+    Attributes:
+        steps: The number of steps that would be repeated.
+        step: The step to resume from.
+        tier: The tier that holds it, "peer" or "durable". None means that training would restart from the beginning.
+        waited: The seconds since replication last made progress.
+        why: The reason why replication is failing, or an empty string.
+        late: True if the lag is long enough to need attention.
     """
 
     steps: int
@@ -68,20 +76,23 @@ class NodeLoss:
 def cost_of_a_node(
     view: JobView, watch: CopyWatch, *, reached: int, now: float, copies: bool, durable: bool
 ) -> NodeLoss:
-    """What the job would lose with any one of its nodes.
+    """Return what the job would lose if any one of its nodes failed.
 
-    reached: the newest step that this start has trained, or began from. copies: whether the settings want any. durable:
-    whether durable checkpoints are there without the node. Copies that an earlier start had made do not count: they may
-    have lain on nodes that are gone.
+    Replicas made by an earlier attempt do not count, because they may have been on nodes that are gone.
+
+    Args:
+        reached: The newest step that this attempt has trained or resumed from.
+        copies: True if the settings enable replication.
+        durable: True if durable checkpoints survive the loss of the node.
     """
-    whole: list[tuple[int, Tier]] = []
+    recoverable: list[tuple[int, Tier]] = []
     if view.peer is not None and view.copied_now:
-        whole.append((view.peer.step, "peer"))
+        recoverable.append((view.peer.step, "peer"))
     if view.durable is not None and durable:
-        whole.append((view.durable.step, "durable"))
-    step, tier = max(whole, default=(0, None))
+        recoverable.append((view.durable.step, "durable"))
+    step, tier = max(recoverable, default=(0, None))
     steps = max(0, reached - step)
-    waited = watch.waited(now) if copies else 0.0
-    failing = waited > FAILING or (waited > SOON and steps > FAILING_STEPS)
-    late = failing if watch.problem else waited > SLOW
-    return NodeLoss(steps, step, tier, waited, watch.problem if copies else "", copies and late)
+    lag = watch.waited(now) if copies else 0.0
+    failing = lag > FAILING or (lag > SOON and steps > FAILING_STEPS)
+    late = failing if watch.problem else lag > SLOW
+    return NodeLoss(steps, step, tier, lag, watch.problem if copies else "", copies and late)

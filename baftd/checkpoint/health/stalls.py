@@ -1,7 +1,7 @@
-"""Whether a job's steps become complete in memory at all. Pure.
+"""Detect a job whose steps repeatedly fail to commit in memory.
 
-One rank whose node has no room for its slots is enough to keep every step from it, and only that node can say so: all
-others save what they have, step after step.
+One rank whose node has no space for its slots prevents every commit. Only that node sees the cause, while all others
+keep saving their shards.
 """
 
 from __future__ import annotations
@@ -13,15 +13,14 @@ from baftd.checkpoint.model.ids import CheckpointId
 __all__ = ["Incomplete", "IncompleteSteps"]
 
 FEW = 3
-"""Fewer steps in a row are nothing to speak of: a rank that is slow once misses one or two."""
+"""Shorter runs of aborted steps are ignored, because a briefly slow rank misses one or two."""
 LATE = 60.0
-"""Seconds after which somebody must look."""
+"""A stall of this many seconds needs attention."""
 
 
 @dataclass(frozen=True)
 class Incomplete:
-    """So many steps in a row were not complete, for so many seconds. `why`: of the last one. `late`: somebody must
-    look."""
+    """A run of consecutive aborted steps. `why` describes the last one, and `late` is True if it needs attention."""
 
     steps: int
     seconds: float
@@ -30,7 +29,7 @@ class Incomplete:
 
 
 class IncompleteSteps:
-    """Counts them, from what the coordinator says of each step. `now`: monotonic seconds."""
+    """Counts consecutive aborted steps from coordinator events. `now` is monotonic time in seconds."""
 
     def __init__(self) -> None:
         self._epoch = self._steps = 0
@@ -38,7 +37,7 @@ class IncompleteSteps:
         self._why = ""
 
     def dead(self, checkpoint: CheckpointId, why: str, now: float) -> None:
-        """The step will never be complete."""
+        """Count an aborted step."""
         if checkpoint.epoch != self._epoch or not self._steps:
             self._epoch, self._steps, self._since = checkpoint.epoch, 0, now
         self._steps += 1
@@ -46,11 +45,14 @@ class IncompleteSteps:
         self._why = f"step {checkpoint.step}, {why}"
 
     def committed(self) -> None:
-        """A step is complete."""
+        """Reset the count because a step has committed."""
         self._steps = 0
 
     def look(self, epoch: int) -> Incomplete | None:
-        """Of the running start, up to its newest step: it may be over. None: there are but a few, or none."""
+        """Return the stall of `epoch`, or None if too few steps were aborted.
+
+        The duration ends at the last aborted step, because the attempt may have ended since.
+        """
         if self._steps < FEW or epoch != self._epoch:
             return None
         seconds = self._until - self._since

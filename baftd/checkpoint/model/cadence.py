@@ -1,9 +1,8 @@
-"""Which steps are snapshot: one decision of the whole job, and what every node says to it.
+"""The job-wide snapshot schedule (cadence), and the nodes' proposals for it.
 
-A cadence is published for a step that no rank has reached, and carries what holds until then, so one value answers for
-every step and a rank that begins late needs no other. A rank that hears of one late all the same has passed steps that
-the others take: `missed` names the newest of them, which the rank then reports as skipped. So no step stays open that
-only some ranks hold.
+A schedule is published for a step that no rank has reached, and includes the schedules that apply until then. One value
+therefore covers every step, even for a rank that starts late. A rank that still receives it too late has passed steps
+that the other ranks saved. It reports the newest of them (`Cadence.missed`) as skipped, so no step stays pending.
 """
 
 from __future__ import annotations
@@ -16,8 +15,10 @@ __all__ = ["Cadence", "CadenceProposal", "is_probe"]
 
 
 def is_probe(step: int, one_in: int) -> bool:
-    """Whether `step` is one of those that are left without a snapshot so that steps can be compared: about one in
-    `one_in`, spread as if at random, the same on every rank. 0: none is."""
+    """Return True if `step` is a probe step, which takes no snapshot so that step times can be compared.
+
+    About one in `one_in` steps is selected, pseudo-randomly but identically on every rank. 0 selects none.
+    """
     if one_in < 1:
         return False
     mixed = (step * 0x9E3779B97F4A7C15 + 0x632BE59BD9B4E019) % (1 << 64)  # splitmix64's increment and finalizer
@@ -28,38 +29,38 @@ def is_probe(step: int, one_in: int) -> bool:
 
 @dataclass(frozen=True)
 class Cadence:
-    """Job-wide: from `from_step` on, step k is snapshot iff k % every == 0, unless it is a probe."""
+    """A snapshot schedule. From `from_step` on, each step divisible by `every` is saved unless it is a probe step."""
 
     from_step: int
     every: int
     probe: int = 0
-    """See `is_probe`."""
+    """The probe rate: the `one_in` argument of `is_probe`."""
     earlier: tuple[Cadence, ...] = ()
-    """What holds before `from_step`, oldest first; these have none of their own. The oldest holds from the first step
-    on."""
+    """The schedules before `from_step`, oldest first and not nested. The oldest applies from the first step."""
 
     def at(self, step: int) -> Cadence:
-        """The cadence that is in force at `step`."""
+        """Return the schedule in effect at `step`."""
         if step >= self.from_step or not self.earlier:
             return self
-        return next((one for one in reversed(self.earlier) if one.from_step <= step), self.earlier[0])
+        return next((schedule for schedule in reversed(self.earlier) if schedule.from_step <= step), self.earlier[0])
 
     def due(self, step: int) -> bool:
-        """Whether `step` is to be snapshot."""
-        now = self.at(step)
-        return step % now.every == 0 and not is_probe(step, now.probe)
+        """Return True if a snapshot should be taken at `step`."""
+        schedule = self.at(step)
+        return step % schedule.every == 0 and not is_probe(step, schedule.probe)
 
     def missed(self, known: Cadence, reached: int) -> int | None:
-        """The newest step, up to `reached`, that this cadence takes and that a rank which knew only `known` left out.
+        """Return the newest step up to `reached` that is due under this schedule but was not under `known`.
 
-        None: it has left out none since the last that it took, and what came before that one is settled by it."""
+        Return None if the rank has missed no step since its last snapshot, whose report settles all earlier steps.
+        """
         step = reached
         while step > 0:
-            now = self.at(step)
-            newest = step - step % now.every
-            if self.at(newest) is not now:
-                step = now.from_step - 1  # nothing is due since then
-            elif newest > 0 and not is_probe(newest, now.probe):
+            schedule = self.at(step)
+            newest = step - step % schedule.every
+            if self.at(newest) is not schedule:
+                step = schedule.from_step - 1  # No step has been due since this schedule began.
+            elif newest > 0 and not is_probe(newest, schedule.probe):
                 return None if known.due(newest) else newest
             else:
                 step = newest - 1
@@ -68,21 +69,21 @@ class Cadence:
 
 @dataclass(frozen=True)
 class CadenceProposal:
-    """The cadence that a node asks for. The longest of all live nodes is the job's."""
+    """The schedule that one node requests. The job uses the longest interval among live nodes."""
 
     node: str
     every: int
-    """Steps from one snapshot to the next, at least 1."""
+    """The steps between snapshots, at least 1."""
     probe: int = 0
-    """About one step in so many is left out to compare (`is_probe`); 0: none, which a single node may insist on."""
+    """The probe rate (`is_probe`). A proposal of 0 disables probe steps for the whole job."""
     rank: int = -1
-    """The rank of that node which needs so long; -1: no single one."""
+    """The rank on this node that needs this interval, or -1 if no single rank does."""
     why: str = ""
-    """One sentence with numbers, for `baftd status`."""
+    """A one-sentence explanation with figures, for `baftd status`."""
     step: int = 0
-    """Newest boundary that a rank of the node has reached, as far as the node knows; 0: it does not."""
+    """The newest step boundary that a rank on the node is known to have reached, or 0 if unknown."""
     step_seconds: float = 0.0
-    """How long a step takes; 0: unknown. A change is published for a step that is some seconds away."""
+    """The step time, or 0 if unknown. It is used to schedule a change a few seconds ahead."""
 
     def validate(self) -> None:
         """Raise `UsageError` if the interval or the probe rate is out of range.
@@ -91,6 +92,6 @@ class CadenceProposal:
         """
         if self.every < 1 or self.probe < 0 or self.probe == 1:
             raise UsageError(
-                f"node {self.node} proposes a cadence of {self.every} steps with a probe in {self.probe}: "
+                f"invalid snapshot schedule from node {self.node} (interval {self.every}, probe rate {self.probe}): "
                 "expected an interval of at least 1 step and a probe rate of 0 (no probes) or at least 2."
             )

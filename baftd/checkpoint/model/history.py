@@ -1,9 +1,9 @@
-"""A job's history: its epochs and their lineage, which checkpoints are still on the line, what is quarantined.
+"""A job's history: its epochs, their lineage, and its quarantined checkpoints.
 
-An epoch records the checkpoint it began from. Following these parents from the newest epoch (the head) gives the
-*line*: the head itself, then each ancestor up to the step at which it was left. A checkpoint that is not on the
-line is abandoned: it is never chosen automatically, and its step number may come again in a later epoch. An epoch that
-an operator opens from an abandoned checkpoint puts that branch back on the line.
+Each epoch records its parent, the checkpoint that it resumed from. Following the parents from the newest epoch (the
+*head*) gives the *lineage*: the head, then each ancestor up to the step at which training branched off. A checkpoint
+outside the lineage is *abandoned*. It is never selected automatically, and a later epoch may reuse its step number. If
+an operator opens an epoch from an abandoned checkpoint, that branch becomes the lineage again.
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ __all__ = ["BadSource", "EpochConflict", "History"]
 
 
 class EpochConflict(TryAgain):
-    """Somebody else opened an epoch in between: look again, then ask with the newer number."""
+    """Another caller opened an epoch concurrently. Read the current epoch and retry."""
 
     code = "epoch_conflict"
 
 
 @dataclass(frozen=True)
 class BadSource:
-    """One rank's shard at one place that failed verification. It is not tried again by itself."""
+    """A location of one rank's shard that failed verification. It is not retried automatically."""
 
     checkpoint: CheckpointId
     rank: int
@@ -42,10 +42,11 @@ class BadSource:
 
 
 class History:
-    """Epochs, lineage, quarantine and the highest step seen of one job.
+    """The epochs, lineage, quarantine and highest step of one job.
 
-    Methods that change something return the records to persist (with fsync) before the change is announced; an
-    empty tuple says that nothing changed. `History.replay(records)` gives the same history back.
+    Mutating methods return the records to persist, with fsync, before the change is published. An empty tuple means
+    that
+    nothing changed. `History.replay(records)` rebuilds the same history.
     """
 
     def __init__(self) -> None:
@@ -56,11 +57,11 @@ class History:
         self._line: tuple[EpochFacts, ...] = ()
         self._limits: dict[int, int | None] = {}
 
-    # ------------------------------------------------------------ asking
+    # ------------------------------------------------------------ queries
 
     @property
     def epoch(self) -> int:
-        """The newest epoch's number; 0 for a job that is new."""
+        """The number of the newest epoch, or 0 for a new job."""
         return self._line[0].token.epoch if self._line else 0
 
     @property
@@ -70,7 +71,7 @@ class History:
 
     @property
     def token(self) -> Token | None:
-        """The newest epoch's token: the only one that may write."""
+        """The token of the newest epoch, which is the only one that may write."""
         return self._line[0].token if self._line else None
 
     @property
@@ -85,69 +86,69 @@ class History:
 
     @property
     def quarantined(self) -> dict[CheckpointId, str]:
-        """Quarantined checkpoints and why."""
+        """The quarantined checkpoints, with the reason for each."""
         return dict(self._quarantined)
 
     @property
     def bad_sources(self) -> tuple[BadSource, ...]:
-        """Shards that failed verification somewhere."""
+        """The shard locations that failed verification."""
         return tuple(self._bad.values())
 
     @property
     def limits(self) -> Mapping[int, int | None]:
-        """The epochs on the line, and the last step of each that belongs to it; None: all do."""
+        """For each epoch in the lineage, its last step that is in the lineage, or None if all are."""
         return dict(self._limits)
 
     def epochs(self) -> tuple[EpochFacts, ...]:
-        """All epochs known, oldest first."""
+        """Return all known epochs, oldest first."""
         return tuple(self._epochs[number] for number in sorted(self._epochs))
 
     def find(self, epoch: int) -> EpochFacts | None:
-        """The epoch of that number, if it is known."""
+        """Return the epoch with this number, if it is known."""
         return self._epochs.get(epoch)
 
     def on_line(self, token: Token, step: int) -> bool:
-        """Whether state(step) taken under `token` is an ancestor of what the head epoch trains (or its own)."""
+        """Return True if `step` of the attempt `token` belongs to the head epoch or is one of its ancestors."""
         known = self._epochs.get(token.epoch)
         return known is not None and known.token == token and self._reaches(token.epoch, step)
 
     def is_abandoned(self, checkpoint: CheckpointId) -> bool:
-        """Whether the checkpoint lies beyond a branching point, or in an epoch the line does not pass."""
+        """Return True if the checkpoint is past a branch point or in an epoch outside the lineage."""
         return not self._reaches(checkpoint.epoch, checkpoint.step)
 
     def descends_from(self, checkpoint: CheckpointId | None, ancestor: CheckpointId) -> bool:
         """Return True if training passed through `ancestor` on its way to `checkpoint`, or they are the same."""
-        for facts in reversed(self.epochs()):
-            if checkpoint is not None and checkpoint.epoch == facts.token.epoch > ancestor.epoch:
-                checkpoint = facts.parent
+        for epoch in reversed(self.epochs()):
+            if checkpoint is not None and checkpoint.epoch == epoch.token.epoch > ancestor.epoch:
+                checkpoint = epoch.parent
         return checkpoint is not None and checkpoint.epoch == ancestor.epoch and checkpoint >= ancestor
 
     def last_descendant(self, checkpoint: CheckpointId) -> int:
         """Return the newest epoch whose lineage includes the checkpoint."""
         descendants: set[int] = set()
-        for facts in self.epochs():
-            parent = facts.parent
+        for epoch in self.epochs():
+            parent = epoch.parent
             if parent and (parent >= checkpoint if parent.epoch == checkpoint.epoch else parent.epoch in descendants):
-                descendants.add(facts.token.epoch)
+                descendants.add(epoch.token.epoch)
         return max(descendants, default=checkpoint.epoch)
 
     def divergence(self, checkpoint: CheckpointId) -> Divergence | None:
         """Return the divergence that marks the checkpoint, if any."""
-        facts = self._epochs.get(checkpoint.epoch)
-        return facts.divergence(checkpoint.step) if facts is not None else None
+        epoch = self._epochs.get(checkpoint.epoch)
+        return epoch.divergence(checkpoint.step) if epoch is not None else None
 
     def order(self, checkpoint: CheckpointId) -> tuple[int, int]:
-        """Sort key of candidates on the line: the higher step is the newer one."""
+        """Return the sort key for checkpoints in the lineage. A higher step is newer."""
         return (checkpoint.step, checkpoint.epoch)
 
     def valid(self, checkpoint: CheckpointId | None) -> CheckpointId | None:
-        """The checkpoint, if it is on the line and not quarantined."""
+        """Return the checkpoint if it is in the lineage and not quarantined, else None."""
         if checkpoint is None or self.is_abandoned(checkpoint) or checkpoint in self._quarantined:
             return None
         return checkpoint
 
     def valid_copied(self, copied: Copied | None) -> Copied | None:
-        """The same for one that other nodes hold copies of."""
+        """Return `replicated` if its checkpoint is `valid`, else None."""
         return copied if copied is not None and self.valid(copied.checkpoint) is not None else None
 
     def _reaches(self, epoch: int, step: int) -> bool:
@@ -156,13 +157,16 @@ class History:
         limit = self._limits[epoch]
         return limit is None or step <= limit
 
-    # ------------------------------------------------------------ changing
+    # ------------------------------------------------------------ updates
 
     def open_epoch(self, token: Token, *, world: int, parent: CheckpointId | None, expected: int) -> tuple[Record, ...]:
-        """Open an epoch by compare-and-set: `expected` must be the newest epoch, and `token` one above it.
+        """Open an epoch by compare-and-set: `expected` must be the newest epoch, and `token` must be the next one.
 
-        Opening the head again with the same token and parent changes nothing. Raises `EpochConflict` when the
-        newest epoch is another than expected, `UsageError` for a token or a parent that cannot be.
+        Reopening the head with the same token and parent changes nothing.
+
+        Raises:
+            EpochConflict: The newest epoch is not `expected`.
+            UsageError: The token or the parent is invalid.
         """
         head = self.head
         if head is not None and head.token == token and head.world == world:
@@ -170,22 +174,25 @@ class History:
                 return ()
             raise EpochConflict(f"epoch {token.epoch} is already open with parent {head.parent}, not {parent}.")
         if self.epoch != expected:
-            raise EpochConflict(f"epoch {self.epoch} was opened while epoch {expected} was expected.")
+            raise EpochConflict(f"epoch conflict: expected the newest epoch to be {expected}, but it is {self.epoch}.")
         if token.epoch != expected + 1:
             raise UsageError(f"epoch {token.epoch} cannot follow epoch {expected}.")
         if any(known.token.incarnation == token.incarnation for known in self._epochs.values()):
             raise UsageError(
-                f"incarnation {token.incarnation} has opened an epoch of this job before.",
-                hint="Every start of a job needs a new BAFTD_INCARNATION.",
+                f"attempt ID {token.incarnation} was already used by an earlier epoch of this job.",
+                hint="Set a new BAFTD_INCARNATION for every run or restart of a job.",
             )
         if parent is not None and self.is_abandoned(parent) and parent.epoch not in self._epochs:
             raise UsageError(f"cannot resume from {parent}: epoch {parent.epoch} is not in the job's history.")
         return self._add(EpochFacts(token, world, parent))
 
     def reparent(self, token: Token, parent: CheckpointId | None) -> tuple[Record, ...]:
-        """Give the head another, older parent: what it should have begun from could not be verified.
+        """Give the head an older parent because the planned one failed verification.
 
-        Only before the epoch has made a step of its own (the caller knows). Raises `UsageError` otherwise.
+        The caller must ensure that the epoch has not trained a step yet.
+
+        Raises:
+            UsageError: `token` is not the head's, or `parent` is not an older checkpoint in the lineage.
         """
         head = self.head
         if head is None or head.token != token:
@@ -193,25 +200,25 @@ class History:
         if head.parent == parent:
             return ()
         if head.parent is None or parent is None or parent.step >= head.parent.step or self.is_abandoned(parent):
-            raise UsageError(f"epoch {token.epoch} cannot begin from {parent}: it is not older than {head.parent}.")
+            raise UsageError(f"epoch {token.epoch} cannot resume from {parent}: it is not older than {head.parent}.")
         return self._add(replace(head, parent=parent, revision=head.revision + 1))
 
     def see_step(self, step: int) -> tuple[Record, ...]:
-        """Remember that training has reached `step`."""
+        """Record that training has reached `step`."""
         if step <= self._highest:
             return ()
         self._highest = step
         return ({"k": "highest", "step": step},)
 
     def quarantine(self, checkpoint: CheckpointId, reason: str) -> tuple[Record, ...]:
-        """Never offer the checkpoint again. The first reason stays."""
+        """Exclude the checkpoint from all future restores. The first reason is kept."""
         if checkpoint in self._quarantined:
             return ()
         self._quarantined[checkpoint] = reason
         return ({"k": "quarantine", "checkpoint": checkpoint_record(checkpoint), "reason": reason},)
 
     def quarantine_source(self, bad: BadSource) -> tuple[Record, ...]:
-        """Never use this rank's shard at this place again; other places of the same shard stay usable."""
+        """Exclude one location of a rank's shard. Other locations of the same shard stay usable."""
         key = (bad.checkpoint, bad.rank, bad.tier, bad.node)
         if key in self._bad:
             return ()
@@ -228,44 +235,47 @@ class History:
         )
 
     def is_bad(self, checkpoint: CheckpointId, rank: int, tier: str, node: str) -> BadSource | None:
-        """Why this shard at this place must not be used, if so."""
+        """Return the recorded failure of this shard location, if any."""
         return self._bad.get((checkpoint, rank, tier, node))
 
     def merge(self, epochs: Iterable[EpochFacts]) -> tuple[Record, ...]:
-        """Learn epochs from a node's manifest or a durable one; what is known already wins.
+        """Merge epochs from a node manifest or a durable manifest. Known information takes precedence.
 
-        An unknown epoch is added even above the head (a coordinator that lost its memory learns its head so). An
-        epoch known under another token stays as it is: the other one's shards are foreign and are never offered. Of
-        two parents of the same token the later revision counts, else the older one, which offers less. Annotations
+        An unknown epoch is added even if it is newer than the head, which is how a wiped coordinator recovers its head.
+        An
+        epoch that is known under another token is left unchanged, and the other token's shards are never restored. If
+        one token
+        has two parents, the later revision wins, and otherwise the older parent, as the conservative choice.
+        Annotations
         accumulate.
         """
         records: list[Record] = []
-        for facts in sorted(epochs, key=lambda e: e.token.epoch):
-            known = self._epochs.get(facts.token.epoch)
+        for epoch in sorted(epochs, key=lambda e: e.token.epoch):
+            known = self._epochs.get(epoch.token.epoch)
             if known is None:
-                records += self._add(facts)
-            elif known.token == facts.token:
-                merged = facts.with_annotations(known) if _later(facts, known) else known.with_annotations(facts)
+                records += self._add(epoch)
+            elif known.token == epoch.token:
+                merged = epoch.with_annotations(known) if _later(epoch, known) else known.with_annotations(epoch)
                 if merged != known:
                     records += self._add(merged)
         return tuple(records)
 
     def adopt(self, line: Iterable[EpochFacts]) -> tuple[Record, ...]:
-        """Take over what a coordinator says of the line, also where it contradicts what was known."""
+        """Apply the coordinator's lineage, even where it contradicts the known history."""
         records: list[Record] = []
-        for facts in sorted(line, key=lambda e: e.token.epoch):
-            known = self._epochs.get(facts.token.epoch)
-            if known != facts and known is not None and known.token == facts.token:
-                facts = facts.with_annotations(known)
-            if known != facts:
-                records += self._add(facts)
+        for epoch in sorted(line, key=lambda e: e.token.epoch):
+            known = self._epochs.get(epoch.token.epoch)
+            if known != epoch and known is not None and known.token == epoch.token:
+                epoch = epoch.with_annotations(known)
+            if known != epoch:
+                records += self._add(epoch)
         return tuple(records)
 
     # ------------------------------------------------------------ records
 
     def to_records(self) -> tuple[Record, ...]:
-        """The whole history, as few records as possible (to rewrite a journal)."""
-        records: list[Record] = [{"k": "epoch", **facts.to_record()} for facts in self.epochs()]
+        """Return the minimal records that describe the history, for journal compaction."""
+        records: list[Record] = [{"k": "epoch", **epoch.to_record()} for epoch in self.epochs()]
         records += [
             {"k": "quarantine", "checkpoint": checkpoint_record(checkpoint), "reason": reason}
             for checkpoint, reason in self._quarantined.items()
@@ -287,9 +297,8 @@ class History:
 
     @classmethod
     def replay(cls, records: Iterable[Record]) -> History:
-        """The history that wrote these records. Raises `FormatError` for a record that cannot be one of them.
-
-        Records of other kinds are passed over: a journal may hold more than the history.
+        """Rebuild a history from journal records, ignoring other record kinds. Raise `FormatError` for a malformed
+        one.
         """
         history = cls()
         for record in records:
@@ -297,7 +306,7 @@ class History:
         return history
 
     def apply(self, record: Record) -> None:
-        """Take one record in. Raises `FormatError`."""
+        """Replay one record. Raise `FormatError` if it is malformed."""
         try:
             kind = record["k"]
             if kind == "epoch":
@@ -307,7 +316,7 @@ class History:
             elif kind in ("quarantine", "bad_source"):
                 checkpoint = checkpoint_from(record["checkpoint"])
                 if checkpoint is None:
-                    raise FormatError("a quarantine record names no checkpoint")
+                    raise FormatError("malformed quarantine record: it has no checkpoint")
                 if kind == "quarantine":
                     self.quarantine(checkpoint, str(record["reason"]))
                 else:
@@ -321,30 +330,30 @@ class History:
                         )
                     )
         except (KeyError, TypeError, ValueError) as error:
-            raise FormatError(f"a history record does not have the fields of one: {error!r}") from error
+            raise FormatError(f"malformed history record: {error!r}") from error
 
     def _add(self, facts: EpochFacts) -> tuple[Record, ...]:
         self._epochs[facts.token.epoch] = facts
-        line: list[EpochFacts] = []
+        lineage: list[EpochFacts] = []
         limits: dict[int, int | None] = {}
         epoch, limit = max(self._epochs), None
         while True:
             limits[epoch] = limit
             known = self._epochs.get(epoch)
-            if known is None:  # an ancestor nobody remembers: its limit is known, what came before it is not
+            if known is None:  # An unknown ancestor: its limit is known, but its own ancestors are not.
                 break
-            line.append(known)
+            lineage.append(known)
             if known.parent is None or known.parent.epoch in limits:
                 break
             epoch, limit = known.parent.epoch, known.parent.step
-        self._line, self._limits = tuple(line), limits
+        self._line, self._limits = tuple(lineage), limits
         if facts.parent is not None:
             self._highest = max(self._highest, facts.parent.step)
         return ({"k": "epoch", **facts.to_record()},)
 
 
 def _later(one: EpochFacts, other: EpochFacts) -> bool:
-    """Whether `one` says more of the same epoch than `other`."""
+    """Return True if `candidate` should replace `other` as the record of their epoch."""
     if one.revision != other.revision or one.parent == other.parent:
         return one.revision > other.revision
     return one.parent is None or (other.parent is not None and one.parent.step < other.parent.step)

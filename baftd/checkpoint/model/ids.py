@@ -1,4 +1,4 @@
-"""Names of things that outlive a process: job, token, checkpoint. Values, checked when they are made."""
+"""Identifiers that outlive a process: job names, fencing tokens and checkpoint IDs, and their validation."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ __all__ = [
 ]
 
 MAX_WORLD = 1 << 20
-"""Ranks in one job; a larger number is taken for a mistake."""
+"""The maximum world size. A larger value is treated as an error."""
 
 _JOB = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 _INCARNATION = re.compile(r"[0-9a-f]{32}")
@@ -28,15 +28,15 @@ _STEP_DIRECTORY = re.compile(r"step-([0-9]+)\.e([0-9]+)")
 
 
 def is_job_name(name: str) -> bool:
-    """Whether `name` can name a directory and a key."""
+    """Return True if `name` is a valid job name, which must be usable as a directory name and as a key."""
     return _JOB.fullmatch(name) is not None and ".." not in name
 
 
 def check_job_name(name: str) -> str:
-    """Return `name` if it can name a directory and a key, else raise `JobNameError`."""
+    """Return `name` if it is a valid job name, else raise `JobNameError`."""
     if not is_job_name(name):
         raise JobNameError(
-            f"job name {name!r} cannot be used: it becomes a directory name.",
+            f"invalid job name {name!r}: it must be usable as a directory name.",
             hint="Use 1 to 64 letters, digits, '.', '_' or '-', beginning with a letter or digit, without '..'.",
         )
     return name
@@ -54,21 +54,22 @@ def check_pin_label(label: str) -> str:
 
 
 def check_incarnation(value: str) -> str:
-    """Return `value` if it is 128 bits in lower-case hexadecimal, else raise `UsageError`."""
+    """Return `value` if it is a valid attempt ID (128 bits in lowercase hexadecimal), else raise `UsageError`."""
     if not _INCARNATION.fullmatch(value):
         raise UsageError(
-            f"incarnation {value!r} is not 32 lower-case hexadecimal digits.",
-            hint="Set BAFTD_INCARNATION to the output of `openssl rand -hex 16`, new at each start of the job.",
+            f"invalid attempt ID {value!r}: expected 32 lowercase hexadecimal digits.",
+            hint="Set BAFTD_INCARNATION to the output of `openssl rand -hex 16`, with a new value for each run or "
+            "restart.",
         )
     return value
 
 
 @dataclass(frozen=True, order=True)
 class Token:
-    """(epoch, incarnation): which start of the job speaks. Older epochs may write nothing.
+    """Identifies one attempt of a job by its fencing epoch and its random attempt ID (`incarnation`).
 
-    Two tokens of the same epoch with different incarnations are a conflict, not an order: `order=True`
-    only gives a stable sort.
+    Only the newest epoch may write. Two tokens with the same epoch and different attempt IDs are in conflict, and
+    `order=True` only gives them a stable sort order.
     """
 
     epoch: int
@@ -76,13 +77,13 @@ class Token:
 
     def __post_init__(self) -> None:
         if self.epoch < 1:
-            raise UsageError(f"epoch {self.epoch} is not positive")
+            raise UsageError(f"invalid epoch: expected at least 1, got {self.epoch}")
         check_incarnation(self.incarnation)
 
 
 @dataclass(frozen=True, order=True)
 class CheckpointId:
-    """(epoch, step) within a job. Step numbers repeat after a rollback; alone they identify nothing."""
+    """Identifies a checkpoint within a job. The epoch is needed because step numbers repeat after a rollback."""
 
     epoch: int
     step: int
@@ -93,23 +94,27 @@ class CheckpointId:
 
 @dataclass(frozen=True)
 class Copied:
-    """A checkpoint that is safe on other nodes, and the epoch whose start had that done."""
+    """A checkpoint that is replicated to other nodes, and the epoch of the attempt that replicated it."""
 
     checkpoint: CheckpointId
     start: int
 
     def is_news_to(self, known: Copied | None) -> bool:
-        """Whether it came after what is `known`. What a start begins from is copied anew, to where its ranks have come
-        back, and may be older than what was safe before; then its own steps are, in their order."""
+        """Return True if this replication happened after `known`.
+
+        A new attempt first replicates its resume checkpoint again, for the new placement of its ranks. That checkpoint
+        may be
+        older than the one replicated before, so attempts are compared first, and then checkpoints.
+        """
         return known is None or (self.start, self.checkpoint) > (known.start, known.checkpoint)
 
 
 def step_directory(checkpoint: CheckpointId) -> str:
-    """`step-<k>.e<epoch>`: the directory name of a durable checkpoint."""
+    """Return the directory name of a durable checkpoint: `step-<k>.e<epoch>`."""
     return f"step-{checkpoint.step}.e{checkpoint.epoch}"
 
 
 def parse_step_directory(name: str) -> CheckpointId | None:
-    """The checkpoint that a directory name stands for; None for any other name."""
+    """Parse the directory name of a checkpoint. Return None for any other name."""
     match = _STEP_DIRECTORY.fullmatch(name)
     return CheckpointId(epoch=int(match[2]), step=int(match[1])) if match else None

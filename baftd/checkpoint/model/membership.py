@@ -1,4 +1,4 @@
-"""What is known of a daemon by the others: who it is and where it can be reached. Plain values."""
+"""Cluster membership: the identity, addresses and lease of each node."""
 
 from __future__ import annotations
 
@@ -10,31 +10,36 @@ __all__ = ["NodeFacts", "NodeLease", "disagreement"]
 
 @dataclass(frozen=True)
 class NodeFacts:
-    """One node, as its daemon registers it. Empty texts: it has no such thing."""
+    """A node as registered by its daemon. Empty strings mean "not set". The field names are stored in Redis."""
 
     name: str
     incarnation: str
-    """Which life of the node's memory this is (`next_incarnation`)."""
+    """The node instance ID, which changes whenever the node's memory is lost (`next_incarnation`)."""
     control: str = ""
-    """Where other daemons reach this one: `tcp://10.0.0.3:7411`."""
+    """The control address for other daemons, such as `tcp://10.0.0.3:7411`."""
     bulk: str = ""
-    """Where they fetch the bytes of shards: `10.0.0.3:7412`."""
+    """The address from which they fetch shard data, such as `10.0.0.3:7412`."""
     key: str = ""
     """Public CURVE key, 64 hexadecimal digits."""
     domain: str = ""
-    """What fails together: the label of a rack, a power supply, a switch."""
+    """The failure domain, such as a rack, power supply or switch."""
     store: str = ""
-    """Identity of its durable directory: nodes with the same one share it."""
+    """The ID of its durable directory. Nodes with the same ID share the directory."""
     version: str = ""
-    """Of baftd."""
+    """The baftd version."""
     policy: str = ""
-    """Its settings that all nodes must share, in words: "interval every step, durable_every 10 min"."""
+    """The settings that all nodes must share, as text: "interval every step, durable_every 10 min"."""
 
 
 @dataclass(frozen=True)
 class NodeLease:
-    """A registered node, and whether its daemon still says that it lives. `silent`: seconds since it said so.
-    `stopped`: its daemon has said that it ends, which may be to start again; `alive` goes on for as long as a lease."""
+    """A registered node and the state of its lease.
+
+    Attributes:
+        alive: True while the lease has not expired.
+        silent: The seconds since the last heartbeat.
+        stopped: The daemon has announced its shutdown, possibly to restart. `alive` stays True until the lease expires.
+    """
 
     facts: NodeFacts
     alive: bool
@@ -43,26 +48,26 @@ class NodeLease:
 
 
 def disagreement(node: str, nodes: Iterable[NodeLease]) -> str:
-    """How `node` is set otherwise than other live nodes, in a sentence; empty where all agree.
+    """Describe how the settings of `node` differ from other live nodes. Return an empty string if they agree.
 
-    Each daemon asks the coordinator under its own settings: where they differ, a job's checkpoints follow now one, now
-    the other."""
-    live = [one.facts for one in nodes if one.alive and one.facts.policy]
-    own = next((facts.policy for facts in live if facts.name == node), "")
+    Each daemon calls the coordinator with its own settings, so a job would otherwise alternate between them.
+    """
+    live = [item.facts for item in nodes if item.alive and item.facts.policy]
+    own = next((info.policy for info in live if info.name == node), "")
     others: dict[str, list[str]] = {}
-    for facts in live:
-        if own and facts.policy != own:
-            others.setdefault(facts.policy, []).append(facts.name)
+    for info in live:
+        if own and info.policy != own:
+            others.setdefault(info.policy, []).append(info.name)
     if not others:
         return ""
-    alike = set(own.split(", ")).intersection(*(policy.split(", ") for policy in others))
-    said = [
-        f"{_without(policy, alike)} on {', '.join(names[:4])}{f' and {len(names) - 4} more' if len(names) > 4 else ''}"
-        for policy, names in sorted(others.items(), key=lambda one: -len(one[1]))
+    common = set(own.split(", ")).intersection(*(policy.split(", ") for policy in others))
+    descriptions = [
+        f"{_without(policy, common)} on {', '.join(names[:4])}{f' and {len(names) - 4} more' if len(names) > 4 else ''}"
+        for policy, names in sorted(others.items(), key=lambda item: -len(item[1]))
     ]
-    return f"{node} has {_without(own, alike)}, but there is {'; '.join(said[:4])}."
+    return f"{node} has {_without(own, common)}, but other nodes have {'; '.join(descriptions[:4])}."
 
 
 def _without(policy: str, alike: set[str]) -> str:
-    """The settings that are not the same everywhere."""
+    """Return the settings in `policy` that are not common to all nodes."""
     return ", ".join(part for part in policy.split(", ") if part not in alike) or policy

@@ -1,9 +1,9 @@
-"""What nodes and the coordinator tell each other about shards: plain values, and their form in a journal.
+"""The messages that nodes and the coordinator exchange about shards, and their journal encoding.
 
-`Ready` is what every core of this room returns: first the records, which the shell must persist in order, then
-the instructions, which it may carry out and announce only after that. A core never acts by itself.
+The state machines of this package perform no I/O. They return `Effects`: records that the daemon must persist in order,
+and actions that it may execute only after that.
 
-Records are dicts of MessagePack types with a `k` (kind) key, so any journal can hold them.
+Records are dicts of MessagePack types with a `k` (kind) key, so any journal can store them.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ Instruction = TypeVar("Instruction", covariant=True)
 
 @dataclass(frozen=True)
 class Ready(Generic[Instruction]):
-    """`records` must be persisted, in order, before any of `announce` is carried out."""
+    """The result of one event. `records` must be persisted, in order, before any of `actions` is executed."""
 
     records: tuple[Record, ...] = ()
     announce: tuple[Instruction, ...] = ()
@@ -68,12 +68,12 @@ _LOSABLE = frozenset({"highest"})
 
 
 def needs_fsync(record: Record) -> bool:
-    """Whether a record of a job's history must survive a power loss. The highest step seen is worth no fsync."""
+    """Return True if a history record must survive a power loss. The highest step seen is not worth an fsync."""
     return record["k"] not in _LOSABLE
 
 
 def is_lasting(record: Record) -> bool:
-    """Whether a record belongs into the node's manifest, which outlives its memory, not into the slots' journal."""
+    """Return True if a record belongs in the node manifest, which survives a reboot, and not in the slot journal."""
     return record["k"] in _LASTING
 
 
@@ -82,7 +82,7 @@ def is_lasting(record: Record) -> bool:
 
 @dataclass(frozen=True, order=True)
 class Writer:
-    """A process: its pid and its start time in clock ticks since boot, which tells a reused pid."""
+    """Identifies a process by its PID and its start time in clock ticks since boot, which detects PID reuse."""
 
     pid: int
     start: int
@@ -92,17 +92,18 @@ class Writer:
 
 
 def next_incarnation(previous: str | None, random_bits: int) -> str:
-    """The incarnation of a node whose memory is new: 32 hexadecimal digits, sorting after `previous`.
+    """Return the instance ID for a node whose memory is new: 32 hexadecimal digits that sort after `previous`.
 
-    The first 16 digits count, the last 16 are `random_bits`, so that a node which lost its state directory
-    is still not taken for its former self. A daemon that restarts beside its slots keeps its incarnation.
+    The first 16 digits are a counter. The last 16 are `random_bits`, so that a node that lost its state directory is
+    not
+    mistaken for its earlier instance. A daemon that restarts with its slots intact keeps its ID.
     """
     count = int(previous[:16], 16) + 1 if previous else 1
     return f"{count:016x}{random_bits & (1 << 64) - 1:016x}"
 
 
 def newer_incarnation(one: str, other: str) -> bool:
-    """Whether incarnation `one` of a node began after incarnation `other`."""
+    """Return True if the node instance `candidate` started after the instance `other`."""
     return one[:16] > other[:16] or (one[:16] == other[:16] and one > other)
 
 
@@ -111,14 +112,18 @@ def newer_incarnation(one: str, other: str) -> bool:
 
 @dataclass(frozen=True)
 class ShardFacts:
-    """One rank's shard of one step, as its header and its digests describe it.
+    """Describes one rank's shard of one step, from its header and digests.
 
-    `tree_digest` identifies the layout of the image, `root_digest` its bytes; `digests` are the chunk digests
-    in image order (opaque here). `replicas` pairs the key of a set of stable ranges with the digest of their
-    bytes: two ranks of one step with the same key must have the same digest (invariant 3).
-
-    `plan` identifies the division of replicated ranges under which the shard was saved: all shards of a step must have
-    been saved under one. Empty: not divided, the rank has saved all it holds.
+    Attributes:
+        tree_digest: Identifies the layout of the serialized shard.
+        root_digest: Identifies its bytes.
+        image_length: The size of the serialized shard in bytes.
+        small_length: The size of its auxiliary state in bytes.
+        digests: The chunk digests in file order, opaque to this module.
+        replicas: (key, digest) for each set of stable ranges. Ranks of one step that have the same key must have the
+            same digest, or the step is quarantined.
+        plan: Identifies the deduplication plan, which all shards of a step must share. Empty if the rank saved
+            everything that it holds.
     """
 
     token: Token
@@ -136,15 +141,15 @@ class ShardFacts:
 
     @cached_property
     def checkpoint(self) -> CheckpointId:
-        """(epoch, step) of the shard."""
+        """The checkpoint that the shard belongs to."""
         return CheckpointId(self.token.epoch, self.step)
 
     def verified(self, root_digest: bytes, digests: bytes, replicas: tuple[tuple[bytes, bytes], ...]) -> ShardFacts:
-        """The same shard with digests that were just computed."""
+        """Return a copy with the given digests."""
         return replace(self, root_digest=root_digest, digests=digests, replicas=replicas)
 
     def to_record(self) -> Record:
-        """A dict of MessagePack types."""
+        """Encode as a dict of MessagePack types."""
         record: Record = {
             "token": token_record(self.token),
             "rank": self.rank,
@@ -164,7 +169,7 @@ class ShardFacts:
 
     @staticmethod
     def from_record(record: Record) -> ShardFacts:
-        """The inverse of `to_record`; raises `FormatError` for anything else."""
+        """Decode the result of `to_record`. Raise `FormatError` if it is malformed."""
         try:
             return ShardFacts(
                 token=token_from(record["token"]),
@@ -181,61 +186,61 @@ class ShardFacts:
                 plan=_bytes(record.get("plan", b"")),
             )
         except (KeyError, TypeError, ValueError, OverflowError) as error:
-            raise FormatError(f"a shard record does not have the fields of one: {error!r}") from error
+            raise FormatError(f"malformed shard record: {error!r}") from error
 
 
 def _bytes(value: object) -> bytes:
-    """`value` itself: `bytes(number)` would make so many zeros."""
+    """Check that `value` is bytes. Converting it instead would turn an integer into that many zeros."""
     if not isinstance(value, bytes):
-        raise TypeError(f"{value!r:.80} is not bytes")
+        raise TypeError(f"expected bytes, got {value!r:.80}")
     return value
 
 
 def token_record(token: Token) -> list[Any]:
-    """`[epoch, incarnation]`."""
+    """Encode a token as `[epoch, attempt ID]`."""
     return [token.epoch, token.incarnation]
 
 
 def token_from(value: Any) -> Token:
-    """The inverse of `token_record`; raises `FormatError`."""
+    """Decode the result of `token_record`. Raise `FormatError` if it is malformed."""
     if not (isinstance(value, list | tuple) and len(value) == 2):
-        raise FormatError(f"{value!r} is not a token")
+        raise FormatError(f"malformed fencing token: {value!r}")
     epoch, incarnation = value
     if not (isinstance(epoch, int) and isinstance(incarnation, str)):
-        raise FormatError(f"{value!r} is not a token")
+        raise FormatError(f"malformed fencing token: {value!r}")
     return Token(epoch, incarnation)
 
 
 def checkpoint_record(checkpoint: CheckpointId | None) -> list[int] | None:
-    """`[epoch, step]`, or None."""
+    """Encode a checkpoint ID as `[epoch, step]`. None stays None."""
     return None if checkpoint is None else [checkpoint.epoch, checkpoint.step]
 
 
 def checkpoint_from(value: Any) -> CheckpointId | None:
-    """The inverse of `checkpoint_record`; raises `FormatError`."""
+    """Decode the result of `checkpoint_record`. Raise `FormatError` if it is malformed."""
     if value is None:
         return None
     if not (isinstance(value, list | tuple) and len(value) == 2 and all(isinstance(x, int) for x in value)):
-        raise FormatError(f"{value!r} is not a checkpoint")
+        raise FormatError(f"malformed checkpoint ID: {value!r}")
     return CheckpointId(value[0], value[1])
 
 
 def copied_record(copied: Copied | None) -> tuple[int, int, int] | None:
-    """(epoch, step, start), or None."""
+    """Encode a replicated checkpoint as `(epoch, step, attempt epoch)`. None stays None."""
     return None if copied is None else (copied.checkpoint.epoch, copied.checkpoint.step, copied.start)
 
 
 def copied_entry(copied: Copied | None) -> Record:
-    """That in a journal."""
+    """Return the journal record of the last replicated checkpoint."""
     return {"k": "copied", "copied": copied_record(copied)}
 
 
 def copied_from(value: Any) -> Copied | None:
-    """The inverse of `copied_record`; raises `FormatError`."""
+    """Decode the result of `replicated_record`. Raise `FormatError` if it is malformed."""
     if value is None:
         return None
     if not (isinstance(value, list | tuple) and len(value) == 3 and all(isinstance(x, int) for x in value)):
-        raise FormatError(f"{value!r} is not a checkpoint that was copied")
+        raise FormatError(f"malformed replicated checkpoint: {value!r}")
     return Copied(CheckpointId(value[0], value[1]), value[2])
 
 
@@ -244,15 +249,19 @@ def copied_from(value: Any) -> Copied | None:
 
 @dataclass(frozen=True)
 class Report:
-    """A shard is verified at a tier. Sent again until answered; saying it twice changes nothing.
+    """Reports that a shard is verified in a tier. It is idempotent, and is resent until it is acknowledged.
 
-    `passed` is the newest step that the rank has sealed or skipped as the message is sent, `held` every step of this
-    token that it then holds sealed in memory. They make a lost skip harmless: a step at or before `passed` that is
-    not in `held` can never come back, so the coordinator may take it for dead, however late the message arrives.
-    `place` says where a durable shard lies (the storage room's record, opaque here).
+    `passed` and `held` make a lost skip harmless. A step up to `passed` that is not in `held` can never reappear, so
+    the
+    coordinator may abort it however late the message arrives.
 
-    `store` is the coordinator's memory that the node has joined: what was said to an earlier one, and is late, may
-    speak of shards that are gone since, so another store takes no notice of it.
+    Attributes:
+        store: The coordinator instance that the node has joined. Other instances ignore the report, because a late one
+            may describe shards that no longer exist.
+        incarnation: The node instance ID.
+        passed: The newest step that the rank had sealed or skipped when the report was sent.
+        held: The steps of this attempt that the rank held sealed in memory at that time.
+        place: The location of a durable or replicated shard, opaque to this module.
     """
 
     store: str
@@ -267,7 +276,7 @@ class Report:
 
 @dataclass(frozen=True)
 class Skipped:
-    """The rank has no snapshot of `step` and never will. Other fields as in `Report`."""
+    """Reports that the rank has no snapshot of `step` and never will. The other fields are as in `ShardReport`."""
 
     store: str
     node: str
@@ -282,9 +291,12 @@ class Skipped:
 
 @dataclass(frozen=True)
 class RestoredRank:
-    """A rank has loaded `checkpoint`; of the ranks that saved it this node holds the verified shards of `held`.
+    """Reports that a rank has loaded `checkpoint`. It is resent until it is acknowledged.
 
-    Those need not be ranks that load: another world may have saved it. Sent again until answered."""
+    `held` lists the saving ranks whose verified shards are on this node. They differ from the loading ranks if the
+    world
+    size has changed.
+    """
 
     store: str
     node: str
@@ -296,26 +308,26 @@ class RestoredRank:
 
 
 Said: TypeAlias = Report | Skipped | RestoredRank
-"""What a node tells the coordinator about a rank; each is answered with an `Answer`."""
+"""A message from a node to the coordinator about one rank. Each gets a `CoordinatorReply`."""
 
 
 class Verdict(Enum):
-    """What the coordinator made of a report or a skip."""
+    """The coordinator's decision on a report."""
 
     PENDING = "pending"
-    """Taken down; other ranks are missing."""
+    """The report is recorded, but other ranks have not reported yet."""
     COMMITTED = "committed"
     DEAD = "dead"
-    """Some rank has no shard of this step: free it."""
+    """The step is aborted, for example because a rank has no shard of it. The slot can be freed."""
     QUARANTINED = "quarantined"
     FENCED = "fenced"
-    """The token is not the job's: its processes may write nothing more."""
+    """The token is stale, so its processes must stop writing."""
     STALE_NODE = "stale_node"
-    """A newer incarnation of this node has joined."""
+    """A newer instance of this node has joined."""
     REFUSED = "refused"
-    """The report contradicts what is known (world size, another digest for the same shard)."""
+    """The report contradicts known state, such as the world size or the digest of the same shard."""
     UNKNOWN = "unknown"
-    """The coordinator does not know this node, or not yet this token: join (again) with an inventory."""
+    """The coordinator does not know this node or this token. The node must rejoin with its inventory."""
 
 
 # ---------------------------------------------------------------- coordinator -> node
@@ -323,13 +335,15 @@ class Verdict(Enum):
 
 @dataclass(frozen=True)
 class EpochFacts:
-    """One epoch of a job. `parent` is the checkpoint it began from; None: it began at step 0.
+    """One epoch of a job.
 
-    `revision` counts how often the parent was changed before the epoch began to train (what it was to begin from
-    could not be verified). -1: a guess, from a fence whose history is lost; whoever knows better is believed.
-
-    `has_committed` and `divergences` are annotations, which any node may add later. `has_committed` is tracked only
-    for epochs that start at step 0; None means unknown.
+    Attributes:
+        parent: The checkpoint that it resumed from, or None if it started at step 0.
+        revision: How often the parent was replaced, after failed verification, before training began. -1 marks a parent
+            that was guessed from a fence file without history. Any other revision overrides it.
+        has_committed: Tracked only for epochs that start at step 0. None means unknown.
+        divergences: Step ranges with non-finite tensors. Like `has_committed`, an annotation that any node may add
+            later.
     """
 
     token: Token
@@ -350,12 +364,14 @@ class EpochFacts:
         return replace(self, has_committed=max(known, default=None), divergences=divergences)
 
     def at(self, step: int) -> CheckpointId:
-        """What its ranks hold of a step: what the epoch began from, or a step of its own, all of which come later."""
+        """Return the checkpoint that `step` refers to in this epoch: the parent, or one of the epoch's own later
+        steps.
+        """
         parent = self.parent
         return parent if parent is not None and step == parent.step else CheckpointId(self.token.epoch, step)
 
     def to_record(self) -> Record:
-        """A dict of MessagePack types."""
+        """Encode as a dict of MessagePack types."""
         record: Record = {
             "token": token_record(self.token),
             "world": self.world,
@@ -373,7 +389,7 @@ class EpochFacts:
 
     @staticmethod
     def from_record(record: Record) -> EpochFacts:
-        """The inverse of `to_record`; raises `FormatError`."""
+        """Decode the result of `to_record`. Raise `FormatError` if it is malformed."""
         try:
             return EpochFacts(
                 token_from(record["token"]),
@@ -387,22 +403,25 @@ class EpochFacts:
                 ),
             )
         except (KeyError, TypeError, ValueError) as error:
-            raise FormatError(f"an epoch record does not have the fields of one: {error!r}") from error
+            raise FormatError(f"malformed epoch record: {error!r}") from error
 
 
 @dataclass(frozen=True)
 class JobView:
-    """Everything a node must know of a job, in full. Losing, repeating or reordering views is harmless: a node
-    ignores one whose (store, version) is not newer, and the next one says it all again.
+    """A full snapshot of the job state that nodes need.
 
-    `line` is the head epoch and its ancestors, newest first. `committed` is the newest memory-committed
-    checkpoint on that line (of the head epoch, or the one it was restored from). `dead` and `persist` are steps
-    of the head epoch: declared dead and still held by somebody; to be made durable. `restored` is the checkpoint
-    the head epoch began from, pinned until the epoch's first commit; None when it began afresh.
+    Lost, duplicated or reordered views are harmless: a node ignores a view unless its (store, version) is newer.
 
-    `copied` is the newest checkpoint on the line that other nodes hold copies of, `copying` the one that is being
-    copied to them, of the head epoch or what that began from: every rank keeps its own shard of both, for a copy
-    restores only its own rank.
+    Every rank keeps its own shard of both `replicated` and `replicating`, because a replica restores only its own rank.
+
+    Attributes:
+        store: The coordinator instance ID.
+        lineage: The head epoch and its ancestors, newest first.
+        committed: The newest checkpoint committed in memory: a step of the head epoch, or its resume checkpoint.
+        aborted: Aborted steps of the head epoch that some rank still holds.
+        persist: The steps to write to the durable tier.
+        replicated: The newest checkpoint in the lineage that is replicated to other nodes.
+        replicating: The checkpoint being replicated: a step of the head epoch, or its resume checkpoint.
     """
 
     store: str
@@ -418,32 +437,31 @@ class JobView:
     copied: Copied | None = None
     copying: CheckpointId | None = None
     cadence_by: CadenceProposal | None = None
-    """Whose proposal the cadence is: the node and the rank that need so long. None: nobody has proposed anything."""
+    """The proposal that determines the schedule, with the node and rank that need it. None if there is no proposal."""
 
     @property
     def token(self) -> Token | None:
-        """The job's token; None before its first epoch."""
+        """The job's current token, or None before its first epoch."""
         return self.line[0].token if self.line else None
 
     @cached_property
     def persisting(self) -> frozenset[CheckpointId]:
-        """The steps of `persist`; one of them may be what the head epoch began from."""
+        """The checkpoints that `persist` refers to. One of them may be the resume checkpoint."""
         return frozenset(self.line[0].at(step) for step in self.persist) if self.line else frozenset()
 
     @property
     def peer(self) -> CheckpointId | None:
-        """The newest checkpoint on the line that other nodes hold copies of."""
+        """The newest checkpoint in the lineage that is replicated to other nodes."""
         return None if self.copied is None else self.copied.checkpoint
 
     @property
     def copied_now(self) -> bool:
-        """Whether the running start has had those copies made. Those of an earlier one may have lain on nodes that are
-        gone."""
+        """True if the current attempt made the replicas. Those of an earlier attempt may have been on lost nodes."""
         return self.copied is not None and self.token is not None and self.copied.start == self.token.epoch
 
     @cached_property
     def restored(self) -> CheckpointId | None:
-        """What the head epoch began from, for as long as it has committed nothing itself."""
+        """The resume checkpoint, which is pinned until the head epoch commits its own step. None if there is none."""
         return None if not self.line or self.begun else self.line[0].parent
 
     @cached_property
@@ -456,14 +474,14 @@ class JobView:
 
     @cached_property
     def begun(self) -> bool:
-        """Whether the head epoch has committed a step of its own (at any tier)."""
+        """True if the head epoch has committed its own step in any tier."""
         head = self.line[0].token.epoch if self.line else 0
         return any(c is not None and c.epoch == head for c in (self.committed, self.durable))
 
 
 @dataclass(frozen=True)
 class Answer:
-    """The coordinator's answer to one report or skip, with the view that holds after it."""
+    """The coordinator's reply to one `RankMessage`, with the view after that message was processed."""
 
     node: str
     incarnation: str
@@ -471,7 +489,7 @@ class Answer:
     token: Token
     step: int
     tier: Tier | None
-    """None: the answer to a skip."""
+    """None in the reply to a `SkipReport` or `RestoreReport`."""
     verdict: Verdict
     view: JobView
     detail: str = ""
@@ -482,8 +500,11 @@ class Answer:
 
 @dataclass(frozen=True)
 class Source:
-    """A place from which one rank's shard can be had. `node` is empty for shared durable storage; `place` is
-    opaque here (slot number and generation, or the storage room's record)."""
+    """A location from which one rank's shard can be read.
+
+    `node` is empty for shared durable storage. `place` is opaque to this module: a slot index and generation, or the
+    storage layer's record.
+    """
 
     tier: Tier
     node: str
@@ -492,7 +513,7 @@ class Source:
 
 @dataclass(frozen=True)
 class Held:
-    """A verified shard and where it lies."""
+    """A verified shard and its location."""
 
     shard: ShardFacts
     source: Source
@@ -500,10 +521,9 @@ class Held:
 
 @dataclass(frozen=True)
 class Inventory:
-    """What one place (a node's memory, or a durable directory) knows and has.
+    """The shards and history found in one node's memory or in one durable directory.
 
-    `epochs` and `highest_step` rebuild a wiped coordinator. `bad` names what is there but cannot be used, with
-    the reason (damaged, unreadable), so that a restore can say why it passed a step over.
+    `epochs` and `highest_step` can rebuild a wiped coordinator.
     """
 
     node: str
@@ -512,7 +532,9 @@ class Inventory:
     epochs: tuple[EpochFacts, ...] = ()
     highest_step: int = 0
     bad: tuple[tuple[CheckpointId, int, str], ...] = ()
-    """(checkpoint, rank, reason)"""
+    """(checkpoint, rank, reason) for damaged or unreadable shards, so that a restore can explain why it skipped a
+    step.
+    """
     quarantined: tuple[tuple[CheckpointId, str], ...] = ()
     copied: Copied | None = None
-    """The last checkpoint that was safe on other nodes, as far as this one has heard; it may be abandoned."""
+    """The last replicated checkpoint known to this node. It may have been abandoned since."""

@@ -1,6 +1,6 @@
-"""Instructions of a node's core (`node.NodeJob`) to the daemon around it.
+"""Commands that the node state machine issues to the daemon.
 
-The daemon persists the records of a `Ready` first, then carries these out in order.
+The daemon first persists the records of an `Effects` value, then executes its commands in order.
 """
 
 from __future__ import annotations
@@ -55,35 +55,35 @@ __all__ = [
 
 @dataclass(frozen=True)
 class SendJoin:
-    """Join (again): the coordinator does not know this node, or has lost its memory."""
+    """Join or rejoin the coordinator, which does not know this node or has lost its state."""
 
     inventory: Inventory
 
 
 @dataclass(frozen=True)
 class SendReport:
-    """A shard is verified at a tier; repeated by `resend` until it is answered."""
+    """Report that a shard is verified in a tier. `resend` repeats it until it is acknowledged."""
 
     report: Report
 
 
 @dataclass(frozen=True)
 class SendSkip:
-    """The rank has no snapshot of this step; repeated by `resend` until it, or a later step, is answered."""
+    """Report a skipped snapshot. `resend` repeats it until this step or a later one is acknowledged."""
 
     skipped: Skipped
 
 
 @dataclass(frozen=True)
 class SendRestored:
-    """The rank has loaded what its epoch begins from; repeated by `resend` until it is answered."""
+    """Report that a rank has loaded the resume checkpoint. `resend` repeats it until it is acknowledged."""
 
     restored: RestoredRank
 
 
 @dataclass(frozen=True)
 class SendPersistFailed:
-    """This rank cannot make the step durable; repeated by `resend` until the coordinator gives the step up."""
+    """Report that a rank's durable write failed. `resend` repeats it until the coordinator aborts the step."""
 
     token: Token
     step: int
@@ -93,8 +93,10 @@ class SendPersistFailed:
 
 @dataclass(frozen=True)
 class SendCopyFailed:
-    """No other node keeps a copy of this rank's shard; repeated by `resend` until the coordinator gives the step up.
-    `pause`: seconds for which no other step is to be tried."""
+    """Report that a rank's shard could not be replicated. `resend` repeats it until the coordinator aborts the step.
+
+    `pause` is the number of seconds to wait before replicating another step.
+    """
 
     token: Token
     step: int
@@ -103,12 +105,12 @@ class SendCopyFailed:
     pause: float = 0.0
 
 
-# ---------------------------------------------------------------- to training processes
+# ---------------------------------------------------------------- to trainers
 
 
 @dataclass(frozen=True)
 class GrantSlot:
-    """The slot may be filled next, once, under this generation. The same grant may be repeated."""
+    """Allow the trainer to fill the slot once, under this generation. The same grant may be sent again."""
 
     rank: int
     writer: Writer
@@ -119,7 +121,7 @@ class GrantSlot:
 
 @dataclass(frozen=True)
 class RefuseGrant:
-    """No slot for the next step, and why (pin, step and epoch are named). Replaced by the next grant."""
+    """Notify the trainer that no slot is available, until the next grant. `reason` says what each slot holds."""
 
     rank: int
     writer: Writer
@@ -129,7 +131,7 @@ class RefuseGrant:
 
 @dataclass(frozen=True)
 class TellCommitted:
-    """Every part of the step is verified at that tier."""
+    """Notify the trainer that all shards of the step are verified in the tier."""
 
     rank: int
     writer: Writer
@@ -140,7 +142,7 @@ class TellCommitted:
 
 @dataclass(frozen=True)
 class TellCadence:
-    """Which steps are snapshot from now on."""
+    """Notify the trainer of the snapshot schedule."""
 
     rank: int
     writer: Writer
@@ -150,7 +152,9 @@ class TellCadence:
 
 @dataclass(frozen=True)
 class FenceWriter:
-    """A newer token exists: the process must close its gate for good. Set the fence word in its control page too."""
+    """Fence a trainer whose token is stale: it must stop staging permanently. Also set its control page's fence
+    word.
+    """
 
     rank: int
     writer: Writer
@@ -159,7 +163,7 @@ class FenceWriter:
 
 @dataclass(frozen=True)
 class Refuse:
-    """A message of a training process makes no sense here; `message` is its type, `reason` what is wrong."""
+    """Reject an invalid message from a trainer. `message` is the message type."""
 
     rank: int
     writer: Writer
@@ -172,7 +176,7 @@ class Refuse:
 
 @dataclass(frozen=True)
 class FreeSlot:
-    """Write state FREE into the slot's header; its content counts for nothing any more."""
+    """Mark the slot FREE in its header, which invalidates its contents."""
 
     rank: int
     slot: int
@@ -181,7 +185,7 @@ class FreeSlot:
 
 @dataclass(frozen=True)
 class RemoveSlot:
-    """The slot is of an older layout, and empty: unlink its file."""
+    """Unlink the file of an empty slot that belongs to an older layout."""
 
     rank: int
     slot: int
@@ -189,14 +193,14 @@ class RemoveSlot:
 
 @dataclass(frozen=True)
 class RemoveRank:
-    """The running start has no such rank, and its last slot is gone: unlink what is left of it."""
+    """Unlink the remaining files of a rank that the current attempt does not run here and that has no slots left."""
 
     rank: int
 
 
 @dataclass(frozen=True)
 class Digest:
-    """Compute the digests of the sealed content, then say `digested` or `digest_failed`."""
+    """Compute the digests of a sealed slot, then call `digested` or `digest_failed`."""
 
     rank: int
     slot: int
@@ -206,7 +210,7 @@ class Digest:
 
 @dataclass(frozen=True)
 class ReceiveSlot:
-    """The daemon may fill this slot with a shard it fetches (answer to `receive`)."""
+    """Allow the daemon to fill the slot with a fetched shard. This is the result of `receive`."""
 
     rank: int
     slot: int
@@ -215,8 +219,11 @@ class ReceiveSlot:
 
 @dataclass(frozen=True)
 class Rescue:
-    """A rank died before its snapshot was complete, and what it alone had is in the slot: take the rest from replicas,
-    then say `rescued` or `receive_failed`. `shard` has no digests; `copied`: as in `HeaderFacts`."""
+    """Complete the partial snapshot of a dead rank from replicas, then call `salvaged` or `receive_failed`.
+
+    The slot already holds all data that is unique to the rank. `shard` has no digests. `copied` is
+    `SlotHeaderInfo.copied`.
+    """
 
     rank: int
     slot: int
@@ -227,7 +234,9 @@ class Rescue:
 
 @dataclass(frozen=True)
 class DropShard:
-    """A shard was lost on the way (a digest that does not fit, a step announced as gone). For the log and counters."""
+    """Log and count a discarded shard, for example after a digest mismatch or for a step already reported as
+    skipped.
+    """
 
     rank: int
     checkpoint: CheckpointId
@@ -236,8 +245,10 @@ class DropShard:
 
 @dataclass(frozen=True)
 class StartPersist:
-    """Write the slot's image to the durable tier, then say `persisted` or `persist_failed`. It stays pinned so long.
-    `token`: of the running start, which may have begun from this."""
+    """Write the slot to the durable tier, then call `persisted` or `persist_failed`. The slot is held until then.
+
+    `token` is that of the current attempt, which differs from the shard's if the attempt resumed from this shard.
+    """
 
     rank: int
     slot: int
@@ -248,7 +259,7 @@ class StartPersist:
 
 @dataclass(frozen=True)
 class CancelPersist:
-    """Nobody wants the durable write of this step any more: stop it, then say `persist_failed` (or `persisted`)."""
+    """Stop a durable write that is no longer needed, then call `persist_failed`, or `persisted` if it had completed."""
 
     rank: int
     checkpoint: CheckpointId
@@ -256,10 +267,16 @@ class CancelPersist:
 
 @dataclass(frozen=True)
 class StartCopies:
-    """Have other nodes copy these shards, then say `copied` for each, or `copy_failed`. What was ordered before is
-    wanted no more; `checkpoint` None: nothing is. `token`: of the running start, which may have begun from these.
-    `safe`: the last checkpoint that has copies; who keeps the new ones must be told, lest it overwrites those
-    (`NodeJob.hear_copied`). `light`: only of small state, beside whatever else is under way; nobody waits for it."""
+    """Replicate shards to other nodes, then call `copied` or `copy_failed` for each. Cancels the previous request.
+
+    Attributes:
+        token: The token of the current attempt, which may have resumed from these shards.
+        checkpoint: The checkpoint to replicate, or None to only cancel.
+        shards: This node's shards of the checkpoint.
+        last_replicated: The last fully replicated checkpoint. Replica holders need it so that they do not overwrite it
+            (`NodeStateMachine.learn_replicated`).
+        aux_only: Replicate only auxiliary state, concurrently with any other request. Nothing waits for the result.
+    """
 
     token: Token
     checkpoint: CheckpointId | None
@@ -270,7 +287,7 @@ class StartCopies:
 
 @dataclass(frozen=True)
 class Superseded:
-    """A newer incarnation of this very node has joined the coordinator: two daemons run under one name. Stop."""
+    """Stop the daemon: a newer instance of this node has joined the coordinator, so two daemons share one name."""
 
     incarnation: str
 
@@ -304,10 +321,11 @@ NodeInstruction: TypeAlias = (
 
 @dataclass
 class Out:
-    """What an event leads to, in the making."""
+    """Collects the records and commands that result from one event."""
 
     records: list[Record] = field(default_factory=list)
     announce: list[NodeInstruction] = field(default_factory=list)
 
     def ready(self) -> Ready[NodeInstruction]:
+        """Return the collected effects."""
         return Ready(tuple(self.records), tuple(self.announce))

@@ -1,11 +1,16 @@
-"""One job on one node: what becomes of its ranks' slots between training processes and the coordinator.
+"""The state machine of one job on one node. It manages the ranks' slots between the trainers and the coordinator.
 
-Events come from training processes (`declare`, `begin`, `seal`, `skip`, `writer_dead`), from the daemon's own workers
-(`digested`, `persisted`, `received`) and from the coordinator (`joined`, `view`, `answer`). Each returns a `Ready`.
+Events come from trainers (`register`, `begin`, `seal`, `skip`, `writer_dead`), from the daemon's workers (`digested`,
+`persisted`, `received`) and from the coordinator (`joined`, `apply_view`, `apply_reply`). Each returns `Effects`.
 
-Kept promises: a slot is granted only when nothing in it can be wanted (`SlotTable.fate`); every verified shard of the
-job's token is reported until it is answered; a step that was said to be gone never comes back; a process of an older
-token gets nothing, and a slot it may still write to is given to nobody else for as long as it lives.
+Guarantees:
+
+- A slot is granted only if its contents are no longer needed (`SlotTable.disposition`).
+- Every verified shard, skip and restore of the current attempt is reported until the coordinator acknowledges it. Each
+  coordinator view is a full snapshot, so lost or late views need no special handling.
+- A step that was reported as missing never reappears.
+- A trainer with a stale token is granted nothing, and a slot that it may still write to is not reassigned while it is
+  alive.
 """
 
 from __future__ import annotations
@@ -71,14 +76,14 @@ __all__ = ["NodeJob"]
 
 @dataclass
 class Client:
-    """The process that trains a rank here, once it has declared its layout."""
+    """The process that trains a rank on this node, after it has registered its layout."""
 
     writer: Writer
     token: Token
     world: int
     tree_digest: bytes
     passed: int = -1
-    """Newest step it has sealed or skipped."""
+    """The newest step that it has sealed or skipped."""
     refused: str = ""
     """The reason given with the last `RefuseGrant`; empty after a grant."""
     finished: bool = False
@@ -86,10 +91,11 @@ class Client:
 
 
 class NodeJob:
-    """One job on one node. `history` mirrors what the coordinator has said of the job's epochs.
+    """The state of one job on one node. `history` mirrors the coordinator's epoch history.
 
-    Records of kinds `epoch`, `quarantine` and `highest` belong into the node's manifest (they outlive its memory, and
-    teach a coordinator that was wiped), the others into the job's journal beside the slots: see `is_lasting`.
+    Records of kind `epoch`, `quarantine` and `highest` go to the node manifest, which survives a reboot and can rebuild
+    a
+    wiped coordinator. The others go to the job's journal, next to the slots. See `is_manifest_record`.
     """
 
     table_class: Callable[[int], SlotTable] = SlotTable
@@ -110,7 +116,9 @@ class NodeJob:
         self._store = ""
         self._skips: dict[int, Skipped] = {}
         self._restored: dict[int, tuple[CheckpointId, bool]] = {}
-        """Rank that has loaded here what the head epoch began from -> that, and whether it was answered."""
+        """For each rank that has loaded the resume checkpoint here: the checkpoint and whether the coordinator
+        acknowledged it.
+        """
         self._replication = self.replication_class(self.history, self.tables)
         self._durable = NodeDurableWrites(self.tables)
 
@@ -125,30 +133,34 @@ class NodeJob:
         records: Iterable[Record],
         headers: Mapping[tuple[int, int], HeaderFacts | None],
     ) -> tuple[NodeJob, Ready[NodeInstruction]]:
-        """The core of a daemon that was restarted beside its slots.
+        """Rebuild the state after a daemon restart that preserved the slots.
 
-        `records`: the job's journal. `headers`: what each slot file that exists says of itself, by (rank, slot); None
-        for one that cannot be read. Slots whose writer is gone must be told with `writer_dead` afterwards. Nothing is
-        freed or overwritten before the coordinator has spoken; only free slots are granted.
+        The caller must then call `writer_dead` for each writer that has exited. Until the first coordinator view
+        arrives,
+        nothing is freed or overwritten and only free slots are granted.
+
+        Args:
+            records: The job's journal.
+            headers: The header of each existing slot file by (rank, slot), or None if it is unreadable.
         """
         self = cls(job, node, incarnation, history=history)
         out = Out()
-        kept = list(records)
-        for record in kept:
+        journal = list(records)
+        for record in journal:
             if record["k"] == "copied":
                 self._replication.latest = copied_from(record["copied"])
             elif record["k"] == "loaded":
                 self._recall_loaded(record)
         for rank in sorted({rank for rank, _ in headers}):
             table = self.table_class(rank)
-            own = {slot: facts for (owner, slot), facts in headers.items() if owner == rank}
-            out.records += rebuild_table(table, kept, own)
+            rank_headers = {slot: header for (owner, slot), header in headers.items() if owner == rank}
+            out.records += rebuild_table(table, journal, rank_headers)
             self.tables[rank] = table
             for slot in table:
                 if slot.state is SlotState.SEALED and slot.shard is not None:
                     out.announce.append(Digest(rank, slot.index, slot.generation, slot.shard))
                 elif slot.state is SlotState.VERIFIED:
-                    slot.reported = True  # it may have been
+                    slot.reported = True  # It may have been reported before the restart.
                 if slot.shard is not None:
                     out.records += self.history.see_step(slot.shard.step)
         return self, out.ready()
@@ -157,31 +169,31 @@ class NodeJob:
 
     @property
     def token(self) -> Token | None:
-        """The job's newest token known here."""
+        """The job's newest fencing token known to this node."""
         return self.history.token
 
     @property
     def last_view(self) -> JobView | None:
-        """The coordinator's last word; None if it has said nothing since this daemon started."""
+        """The latest view from the coordinator, or None if there has been none since the daemon started."""
         return self._view
 
     @property
     def is_joined(self) -> bool:
-        """Whether the coordinator has taken this node in, and knows every epoch that is known here."""
+        """True if the coordinator has accepted this node and knows every epoch that the node knows."""
         return self._joined
 
     def describe(self, rank: int) -> list[str]:
-        """One line a slot of the rank."""
+        """Return one status line for each slot of the rank."""
         table = self.tables.get(rank)
         return table.describe(self.history, self._view) if table else []
 
     def holding(self, rank: int, checkpoint: CheckpointId) -> Slot | None:
-        """The slot in which this node holds the verified shard of a checkpoint on the line."""
+        """Return the slot that holds the rank's verified shard of a checkpoint of a known epoch, if any."""
         epoch, table = self.history.find(checkpoint.epoch), self.tables.get(rank)
         return table.content(epoch.token, checkpoint.step) if epoch is not None and table is not None else None
 
     def granted_to(self, writer: Writer) -> list[tuple[int, int]]:
-        """(rank, slot) of every slot that the process may be writing to."""
+        """Return (rank, slot) for every slot that the process may be writing to."""
         return [
             (rank, slot.index)
             for rank, table in self.tables.items()
@@ -190,7 +202,7 @@ class NodeJob:
         ]
 
     def writers(self) -> set[Writer]:
-        """Processes that may be writing to a slot: after a rebuild, those of them that are dead must be told."""
+        """Return the processes that may be writing to a slot. After `rebuild`, call `writer_dead` for the dead ones."""
         return {
             slot.writer
             for table in self.tables.values()
@@ -199,7 +211,7 @@ class NodeJob:
         }
 
     def inventory(self) -> Inventory:
-        """What this node holds and knows, for a coordinator or a restore."""
+        """Return the shards and history of this node, for the coordinator or for restore planning."""
         shards = tuple(
             Held(slot.shard, Source("memory", self.node, {"rank": rank, "slot": slot.index, "gen": slot.generation}))
             for rank, table in sorted(self.tables.items())
@@ -218,8 +230,10 @@ class NodeJob:
         )
 
     def takes_part(self, token: Token) -> bool:
-        """Whether ranks of that start have loaded or saved something here, and it is the job's newest. Their processes
-        need not live, nor have come back to a daemon that was started again."""
+        """Return True if `token` is the job's newest and ranks of that attempt have loaded or saved a shard here.
+
+        Their processes need not be alive, or have reconnected after a daemon restart.
+        """
         shards = (slot.shard for table in self.tables.values() for slot in table)
         saved = any(shard is not None and shard.token == token for shard in shards)
         return token == self.token and (saved or bool(self._restored))
@@ -229,23 +243,27 @@ class NodeJob:
     def declare(
         self, rank: int, writer: Writer, token: Token, *, world: int, tree_digest: bytes, slots: Sequence[int]
     ) -> Ready[NodeInstruction]:
-        """The process lays out its shard, in slots `slots` (indices; files exist). Other slots of the rank retire.
+        """Register a trainer's layout, which uses the existing slot files `slots`. The rank's other slots are retired.
 
-        Said again after a reconnect or for a new layout; grants that were not used are repeated. Raises `RankError`
-        when another process of the same token claims the rank.
+        A trainer registers again after a reconnect or a layout change. Its unused grants are then repeated.
+
+        Raises:
+            RankError: Another process with the same token has registered the rank.
         """
         out = Out()
         known = self._clients.get(rank)
         if known is not None and known.token == token and known.writer != writer:
             raise RankError(
-                f"rank {rank} of job {self.job} is claimed by {writer} and by {known.writer} on node {self.node}.",
+                f"rank {rank} of job {self.job} is claimed by both {writer} and {known.writer} on node {self.node}.",
                 hint="Give every process its own rank.",
             )
         if self._fenced(rank, writer, token, out):
             return out.ready()
         client = Client(writer, token, world, tree_digest, self._passed.get((token, rank), -1))
         self._clients[rank] = client
-        self._has_loaded(rank, token, out)  # else it would not train: known again, if the daemon died after it was said
+        # Registration implies that the rank has loaded. This recovers the fact if the daemon died after it was
+        # reported.
+        self._has_loaded(rank, token, out)
         table = self._table(rank)
         table.lay(slots)
         self._drop_unused(rank, table, writer, out)
@@ -258,8 +276,11 @@ class NodeJob:
         return self._settle(out)
 
     def shed(self, rank: int, writer: Writer, keep: Collection[int]) -> Ready[NodeInstruction]:
-        """There is no room for the layout that the process is about to declare, which has a use for the slots `keep` of
-        the rank: of all others those go in which nothing is wanted. It must declare before it fills a slot again."""
+        """Free space for a layout that does not fit: retire all of the rank's slots except `keep`.
+
+        Retired slots are removed once their contents are not needed. The trainer must register before it fills another
+        slot.
+        """
         out = Out()
         table = self._table(rank)
         table.lay(keep)
@@ -267,8 +288,7 @@ class NodeJob:
         return self._settle(out)
 
     def make_way(self, ranks: Collection[int]) -> Ready[NodeInstruction]:
-        """There is no room for the shards of `ranks` that are to be fetched: of all others that no process here has
-        laid out, slots go in which nothing is wanted."""
+        """Free space to fetch the shards of `ranks`: retire the slots of all other ranks that have no trainer here."""
         for rank, table in self.tables.items():
             if rank not in ranks and rank not in self._clients:
                 table.lay(())
@@ -281,21 +301,23 @@ class NodeJob:
         return self._settle(Out())
 
     def lay_slots(self, rank: int, slots: Sequence[int]) -> Ready[NodeInstruction]:
-        """More slots for the rank, beside those it has: made for a fetch, or ready to be filled now."""
+        """Add slots to the rank's current ones, either for a fetch or because they are now ready to be filled."""
         self._table(rank).lay({*slots, *(slot.index for slot in self._table(rank) if not slot.retired)})
         return self._settle(Out())
 
     def begin(
         self, rank: int, writer: Writer, token: Token, step: int, slot: int, generation: int
     ) -> Ready[NodeInstruction]:
-        """The process fills a granted slot with state(step)."""
+        """Record that the trainer has started to fill a granted slot with the state of `step`."""
         out = Out()
-        held = self._granted(rank, writer, slot, generation)
+        granted = self._granted(rank, writer, slot, generation)
         fenced = self._fenced(rank, writer, token, out)
-        if held is not None:
-            held.step = step  # also of a fenced process: it may still be writing
+        if granted is not None:
+            granted.step = step  # Also for a fenced process, which may still be writing.
         elif not fenced and generation > self._generation(rank, slot):
-            out.announce.append(Refuse(rank, writer, "begin", f"slot {slot} was not granted at {generation}"))
+            out.announce.append(
+                Refuse(rank, writer, "begin", f"slot {slot} was not granted at generation {generation}")
+            )
         if fenced:
             return out.ready()
         out.records += self.history.see_step(step)
@@ -304,65 +326,71 @@ class NodeJob:
     def seal(
         self, rank: int, writer: Writer, shard: ShardFacts, slot: int, generation: int, *, digested: bool
     ) -> Ready[NodeInstruction]:
-        """The slot holds state(step), the witnesses agreed. Not `digested`: `shard` has no digests, compute them."""
+        """Record that a slot holds a complete snapshot and that the trainer's mutation checks passed.
+
+        If `digested` is False, `shard` has no digests yet and the daemon is asked to compute them.
+        """
         out = Out()
-        held = self._granted(rank, writer, slot, generation)
+        granted = self._granted(rank, writer, slot, generation)
         if self._fenced(rank, writer, shard.token, out):
-            if held is not None:  # it says itself that it has stopped writing there
-                self._clear(rank, held, out)
+            if granted is not None:  # By sealing, the fenced process confirms that it has stopped writing.
+                self._clear(rank, granted, out)
             return self._settle(out)
-        if held is None:
+        if granted is None:
             if generation > self._generation(rank, slot):
-                out.announce.append(Refuse(rank, writer, "seal", f"slot {slot} was not granted at {generation}"))
+                out.announce.append(
+                    Refuse(rank, writer, "seal", f"slot {slot} was not granted at generation {generation}")
+                )
             return out.ready()
-        client = self._clients.get(rank)
-        if client is None or client.token != shard.token:
-            out.announce.append(Refuse(rank, writer, "declare", f"rank {rank} has not declared its layout"))
+        trainer = self._clients.get(rank)
+        if trainer is None or trainer.token != shard.token:
+            out.announce.append(Refuse(rank, writer, "declare", f"rank {rank} has not registered its layout"))
             return out.ready()
-        problem = self._unfit(client, shard, rank)
+        problem = self._unfit(trainer, shard, rank)
         if problem:
-            self._clear(rank, held, out)
+            self._clear(rank, granted, out)
             out.announce.append(DropShard(rank, shard.checkpoint, problem))
             return self._settle(out)
-        held.state, held.shard, held.step = SlotState.SEALED, shard, shard.step
+        granted.state, granted.shard, granted.step = SlotState.SEALED, shard, shard.step
         self._pass(rank, shard.token, shard.step)
         out.records += self.history.see_step(shard.step)
         if digested:
-            self._verify(rank, held, shard, out)
+            self._verify(rank, granted, shard, out)
         else:
-            out.announce.append(Digest(rank, held.index, held.generation, shard))
+            out.announce.append(Digest(rank, granted.index, granted.generation, shard))
         return self._settle(out)
 
     def _unfit(self, client: Client, shard: ShardFacts, rank: int) -> str:
+        """Return the reason why a sealed shard must be dropped, or an empty string if it is valid."""
         if shard.rank != rank or shard.world != client.world:
-            return f"it is of rank {shard.rank} of {shard.world}, not of rank {rank} of {client.world}"
+            return f"expected a shard of rank {rank} of {client.world}, got rank {shard.rank} of {shard.world}"
         if shard.tree_digest != client.tree_digest:
-            return "its layout is not the declared one"
+            return "its layout differs from the registered layout"
         if shard.step in self._table(rank).held(shard.token):
-            return "the step is held already"
+            return "the rank already has a snapshot of this step"
         if shard.step <= client.passed:
-            return f"the rank has passed step {client.passed} already"
+            return f"the rank has already passed step {client.passed}"
         return ""
 
     def digested(self, rank: int, slot: int, generation: int, shard: ShardFacts) -> Ready[NodeInstruction]:
-        """The daemon has computed the digests of a sealed slot; a root digest in the header must agree with them."""
+        """Record the digests computed for a sealed slot. If its header has a root digest, the two must match."""
         out = Out()
-        held = self._sealed(rank, slot, generation)
-        if held is None or held.shard is None:
+        sealed = self._sealed(rank, slot, generation)
+        if sealed is None or sealed.shard is None:
             return out.ready()
-        if any(held.shard.root_digest) and held.shard.root_digest != shard.root_digest:
-            return self.digest_failed(rank, slot, generation, "its bytes are not those its header speaks of")
-        self._verify(rank, held, shard, out)
+        if any(sealed.shard.root_digest) and sealed.shard.root_digest != shard.root_digest:
+            return self.digest_failed(rank, slot, generation, "its contents do not match the digest in its header")
+        self._verify(rank, sealed, shard, out)
         return self._settle(out)
 
     def digest_failed(self, rank: int, slot: int, generation: int, reason: str) -> Ready[NodeInstruction]:
-        """The sealed content is not what it claims to be: it is dropped, and the step with it."""
+        """Drop a sealed slot that failed verification and report its step as skipped."""
         out = Out()
-        held = self._sealed(rank, slot, generation)
-        if held is not None and held.shard is not None:
-            shard = held.shard
+        sealed = self._sealed(rank, slot, generation)
+        if sealed is not None and sealed.shard is not None:
+            shard = sealed.shard
             out.announce.append(DropShard(rank, shard.checkpoint, reason))
-            self._clear(rank, held, out)
+            self._clear(rank, sealed, out)
             self._skip(rank, shard.token, shard.step, reason, out)
         return self._settle(out)
 
@@ -376,30 +404,32 @@ class NodeJob:
         slot: int | None = None,
         generation: int = 0,
     ) -> Ready[NodeInstruction]:
-        """No snapshot of the step from this rank. `slot` and `generation` are set when one had been begun for it."""
+        """Record that the rank skipped `step`. `slot` and `generation` are set if it had started to fill a slot."""
         out = Out()
-        held = self._granted(rank, writer, slot, generation) if slot is not None else None
-        if held is not None:
-            self._clear(rank, held, out)
+        granted = self._granted(rank, writer, slot, generation) if slot is not None else None
+        if granted is not None:
+            self._clear(rank, granted, out)
         if not self._fenced(rank, writer, token, out) and step not in self._table(rank).held(token):
             out.records += self.history.see_step(step)
             self._skip(rank, token, step, reason, out)
         return self._settle(out)
 
     def give_up(self, rank: int, writer: Writer, slot: int, generation: int) -> Ready[NodeInstruction]:
-        """The process fills the slot no more, and for which step it did is not believed: none is skipped for it."""
+        """Free a slot that the trainer has stopped filling. No skip is reported, because its step number is not
+        trusted.
+        """
         out = Out()
-        held = self._granted(rank, writer, slot, generation)
-        if held is not None:
-            self._clear(rank, held, out)
+        granted = self._granted(rank, writer, slot, generation)
+        if granted is not None:
+            self._clear(rank, granted, out)
         return self._settle(out)
 
     def finish(self, rank: int, writer: Writer) -> Ready[NodeInstruction]:
         """Revoke the unused grant of a process that takes no more snapshots, and stop granting it slots."""
         out = Out()
-        client = self._clients.get(rank)
-        if client is not None and client.writer == writer:
-            client.finished = True
+        trainer = self._clients.get(rank)
+        if trainer is not None and trainer.writer == writer:
+            trainer.finished = True
         for slot in self.tables.get(rank) or ():
             if slot.state is SlotState.FILLING and slot.writer == writer and slot.step is None:
                 self._clear(rank, slot, out)
@@ -408,80 +438,88 @@ class NodeJob:
     def writer_dead(
         self, writer: Writer, headers: Mapping[tuple[int, int], HeaderFacts | None]
     ) -> Ready[NodeInstruction]:
-        """A process is gone. `headers` has, read after its death, the header of each slot in `granted_to(writer)`.
+        """Handle the exit of a trainer.
 
-        One it had sealed without being able to say so is taken. One it was filling is dropped, unless all is there that
-        no other rank may have: then it may be completed (`Rescue`).
+        A slot that it sealed but did not report is verified as usual. A slot that it was filling is dropped, unless it
+        holds
+        all data that is unique to the rank. In that case it can be completed from replicas (`SalvageSlot`).
+
+        Args:
+            headers: The header of each slot in `granted_to(writer)`, read after the process exited.
         """
         out = Out()
         for rank, slot in self.granted_to(writer):
-            held = self.tables[rank].slots[slot]
+            granted = self.tables[rank].slots[slot]
             header = headers.get((rank, slot))
             shard = header.shard if header is not None else None
-            known = (
+            is_current = (
                 header is not None
                 and shard is not None
-                and header.generation == held.generation
+                and header.generation == granted.generation
                 and shard.token == self.token
                 and shard.rank == rank
                 and shard.step not in self._table(rank).held(shard.token)
                 and shard.step > self._passed.get((shard.token, rank), -1)
             )
-            if not known or header is None or shard is None:
-                self._clear(rank, held, out)
+            if not is_current or header is None or shard is None:
+                self._clear(rank, granted, out)
             elif header.state in (SlotState.SEALED, SlotState.VERIFIED):
-                held.state, held.shard, held.step = SlotState.SEALED, shard, shard.step
+                granted.state, granted.shard, granted.step = SlotState.SEALED, shard, shard.step
                 self._pass(rank, shard.token, shard.step)
-                out.announce.append(Digest(rank, slot, held.generation, shard))
+                out.announce.append(Digest(rank, slot, granted.generation, shard))
             elif header.marked:
-                held.writer, held.left_by, held.step = DAEMON, writer, shard.step
-                out.announce.append(Rescue(rank, slot, held.generation, shard, header.copied))
+                granted.writer, granted.left_by, granted.step = DAEMON, writer, shard.step
+                out.announce.append(Rescue(rank, slot, granted.generation, shard, header.copied))
             else:
-                self._clear(rank, held, out)
-        for rank in [rank for rank, client in self._clients.items() if client.writer == writer]:
+                self._clear(rank, granted, out)
+        for rank in [rank for rank, trainer in self._clients.items() if trainer.writer == writer]:
             del self._clients[rank]
         return self._settle(out)
 
     def rescued(self, rank: int, slot: int, generation: int, shard: ShardFacts) -> Ready[NodeInstruction]:
-        """The slot of a rank that died is complete and verified: a shard like any other."""
+        """Accept a dead rank's slot that was completed from replicas and verified. It is then an ordinary shard."""
         out = Out()
-        held = self._granted(rank, DAEMON, slot, generation)
-        if held is not None:
+        granted = self._granted(rank, DAEMON, slot, generation)
+        if granted is not None:
             if shard.token == self.token and shard.step > self._passed.get((shard.token, rank), -1):
-                held.state, held.shard, held.step, held.left_by = SlotState.SEALED, shard, shard.step, None
+                granted.state, granted.shard, granted.step, granted.left_by = SlotState.SEALED, shard, shard.step, None
                 self._pass(rank, shard.token, shard.step)
-                self._verify(rank, held, shard, out)
+                self._verify(rank, granted, shard, out)
             else:
-                self._clear(rank, held, out)
+                self._clear(rank, granted, out)
         return self._settle(out)
 
     # ------------------------------------------------------------ restore
 
     def hold(self) -> None:
-        """A restore is being planned from what lies here: nothing is freed or overwritten until `release`.
+        """Stop freeing and overwriting slots until `release`, while a restore is planned from this node's inventory.
 
-        Between the inventory and the epoch that pins what it chose, a step may be committed that supersedes the choice
-        (of a live predecessor, or of a sealed slot that a restarted daemon has just digested).
+        Otherwise a commit could supersede the selected step before the new epoch pins it. That commit can come from a
+        previous
+        attempt that is still running, or from a sealed slot that a restarted daemon has just verified.
         """
         self._holds += 1
 
     def release(self) -> Ready[NodeInstruction]:
-        """The end of a `hold`: what can be freed and granted is."""
+        """End a `hold`, then free and grant slots as usual."""
         self._holds -= 1
         return self._settle(Out())
 
     @property
     def planning(self) -> bool:
-        """Whether a restore is being planned."""
+        """True while a restore is being planned."""
         return self._holds > 0
 
     def receive(
         self, rank: int, fitting: Collection[int] | None = None, *, made: Collection[int] = ()
     ) -> Ready[NodeInstruction]:
-        """A slot is needed for a shard to be fetched: `ReceiveSlot`, or `RefuseGrant` (to `DAEMON`).
+        """Request a slot for a shard to be fetched. The result is `ReceiveSlot`, or `RefuseGrant` addressed to
+        `DAEMON`.
 
-        `fitting`: indices of the slots that are large enough; None: all are. `made`: slots just made for it. The rank
-        need not be one of the running start: all that saved the checkpoint are fetched.
+        Args:
+            rank: The rank that saved the shard. It need not exist in the current attempt.
+            fitting: The indices of the slots that are large enough, or None if all are.
+            created: Slots that were just created for this fetch.
         """
         out = Out()
         table = self._table(rank)
@@ -498,32 +536,34 @@ class NodeJob:
         return out.ready()
 
     def received(self, rank: int, slot: int, generation: int, shard: ShardFacts) -> Ready[NodeInstruction]:
-        """The fetched image is in the slot and verified. It must be what the head epoch begins from."""
+        """Accept a fetched and verified shard. It is dropped unless it belongs to the current epoch's resume
+        checkpoint.
+        """
         out = Out()
-        held = self._granted(rank, DAEMON, slot, generation)
-        if held is not None:
+        granted = self._granted(rank, DAEMON, slot, generation)
+        if granted is not None:
             view = self._view
             if view is None or shard.checkpoint != view.restored or not self.history.on_line(shard.token, shard.step):
-                self._clear(rank, held, out)
-                out.announce.append(DropShard(rank, shard.checkpoint, "no start of the job begins from it any more"))
+                self._clear(rank, granted, out)
+                out.announce.append(DropShard(rank, shard.checkpoint, "the job no longer resumes from this checkpoint"))
             else:
-                held.step = shard.step
-                held.reported = held.answered = True
-                self._make_verified(rank, held, shard, out)
+                granted.step = shard.step
+                granted.reported = granted.answered = True
+                self._make_verified(rank, granted, shard, out)
         return self._settle(out)
 
     def receive_failed(self, rank: int, slot: int, generation: int) -> Ready[NodeInstruction]:
-        """The fetch, or the rescue, came to nothing: the slot is free again."""
+        """Free a slot after a failed fetch or salvage."""
         out = Out()
-        held = self._granted(rank, DAEMON, slot, generation)
-        if held is not None:
-            self._clear(rank, held, out)
+        granted = self._granted(rank, DAEMON, slot, generation)
+        if granted is not None:
+            self._clear(rank, granted, out)
         return self._settle(out)
 
     def damaged(self, rank: int, checkpoint: CheckpointId, reason: str) -> Ready[NodeInstruction]:
-        """The bytes of a verified shard are not (or no more) what their digest says: they are dropped.
+        """Drop a verified shard whose bytes no longer match their digest.
 
-        The coordinator must be told as well (`source_failed`), so that nobody plans with them.
+        The caller must also call the coordinator's `source_failed`, so that no restore plan uses the shard.
         """
         out = Out()
         slot = self.holding(rank, checkpoint)
@@ -533,14 +573,16 @@ class NodeJob:
         return self._settle(out)
 
     def restored(self, rank: int, token: Token) -> Ready[NodeInstruction]:
-        """The process of this rank has loaded what its epoch begins from, out of slots of this node."""
+        """Record that the rank's trainer has loaded the resume checkpoint from this node's slots."""
         out = Out()
         self._has_loaded(rank, token, out)
         return out.ready()
 
     def loaded_records(self) -> list[Record]:
-        """For the same journal: which ranks here have loaded what the head epoch began from. Their processes say it
-        once, and nobody copies that for a node which has forgotten it."""
+        """Return journal records of the ranks that have loaded the resume checkpoint here.
+
+        Trainers report this only once, and a node that forgot it would not replicate that checkpoint.
+        """
         return [self._loaded_record(rank) for rank in sorted(self._restored)]
 
     def _loaded_record(self, rank: int) -> Record:
@@ -549,7 +591,7 @@ class NodeJob:
         return {"k": "loaded", "rank": rank, "token": token_record(self.token), "checkpoint": checkpoint}
 
     def _recall_loaded(self, record: Record) -> None:
-        """One of `loaded_records`, which may be of an earlier start, or of what this one was to begin from at first."""
+        """Replay a record of `loaded_records`, unless it is from an earlier attempt or the epoch was reparented."""
         head, checkpoint = self.history.head, checkpoint_from(record["checkpoint"])
         if head is not None and (token_from(record["token"]), checkpoint) == (head.token, head.parent):
             assert checkpoint is not None
@@ -580,14 +622,14 @@ class NodeJob:
         """
         if newest is None or not self.history.is_abandoned(newest):
             return
-        held = [
+        verified = [
             (rank, slot, slot.shard.checkpoint)
             for rank, table in self.tables.items()
             for slot in table.contents()
             if slot.shard is not None
         ]
-        keep = max([newest, *(checkpoint for _, slot, checkpoint in held if slot.undo)])
-        for rank, slot, checkpoint in held:
+        keep = max([newest, *(checkpoint for _, slot, checkpoint in verified if slot.undo)])
+        for rank, slot, checkpoint in verified:
             if slot.undo != (checkpoint == keep):
                 slot.undo = checkpoint == keep
                 out.records.append(slot_record("verified", rank, slot))
@@ -595,33 +637,33 @@ class NodeJob:
     # ------------------------------------------------------------ coordinator events
 
     def joined(self, view: JobView) -> Ready[NodeInstruction]:
-        """The coordinator has taken this node in (again): all that is owed is sent."""
+        """Handle a successful join or rejoin, and send everything that is unacknowledged."""
         out = Out()
         self._away = False
         self._take_view(view, out)
         epoch = view.token.epoch if view.token is not None else 0
-        # Else it is the late word of a coordinator that is no more, or of one that has not learnt what we know.
+        # Ignore a late reply from a replaced coordinator, or from one that does not know our newest epoch yet.
         if view.store == self._store and epoch >= self.history.epoch:
             self._joined = True
-            self._forget_answers()  # those that came late were given before this node was taken for lost
+            self._forget_answers()  # Late acknowledgments predate the loss of this node's lease.
             self._send_owed(out)
         return self._settle(out)
 
     def not_joined(self) -> Ready[NodeInstruction]:
-        """The coordinator says that it does not know this node (any more)."""
+        """Rejoin because the coordinator does not know this node, or no longer does."""
         out = Out()
         self._joined = False
-        self._forget_answers()  # what it had made of our shards is withdrawn
+        self._forget_answers()  # The coordinator has withdrawn this node's shards.
         out.announce.append(SendJoin(self.inventory()))
         return out.ready()
 
     def away(self) -> Ready[NodeInstruction]:
-        """The coordinator does not answer. Training goes on in the slots that may rotate."""
+        """Record that the coordinator is unreachable. Training continues in the slots that may be overwritten."""
         self._away = True
         return self._settle(Out())
 
     def resend(self) -> Ready[NodeInstruction]:
-        """Say again whatever has not been answered: on a timer, and when the coordinator is back."""
+        """Resend everything that is unacknowledged. Called on a timer and when the coordinator is reachable again."""
         out = Out()
         self._away = False
         if not self._joined:
@@ -631,12 +673,12 @@ class NodeJob:
         return out.ready()
 
     def take_view(self, view: JobView) -> Ready[NodeInstruction]:
-        """The coordinator has published a view."""
+        """Apply a view that the coordinator has published."""
         out = Out()
         return self._settle(out) if self._take_view(view, out) else out.ready()
 
     def take_answer(self, answer: Answer) -> Ready[NodeInstruction]:
-        """The coordinator has answered a report, a skip or a `RestoredRank`."""
+        """Apply the coordinator's reply to a `ShardReport`, `SkipReport` or `RestoreReport`."""
         out = Out()
         if answer.node != self.node or answer.incarnation != self.incarnation:
             return out.ready()
@@ -644,7 +686,7 @@ class NodeJob:
             out.announce.append(Superseded(self.incarnation))
             return out.ready()
         changed = self._take_view(answer.view, out)
-        if answer.view.store == self._store:  # else of a coordinator that is no more: whether it knew says nothing
+        if answer.view.store == self._store:  # The verdict of a replaced coordinator is meaningless.
             if answer.verdict is Verdict.UNKNOWN:
                 self._forget_answers()
                 self._join(out)
@@ -669,15 +711,15 @@ class NodeJob:
         elif answer.tier == "peer":
             self._replication.acknowledge(rank, step)
         else:
-            owed = self._skips.get(rank)
-            if answer.verdict is Verdict.DEAD and owed is not None and owed.step <= step:
+            pending_skip = self._skips.get(rank)
+            if answer.verdict is Verdict.DEAD and pending_skip is not None and pending_skip.step <= step:
                 del self._skips[rank]
             restored = self._restored.get(rank)
             if restored is not None and restored[0].step == step and answer.verdict is not Verdict.DEAD:
                 self._restored[rank] = (restored[0], True)
 
     def _take_view(self, view: JobView, out: Out) -> bool:
-        """Whether the view was news."""
+        """Apply a view. Return False if it is stale and was ignored."""
         if self._store and view.store != self._store:
             if not newer_incarnation(view.store, self._store):
                 return False
@@ -687,29 +729,29 @@ class NodeJob:
             return False
         self._store = view.store
         epoch = view.token.epoch if view.token is not None else 0
-        if epoch < self.history.epoch:  # it was wiped, and knows less than we do
+        if epoch < self.history.epoch:  # The coordinator was wiped and knows less than this node.
             self._join(out)
             return False
         self._replication.mark_in_doubt(self._view, view)
-        before, old_token = self._view, self.token
+        previous, old_token = self._view, self.token
         out.records += self.history.adopt(view.line)
         for checkpoint in view.quarantined:
             out.records += self.history.quarantine(checkpoint, "by the coordinator")
-        if view.committed is not None:  # also where no rank trains: all others that know it may be lost
+        if view.committed is not None:  # Even on a node without ranks: all other nodes that know the step may be lost.
             out.records += self.history.see_step(view.committed.step)
         self._replication.learn(view.copied, out)
         view = self._view = self._replication.merge_into(view)
         if self.token != old_token:
             self._change_token(out)
-            if before is not None:
-                self._keep_for_undo(before.last_finite or before.committed, out)
+            if previous is not None:
+                self._keep_for_undo(previous.last_finite or previous.committed, out)
         self._take_persist(view, out)
         self._take_copying(view, out)
         self._replication.replicate_aux_state(view, self._shards_of, out)
-        for rank, client in self._clients.items():
-            self._tell_committed(rank, client, before, out)
-            if before is None or before.cadence != view.cadence:
-                out.announce.append(TellCadence(rank, client.writer, client.token, view.cadence))
+        for rank, trainer in self._clients.items():
+            self._tell_committed(rank, trainer, previous, out)
+            if previous is None or previous.cadence != view.cadence:
+                out.announce.append(TellCadence(rank, trainer.writer, trainer.token, view.cadence))
         return True
 
     def _forget_answers(self) -> None:
@@ -727,9 +769,9 @@ class NodeJob:
 
     def _change_token(self, out: Out) -> None:
         token = self.token
-        for rank in [rank for rank, client in self._clients.items() if client.token != token]:
-            client = self._clients.pop(rank)
-            out.announce.append(FenceWriter(rank, client.writer, self._fence_reason()))
+        for rank in [rank for rank, trainer in self._clients.items() if trainer.token != token]:
+            trainer = self._clients.pop(rank)
+            out.announce.append(FenceWriter(rank, trainer.writer, self._fence_reason()))
         self._passed = {key: step for key, step in self._passed.items() if key[0] == token}
         self._skips.clear()
         self._durable.clear()
@@ -739,14 +781,14 @@ class NodeJob:
         view = self._view
         if view is None:
             return
-        news: tuple[tuple[Tier, CheckpointId | None, CheckpointId | None], ...] = (
+        commits: tuple[tuple[Tier, CheckpointId | None, CheckpointId | None], ...] = (
             ("memory", view.committed, before.committed if before else None),
             ("peer", view.peer, before.peer if before else None),
             ("durable", view.durable, before.durable if before else None),
         )
-        for tier, now, then in news:
-            if now is not None and now != then and now.epoch == client.token.epoch:
-                out.announce.append(TellCommitted(rank, client.writer, client.token, now.step, tier))
+        for tier, current, earlier in commits:
+            if current is not None and current != earlier and current.epoch == client.token.epoch:
+                out.announce.append(TellCommitted(rank, client.writer, client.token, current.step, tier))
 
     # ------------------------------------------------------------ reports to the coordinator
 
@@ -777,7 +819,7 @@ class NodeJob:
         )
 
     def _fill_report(self, report: Report) -> Report:
-        """With what the rank holds at this moment."""
+        """Return the report with the current store and the rank's current progress."""
         passed, held = self._standing(report.shard.rank, report.shard.token)
         return Report(
             self._store, report.node, report.incarnation, report.shard, report.tier, passed, held, report.place
@@ -811,8 +853,9 @@ class NodeJob:
             out.announce.append(SendReport(self._fill_report(message)) if isinstance(message, Report) else message)
 
     def _has_loaded(self, rank: int, token: Token, out: Out) -> None:
-        """Owe the coordinator the word that a rank has loaded what the head epoch began from, until that has committed
-        a step of its own."""
+        """Record and report that a rank has loaded the resume checkpoint, unless the epoch has committed its own
+        step.
+        """
         head, view = self.history.head, self._view
         if head is None or head.token != token or head.parent is None or (view is not None and view.begun):
             return
@@ -845,23 +888,24 @@ class NodeJob:
         return slot
 
     def sent(self, rank: int, slot: int, generation: int, *, preemptible: bool = False) -> Ready[NodeInstruction]:
-        """A transfer of that slot has ended, well or not."""
+        """Release the hold that `send` took, whether or not the transfer succeeded."""
         table = self.tables.get(rank)
-        held = table.slots.get(slot) if table is not None else None
-        if held is not None and held.generation == generation and held.sending:
-            held.sending -= 1
-            held.preemptible -= preemptible
+        source = table.slots.get(slot) if table is not None else None
+        if source is not None and source.generation == generation and source.sending:
+            source.sending -= 1
+            source.preemptible -= preemptible
         return self._settle(Out())
 
     @property
     def newest_copied(self) -> Copied | None:
-        """The newest checkpoint on the line that is known to be safe on other nodes, also before the coordinator was
-        heard."""
+        """The newest replicated checkpoint in the lineage. Known even before the first coordinator view arrives."""
         return self.history.valid_copied(self._replication.latest)
 
     def hear_copied(self, copied: Copied | None) -> Ready[NodeInstruction]:
-        """Another node of the same start says which checkpoint is the last that is safe on other nodes. Who is to keep
-        copies may have heard less than who sends them, and would overwrite what counts."""
+        """Learn the last replicated checkpoint from another node of the same attempt.
+
+        A replica holder's view may lag behind the sender's, and it would then overwrite a replica that is still needed.
+        """
         out = Out()
         if not self._replication.learn(copied, out) or self._view is None:
             return out.ready()
@@ -869,18 +913,23 @@ class NodeJob:
         return self._settle(out)
 
     def copied_record(self) -> Record:
-        """For the journal beside the slots: a coordinator that was wiped learns it from the nodes."""
+        """Return the journal record of the last replicated checkpoint. A wiped coordinator relearns it from the
+        nodes.
+        """
         return self._replication.record()
 
     def copy_light(self, every: int) -> Ready[NodeInstruction]:
-        """Have the small state copied of each snapshot whose number `every` divides; 0: of none until the next start,
-        which begins with all. Powers of two: nodes that do not agree about it still have every step of the slower one
-        in common."""
+        """Replicate the auxiliary state of each snapshot whose number is a multiple of `every`.
+
+        0 disables it until the next attempt, which starts at 1. Use powers of two, so that nodes with different values
+        still
+        have all steps of the slower node in common.
+        """
         self._replication.set_aux_interval(every)
         return self._settle(Out())
 
     def copied(self, rank: int, checkpoint: CheckpointId, place: Record) -> Ready[NodeInstruction]:
-        """The copies of the rank's shard are verified where they lie; `place` says where that is."""
+        """Report that the replicas of the rank's shard are verified. `location` says where they are stored."""
         out = Out()
         slot = self.holding(rank, checkpoint)
         token = self.token
@@ -890,7 +939,8 @@ class NodeJob:
             and slot.shard is not None
             and token is not None
         ):
-            shard = replace(slot.shard, token=token)  # of the start that says so: it may have begun from that step
+            # Report under the current token: the attempt may have resumed from this shard.
+            shard = replace(slot.shard, token=token)
             self._replication.add_report(Report(self._store, self.node, self.incarnation, shard, "peer", -1, (), place))
             self._owe_copies(out)
         return out.ready()
@@ -898,51 +948,52 @@ class NodeJob:
     def copy_failed(
         self, rank: int, checkpoint: CheckpointId, reason: str, pause: float = 0.0
     ) -> Ready[NodeInstruction]:
-        """No other node keeps a copy of the rank's shard, and why. `pause`: seconds for which no other step is to be
-        tried."""
+        """Report that the rank's shard could not be replicated. No other step is tried for `pause` seconds."""
         out = Out()
         if checkpoint == self._replication.in_progress:
             self._fail_copies(rank, reason, out, pause)
         return out.ready()
 
     def _take_copying(self, view: JobView, out: Out) -> None:
-        """Begin, or end, as the coordinator says."""
+        """Start or stop replication as the view requests, and report a failure if a local shard is missing."""
         self._replication.apply_view(view, self._shards_of, out)
         wanted = view.copying
         if wanted is None or self._replication.failure is not None:
             return
-        for rank, client in self._clients.items():  # each time: a process may have come back to a new daemon meanwhile
-            if client.token == view.token and self.holding(rank, wanted) is None:
-                self._fail_copies(rank, f"node {self.node} holds no verified shard of it", out)
+        # Check on every view, because a trainer may have reconnected to a restarted daemon in the meantime.
+        for rank, trainer in self._clients.items():
+            if trainer.token == view.token and self.holding(rank, wanted) is None:
+                self._fail_copies(rank, f"node {self.node} has no verified shard of this step", out)
                 return
 
     def _answers_for(self, rank: int, checkpoint: CheckpointId) -> bool:
-        """Whether the rank is this node's. Of what the start began from slots of ranks that have moved may lie here."""
+        """Return True if this node reports for the rank. It may also hold resume shards of ranks that have moved."""
         return checkpoint.epoch == self.history.epoch or rank in self._restored
 
     def _shards_of(self, checkpoint: CheckpointId) -> tuple[ShardFacts, ...]:
-        """The verified shards of this node's ranks."""
+        """Return the verified shards of this node's ranks."""
         ranks = [rank for rank in sorted(self.tables) if self._answers_for(rank, checkpoint)]
-        held = (self.holding(rank, checkpoint) for rank in ranks)
-        return tuple(slot.shard for slot in held if slot is not None and slot.shard is not None)
+        slots = (self.holding(rank, checkpoint) for rank in ranks)
+        return tuple(slot.shard for slot in slots if slot is not None and slot.shard is not None)
 
     def _fail_copies(self, rank: int, reason: str, out: Out, pause: float = 0.0) -> None:
         self._replication.failure = (rank, reason, pause)
         self._owe_copies(out)
 
     def _owe_copies(self, out: Out) -> None:
-        """Say what has not been answered."""
+        """Send the replication results that are unacknowledged."""
         if self._online and self.token is not None:
             self._send_all(self._replication.unacked(self.token), out)
 
     # ------------------------------------------------------------ durable tier
 
     def persisted(self, rank: int, checkpoint: CheckpointId, place: Record) -> Ready[NodeInstruction]:
-        """The durable write of the rank's shard is complete; `place` is the storage room's record of it."""
+        """Report that the durable write of the rank's shard is complete. `location` is the storage layer's record."""
         out = Out()
         shard = self._durable.end_write(rank, checkpoint)
         if shard is not None and self._wants(checkpoint) and self.token is not None:
-            shard = replace(shard, token=self.token)  # of the start that says so: it may have begun from that
+            # Report under the current token: the attempt may have resumed from this shard.
+            shard = replace(shard, token=self.token)
             report = Report(self._store, self.node, self.incarnation, shard, "durable", -1, (), place)
             self._durable.add_report(report)
             if self._online:
@@ -950,7 +1001,7 @@ class NodeJob:
         return self._settle(out)
 
     def persist_failed(self, rank: int, checkpoint: CheckpointId, reason: str) -> Ready[NodeInstruction]:
-        """The durable write has failed, or was stopped after `CancelPersist`."""
+        """Handle a durable write that failed or was stopped by `CancelPersist`."""
         out = Out()
         if self._durable.end_write(rank, checkpoint) is not None and self._wants(checkpoint):
             self._fail_durable(rank, checkpoint.step, reason, out)
@@ -961,14 +1012,15 @@ class NodeJob:
         token, wanted = view.token, set(view.persist)
         if token is None:
             return
-        for rank, client in self._clients.items():
+        for rank, trainer in self._clients.items():
             for step in wanted:
-                if client.token != token or self._durable.has_result(rank, step):
+                if trainer.token != token or self._durable.has_result(rank, step):
                     continue
-                # Not `held`: a step that is superseded in memory meanwhile is still there, pinned by its durable write.
+                # `SlotTable.live_steps` would miss a step that is superseded in memory but still held by its durable
+                # write.
                 checkpoint = view.line[0].at(step)
                 if not any(s.shard is not None and s.shard.checkpoint == checkpoint for s in self._table(rank)):
-                    self._fail_durable(rank, step, f"node {self.node} holds no verified shard of it", out)
+                    self._fail_durable(rank, step, f"node {self.node} has no verified shard of this step", out)
 
     def _wants(self, checkpoint: CheckpointId) -> bool:
         return self._view is not None and checkpoint in self._view.persisting
@@ -989,29 +1041,30 @@ class NodeJob:
 
     def _generation(self, rank: int, slot: int) -> int:
         table = self.tables.get(rank)
-        held = table.slots.get(slot) if table else None
-        return held.generation if held else -1
+        found = table.slots.get(slot) if table else None
+        return found.generation if found else -1
 
     def _granted(self, rank: int, writer: Writer, slot: int | None, generation: int) -> Slot | None:
-        """The slot, if it is still granted to this writer under this generation."""
+        """Return the slot if it is still granted to this writer under this generation."""
         table = self.tables.get(rank)
-        held = table.slots.get(slot) if table is not None and slot is not None else None
-        if held is None or held.state is not SlotState.FILLING:
+        found = table.slots.get(slot) if table is not None and slot is not None else None
+        if found is None or found.state is not SlotState.FILLING:
             return None
-        return held if held.generation == generation and held.writer == writer else None
+        return found if found.generation == generation and found.writer == writer else None
 
     def _sealed(self, rank: int, slot: int, generation: int) -> Slot | None:
         table = self.tables.get(rank)
-        held = table.slots.get(slot) if table is not None else None
-        if held is None or held.state is not SlotState.SEALED:
+        found = table.slots.get(slot) if table is not None else None
+        if found is None or found.state is not SlotState.SEALED:
             return None
-        return held if held.generation == generation else None
+        return found if found.generation == generation else None
 
     def _fence_reason(self) -> str:
         token = self.token
-        return f"epoch {token.epoch} of job {self.job} has taken over" if token else f"job {self.job} is not known"
+        return f"job {self.job} is now running as epoch {token.epoch}" if token else f"job {self.job} is not known"
 
     def _fenced(self, rank: int, writer: Writer, token: Token, out: Out) -> bool:
+        """Return True, and fence or reject the writer, if its token is not the current one."""
         if token == self.token:
             return False
         if token.epoch > self.history.epoch:
@@ -1021,12 +1074,13 @@ class NodeJob:
         return True
 
     def _pass(self, rank: int, token: Token, step: int) -> None:
-        passed = self._passed[(token, rank)] = max(step, self._passed.get((token, rank), -1))
-        client = self._clients.get(rank)
-        if client is not None and client.token == token:
-            client.passed = passed
+        last_step = self._passed[(token, rank)] = max(step, self._passed.get((token, rank), -1))
+        trainer = self._clients.get(rank)
+        if trainer is not None and trainer.token == token:
+            trainer.passed = last_step
 
     def _standing(self, rank: int, token: Token) -> tuple[int, tuple[int, ...]]:
+        """Return the rank's newest sealed or skipped step, and the steps that it holds."""
         held = self._table(rank).held(token)
         return max([self._passed.get((token, rank), -1), *held]), held
 
@@ -1035,12 +1089,12 @@ class NodeJob:
         out.records.append(slot_record("verified", rank, slot))
 
     def _settle(self, out: Out) -> Ready[NodeInstruction]:
-        """Free what nobody can want, and grant what can be granted."""
+        """Free the slots that are no longer needed and grant the next ones."""
         history, view, verified, empty = self.history, self._view, SlotState.VERIFIED, SlotState.FREE
         for rank, table in self.tables.items():
-            beyond = self._is_beyond(rank) or self._is_elsewhere(rank)
+            rank_is_gone = self._is_beyond(rank) or self._is_elsewhere(rank)
             for slot in list(table.slots.values()):
-                slot.retired = slot.retired or beyond
+                slot.retired = slot.retired or rank_is_gone
                 if slot.state is verified and slot.shard is not None and view is not None:
                     if not slot.dead and table.judge(slot.shard, slot, history, view).fate is Fate.FREE:
                         slot.dead = True
@@ -1049,16 +1103,18 @@ class NodeJob:
                 if slot.retired and slot.state is empty:
                     table.remove(slot.index)
                     out.announce.append(RemoveSlot(rank, slot.index))
-            if beyond and not table.slots and not table.gone:
+            if rank_is_gone and not table.slots and not table.gone:
                 table.gone = True
                 out.announce.append(RemoveRank(rank))
-        for rank, client in self._clients.items():
-            self._offer(rank, client, out)
+        for rank, trainer in self._clients.items():
+            self._offer(rank, trainer, out)
         return out.ready()
 
     def _is_beyond(self, rank: int) -> bool:
-        """Whether the running start has no such rank: it was saved by more ranks than it has now. Its slots are granted
-        no more, and go as soon as nothing in them is wanted."""
+        """Return True if the rank no longer exists because the world size shrank.
+
+        Its slots are no longer granted, and are removed once their contents are not needed.
+        """
         head, view = self.history.head, self._view
         return (
             head is not None
@@ -1069,8 +1125,10 @@ class NodeJob:
         )
 
     def _is_elsewhere(self, rank: int) -> bool:
-        """Whether the rank trains on another node by now: the running start has committed a step, and nothing of this
-        start lies here. A process that has not come back to a restarted daemon yet has left something."""
+        """Return True if the rank now runs on another node: this attempt has committed a step, but has no slot here.
+
+        A local trainer that has not yet reconnected to a restarted daemon does have such a slot.
+        """
         view, token = self._view, self.token
         if view is None or view.token != token or view.committed is None or rank in self._clients:
             return False
@@ -1079,29 +1137,36 @@ class NodeJob:
         )
 
     def _may_go(self, table: SlotTable, slot: Slot, view: JobView) -> bool:
-        """Whether verified content is given up. What may be overwritten at need is not kept in a slot that is granted
-        no more: the new layout needs its memory."""
+        """Return True if a verified slot can be freed.
+
+        Abandoned contents are normally kept until the slot is needed, but not in a retired slot: the new layout needs
+        its memory.
+        """
         reason = table.reason(slot, self.history, view)
         return (slot.dead and reason.fate is Fate.FREE) or (slot.retired and reason is Reason.LEFT)
 
     def _offer(self, rank: int, client: Client, out: Out) -> None:
-        """Grant one slot ahead of the one being filled; only a free one then, since rotating costs a snapshot, or
-        one that is kept for the small state of others."""
+        """Grant the trainer its next slot.
+
+        While another slot is being filled, grant only one that is free or kept only for auxiliary-state replicas,
+        because
+        overwriting any other slot would cost a snapshot.
+        """
         if client.finished or client.token != self.token or (self._view is not None and self._view.finished):
             return
         table = self._table(rank)
-        mine = [s for s in table if s.state is SlotState.FILLING and s.writer == client.writer]
-        if any(slot.step is None for slot in mine):
+        granted = [s for s in table if s.state is SlotState.FILLING and s.writer == client.writer]
+        if any(slot.step is None for slot in granted):
             return
         slot = self._choose(table)
         spare = (Reason.EMPTY, Reason.LIGHT)
-        if slot is not None and mine and table.reason(slot, self.history, self._view) not in spare:
+        if slot is not None and granted and table.reason(slot, self.history, self._view) not in spare:
             return
         if slot is not None:
             self._grant(rank, slot, client.writer, client.token, out)
             out.announce.append(GrantSlot(rank, client.writer, client.token, slot.index, slot.generation))
             client.refused = ""
-        elif not mine:
+        elif not granted:
             reason = self._why_none(rank)
             if reason != client.refused:
                 client.refused = reason
@@ -1116,10 +1181,10 @@ class NodeJob:
         usable = [slot for slot in table if not slot.retired]
         if not usable:
             return f"rank {rank} has no slots on node {self.node}"
-        whys = [f"slot {slot.index}: {table.why(slot, self.history, self._view)}" for slot in usable]
-        away = "the coordinator is away; " if not self._online else ""
-        away += "a restore is being planned; " if self._holds else ""
-        return f"{away}no slot of rank {rank} is free: {'; '.join(whys)}"
+        reasons = [f"slot {slot.index}: {table.why(slot, self.history, self._view)}" for slot in usable]
+        prefix = "the coordinator is unreachable; " if not self._online else ""
+        prefix += "a restore is being planned; " if self._holds else ""
+        return f"{prefix}no slot of rank {rank} is free: {'; '.join(reasons)}"
 
     def _grant(self, rank: int, slot: Slot, writer: Writer, token: Token, out: Out) -> None:
         if slot.state is not SlotState.FREE:
@@ -1129,7 +1194,7 @@ class NodeJob:
         out.records.append(slot_record("grant", rank, slot))
 
     def _drop_unused(self, rank: int, table: SlotTable, writer: Writer, out: Out) -> None:
-        """A process lays out anew, so it fills nothing: what it was granted of its old layout is free."""
+        """Free the writer's grants in retired slots. A trainer that changes its layout is not filling any slot."""
         for slot in table:
             if slot.writer == writer and slot.state is SlotState.FILLING and slot.retired:
                 self._clear(rank, slot, out)

@@ -1,7 +1,7 @@
 """A node's part in replicating its ranks' shards to other nodes.
 
-The coordinator selects one step at a time (`JobView.copying`). The node replicates its shards of that step and reports
-success or failure for each rank until the coordinator acknowledges it.
+The coordinator selects one step at a time (`JobView.replicating`). The node replicates its shards of that step and
+reports success or failure for each rank until the coordinator acknowledges it.
 
 Where other nodes hold the same tensors, the auxiliary state of each committed step is replicated as well, concurrently
 with any other transfer. The coordinator does not track those replicas: all nodes see the same commits and select the

@@ -1,15 +1,15 @@
-"""The life of one rank's slots on one node.
+"""The lifecycle of one rank's slots on one node.
 
     FREE ──grant──▶ FILLING ──seal──▶ SEALED ──digest──▶ VERIFIED
-      ▲               │ skip, writer dead  │ digest wrong     │ fate says so, and no pin
+      ▲               │ skip, writer dead  │ digest mismatch  │ no longer needed, and not held
       └───────────────┴────────────────────┴──────────────────┘
 
-A slot is granted to one writer, once, under a generation. From then on its old content counts for nothing, and only
-that writer's seal, skip or death ends the grant: a stale process may go on writing for as long as it lives.
+A slot is granted to one writer, once, under a generation number. The grant invalidates the old contents. Only that
+writer's seal, skip or exit ends the grant, because a stale process may keep writing for as long as it is alive.
 
-What may happen to a verified slot is its *fate* (`SlotTable.fate`), judged from what the coordinator last said. This
-is invariants 1 and 5: nothing is freed because there are newer slots; only because a newer step is committed, or this
-one is dead, quarantined or abandoned.
+The *disposition* of a verified slot (`SlotTable.disposition`) follows from the coordinator's latest view. A slot that
+holds the newest commit, or is being persisted, sent or restored, is never overwritten. A slot is never freed merely
+because newer slots exist, only because a newer step is committed or its own step is aborted, quarantined or abandoned.
 """
 
 from __future__ import annotations
@@ -37,60 +37,61 @@ __all__ = [
 ]
 
 DAEMON = Writer(0, 0)
-"""The writer of a slot that the daemon itself fills (a fetch for a restore)."""
+"""The writer of a slot that the daemon fills itself, when it fetches a shard for a restore."""
 
 
 @dataclass(frozen=True)
 class HeaderFacts:
-    """What a slot's header says, read by the shell: state, generation and, unless FREE, content and writer."""
+    """The contents of a slot header as read by the daemon. `shard` and `writer` are set unless the slot is FREE."""
 
     state: SlotState
     generation: int
     shard: ShardFacts | None = None
     writer: Writer | None = None
     marked: bool = False
-    """FILLING, and all that no other rank may have is there: see `rescue`."""
+    """The slot is FILLING and holds all data that is unique to its rank. See `baftd.checkpoint.recovery.salvage`."""
     copied: int = 0
-    """Bytes of stable tensors that are there too, where their copy was over and nothing else can have changed them."""
+    """Bytes of stable tensors that are also present: their copy had finished, and nothing can have modified them
+    since.
+    """
 
 
 class Fate(Enum):
-    """What may become of a slot's content."""
+    """What may be done with a slot's contents."""
 
     KEEP = "keep"
-    """Newest committed, pinned, or of unknown fate: must not be touched."""
+    """The contents are the newest commit, in use, or still undecided, and must be kept."""
     ROTATE = "rotate"
-    """Known to nobody else (the coordinator is away), abandoned, or of use only if a node is lost just now: may be
-    overwritten when no slot is free."""
+    """May be overwritten if no slot is free: unreported, abandoned, or only useful if a node fails right now."""
     FREE = "free"
-    """Nobody can want it any more."""
+    """The contents are no longer needed."""
 
 
 class Reason(Enum):
-    """Why a slot has the fate it has: the fate, and words for a log line."""
+    """The reason for a slot's disposition, with a description for logs and status output."""
 
     EMPTY = Fate.FREE, "free"
     GRANTED = Fate.KEEP, "granted"
-    DIGESTING = Fate.KEEP, "being digested"
+    DIGESTING = Fate.KEEP, "being verified"
     PERSIST = Fate.KEEP, "pinned (persist)"
     SEND = Fate.KEEP, "pinned (send)"
     RESTORE = Fate.KEEP, "pinned (restore)"
     COMMITTED = Fate.KEEP, "newest committed"
     LAST_FINITE = Fate.KEEP, "the last finite checkpoint"
-    COPYING = Fate.KEEP, "being copied to other nodes"
-    COPIED = Fate.KEEP, "newest with copies on other nodes"
-    UNHEARD = Fate.KEEP, "the coordinator has not been heard yet"
-    AHEAD = Fate.KEEP, "of an epoch that the coordinator does not know yet"
+    COPYING = Fate.KEEP, "being replicated"
+    COPIED = Fate.KEEP, "newest replicated"
+    UNHEARD = Fate.KEEP, "waiting for the coordinator"
+    AHEAD = Fate.KEEP, "from an epoch that the coordinator does not know yet"
     WAITING = Fate.KEEP, "waiting for the other ranks"
     UNREPORTED = Fate.ROTATE, "not reported yet"
     LEFT = Fate.ROTATE, "abandoned"
     UNDO = Fate.ROTATE, "abandoned, kept so that the rollback can be undone"
     PREEMPTIBLE = Fate.ROTATE, "superseded, still read by a background transfer"
-    LIGHT = Fate.ROTATE, "other nodes have the small state of it"
+    LIGHT = Fate.ROTATE, "needed by auxiliary-state replicas"
     ABANDONED = Fate.FREE, "abandoned"
     QUARANTINED = Fate.FREE, "quarantined"
     SUPERSEDED = Fate.FREE, "a newer step is committed"
-    DEAD = Fate.FREE, "dead: some rank has no snapshot of it"
+    DEAD = Fate.FREE, "aborted: a rank has no snapshot of this step"
 
     def __init__(self, fate: Fate, words: str) -> None:
         self.fate = fate
@@ -98,7 +99,7 @@ class Reason(Enum):
 
 
 class Line(Protocol):
-    """The part of `History` that fates are judged by."""
+    """The part of `History` that is needed to determine a slot's disposition."""
 
     @property
     def epoch(self) -> int: ...
@@ -108,7 +109,7 @@ class Line(Protocol):
 
 @dataclass
 class Slot:
-    """One slot. Fields below `state` describe the grant (FILLING) or the content (SEALED, VERIFIED)."""
+    """One slot. The fields after `state` describe the grant (FILLING) or the contents (SEALED, VERIFIED)."""
 
     index: int
     generation: int = 0
@@ -118,30 +119,34 @@ class Slot:
     step: int | None = None
     shard: ShardFacts | None = None
     reported: bool = False
-    """A memory report has been handed to the network: the coordinator may know of this content."""
+    """A memory report has been sent, so the coordinator may know about these contents."""
     answered: bool = False
-    """The coordinator has answered that report."""
+    """The coordinator has acknowledged that report."""
     dead: bool = False
-    """The coordinator has said that this step is dead or superseded. It stays so, whatever a pin makes of it."""
+    """The coordinator has declared the step aborted or superseded. This is final, even while the slot is held."""
     persisting: bool = False
-    """A durable write reads the slot, or its report is not answered yet."""
+    """A durable write is reading the slot."""
     sending: int = 0
-    """Transfers to other nodes that read the slot."""
+    """The number of transfers to other nodes that are reading the slot."""
     preemptible: int = 0
     """How many of those transfers may be interrupted when training needs the slot."""
     undo: bool = False
     """The slot holds the checkpoint that was the newest when a rollback abandoned it."""
     doubted: bool = False
-    """It was being copied when the coordinator was lost: others may have heard that it is the newest with copies."""
+    """The step was being replicated when the coordinator was lost, so other nodes may consider it the newest
+    replicated.
+    """
     light: bool = False
-    """Other nodes have copies of small state of this step, or take them: those rest on the tensors here."""
+    """Other nodes hold or are receiving this step's auxiliary state. Those replicas rely on the tensors in this
+    slot.
+    """
     retired: bool = False
-    """Of an older layout: is granted no more, and removed when it is free."""
+    """The slot belongs to an older layout. It is no longer granted, and is removed once it is free."""
     left_by: Writer | None = None
-    """The process that has died while it filled the slot, where the daemon completes it."""
+    """The process that died while filling the slot, if the daemon is salvaging it."""
 
     def clear(self) -> None:
-        """Forget grant and content; the generation stays."""
+        """Reset the grant and the contents, but keep the generation."""
         self.state, self.writer, self.token, self.step, self.shard = SlotState.FREE, None, None, None, None
         self.left_by = None
         self.reported = self.answered = self.dead = self.persisting = self.doubted = self.light = self.undo = False
@@ -150,14 +155,16 @@ class Slot:
 
 @dataclass
 class SlotTable:
-    """All slots of one rank on one node. Pure bookkeeping: `NodeJob` turns it into instructions."""
+    """The slots of one rank on one node. Bookkeeping only: `NodeStateMachine` issues the commands."""
 
     rank: int
     slots: dict[int, Slot] = field(default_factory=dict)
     removed: dict[int, int] = field(default_factory=dict)
-    """Generations of slots that are gone: one made anew goes on from there, or a late message would fit it."""
+    """The generations of removed slots. A recreated slot continues from there, so that late messages cannot match
+    it.
+    """
     gone: bool = False
-    """The rank is none of the running start's, its slots are removed, and the daemon was told so."""
+    """The rank does not run here in the current attempt, its slots are removed, and the daemon has been notified."""
 
     def __iter__(self) -> Iterator[Slot]:
         return iter(self.slots.values())
@@ -165,7 +172,9 @@ class SlotTable:
     # ------------------------------------------------------------ layout
 
     def lay(self, indices: Iterable[int]) -> list[Slot]:
-        """Use exactly the slots `indices` from now on: new ones are made, others retire. Returns those retired now."""
+        """Make `indices` the active slots, creating missing ones and retiring the rest. Return the newly retired
+        slots.
+        """
         wanted = set(indices)
         self.gone = False
         for index in sorted(wanted - set(self.slots)):
@@ -180,42 +189,42 @@ class SlotTable:
         return retired
 
     def remove(self, index: int) -> None:
-        """The slot's file goes, or is gone."""
+        """Forget a slot whose file is being removed or is missing."""
         self.removed[index] = self.slots.pop(index).generation
 
-    # ------------------------------------------------------------ asking
+    # ------------------------------------------------------------ queries
 
     def filling(self, writer: Writer) -> Slot | None:
-        """The slot granted to this writer, if there is one."""
+        """Return the slot that is granted to this writer, if any."""
         return next((s for s in self if s.state is SlotState.FILLING and s.writer == writer), None)
 
     def content(self, token: Token, step: int) -> Slot | None:
-        """The verified slot that holds state(step) of `token`."""
+        """Return the verified slot that holds `step` of the attempt `token`, if any."""
         return next((s for s in self.contents() if s.shard and s.shard.token == token and s.shard.step == step), None)
 
     def contents(self) -> Iterator[Slot]:
-        """Verified slots."""
+        """Iterate over the verified slots."""
         return (s for s in self if s.state is SlotState.VERIFIED and s.shard is not None)
 
     def held(self, token: Token) -> tuple[int, ...]:
-        """Steps of `token` that this rank holds sealed, verified or not, and that may still be committed.
+        """Return the sealed or verified steps of the attempt `token` that can still be committed.
 
-        A step known to be dead or superseded counts as gone, though a pin may keep it for a while.
+        Aborted and superseded steps are excluded, even if a hold keeps them in memory for a while.
         """
-        found = [
+        steps = [
             slot.shard.step
             for slot in self.slots.values()
             if slot.shard is not None and not slot.dead and slot.state >= SlotState.SEALED and slot.shard.token == token
         ]
-        return tuple(sorted(found))
+        return tuple(sorted(steps))
 
-    # ------------------------------------------------------------ what may become of a slot
+    # ------------------------------------------------------------ disposition
 
     def judge(self, shard: ShardFacts, slot: Slot, line: Line, view: JobView) -> Reason:
-        """What the coordinator's last word makes of a verified shard, local pins aside."""
-        on_line = line.on_line(shard.token, shard.step)
+        """Classify a verified shard according to the coordinator's view, ignoring local holds."""
+        in_lineage = line.on_line(shard.token, shard.step)
         checkpoint = shard.checkpoint
-        if on_line:
+        if in_lineage:
             if checkpoint == view.restored:
                 return Reason.RESTORE
             if checkpoint == view.committed:
@@ -224,7 +233,7 @@ class SlotTable:
                 return Reason.LAST_FINITE
         if checkpoint in view.quarantined:
             return Reason.QUARANTINED
-        if not on_line:
+        if not in_lineage:
             if shard.token.epoch > line.epoch:
                 return Reason.AHEAD
             if view.begun:
@@ -240,7 +249,7 @@ class SlotTable:
         return Reason.WAITING
 
     def reason(self, slot: Slot, line: Line, view: JobView | None) -> Reason:
-        """Why the slot's content must be kept or may go. `view`: the coordinator's last word, None: nothing yet."""
+        """Return why the slot must be kept or may be reused. `view` is None before the first coordinator view."""
         state, shard = slot.state, slot.shard
         if state is SlotState.FREE:
             return Reason.EMPTY
@@ -254,26 +263,27 @@ class SlotTable:
             return Reason.SEND
         if view is None:
             return Reason.UNHEARD
-        found = self.judge(shard, slot, line, view)
-        if found.fate is not Fate.KEEP and shard.checkpoint in view.persisting:
+        reason = self.judge(shard, slot, line, view)
+        if reason.fate is not Fate.KEEP and shard.checkpoint in view.persisting:
             return Reason.PERSIST
-        if found in (Reason.SUPERSEDED, Reason.DEAD):  # a new coordinator knows of no newer commit, the slot does
+        # A new coordinator knows of no newer commit, so it reports a superseded slot as aborted.
+        if reason in (Reason.SUPERSEDED, Reason.DEAD):
             if shard.checkpoint == view.peer:
                 return Reason.COPIED
             if slot.doubted or shard.checkpoint == view.copying:
                 return Reason.COPYING
             if slot.sending:
                 return Reason.PREEMPTIBLE
-            if slot.light and not slot.retired and found is Reason.SUPERSEDED:
+            if slot.light and not slot.retired and reason is Reason.SUPERSEDED:
                 return Reason.LIGHT
-        return Reason.SEND if slot.sending else found
+        return Reason.SEND if slot.sending else reason
 
     def fate(self, slot: Slot, line: Line, view: JobView | None) -> Fate:
-        """What may become of the slot."""
+        """Return what may be done with the slot."""
         return self.reason(slot, line, view).fate
 
     def why(self, slot: Slot, line: Line, view: JobView | None) -> str:
-        """The slot in words: content, and the reason why it is kept."""
+        """Describe the slot's contents and the reason why they are kept."""
         reason = self.reason(slot, line, view)
         if reason is Reason.EMPTY:
             return reason.words
@@ -284,34 +294,36 @@ class SlotTable:
         return f"step {slot.shard.step} of epoch {slot.shard.token.epoch}: {reason.words}"
 
     def choose(self, line: Line, view: JobView | None, fitting: Collection[int] | None = None) -> Slot | None:
-        """The slot to grant next: a free one, else abandoned content, else the oldest unreported step; None: none.
+        """Return the slot to grant next, or None: a free slot, else abandoned contents, else the oldest unreported
+        step.
 
-        Retired slots are never chosen; with `fitting` only those slots are. The newest step is never given up before
-        the coordinator has heard of it: somebody may wait for it, and what took its place would go the same way.
+        Retired slots are never chosen. If `fitting` is given, only those slots are considered. The newest step is never
+        overwritten before it is reported: a caller may be waiting for it, and its replacement would be overwritten in
+        turn.
         """
         usable = [s for s in self if not s.retired and (fitting is None or s.index in fitting)]
         free = [s for s in usable if s.state is SlotState.FREE]
         if free:
             return min(free, key=lambda s: (s.generation, s.index))
-        rotating = [s for s in usable if self.fate(s, line, view) is not Fate.KEEP and not self._is_news(s, line, view)]
-        if not rotating:
+        reusable = [s for s in usable if self.fate(s, line, view) is not Fate.KEEP and not self._is_news(s, line, view)]
+        if not reusable:
             return None
 
         def order(s: Slot) -> tuple[int, ...]:
             assert s.shard is not None
             return (line.on_line(s.shard.token, s.shard.step), s.undo, s.sending, s.shard.token.epoch, s.shard.step)
 
-        return min(rotating, key=order)
+        return min(reusable, key=order)
 
     def _is_news(self, slot: Slot, line: Line, view: JobView | None) -> bool:
-        """Whether it holds the newest step of the rank, and that is not reported yet."""
+        """Return True if the slot holds the rank's newest step and that step has not been reported."""
         shard = slot.shard
         if shard is None or self.reason(slot, line, view) is not Reason.UNREPORTED:
             return False
         return self.held(shard.token)[-1:] == (shard.step,)
 
     def describe(self, line: Line, view: JobView | None) -> list[str]:
-        """One line a slot, for `baftd status`."""
+        """Return one line for each slot, for `baftd status`."""
         return [
             f"slot {slot.index}: {slot.state.name} {self.why(slot, line, view)}"
             for slot in sorted(self, key=lambda s: s.index)
@@ -322,10 +334,10 @@ class SlotTable:
 
 
 def slot_record(kind: str, rank: int, slot: Slot) -> Record:
-    """The journal record of what was just done to a slot: `grant`, `verified` or `free`."""
+    """Return the journal record of a slot transition. `kind` is "grant", "verified" or "free"."""
     record: Record = {"k": kind, "rank": rank, "slot": slot.index, "gen": slot.generation}
     if kind == "grant":
-        writer = slot.left_by or slot.writer  # a daemon that is started again finds it dead, and begins anew
+        writer = slot.left_by or slot.writer  # A restarted daemon finds this writer dead and restarts the salvage.
         assert writer is not None
         assert slot.token is not None
         record["writer"] = [writer.pid, writer.start]
@@ -339,21 +351,27 @@ def slot_record(kind: str, rank: int, slot: Slot) -> Record:
 
 
 def table_records(table: SlotTable) -> list[Record]:
-    """The table in as few records as possible, to rewrite a journal. Sealed slots are left to their headers."""
+    """Return the minimal records that describe the table, for journal compaction. Sealed slots rely on their
+    headers.
+    """
     kinds = {SlotState.FREE: "free", SlotState.FILLING: "grant", SlotState.VERIFIED: "verified"}
-    gone = [Slot(index, generation) for index, generation in table.removed.items()]
-    return [slot_record(kinds[slot.state], table.rank, slot) for slot in (*gone, *table) if slot.state in kinds]
+    removed = [Slot(index, generation) for index, generation in table.removed.items()]
+    return [slot_record(kinds[slot.state], table.rank, slot) for slot in (*removed, *table) if slot.state in kinds]
 
 
 def rebuild_table(
     table: SlotTable, records: Iterable[Record], headers: Mapping[int, HeaderFacts | None]
 ) -> list[Record]:
-    """Fill an empty table from the journal and from what the headers say happened since. Returns new records.
+    """Fill an empty table from the journal and from newer information in the slot headers. Return new journal records.
 
-    The journal has the last word on who may write a slot; a header counts only under the generation that the journal
-    granted. A slot the journal does not know, or whose header has a generation that it never granted (records were
-    lost), is judged by its header alone, and its content digested again. Raises `FormatError` for a record that cannot
-    be one.
+    The journal decides who may write to a slot, and a header counts only under the generation that the journal granted.
+    If
+    records were lost (the journal does not know the slot or its generation), the header alone is used and the contents
+    are
+    verified again.
+
+    Raises:
+        FormatError: A record is malformed.
     """
     known: set[int] = set()
     for record in records:
@@ -398,7 +416,7 @@ def _replay(table: SlotTable, record: Record) -> int:
             slot.undo = bool(record.get("undo"))
         return index
     except (KeyError, TypeError, ValueError) as error:
-        raise FormatError(f"a slot record does not have the fields of one: {error!r}") from error
+        raise FormatError(f"malformed slot record: {error!r}") from error
 
 
 def _trust_header(slot: Slot, header: HeaderFacts) -> None:

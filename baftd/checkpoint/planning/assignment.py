@@ -1,20 +1,19 @@
-"""Who saves which bytes: ranges that several ranks hold are divided among them, so that all windows fill alike. Pure.
+"""Assign each byte to the rank that saves it, splitting replicated ranges so that all copy windows fill evenly.
 
-Bytes that only one rank holds (its own tensors, its shard of a sharded optimizer), and volatile tensors, are saved by
-their rank always; they are its load to begin with. All ranges with the same holders are one *class*. How many bytes of
-each class each holder takes is found exactly (`fair.py`: load divided by capacity, as even as can be, the fullest
-first). Then tensors are handed out, the largest first, each to the rank with the most bytes still to take; one that
-is larger than that is cut between rows.
+Bytes with a single holder (rank-local tensors, shards of a sharded optimizer) and volatile tensors are always saved by
+their rank and form its base load. All ranges with the same holders form a *replica class*. `balance` computes exactly
+how many bytes of each class each holder saves, equalizing load over capacity from the most loaded rank down. Tensors
+are then assigned, largest first, to the rank with the largest remaining quota, and split between rows if they exceed
+it.
 
-Capacity: bytes that a rank can copy in its windows in one step. The fullest rank carries at most 1/64 more than at the
-fractional optimum, or one element for each of its classes where these are larger than that: an element cannot be cut.
-Rows are cut where they are short enough for this bound; within a row only where a single one is too large. Loads count
-tensors alone, not the small state, which every rank saves for itself.
+A rank's capacity is the bytes that it can copy in its windows per step. The most loaded rank exceeds the fractional
+optimum by at most 1/64, or by one element per class if that is more. Splits fall within a row only if a single row is
+too large for this bound. Loads count only tensors, not the auxiliary state that every rank saves for itself.
 
-Tensors may be kept from being cut (`whole`: each of their ranges has one saver, but all of it) or from being divided at
-all (`kept`: every holder saves what it has).
+Tensors can be exempt from splitting (`unsplit`: one rank saves each whole range) or from deduplication (`no_dedup`:
+every holder saves its range).
 
-The same layout and capacities give the same assignment on every machine: it need not be sent, its digest is enough.
+The result is deterministic across machines, so nodes exchange its digest instead of the assignment.
 """
 
 from __future__ import annotations
@@ -57,19 +56,20 @@ __all__ = [
 Mode: TypeAlias = Literal["divided", "all"]
 
 SLACK = 64
-"""A rank may be given this part of its load more than its exact share, so that cuts fall between rows."""
+"""A rank may exceed its exact quota by 1 / SLACK of its load, so that splits can fall between rows."""
 
 
 class Share(NamedTuple):
-    """A range that a rank saves. `tensor`: its place in `Layout.tensors`; `box`: in elements of the whole tensor."""
+    """A range that a rank saves. `tensor` indexes `Layout.tensors`, and `box` is in global coordinates."""
 
     tensor: int
     box: Box
 
 
 class Piece(NamedTuple):
-    """Elements `start` to `stop` (row-major) of a cell that several ranks hold. `cell`: its place in the cells of the
-    tensor."""
+    """Elements `[start, stop)`, in row-major order, of a cell with several holders. `cell` indexes the tensor's
+    cells.
+    """
 
     tensor: int
     cell: int
@@ -79,9 +79,11 @@ class Piece(NamedTuple):
 
 @dataclass(frozen=True)
 class ReplicaClass:
-    """All ranges with the same holders; what a rank has for itself is one with a single holder.
+    """All ranges with the same holders. A rank's unique data forms a class with a single holder.
 
-    nbytes: of one copy. taken: bytes that each holder saves; ranks that save nothing of it are left out.
+    Attributes:
+        nbytes: The size of one replica.
+        taken: The bytes that each holder saves. Holders that save nothing are omitted.
     """
 
     holders: tuple[int, ...]
@@ -90,8 +92,13 @@ class ReplicaClass:
 
 
 class Held(NamedTuple):
-    """Ranges that some ranks hold alike, of one tensor or several. nbytes: of all of them, on one rank. whole: they are
-    whole tensors. replicated: equal ranges have equal bytes; else they are each rank's own."""
+    """Ranges of one or more tensors that each of `ranks` holds.
+
+    Attributes:
+        nbytes: Their total size on one rank.
+        whole: True if they are complete tensors.
+        replicated: True if equal ranges have equal contents on all of the ranks.
+    """
 
     ranks: tuple[int, ...]
     nbytes: int
@@ -100,27 +107,29 @@ class Held(NamedTuple):
 
 
 class _Group(NamedTuple):
-    """Tensors that are held alike, by their places in `Layout.tensors`, ascending."""
+    """Tensors with the same sharding, as ascending indices into `Layout.tensors`."""
 
     holding: Holding
     itemsize: int
     replicated: bool
     tensors: tuple[int, ...]
     name_bytes: int
-    """Of all their names together, in an image's header."""
+    """The total size of their names in a shard header."""
     whole: bool = False
-    """Their cells are not cut."""
+    """True if their cells must not be split."""
 
 
 @dataclass(frozen=True, eq=False)
 class Assignment:
-    """Who saves what of a layout. Make one with `divide` or `everyone`.
+    """The ranges of a layout that each rank saves. Create it with `assign_deduplicated` or `assign_to_all_holders`.
 
-    mode: "divided": every byte of a replicated range has one saver; "all": every holder saves all it holds.
-    capacity: by rank; None where none was given: all count as equal.
-    loads: bytes that each rank saves, by rank. entries: ranges that it saves. name_bytes: of their names in an
-    image's header, together.
-    classes: in the order of their holders.
+    Attributes:
+        mode: "divided" if each replicated byte is saved by one rank, or "all" if every holder saves all that it holds.
+        capacity: The capacity of each rank, or None if all ranks count as equal.
+        loads: The bytes that each rank saves.
+        entries: The number of ranges that each rank saves.
+        name_bytes: The total size of those ranges' names in each rank's shard header.
+        classes: The replica classes, sorted by holders.
     """
 
     layout: Layout
@@ -131,39 +140,39 @@ class Assignment:
     name_bytes: tuple[int, ...]
     classes: tuple[ReplicaClass, ...]
     optimum: float
-    """The lowest possible `fill` of the fullest rank that has a window, if elements could be cut; 0 if none has."""
+    """The lowest possible peak `fill` among ranks with a window if elements were divisible, or 0 if no rank has one."""
     _groups: tuple[_Group, ...]
     _pieces: Mapping[int, tuple[Piece, ...]]
 
     def of(self, rank: int) -> tuple[Share, ...]:
-        """What a rank saves, by tensor, then by box. Worked out anew at each call."""
-        shares: list[Share] = []
-        for number in self._groups_of.get(rank, ()):
-            group = self._groups[number]
+        """Return the ranges that a rank saves, sorted by tensor and box. The result is not cached."""
+        ranges: list[Share] = []
+        for index in self._groups_of.get(rank, ()):
+            group = self._groups[index]
             if self.mode == "all" or not group.replicated:
                 boxes: Sequence[Box] = group.holding.held[rank]
             else:
-                boxes = self._sole[number].get(rank, ())
-            shares += [Share(tensor, box) for tensor in group.tensors for box in boxes]
+                boxes = self._sole[index].get(rank, ())
+            ranges += [Share(tensor, box) for tensor in group.tensors for box in boxes]
         for piece in self._pieces.get(rank, ()):
             cell = self.layout.tensors[piece.tensor].cells()[piece.cell]
-            shares += [Share(piece.tensor, box) for box in _boxes(cell.box, piece.start, piece.stop)]
-        return tuple(sorted(shares))
+            ranges += [Share(piece.tensor, box) for box in _boxes(cell.box, piece.start, piece.stop)]
+        return tuple(sorted(ranges))
 
     def held_by(self, holders: tuple[int, ...]) -> tuple[Share, ...]:
-        """The ranges of the class with these holders, by tensor, then by box. Worked out anew at each call."""
-        shares: list[Share] = []
+        """Return the ranges of the class with these holders, sorted by tensor and box. The result is not cached."""
+        ranges: list[Share] = []
         for group in self._groups:
             boxes: Sequence[Box] = ()
             if group.replicated:
                 boxes = [cell.box for cell in group.holding.cells if cell.holders == holders]
             elif len(holders) == 1:
                 boxes = group.holding.held.get(holders[0], ())
-            shares += [Share(tensor, box) for tensor in group.tensors for box in boxes]
-        return tuple(sorted(shares))
+            ranges += [Share(tensor, box) for tensor in group.tensors for box in boxes]
+        return tuple(sorted(ranges))
 
     def holdings(self) -> Iterator[Held]:
-        """All ranges of the layout, whoever saves them; those of one rank are in the same order on all."""
+        """Yield all ranges of the layout, regardless of which rank saves them, in a deterministic order."""
         for group in self._groups:
             pattern = group.holding.pattern
             size = volume(tuple((0, length) for length in pattern.shape))
@@ -172,16 +181,19 @@ class Assignment:
                 yield Held(ranks, nbytes, elements == size, group.replicated)
 
     def bytes_of(self, rank: int) -> int:
-        """Bytes that a rank saves."""
+        """Return the bytes that a rank saves."""
         return self.loads[rank]
 
     @property
     def total(self) -> int:
-        """Bytes that all ranks save together."""
+        """The bytes that all ranks save together."""
         return sum(self.loads)
 
     def fill(self, rank: int) -> float | None:
-        """Load divided by capacity (without capacities: the load); None for a rank with a load and no window."""
+        """Return the rank's load over its capacity, or the plain load if there are no capacities.
+
+        Return None for a rank that has a load but no window.
+        """
         if self.capacity is None:
             return float(self.loads[rank])
         if not self.capacity[rank]:
@@ -190,23 +202,23 @@ class Assignment:
 
     @cached_property
     def peak(self) -> float:
-        """The largest fill of a rank that has a window."""
+        """The largest `fill` among ranks that have a window."""
         return max((fill for rank in range(len(self.loads)) if (fill := self.fill(rank)) is not None), default=0.0)
 
     @cached_property
     def fullest(self) -> int:
-        """The rank with the largest fill; one without a window, but with a load, is fuller than any other."""
+        """The rank with the largest `fill`. A rank with a load but no window comes before all others."""
         ranks = range(len(self.loads))
         return max(ranks, key=lambda rank: (rank in self._no_window, self.fill(rank) or self.loads[rank], -rank))
 
     @property
     def windowless(self) -> tuple[int, ...]:
-        """Ranks that must save something and have no window to do it in: what they hold, nobody else can save."""
+        """The ranks that have no window but must save data that no other rank can."""
         return tuple(sorted(self._no_window))
 
     @cached_property
     def digest(self) -> bytes:
-        """16 bytes that identify the assignment and its layout."""
+        """A 16-byte ID of the assignment and its layout."""
         state = hashlib.blake2b(self.layout.digest(), digest_size=16, person=b"baft savers")
         state.update(self.mode.encode())
         for rank in sorted(self._pieces):
@@ -215,7 +227,9 @@ class Assignment:
 
     @cached_property
     def held(self) -> tuple[tuple[int, int], ...]:
-        """Ranges that each rank holds, saved by it or not, and bytes of their names as in `name_bytes`; by rank."""
+        """For each rank, the number of ranges that it holds, whether or not it saves them, and the size of their
+        names.
+        """
         entries, names = [0] * len(self.loads), [0] * len(self.loads)
         for group in self._groups:
             _add_held(group, [0] * len(self.loads), entries, names)
@@ -227,15 +241,15 @@ class Assignment:
 
     @cached_property
     def _groups_of(self) -> Mapping[int, list[int]]:
-        found: dict[int, list[int]] = defaultdict(list)
-        for number, group in enumerate(self._groups):
+        by_rank: dict[int, list[int]] = defaultdict(list)
+        for index, group in enumerate(self._groups):
             for rank in group.holding.rank_array.tolist():
-                found[rank].append(number)
-        return found
+                by_rank[rank].append(index)
+        return by_rank
 
     @cached_property
     def _sole(self) -> list[Mapping[int, list[Box]]]:
-        """For each group the boxes that only one rank holds, by rank."""
+        """For each group, the boxes with a single holder, by rank."""
         return [_sole_boxes(group.holding.cells) if group.replicated else {} for group in self._groups]
 
 
@@ -246,19 +260,22 @@ def divide(
     whole: Collection[int] = (),
     kept: Collection[int] = (),
 ) -> Assignment:
-    """Divide replicated ranges among their holders.
+    """Split replicated ranges among their holders so that each byte is saved once.
 
-    whole: numbers of tensors whose cells must not be cut: the fullest rank may then carry one of them more than its
-    share. kept: those of which every holder saves all it has.
+    Args:
+        capacity: The bytes that each rank can copy in its windows per step, or None if all are equal. A rank with 0 has
+            no window, and saves only what no rank with a window holds.
+        unsplit: Indices of tensors whose cells must not be split. A rank may then exceed its quota by one such cell.
+        no_dedup: Indices of tensors that every holder saves in full.
 
-    capacity: bytes that each rank can copy in its windows in a step; None: all are equal. A rank with 0 has no window
-    and saves only what no rank with one holds. Raises UsageError when a rank is missing or its capacity is negative.
+    Raises:
+        UsageError: A rank's capacity is missing or negative.
     """
-    given = None if capacity is None else _checked(layout.world, capacity)
+    capacities = None if capacity is None else _checked(layout.world, capacity)
     groups = _grouped(layout, frozenset(whole), frozenset(kept))
     loads, entries, names = ([0] * layout.world for _ in range(3))
     members: dict[tuple[int, ...], list[tuple[int, int, int]]] = defaultdict(list)  # holders -> (bytes, group, cell)
-    for number, group in enumerate(groups):
+    for group_index, group in enumerate(groups):
         if not group.replicated:
             _add_held(group, loads, entries, names)
             continue
@@ -266,71 +283,73 @@ def divide(
         for index, (box, holders) in enumerate(group.holding.cells):
             nbytes = volume(box) * group.itemsize
             if len(holders) > 1:
-                members[holders].append((nbytes, number, index))
+                members[holders].append((nbytes, group_index, index))
             else:
                 loads[holders[0]] += nbytes * count
                 entries[holders[0]] += count
                 names[holders[0]] += group.name_bytes
     classes = [ReplicaClass((rank,), nbytes, {rank: nbytes}) for rank, nbytes in enumerate(loads) if nbytes]
-    weights = dict(enumerate(given)) if given is not None else dict.fromkeys(range(layout.world), 1)
+    weights = dict(enumerate(capacities)) if capacities is not None else dict.fromkeys(range(layout.world), 1)
     shared = sorted(members)
-    sizes = [sum(nbytes * len(groups[number].tensors) for nbytes, number, _ in members[key]) for key in shared]
-    taken = divide_fairly(list(zip(shared, sizes, strict=True)), dict(enumerate(loads)), weights)
-    goal = list(loads)
+    sizes = [
+        sum(nbytes * len(groups[group_index].tensors) for nbytes, group_index, _ in members[key]) for key in shared
+    ]
+    quotas = divide_fairly(list(zip(shared, sizes, strict=True)), dict(enumerate(loads)), weights)
+    quota = list(loads)
     classes_of = [0] * layout.world
-    for parts in taken:
+    for parts in quotas:
         for rank, part in parts.items():
-            goal[rank] += part
+            quota[rank] += part
             classes_of[rank] += 1
-    slack = [goal[rank] // (SLACK * max(1, classes_of[rank])) for rank in range(layout.world)]
+    slack = [quota[rank] // (SLACK * max(1, classes_of[rank])) for rank in range(layout.world)]
     pieces: dict[int, list[Piece]] = defaultdict(list)
-    for holders, size, parts in zip(shared, sizes, taken, strict=True):
-        given_out = _hand_out(members[holders], groups, parts, slack, pieces)
-        classes.append(ReplicaClass(holders, size, given_out))
-        for rank, nbytes in given_out.items():
+    for holders, size, parts in zip(shared, sizes, quotas, strict=True):
+        assigned = _hand_out(members[holders], groups, parts, slack, pieces)
+        classes.append(ReplicaClass(holders, size, assigned))
+        for rank, nbytes in assigned.items():
             loads[rank] += nbytes
-    for rank, some in pieces.items():
-        for piece in some:
+    for rank, rank_pieces in pieces.items():
+        for piece in rank_pieces:
             tensor = layout.tensors[piece.tensor]
             # A piece that begins or ends within a row is several boxes.
             boxes = len(_boxes(tensor.cells()[piece.cell].box, piece.start, piece.stop))
             entries[rank] += boxes
             names[rank] += boxes * written(tensor.name)
-    fills = (goal[rank] / weights[rank] for rank in range(layout.world) if weights[rank])
+    fills = (quota[rank] / weights[rank] for rank in range(layout.world) if weights[rank])
     return Assignment(
         layout=layout,
         mode="divided",
-        capacity=given,
+        capacity=capacities,
         loads=tuple(loads),
         entries=tuple(entries),
         name_bytes=tuple(names),
-        classes=tuple(sorted(classes, key=lambda one: one.holders)),
+        classes=tuple(sorted(classes, key=lambda replica_class: replica_class.holders)),
         optimum=max(fills, default=0.0),
         _groups=groups,
-        _pieces={rank: tuple(some) for rank, some in sorted(pieces.items())},
+        _pieces={rank: tuple(rank_pieces) for rank, rank_pieces in sorted(pieces.items())},
     )
 
 
 def everyone(layout: Layout, capacity: Mapping[int, int] | None = None) -> Assignment:
-    """Every holder saves all it holds. `capacity` as in `divide`; it changes nothing but what `fill` says."""
-    given = None if capacity is None else _checked(layout.world, capacity)
+    """Assign every range to all of its holders. `capacity` only affects `Assignment.fill`."""
+    capacities = None if capacity is None else _checked(layout.world, capacity)
     groups = _grouped(layout)
-    loads, entries, names, alone = ([0] * layout.world for _ in range(4))
+    loads, entries, names, unique = ([0] * layout.world for _ in range(4))
     sizes: dict[tuple[int, ...], int] = defaultdict(int)
     for group in groups:
         _add_held(group, loads, entries, names)
         if not group.replicated:
-            _add_held(group, alone)
+            _add_held(group, unique)
             continue
         for box, holders in group.holding.cells:
             sizes[holders] += volume(box) * group.itemsize * len(group.tensors)
-    for rank, nbytes in enumerate(alone):
+    for rank, nbytes in enumerate(unique):
         if nbytes:
             sizes[rank,] += nbytes
-    made = Assignment(
+    assignment = Assignment(
         layout=layout,
         mode="all",
-        capacity=given,
+        capacity=capacities,
         loads=tuple(loads),
         entries=tuple(entries),
         name_bytes=tuple(names),
@@ -339,13 +358,13 @@ def everyone(layout: Layout, capacity: Mapping[int, int] | None = None) -> Assig
         _groups=groups,
         _pieces={},
     )
-    object.__setattr__(made, "optimum", made.peak)  # nothing can be moved
-    return made
+    object.__setattr__(assignment, "optimum", assignment.peak)  # No bytes can be moved between ranks.
+    return assignment
 
 
 @dataclass(frozen=True)
 class Gap:
-    """Where an assignment does not save a layout; `str` says it in words. rank: who is to save there, if anybody."""
+    """A range that an assignment does not save exactly once. `rank` is the rank assigned to it, if any."""
 
     tensor: str
     ranges: str
@@ -357,26 +376,30 @@ class Gap:
 
 
 def coverage_problem(layout: Layout, assignment: Assignment) -> str:
-    """Why an assignment does not save a layout, naming tensor, rank and range; empty when it does."""
+    """Describe the first coverage gap, or return an empty string if there is none."""
     gap = first_gap(layout, assignment)
     return "" if gap is None else str(gap)
 
 
 def first_gap(layout: Layout, assignment: Assignment) -> Gap | None:
-    """Where an assignment first fails to save a layout; None when it saves all of it.
+    """Return the first place where an assignment fails to cover a layout, or None.
 
-    Divided: every element of a replicated tensor has exactly one saver, and that one holds it. A layout's cells are
-    disjoint and cover its tensors (it was refused otherwise), and what one rank holds alone is saved by it, so what is
-    to be proved are the pieces of cells with several holders. Raises UsageError when it divides another layout.
+    With deduplication, each element of a replicated tensor must be saved by exactly one rank that holds it. A valid
+    layout's cells are disjoint and cover its tensors, and a cell with one holder is always saved by it, so only the
+    pieces
+    of cells with several holders are checked.
+
+    Raises:
+        UsageError: The assignment was made for another layout.
     """
     if assignment.layout is not layout and assignment.layout.digest() != layout.digest():
-        raise UsageError("the assignment divides another layout.")
+        raise UsageError("the assignment was made for a different layout.")
     if assignment.mode == "all":
         return None
-    given: dict[tuple[int, int], list[tuple[int, int, int]]] = defaultdict(list)
+    assigned: dict[tuple[int, int], list[tuple[int, int, int]]] = defaultdict(list)
     for rank, pieces in assignment._pieces.items():
         for piece in pieces:
-            given[piece.tensor, piece.cell].append((piece.start, piece.stop, rank))
+            assigned[piece.tensor, piece.cell].append((piece.start, piece.stop, rank))
     for group in assignment._groups:
         if not group.replicated:
             continue
@@ -385,37 +408,42 @@ def first_gap(layout: Layout, assignment: Assignment) -> Gap | None:
                 continue
             size = volume(cell.box)
             for tensor in group.tensors:
-                gap = _cell_gap(layout.tensors[tensor].name, cell, size, given.pop((tensor, index), []))
+                gap = _cell_gap(layout.tensors[tensor].name, cell, size, assigned.pop((tensor, index), []))
                 if gap is not None:
                     return gap
-    for (tensor, _), some in given.items():
-        rank = some[0][2]
-        return Gap(layout.tensors[tensor].name, "", rank, f"rank {rank} is to save a range that is not divided")
+    for (tensor, _), extra in assigned.items():
+        rank = extra[0][2]
+        return Gap(layout.tensors[tensor].name, "", rank, f"rank {rank} is assigned a range that is not deduplicated")
     return None
 
 
 def _cell_gap(name: str, cell: Cell, size: int, given: list[tuple[int, int, int]]) -> Gap | None:
-    """Where pieces do not cover a cell once."""
-    at = 0
+    """Return the first place where the pieces do not cover a cell exactly once, or None."""
+    covered = 0
     for start, stop, rank in [*sorted(given), (size, size + 1, None)]:
         if rank is not None and rank not in cell.holders:
-            words = said(cell.box)
-            return Gap(name, words, rank, f"rank {rank} is to save of {words}, which it does not hold")
+            ranges = said(cell.box)
+            return Gap(name, ranges, rank, f"rank {rank} is assigned part of {ranges}, which it does not hold")
         if rank is not None and not 0 <= start < stop <= size:
             return Gap(
-                name, said(cell.box), rank, f"rank {rank} is to save elements {start}:{stop} of {said(cell.box)}"
+                name,
+                said(cell.box),
+                rank,
+                f"rank {rank} is assigned the invalid elements {start}:{stop} of {said(cell.box)}",
             )
-        if start != at:
-            what = "has no saver" if start > at else "has two savers"
-            words = ", ".join(map(said, _boxes(cell.box, *sorted((start, at)))))
-            return Gap(name, words, rank, f"{words} {what}")
-        at = stop
+        if start != covered:
+            problem = "is not saved by any rank" if start > covered else "is saved twice"
+            ranges = ", ".join(map(said, _boxes(cell.box, *sorted((start, covered)))))
+            return Gap(name, ranges, rank, f"{ranges} {problem}")
+        covered = stop
     return None
 
 
 def written(name: str) -> int:
-    """Bytes of a name in an image's JSON header: it stands there twice, once in JSON that is a text within JSON, and
-    all but printable ASCII is escaped."""
+    """Return the bytes that a name takes in a shard's JSON header.
+
+    The name appears twice, once within a nested JSON string, and everything except printable ASCII is escaped.
+    """
     if name.isascii() and name.isprintable() and '"' not in name and "\\" not in name:
         return 2 * len(name)
     once = json.dumps(name)[1:-1]
@@ -427,37 +455,40 @@ def _checked(world: int, capacity: Mapping[int, int]) -> tuple[int, ...]:
         if rank not in capacity:
             raise UsageError(f"the capacity of rank {rank} is missing.", hint=f"Give one for each of {world} ranks.")
         if capacity[rank] < 0:
-            raise UsageError(f"rank {rank} cannot take {capacity[rank]} bytes a step; 0 says that it has no window.")
+            raise UsageError(
+                f"invalid capacity for rank {rank}: expected at least 0 bytes per step (0 means no window), got "
+                f"{capacity[rank]}."
+            )
     return tuple(capacity[rank] for rank in range(world))
 
 
 def _grouped(
     layout: Layout, whole: frozenset[int] = frozenset(), kept: frozenset[int] = frozenset()
 ) -> tuple[_Group, ...]:
-    """All tensors, in groups that are held alike."""
-    found: dict[tuple[int, int, bool, bool], list[int]] = defaultdict(list)
-    for holding, numbers in layout.by_holding:
-        for number in numbers:
-            tensor = layout.tensors[number]
-            replicated = tensor.replicated and number not in kept
-            found[id(holding), tensor.itemsize, replicated, number in whole].append(number)
+    """Group the tensors by sharding, itemsize and deduplication options."""
+    groups: dict[tuple[int, int, bool, bool], list[int]] = defaultdict(list)
+    for holding, indices in layout.by_holding:
+        for index in indices:
+            tensor = layout.tensors[index]
+            replicated = tensor.replicated and index not in kept
+            groups[id(holding), tensor.itemsize, replicated, index in whole].append(index)
     return tuple(
         _Group(
-            layout.tensors[numbers[0]].holding,
+            layout.tensors[indices[0]].holding,
             itemsize,
             replicated,
-            tuple(numbers),
-            sum(written(layout.tensors[number].name) for number in numbers),
-            uncut,
+            tuple(indices),
+            sum(written(layout.tensors[index].name) for index in indices),
+            is_unsplit,
         )
-        for (_, itemsize, replicated, uncut), numbers in found.items()
+        for (_, itemsize, replicated, is_unsplit), indices in groups.items()
     )
 
 
 def _add_held(
     group: _Group, loads: list[int], entries: list[int] | None = None, names: list[int] | None = None
 ) -> None:
-    """Count a group of which every holder saves what it holds."""
+    """Add a group that every holder saves in full to the per-rank totals."""
     count = len(group.tensors)
     pattern = group.holding.pattern
     for ranks, boxes, elements in zip(group.holding.ranks, pattern.parts, pattern.elements, strict=True):
@@ -469,11 +500,11 @@ def _add_held(
 
 
 def _sole_boxes(cells: Sequence[Cell]) -> Mapping[int, list[Box]]:
-    found: dict[int, list[Box]] = defaultdict(list)
+    by_rank: dict[int, list[Box]] = defaultdict(list)
     for box, holders in cells:
         if len(holders) == 1:
-            found[holders[0]].append(box)
-    return found
+            by_rank[holders[0]].append(box)
+    return by_rank
 
 
 def _hand_out(
@@ -483,50 +514,60 @@ def _hand_out(
     slack: Sequence[int],
     pieces: dict[int, list[Piece]],
 ) -> dict[int, int]:
-    """Hand the cells of one class out, the largest first, each to the rank with the most bytes still to take.
+    """Assign the cells of one class, largest first, each to the rank with the largest remaining quota.
 
-    members: (bytes, group, cell). goal: bytes for each rank, all of the class together. Returns what each got.
+    The remaining quotas always sum to the unassigned bytes, so some rank can always accept more. A rank exceeds its
+    quota
+    at most once, by its slack or by one element.
 
-    What is still to be taken always adds up to what is still to be handed out, so there is always a rank that may
-    take; it exceeds its goal at most once, by its slack or by one element.
+    Args:
+        members: (bytes, group index, cell index) for each cell.
+        quota: The bytes of this class that each rank should save.
+
+    Returns:
+        The bytes assigned to each rank.
     """
-    open_ = [(-nbytes, rank) for rank, nbytes in goal.items()]
-    heapq.heapify(open_)
-    got: dict[int, int] = defaultdict(int)
-    ordered = sorted(members, key=lambda one: (-one[0], one[1], one[2]))
-    for _, number, index in ordered:
-        group = groups[number]
+    heap = [(-nbytes, rank) for rank, nbytes in goal.items()]
+    heapq.heapify(heap)
+    assigned: dict[int, int] = defaultdict(int)
+    ordered = sorted(members, key=lambda member: (-member[0], member[1], member[2]))
+    for _, group_index, index in ordered:
+        group = groups[group_index]
         box, itemsize = group.holding.cells[index].box, group.itemsize
         size = volume(box)
         for tensor in group.tensors:
-            at = 0
-            while at < size:
-                rest, rank = -open_[0][0], open_[0][1]
-                if group.whole or (size - at) * itemsize <= rest + slack[rank]:
+            offset = 0
+            while offset < size:
+                remaining, rank = -heap[0][0], heap[0][1]
+                if group.whole or (size - offset) * itemsize <= remaining + slack[rank]:
                     end = size
                 else:
                     unit = _unit(box, slack[rank] // itemsize)
-                    end = (at + rest // itemsize) // unit * unit
-                    if end <= at:
-                        end = min(size, at - at % unit + unit)
-                some = pieces[rank]
-                if at and some and some[-1][:2] == (tensor, index) and some[-1].stop == at:
-                    some[-1] = some[-1]._replace(stop=end)
+                    end = (offset + remaining // itemsize) // unit * unit
+                    if end <= offset:
+                        end = min(size, offset - offset % unit + unit)
+                rank_pieces = pieces[rank]
+                if offset and rank_pieces and rank_pieces[-1][:2] == (tensor, index) and rank_pieces[-1].stop == offset:
+                    rank_pieces[-1] = rank_pieces[-1]._replace(stop=end)
                 else:
-                    some.append(Piece(tensor, index, at, end))
-                given = (end - at) * itemsize
-                got[rank] += given
-                if given < rest:
-                    heapq.heapreplace(open_, (given - rest, rank))
+                    rank_pieces.append(Piece(tensor, index, offset, end))
+                added = (end - offset) * itemsize
+                assigned[rank] += added
+                if added < remaining:
+                    heapq.heapreplace(heap, (added - remaining, rank))
                 else:
-                    heapq.heappop(open_)
-                at = end
-    return dict(sorted(got.items()))
+                    heapq.heappop(heap)
+                offset = end
+    return dict(sorted(assigned.items()))
 
 
 def _unit(box: Box, most: int) -> int:
-    """Elements that stay together when a box is cut: as many whole rows as make at most `most`, a power of two of
-    them; rows of a later dimension where one of an earlier is too large; at least one element."""
+    """Return the granularity, in elements, at which to split a box.
+
+    It is the largest power-of-two number of rows with at most `limit` elements. If one row is too large, rows of the
+    next
+    dimension are used. The minimum is one element.
+    """
     inner = prod(stop - start for start, stop in box)
     for start, stop in box:
         inner //= stop - start
@@ -536,8 +577,8 @@ def _unit(box: Box, most: int) -> int:
 
 
 def _boxes(box: Box, start: int, stop: int) -> list[Box]:
-    """Elements `start` to `stop` of a box, row-major, as boxes of the whole tensor."""
+    """Convert elements `[start, stop)` of a box, in row-major order, to boxes in global coordinates."""
     if stop - start == volume(box):
         return [box]
     local = flat_boxes(tuple(high - low for low, high in box), start, stop)
-    return [tuple((low + a, low + b) for (a, b), (low, _) in zip(one, box, strict=True)) for one in local]
+    return [tuple((low + a, low + b) for (a, b), (low, _) in zip(part, box, strict=True)) for part in local]

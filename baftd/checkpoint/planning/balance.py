@@ -1,18 +1,18 @@
-"""Fair division of amounts among holders: who takes how much so that all are filled as evenly as possible. Pure.
+"""Distribute amounts among their holders so that the holders' utilization is as even as possible.
 
-An *amount* (bytes, in `savers.py`) may go to any of its holders, in any parts. Each holder has a capacity and a load
-that it carries anyway. Wanted is the division whose loads divided by capacities are lexicographically smallest when
-sorted from the largest down: the highest is as low as possible (the optimum of the maximum-flow problem), then the
-second highest, and so on. It exists and is unique in the loads (a flow into a polymatroid with weights), and is found
-exactly by the decomposition algorithm (S. Fujishige, Lexicographically optimal base of a polymatroid with respect to
-a weight vector, Math. of Operations Research 5, 1980; H. Groenevelt, European J. of Operational Research 54, 1991):
+An *amount* (bytes, in `assignment`) can be split arbitrarily among its holders. Each holder has a capacity and a base
+load. The goal is the distribution whose utilizations (load over capacity), in descending order, are lexicographically
+smallest: the highest is minimal (the optimum of the maximum-flow problem), then the second highest, and so on. The
+optimal loads are unique (a flow into a weighted polymatroid), and the decomposition algorithm finds them exactly
+(S. Fujishige, Lexicographically optimal base of a polymatroid with respect to a weight vector, Math. of Operations
+Research 5, 1980; H. Groenevelt, European J. of Operational Research 54, 1991):
 
-    suppose that everybody could be filled to the common average; ask a maximum flow. If all goes in, that is it.
-    If not, the minimum cut names the holders that must stay above the average together with all amounts confined to
-    them; these and the others are independent problems, solved in the same way.
+1. Compute a maximum flow that fills every holder to at most the average utilization. If all amounts fit, stop.
+2. Otherwise the minimum cut gives the holders that must stay above the average, with the amounts confined to them.
+   Solve these and the rest as independent problems.
 
-One amount alone is solved in closed form (water-filling). All arithmetic is in whole numbers, so the result is the
-same on every machine.
+A single amount has a closed-form solution (water-filling). All arithmetic is integer, so the result is the same on
+every machine.
 """
 
 from __future__ import annotations
@@ -27,100 +27,103 @@ __all__ = ["divide_fairly", "water_fill"]
 def divide_fairly(
     amounts: Sequence[tuple[Sequence[int], int]], load: Mapping[int, int], capacity: Mapping[int, int]
 ) -> list[dict[int, int]]:
-    """What each holder takes of each amount: a dict for each of `amounts`, whose values add up to it exactly.
+    """Return, for each amount, the part that each holder takes.
 
-    amounts: (holders, amount), amounts not negative, at least one holder each, none twice.
-    load: what a holder carries anyway (absent: 0).
-    capacity: of every holder, not negative. One without any takes nothing as long as another holder has some; where
-    none has any, all count as equal.
+    The parts sum exactly to the amount, and each differs from its fractional optimum by less than 1.
 
-    Whole numbers: a part differs from its exact value by less than 1.
+    Args:
+        amounts: (holders, amount) pairs. Amounts are non-negative, and each has at least one holder and no duplicates.
+        load: The base load of each holder, 0 if absent.
+        capacity: The non-negative capacity of every holder. A holder with 0 takes nothing if another holder of the
+            amount has capacity. If none has, they count as equal.
     """
     usable: list[tuple[int, ...]] = []
     for holders, _ in amounts:
-        with_room = tuple(sorted(holder for holder in holders if capacity[holder] > 0))
-        usable.append(with_room or tuple(sorted(holders)))
+        with_capacity = tuple(sorted(holder for holder in holders if capacity[holder] > 0))
+        usable.append(with_capacity or tuple(sorted(holders)))
     weight = {holder: capacity[holder] or 1 for holders in usable for holder in holders}
-    carried = {holder: load.get(holder, 0) for holder in weight}
-    taken: list[dict[int, int]] = [{} for _ in amounts]
-    todo = [({number: holders for number, holders in enumerate(usable) if amounts[number][1] > 0}, frozenset(weight))]
+    base_load = {holder: load.get(holder, 0) for holder in weight}
+    result: list[dict[int, int]] = [{} for _ in amounts]
+    todo = [({index: holders for index, holders in enumerate(usable) if amounts[index][1] > 0}, frozenset(weight))]
     while todo:
         members, within = todo.pop()
         for part in _components(members, within):
             if len(part) == 1:
-                ((number, holders),) = part.items()
-                taken[number] = water_fill(amounts[number][1], holders, carried, weight)
+                ((index, holders),) = part.items()
+                result[index] = water_fill(amounts[index][1], holders, base_load, weight)
                 continue
-            problem = _Problem(part, {number: amounts[number][1] for number in part}, carried, weight)
-            above = problem.solve()
-            if above is None:
-                for number, parts in problem.taken().items():
-                    taken[number] = parts
+            problem = _Problem(part, {index: amounts[index][1] for index in part}, base_load, weight)
+            overloaded = problem.solve()
+            if overloaded is None:
+                for index, parts in problem.taken().items():
+                    result[index] = parts
                 continue
-            high_amounts, high_holders = above
+            high_amounts, high_holders = overloaded
             rest = within - high_holders
-            todo.append(({number: part[number] for number in part if number in high_amounts}, high_holders))
-            todo.append(({number: part[number] for number in part if number not in high_amounts}, rest))
-    return taken
+            todo.append(({index: part[index] for index in part if index in high_amounts}, high_holders))
+            todo.append(({index: part[index] for index in part if index not in high_amounts}, rest))
+    return result
 
 
 def water_fill(
     amount: int, holders: Sequence[int], load: Mapping[int, int], capacity: Mapping[int, int]
 ) -> dict[int, int]:
-    """Divide one amount so that those who take of it end at one level of load / capacity, which the others exceed.
+    """Distribute one amount so that all recipients reach the same utilization, and all other holders are above it.
 
-    Capacities are positive. The parts add up to `amount`; who takes nothing is left out.
+    Capacities must be positive. The parts sum to `amount`, and holders that take nothing are omitted.
     """
     by_level = sorted(holders, key=lambda holder: (_Ratio(load.get(holder, 0), capacity[holder]), holder))
     total_load = total_capacity = count = 0
     for count, holder in enumerate(by_level):
-        mine, room = load.get(holder, 0), capacity[holder]
-        # Filling all before this one up to its level takes mine / room * total_capacity - total_load.
-        if count and mine * total_capacity - total_load * room >= amount * room:
+        base, limit = load.get(holder, 0), capacity[holder]
+        # Raising all earlier holders to this one's level takes base / limit * total_capacity - total_load.
+        if count and base * total_capacity - total_load * limit >= amount * limit:
             break
-        total_load += mine
-        total_capacity += room
+        total_load += base
+        total_capacity += limit
     else:
         count = len(by_level)
-    wet = by_level[:count]
-    above, below = amount + total_load, total_capacity  # the level, as a fraction
-    exact = {holder: (above * capacity[holder] - load.get(holder, 0) * below, below) for holder in sorted(wet)}
+    recipients = by_level[:count]
+    numerator, denominator = amount + total_load, total_capacity  # The common level, as a fraction.
+    exact = {
+        holder: (numerator * capacity[holder] - load.get(holder, 0) * denominator, denominator)
+        for holder in sorted(recipients)
+    }
     return _whole(amount, exact)
 
 
 class _Ratio:
-    """A fraction that is only compared: quicker than `fractions.Fraction`, which reduces each one."""
+    """A fraction that only supports comparison. It is faster than `fractions.Fraction`, which always reduces."""
 
-    __slots__ = ("above", "below")
+    __slots__ = ("denominator", "numerator")
 
-    def __init__(self, above: int, below: int) -> None:
-        self.above, self.below = above, below
+    def __init__(self, numerator: int, denominator: int) -> None:
+        self.numerator, self.denominator = numerator, denominator
 
     def __lt__(self, other: _Ratio) -> bool:
-        return self.above * other.below < other.above * self.below
+        return self.numerator * other.denominator < other.numerator * self.denominator
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, _Ratio) and self.above * other.below == other.above * self.below
+        return isinstance(other, _Ratio) and self.numerator * other.denominator == other.numerator * self.denominator
 
     __hash__ = None  # type: ignore[assignment]
 
 
 def _whole(amount: int, exact: Mapping[int, tuple[int, int]]) -> dict[int, int]:
-    """Whole numbers that add up to `amount`, each within 1 of its exact value (a fraction): what is cut off goes to
-    the largest remainders."""
-    parts = {holder: above // below for holder, (above, below) in exact.items()}
-    short = amount - sum(parts.values())
-    if short:
+    """Round fractions to integers that sum to `amount`, by the largest-remainder method."""
+    parts = {holder: numerator // denominator for holder, (numerator, denominator) in exact.items()}
+    shortfall = amount - sum(parts.values())
+    if shortfall:
         ranked = sorted(
             exact, key=lambda holder: (_Ratio(-(exact[holder][0] % exact[holder][1]), exact[holder][1]), holder)
         )
-        for holder in ranked[:short]:
+        for holder in ranked[:shortfall]:
             parts[holder] += 1
     return {holder: part for holder, part in parts.items() if part}
 
 
 def _components(members: Mapping[int, tuple[int, ...]], within: frozenset[int]) -> list[dict[int, tuple[int, ...]]]:
-    """The amounts in groups that share no holder; holders outside of `within` are left out."""
+    """Group the amounts into components that share no holder, ignoring holders outside `within`."""
     root: dict[int, int] = {}
 
     def find(one: int) -> int:
@@ -129,21 +132,21 @@ def _components(members: Mapping[int, tuple[int, ...]], within: frozenset[int]) 
             one = root[one]
         return one
 
-    kept = {number: tuple(h for h in holders if h in within) for number, holders in members.items()}
-    for holders in kept.values():
+    restricted = {index: tuple(h for h in holders if h in within) for index, holders in members.items()}
+    for holders in restricted.values():
         for holder in holders:
             root.setdefault(holder, holder)
         first = find(holders[0])
         for holder in holders[1:]:
             root[find(holder)] = first
     groups: dict[int, dict[int, tuple[int, ...]]] = defaultdict(dict)
-    for number, holders in kept.items():
-        groups[find(holders[0])][number] = holders
+    for index, holders in restricted.items():
+        groups[find(holders[0])][index] = holders
     return list(groups.values())
 
 
 class _Problem:
-    """Amounts that share holders. Holders alike in all respects (what they hold, capacity, load) are one node."""
+    """Amounts connected by shared holders. Holders with equal amounts, capacity and load are merged into one node."""
 
     def __init__(
         self,
@@ -158,13 +161,13 @@ class _Problem:
         for index, number in enumerate(self._numbers):
             for holder in members[number]:
                 held[holder].append(index)
-        alike: dict[tuple[tuple[int, ...], int, int], list[int]] = defaultdict(list)
+        equivalent: dict[tuple[tuple[int, ...], int, int], list[int]] = defaultdict(list)
         for holder in sorted(held):
-            alike[tuple(held[holder]), capacity[holder], load.get(holder, 0)].append(holder)
-        self._groups = list(alike.values())
-        self._capacity = [len(group) * key[1] for key, group in alike.items()]
-        self._load = [len(group) * key[2] for key, group in alike.items()]
-        self._holds = [key[0] for key in alike]
+            equivalent[tuple(held[holder]), capacity[holder], load.get(holder, 0)].append(holder)
+        self._groups = list(equivalent.values())
+        self._capacity = [len(group) * key[1] for key, group in equivalent.items()]
+        self._load = [len(group) * key[2] for key, group in equivalent.items()]
+        self._holds = [key[0] for key in equivalent]
         self._holders: list[list[int]] = [[] for _ in self._numbers]
         for node, indices in enumerate(self._holds):
             for index in indices:
@@ -173,24 +176,27 @@ class _Problem:
         self._scale = 1
 
     def solve(self) -> tuple[set[int], frozenset[int]] | None:
-        """Try to fill everybody to the common level. None: it worked, `taken` has the result. Else the amounts and
-        the holders that stay above it, together."""
-        above = sum(self._sizes) + sum(self._load)
-        below = sum(self._capacity)
-        common = gcd(above, below)
-        above, below = above // common, below // common
-        self._scale = below
-        room = [c * above - carried * below for c, carried in zip(self._capacity, self._load, strict=True)]
-        left = [size * below for size in self._sizes]
-        _saturate(self._holders, self._holds, left, room, self._flow)
-        amounts, nodes = _reachable(self._holders, self._holds, left, room, self._flow)
+        """Try to fill every holder to the average utilization.
+
+        Return None on success, when `solution` has the result. Otherwise return the amounts and holders that stay above
+        it.
+        """
+        numerator = sum(self._sizes) + sum(self._load)
+        denominator = sum(self._capacity)
+        common = gcd(numerator, denominator)
+        numerator, denominator = numerator // common, denominator // common
+        self._scale = denominator
+        spare = [c * numerator - base * denominator for c, base in zip(self._capacity, self._load, strict=True)]
+        remaining = [size * denominator for size in self._sizes]
+        _saturate(self._holders, self._holds, remaining, spare, self._flow)
+        amounts, nodes = _reachable(self._holders, self._holds, remaining, spare, self._flow)
         if not nodes:
             return None
         holders = frozenset(holder for node in nodes for holder in self._groups[node])
         return {self._numbers[index] for index in amounts}, holders
 
     def taken(self) -> dict[int, dict[int, int]]:
-        """What each holder takes of each amount."""
+        """Return the part of each amount that each holder takes."""
         result = {}
         for index, number in enumerate(self._numbers):
             exact = {
@@ -210,11 +216,11 @@ def _saturate(
     room: list[int],
     flow: list[dict[int, int]],
 ) -> None:
-    """A maximum flow from amounts (`left`) to nodes (`room`, negative: none), by Dinic's algorithm.
+    """Compute a maximum flow from amounts (`remaining`) to nodes (`spare`, negative means none) with Dinic's algorithm.
 
-    `left`, `room` and `flow` are changed to what remains and what flows. Arcs have no limit of their own.
+    `remaining`, `spare` and `flow` are updated in place. Edges have unlimited capacity.
     """
-    for index, nodes in enumerate(holders):  # a first flow, so that few paths remain to be looked for
+    for index, nodes in enumerate(holders):  # Start with a greedy flow, so that few augmenting paths are needed.
         for node in nodes:
             part = min(left[index], room[node])
             if part > 0:
@@ -237,7 +243,7 @@ def _levels(
     room: Sequence[int],
     flow: Sequence[Mapping[int, int]],
 ) -> tuple[list[int], list[int] | None]:
-    """Distance of each amount and node from the amounts with something left; None when no room can be reached."""
+    """Return the BFS depths of amounts and nodes. The latter is None if no spare capacity is reachable."""
     depth = [0 if rest else -1 for rest in left]
     node_depth = [-1] * len(room)
     layer = [index for index, rest in enumerate(left) if rest]
@@ -270,12 +276,12 @@ def _blocking(
     depth: Sequence[int],
     node_depth: Sequence[int],
 ) -> None:
-    """Send along shortest paths until each is blocked. A path alternates: amount, node, amount that gives way, ..."""
+    """Augment along shortest paths until all are blocked. A path alternates between amounts and nodes."""
     next_node = [0] * len(holders)
     next_amount = [0] * len(room)
     for start in range(len(left)):
         while left[start]:
-            path = [start]  # amounts at even places, nodes at odd ones
+            path = [start]  # Amounts are at even positions, nodes at odd ones.
             while path:
                 if len(path) % 2:
                     index = path[-1]
@@ -292,27 +298,27 @@ def _blocking(
                 node = path[-1]
                 if room[node] > 0:
                     break
-                backs = holds[node]
-                while next_amount[node] < len(backs) and not (
-                    depth[backs[next_amount[node]]] == node_depth[node] + 1
-                    and flow[backs[next_amount[node]]].get(node, 0)
+                reverse_arcs = holds[node]
+                while next_amount[node] < len(reverse_arcs) and not (
+                    depth[reverse_arcs[next_amount[node]]] == node_depth[node] + 1
+                    and flow[reverse_arcs[next_amount[node]]].get(node, 0)
                 ):
                     next_amount[node] += 1
-                if next_amount[node] < len(backs):
-                    path.append(backs[next_amount[node]])
+                if next_amount[node] < len(reverse_arcs):
+                    path.append(reverse_arcs[next_amount[node]])
                 else:
                     path.pop()
                     next_node[path[-1]] += 1
             if not path:
                 break
-            gives_way = [flow[path[at + 1]][path[at]] for at in range(1, len(path) - 1, 2)]
-            part = min(left[start], room[path[-1]], *gives_way)
+            reverse_flows = [flow[path[position + 1]][path[position]] for position in range(1, len(path) - 1, 2)]
+            part = min(left[start], room[path[-1]], *reverse_flows)
             left[start] -= part
             room[path[-1]] -= part
-            for at in range(0, len(path), 2):
-                flow[path[at]][path[at + 1]] = flow[path[at]].get(path[at + 1], 0) + part
-                if at:
-                    flow[path[at]][path[at - 1]] -= part
+            for position in range(0, len(path), 2):
+                flow[path[position]][path[position + 1]] = flow[path[position]].get(path[position + 1], 0) + part
+                if position:
+                    flow[path[position]][path[position - 1]] -= part
 
 
 def _reachable(
@@ -322,21 +328,23 @@ def _reachable(
     room: Sequence[int],
     flow: Sequence[Mapping[int, int]],
 ) -> tuple[set[int], set[int]]:
-    """Amounts and nodes on the side of the minimum cut that is too full: what cannot go in, and what that could push
-    away; nodes without room from the start belong to it."""
+    """Return the amounts and nodes on the overloaded side of the minimum cut.
+
+    These are reachable from an amount that did not fit, or from a node whose base load already exceeds the average.
+    """
     amounts = {index for index, rest in enumerate(left) if rest}
     nodes = {node for node, rest in enumerate(room) if rest < 0}
     todo = [(True, index) for index in amounts] + [(False, node) for node in nodes]
     while todo:
-        is_amount, one = todo.pop()
+        is_amount, vertex = todo.pop()
         if is_amount:
-            for node in holders[one]:
+            for node in holders[vertex]:
                 if node not in nodes:
                     nodes.add(node)
                     todo.append((False, node))
         else:
-            for index in holds[one]:
-                if index not in amounts and flow[index].get(one, 0):
+            for index in holds[vertex]:
+                if index not in amounts and flow[index].get(vertex, 0):
                     amounts.add(index)
                     todo.append((True, index))
     return amounts, nodes

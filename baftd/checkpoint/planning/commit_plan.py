@@ -1,14 +1,14 @@
-"""Which parts make a checkpoint complete, and whose shards can supply each: the commit plan. Pure.
+"""The commit plan: the parts that a complete checkpoint needs, and the shards that can supply each part.
 
-A plan is made from an assignment (`savers.py`) and proved when it is made: every element of every tensor is saved, by
-ranks that hold it. A checkpoint is complete when each part has a verified shard of one of its ranks:
+A plan is built from an `Assignment` and validated on creation: every element of every tensor must be saved by a rank
+that holds it. A checkpoint is complete when each part has a verified shard from one of its ranks. The parts are:
 
-    ranges   divided: what a rank saves; only its own shard has it
-             all: all ranges with the same holders; any holder's shard has them
-    small    the small state of a rank; only its own shard has it
+    ranges   mode "divided": the ranges that one rank saves, which only its shard has
+             mode "all": the ranges with the same holders, which any holder's shard has
+    small    the auxiliary state of one rank, which only its shard has
 
-When the tree changes (new experts, `add_param_group`) or the windows do, the plan is made anew under the next
-generation. The old slots stay until the new generation has committed, so both must fit (`slot_memory.py`: `before`).
+When the state tree (new experts, `add_param_group`) or the copy windows change, the plan is rebuilt under the next
+generation. The old slots stay until the new generation commits, so both must fit (`NodeMemory.before`).
 """
 
 from __future__ import annotations
@@ -28,8 +28,12 @@ __all__ = ["CommitPlan", "PlanPart"]
 
 @dataclass(frozen=True)
 class PlanPart:
-    """What must be there. shards: ranks whose shard supplies it, any one of them. nbytes: of its ranges; 0 for small
-    state, whose size changes from step to step."""
+    """A required part of a checkpoint.
+
+    Attributes:
+        shards: The ranks whose shards can supply the part. Any one of them is enough.
+        nbytes: The size of its ranges, or 0 for auxiliary state, whose size varies between steps.
+    """
 
     kind: Literal["ranges", "small"]
     shards: tuple[int, ...]
@@ -38,9 +42,11 @@ class PlanPart:
 
 @dataclass(frozen=True, eq=False)
 class CommitPlan:
-    """The commit plan of a job; make one with `CommitPlan.of`.
+    """The commit plan of a job. Create it with `CommitPlan.of`.
 
-    generation: 1 for the first; counts changes. parts: of ranges, in the order of their ranks, then of small states.
+    Attributes:
+        generation: 1 for the first plan, incremented on each change.
+        parts: The range parts in rank order, followed by the auxiliary-state parts.
     """
 
     assignment: Assignment
@@ -49,24 +55,27 @@ class CommitPlan:
 
     @staticmethod
     def of(assignment: Assignment, generation: int = 1) -> CommitPlan:
-        """The plan that an assignment makes. Raises LayoutError, naming tensor, rank and range, where it does not
-        save the whole layout."""
+        """Build the plan for an assignment. Raise `LayoutError` if it does not cover the layout."""
         world = assignment.layout.world
         if assignment.mode == "divided":
             ranges = [PlanPart("ranges", (rank,), nbytes) for rank, nbytes in enumerate(assignment.loads) if nbytes]
         else:
-            ranges = [PlanPart("ranges", one.holders, one.nbytes) for one in assignment.classes if one.nbytes]
-        small = [PlanPart("small", (rank,), 0) for rank in range(world)]
-        plan = CommitPlan(assignment, generation, (*ranges, *small))
+            ranges = [
+                PlanPart("ranges", replica_class.holders, replica_class.nbytes)
+                for replica_class in assignment.classes
+                if replica_class.nbytes
+            ]
+        aux = [PlanPart("small", (rank,), 0) for rank in range(world)]
+        plan = CommitPlan(assignment, generation, (*ranges, *aux))
         plan.prove()
         return plan
 
     def prove(self) -> None:
-        """Prove that the parts cover the layout; raises LayoutError naming tensor, rank and range where not."""
+        """Raise `LayoutError`, naming the tensor, rank and range, if the parts do not cover the layout."""
         gap = first_gap(self.layout, self.assignment)
         if gap is not None:
             raise LayoutError(
-                f"the commit plan does not save the whole job: {gap}.",
+                f"the commit plan does not cover the layout: {gap}.",
                 tensor=gap.tensor,
                 rank=gap.rank,
                 ranges=gap.ranges,
@@ -74,26 +83,26 @@ class CommitPlan:
 
     @property
     def layout(self) -> Layout:
-        """What is saved."""
+        """The layout that is saved."""
         return self.assignment.layout
 
     @property
     def mode(self) -> Mode:
-        """Whether replicated ranges are divided among their holders, or saved by all."""
+        """Whether replicated ranges are deduplicated ("divided") or saved by every holder ("all")."""
         return self.assignment.mode
 
     @cached_property
     def digest(self) -> bytes:
-        """16 bytes that identify the plan: layout, savers and parts. The generation is no part of it."""
+        """A 16-byte ID of the layout, the assignment and the parts. It does not include the generation."""
         return hashlib.blake2b(self.assignment.digest, digest_size=16, person=b"baft commit plan").digest()
 
     def missing(self, ranks: Collection[int]) -> tuple[PlanPart, ...]:
-        """Parts that are not there when verified shards of these ranks are: empty when the checkpoint is complete."""
-        there = frozenset(ranks)
-        return tuple(part for part in self.parts if there.isdisjoint(part.shards))
+        """Return the parts that the verified shards of `ranks` do not supply. Empty if the checkpoint is complete."""
+        present = frozenset(ranks)
+        return tuple(part for part in self.parts if present.isdisjoint(part.shards))
 
     def ranges(self, part: PlanPart) -> tuple[Share, ...]:
-        """The ranges of a part. Worked out anew at each call."""
+        """Return the ranges of a part. The result is not cached."""
         if part.kind == "small":
             return ()
         return self.assignment.of(part.shards[0]) if self.mode == "divided" else self.assignment.held_by(part.shards)

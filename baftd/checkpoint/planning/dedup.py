@@ -1,16 +1,14 @@
-"""Which part of what it holds each rank saves, where replicated ranges are divided among their holders. Pure.
+"""Plan which part of its registered tensors each rank saves when replicated ranges are deduplicated.
 
-The plan is made from what all ranks have declared (`savers.py` divides, `commit_plan.py` proves that nothing is left
-out), so the same declarations give the same division whoever computes it. Of the entries that a rank has declared it
-saves
+The plan depends only on the registrations of all ranks, so every process computes the same one. `assignment` splits the
+ranges and `commit_plan` checks the coverage. A rank saves each of its entries in one of three ways:
 
-    some as they are    its own, volatile ones, and those whose range it holds alone or was given whole
-    parts of some       a range of rows, contiguous in the memory of the entry
-    none of the rest    another holder does
+    in full     rank-local and volatile tensors, and ranges that only it holds or that were assigned to it whole
+    in part     a range of rows that is contiguous in the entry's memory
+    not at all  another holder saves it
 
-Cut are only entries that are one row-major range of the whole tensor, held so by all its holders. Where holders hold a
-tensor in different ranges that overlap, as a range of its flattened form, or where its name means more than one tensor,
-every holder saves what it has.
+An entry is split only if every holder stores it as the same row-major range of the global tensor. Deduplication is
+skipped for a tensor whose holders have different overlapping ranges or flat ranges, or whose name is ambiguous.
 """
 
 from __future__ import annotations
@@ -32,7 +30,13 @@ __all__ = ["Division", "divide_declared"]
 
 @dataclass(frozen=True)
 class Division:
-    """plan: 16 bytes that identify it. cuts: by rank. nbytes: that each rank saves, small state not counted."""
+    """The slices that each rank saves.
+
+    Attributes:
+        plan: A 16-byte ID of the plan.
+        slices: The slices of each rank.
+        nbytes: The bytes that each rank saves, excluding auxiliary state.
+    """
 
     plan: bytes
     cuts: tuple[tuple[Cut, ...], ...]
@@ -44,49 +48,55 @@ def divide_declared(
     uncut: Mapping[int, Collection[int]],
     capacity: Mapping[int, int] | None = None,
 ) -> Division:
-    """Divide what the ranks of a job have declared.
+    """Deduplicate the tensors that the ranks of a job have registered.
 
-    declared: by rank, of all ranks. uncut: places of entries that cannot be cut (they lie on a device). capacity: bytes
-    that each rank can copy in its windows in a step; None: all are equal.
-    Raises LayoutError where ranks disagree about a tensor, or hold ranges of it that do not fit together.
+    Args:
+        registered: The entries of every rank.
+        unsplittable: For each rank, the indices of entries that cannot be split because they are on a device.
+        capacity: The bytes that each rank can copy in its windows per step, or None if all are equal.
+
+    Raises:
+        LayoutError: Ranks disagree about a tensor, or their ranges of it are inconsistent.
     """
     layout = Layout.of_entries(declared, world=len(declared))
-    numbers = {tensor.name: number for number, tensor in enumerate(layout.tensors) if tensor.owner is None}
-    places: dict[tuple[int, int, Box], int] = {}
-    whole: set[int] = set()
-    kept: set[int] = {
-        number
-        for tensor in layout.tensors
-        if tensor.owner is not None and (number := numbers.get(tensor.name)) is not None
+    tensor_indices = {
+        tensor.name: tensor_index for tensor_index, tensor in enumerate(layout.tensors) if tensor.owner is None
     }
-    alone: dict[int, list[int]] = defaultdict(list)
+    entry_indices: dict[tuple[int, int, Box], int] = {}
+    unsplit: set[int] = set()
+    no_dedup: set[int] = {
+        tensor_index
+        for tensor in layout.tensors
+        if tensor.owner is not None and (tensor_index := tensor_indices.get(tensor.name)) is not None
+    }
+    saved_in_full: dict[int, list[int]] = defaultdict(list)
     for rank, entries in declared.items():
-        for place, entry in enumerate(entries):
-            number = None if entry.ranges is None else numbers.get(entry.name)
-            if number is None or entry.ranges is None or not layout.tensors[number].replicated:
-                alone[rank].append(place)
+        for entry_index, entry in enumerate(entries):
+            tensor_index = None if entry.ranges is None else tensor_indices.get(entry.name)
+            if tensor_index is None or entry.ranges is None or not layout.tensors[tensor_index].replicated:
+                saved_in_full[rank].append(entry_index)
                 continue
             if len(entry.ranges) != len(entry.global_shape or ()) or entry.nbytes % max(1, prod(entry.shape)):
-                kept.add(number)
-            if entry.aliases or entry.strides is not None or place in uncut.get(rank, ()):
-                whole.add(number)
-            places[rank, number, entry.ranges] = place
-    for number in numbers.values():
-        tensor = layout.tensors[number]
-        if any((rank, number, cell.box) not in places for cell in tensor.cells() for rank in cell.holders):
-            kept.add(number)
-    for (rank, number, _), place in places.items():
-        if number in kept:
-            alone[rank].append(place)
-    plan = CommitPlan.of(divide(layout, capacity, whole=whole, kept=kept))
-    cuts: list[tuple[Cut, ...]] = []
+                no_dedup.add(tensor_index)
+            if entry.aliases or entry.strides is not None or entry_index in uncut.get(rank, ()):
+                unsplit.add(tensor_index)
+            entry_indices[rank, tensor_index, entry.ranges] = entry_index
+    for tensor_index in tensor_indices.values():
+        tensor = layout.tensors[tensor_index]
+        if any((rank, tensor_index, cell.box) not in entry_indices for cell in tensor.cells() for rank in cell.holders):
+            no_dedup.add(tensor_index)
+    for (rank, tensor_index, _), entry_index in entry_indices.items():
+        if tensor_index in no_dedup:
+            saved_in_full[rank].append(entry_index)
+    plan = CommitPlan.of(divide(layout, capacity, whole=unsplit, kept=no_dedup))
+    slices: list[tuple[Cut, ...]] = []
     for rank in sorted(declared):
-        found = [Cut(place, None) for place in alone[rank]]
-        for number, box in plan.assignment.of(rank):
-            tensor = layout.tensors[number]
-            if tensor.owner is not None or not tensor.replicated or number in kept:
-                continue  # there already, as it was declared
+        rank_slices = [Cut(entry_index, None) for entry_index in saved_in_full[rank]]
+        for tensor_index, box in plan.assignment.of(rank):
+            tensor = layout.tensors[tensor_index]
+            if tensor.owner is not None or not tensor.replicated or tensor_index in no_dedup:
+                continue  # Already included in full.
             cell = next(cell.box for cell in tensor.cells() if contains(cell.box, box))
-            found.append(Cut(places[rank, number, cell], None if cell == box else box))
-        cuts.append(tuple(sorted(found, key=lambda cut: (cut.entry, cut.ranges or ()))))
-    return Division(plan.digest, tuple(cuts), plan.assignment.loads)
+            rank_slices.append(Cut(entry_indices[rank, tensor_index, cell], None if cell == box else box))
+        slices.append(tuple(sorted(rank_slices, key=lambda item: (item.entry, item.ranges or ()))))
+    return Division(plan.digest, tuple(slices), plan.assignment.loads)

@@ -1,13 +1,12 @@
-"""Reading a saved state into another layout: which byte ranges of whose shards a rank of the new layout needs. Pure.
+"""Plan resharding: the byte ranges of saved shards that each rank of a new layout must read.
 
-    saved = SavedSet.of({rank: image.entries.items() ...}, same_bytes)
-    fills = plan_reads(saved, [Wanted(...), ...], rank=me)    # exact cover of each box, or one error that names all
-    for fill in fills:
-        for read in fill.reads:
-            for run in runs(read, fill.wanted): ...           # contiguous bytes; or `geometry` for strided views
+    saved = SavedSet.of({rank: header.entries.items() ...}, same_bytes)
+    plans = plan_reads(saved, [ReadRequest(...), ...], rank=me)  # covers each box exactly, or raises one error for all
+    for plan in plans:
+        for read in plan.reads:
+            for run in byte_runs(read, plan.request): ...        # contiguous bytes; `read_geometry` gives strided views
 
-What is wanted is found by name, so the moments of an optimizer follow their parameters. Nothing of a tensor is read
-but the ranges that are wanted.
+Tensors are matched by name, so optimizer moments follow their parameters. Only the requested ranges are read.
 """
 
 from __future__ import annotations
@@ -62,10 +61,14 @@ __all__ = [
 
 @dataclass(frozen=True)
 class Wanted:
-    """What a rank of the new layout needs of one tensor: a box, as a row-major buffer of its elements.
+    """A box of one tensor that a rank of the new layout needs, as a row-major buffer.
 
-    shape: of the whole tensor. box: in its coordinates. itemsize: bytes an element.
-    from_rank: take it as that rank saved it, whatever others have (an adapter's choice for what differs among ranks).
+    Attributes:
+        shape: The global shape.
+        box: The range in global coordinates.
+        itemsize: The bytes per element.
+        from_rank: Read the value that this rank saved, ignoring all others. Adapters set it for tensors that differ
+            between ranks.
     """
 
     name: str
@@ -77,22 +80,24 @@ class Wanted:
 
     @property
     def nbytes(self) -> int:
-        """Of the box."""
+        """The size of the box in bytes."""
         return volume(self.box) * self.itemsize
 
     @classmethod
     def of(
         cls, name: str, dtype: str, shape: tuple[int, ...], ranges: Sequence[tuple[int, int]] | None, itemsize: int
     ) -> tuple[Wanted, ...]:
-        """For ranges as in a `TensorEntry` (None: the whole tensor; one range over a tensor of another number of
-        dimensions: of the flattened one). The buffers of several follow each other without a gap, in this order."""
+        """Return the requests for `ranges` as given in a `TensorEntry`. Their buffers are contiguous, in this order.
+
+        None means the whole tensor. A single range over a tensor that is not one-dimensional is a flat range.
+        """
         boxes = (whole(shape),) if ranges is None else boxes_of(shape, tuple(ranges))
         return tuple(cls(name, dtype, shape, box, itemsize) for box in boxes)
 
 
 @dataclass(frozen=True)
 class Read:
-    """Elements of `box` (in the whole tensor's coordinates), all of which `source` holds."""
+    """A box, in global coordinates, to be read from one saved tensor that contains it."""
 
     source: SavedTensor
     box: Box
@@ -100,14 +105,14 @@ class Read:
 
 @dataclass(frozen=True)
 class Fill:
-    """Reads that cover the box of `wanted`, each element exactly once."""
+    """The reads that cover each element of a request exactly once."""
 
     wanted: Wanted
     reads: tuple[Read, ...]
 
 
 class Run(NamedTuple):
-    """Contiguous bytes. `source` counts from the first byte of the saved entry, `target` from the wanted buffer's."""
+    """Contiguous bytes to copy. `source` is the offset in the saved entry, and `target` in the request's buffer."""
 
     source: int
     target: int
@@ -115,7 +120,7 @@ class Run(NamedTuple):
 
 
 class Geometry(NamedTuple):
-    """A strided view of a read: `shape` in elements, offsets and strides in bytes (relative as in `Run`)."""
+    """A strided view of a read. `shape` is in elements. Offsets and strides are in bytes, relative as in `ByteRun`."""
 
     shape: tuple[int, ...]
     source_offset: int
@@ -130,57 +135,59 @@ class Geometry(NamedTuple):
 def plan_reads(
     saved: SavedSet, wanted: Sequence[Wanted], *, rank: int | None = None, load: dict[int, int] | None = None
 ) -> tuple[Fill, ...]:
-    """Reads for everything wanted, in that order. Deterministic.
+    """Return a read plan for each request, in order. The result is deterministic.
 
-    Among replicas a part is read from the reader's own rank, else from the image that the part before it came from,
-    else from the one of which least is read so far.
+    Among replicas, the reader's own rank is preferred, then the shard of the previous read, then the least-read shard.
 
     Args:
-        saved: what there is.
-        wanted: what the reader needs.
-        rank: of the reader, in the new layout.
-        load: bytes read so far by image, shared by readers that are planned together; updated.
+        saved: The saved tensors.
+        requests: The ranges that the reader needs.
+        rank: The reader's rank in the new layout.
+        load: The bytes read so far from each shard. It is updated, and can be shared by readers planned together.
 
     Raises:
-        LayoutError: something wanted was not saved, or not so; all of it is named (at most 20 spelled out).
+        LayoutError: Requested data is missing or incompatible. The error covers all problems and details up to 20.
     """
-    fills, problems = find_reads(saved, wanted, rank=rank, load=load)
+    plans, problems = find_reads(saved, wanted, rank=rank, load=load)
     if problems:
         raise error_of(problems)
-    return fills
+    return plans
 
 
 def find_reads(
     saved: SavedSet, wanted: Sequence[Wanted], *, rank: int | None = None, load: dict[int, int] | None = None
 ) -> tuple[tuple[Fill, ...], tuple[Problem, ...]]:
-    """As `plan_reads`, but with all problems beside the fills of what has none."""
+    """Like `plan_reads`, but return the valid plans together with all problems instead of raising."""
     load = {} if load is None else load
-    fills: list[Fill] = []
+    plans: list[Fill] = []
     problems: list[Problem] = []
-    for want in wanted:
-        found = _fill(saved, want, rank, load)
-        if isinstance(found, Fill):
-            fills.append(found)
+    for request in wanted:
+        result = _fill(saved, request, rank, load)
+        if isinstance(result, Fill):
+            plans.append(result)
         else:
-            problems.append(found)
-    return tuple(fills), tuple(problems)
+            problems.append(result)
+    return tuple(plans), tuple(problems)
 
 
 def _fill(saved: SavedSet, want: Wanted, rank: int | None, load: dict[int, int]) -> Fill | Problem:
     if not volume(want.box):
         return Fill(want, ())
-    found = saved.look_up(want.name, want.from_rank)
-    if isinstance(found, Problem):
-        return Problem(want.name, rank, said(want.box), found.why, found.hint)
-    if (found.dtype, found.shape) != (want.dtype, want.shape):
-        why = f"it was saved as {found.dtype} {list(found.shape)} and is wanted as {want.dtype} {list(want.shape)}"
-        return Problem(want.name, rank, said(want.box), why)
-    if found.itemsize != want.itemsize:
-        why = f"its elements were saved with {found.itemsize or 'no whole number of'} bytes, {want.itemsize} are wanted"
-        return Problem(want.name, rank, said(want.box), why)
-    cells, missing = _cover(found.near(want.box), want.box, rank)
+    tensor = saved.look_up(want.name, want.from_rank)
+    if isinstance(tensor, Problem):
+        return Problem(want.name, rank, said(want.box), tensor.why, tensor.hint)
+    if (tensor.dtype, tensor.shape) != (want.dtype, want.shape):
+        reason = f"it was saved as {tensor.dtype} {list(tensor.shape)} but is loaded as {want.dtype} {list(want.shape)}"
+        return Problem(want.name, rank, said(want.box), reason)
+    if tensor.itemsize != want.itemsize:
+        reason = (
+            f"it was saved with {tensor.itemsize or 'a fractional number of'} bytes per element but is loaded with "
+            f"{want.itemsize}"
+        )
+        return Problem(want.name, rank, said(want.box), reason)
+    cells, missing = _cover(tensor.near(want.box), want.box, rank)
     if missing:
-        return Problem(want.name, rank, said_all(missing), "nobody saved this part of it")
+        return Problem(want.name, rank, said_all(missing), "no rank saved this range")
     reads: list[Read] = []
     last: int | None = None
     for box, part in sorted(cells, key=lambda cell: cell[0]):
@@ -192,28 +199,28 @@ def _fill(saved: SavedSet, want: Wanted, rank: int | None, load: dict[int, int])
 
 
 def _cover(parts: Sequence[SavedPart], box: Box, rank: int | None) -> tuple[list[tuple[Box, SavedPart]], list[Box]]:
-    """Disjoint boxes that cover `box`, each with a part that holds it; and what no part holds."""
-    common = [(cut, part) for part in parts if (cut := intersection(part.box, box)) is not None]
+    """Cover `box` with disjoint boxes, each paired with a part that contains it. Also return the uncovered boxes."""
+    common = [(overlap, part) for part in parts if (overlap := intersection(part.box, box)) is not None]
     if len(common) == 1 and common[0][0] == box:
         return common, []
     if len(common) > 1:
-        # Where parts overlap, the reader's own come first, then those that give most at once.
+        # Among overlapping parts, prefer the reader's own, then the largest.
         common.sort(key=lambda cell: (not _has(cell[1], rank), -volume(cell[0]), cell[0]))
     cells: list[tuple[Box, SavedPart]] = []
-    left: list[Box] = [box]
-    for cut, part in common:
+    uncovered: list[Box] = [box]
+    for overlap, part in common:
         rest: list[Box] = []
-        for piece in left:
-            taken = intersection(piece, cut)
-            if taken is None:
+        for piece in uncovered:
+            covered = intersection(piece, overlap)
+            if covered is None:
                 rest.append(piece)
                 continue
-            cells.append((taken, part))
-            rest += subtract(piece, taken)
-        left = rest
-        if not left:
+            cells.append((covered, part))
+            rest += subtract(piece, covered)
+        uncovered = rest
+        if not uncovered:
             break
-    return cells, sorted(left)
+    return cells, sorted(uncovered)
 
 
 def _has(part: SavedPart, rank: int | None) -> bool:
@@ -227,7 +234,7 @@ def _choose(holders: Sequence[SavedTensor], rank: int | None, last: int | None, 
         for tensor in holders:
             if tensor.rank == preferred:
                 return tensor
-    # Readers that know nothing of each other start at different images.
+    # Start independent readers at different shards.
     turn = (rank or 0) % len(holders)
     order = [*holders[turn:], *holders[:turn]]
     return min(order, key=lambda tensor: load.get(tensor.rank, 0))
@@ -242,55 +249,54 @@ def reshard(
     base: Callable[[str], str] = str,
     exact: bool = False,
 ) -> dict[int, tuple[Fill, ...]]:
-    """What each rank of `new` reads out of the shards that `savers` made of `old`: a fill for each box that it holds,
-    by tensor in the order of `new`, then in storage order. Loads of the images are balanced over all ranks.
+    """Plan the reads of each rank of `new` from the shards that `savers` produced for `old`.
 
-    `same_bytes`, `base` and `exact` as for `SavedSet.of`: a tensor that several ranks have for themselves moves only
-    where its bytes are known to be equal.
+    Each rank gets one plan per box, in the tensor order of `new` and then in storage order. The read load is balanced
+    across shards. `same_bytes`, `base` and `exact` are passed to `SavedSet.of`: a rank-local tensor that several ranks
+    saved moves to another rank only if its contents are known to be equal.
 
     Raises:
-        LayoutError: as `plan_reads`, for all ranks together.
+        LayoutError: As in `plan_reads`, for all ranks together.
     """
     saved: dict[int, list[tuple[str, TensorEntry]]] = {}
     for rank in range(old.world):
         saved[rank] = []
-        for number, box in savers.of(rank):
-            tensor = old.tensors[number]
+        for index, box in savers.of(rank):
+            tensor = old.tensors[index]
             part = tuple(stop - start for start, stop in box)
-            declared = tensor.owner is None
+            is_sharded = tensor.owner is None
             entry = TensorEntry(
                 name=tensor.name,
                 dtype=tensor.dtype,
                 shape=part,
                 nbytes=prod(part) * tensor.itemsize,
                 kind=tensor.kind,
-                global_shape=tensor.shape if declared else None,
-                ranges=box if declared else None,
+                global_shape=tensor.shape if is_sharded else None,
+                ranges=box if is_sharded else None,
                 aliases=tensor.aliases,
             )
             saved[rank].append((f"{tensor.name}@{said(box)}", entry))
-    found = SavedSet.of(saved, same_bytes, base=base, exact=exact)
-    wanted: dict[int, list[Wanted]] = {rank: [] for rank in range(new.world)}
+    saved_set = SavedSet.of(saved, same_bytes, base=base, exact=exact)
+    requests: dict[int, list[Wanted]] = {rank: [] for rank in range(new.world)}
     for tensor in new.tensors:
         for rank, boxes in tensor.held.items():
-            wanted[rank] += [Wanted(tensor.name, tensor.dtype, tensor.shape, box, tensor.itemsize) for box in boxes]
-    fills: dict[int, tuple[Fill, ...]] = {}
+            requests[rank] += [Wanted(tensor.name, tensor.dtype, tensor.shape, box, tensor.itemsize) for box in boxes]
+    plans: dict[int, tuple[Fill, ...]] = {}
     problems: list[Problem] = []
     load: dict[int, int] = {}
-    for rank, wants in wanted.items():
-        fills[rank], more = find_reads(found, wants, rank=rank, load=load)
+    for rank, rank_requests in requests.items():
+        plans[rank], more = find_reads(saved_set, rank_requests, rank=rank, load=load)
         problems += more
     if problems:
         raise error_of(problems)
-    return fills
+    return plans
 
 
-# ---------------------------------------------------------------------------------------------- where the bytes lie
+# ---------------------------------------------------------------------------------------------- byte offsets
 
 
 def geometry(read: Read, wanted: Wanted) -> Geometry:
-    """Where the elements of a read lie in the saved entry and in the wanted buffer. Strides of the entry and ranges
-    over the flattened tensor are honoured."""
+    """Locate a read in the saved entry and in the request's buffer, respecting the entry's strides and flat ranges."""
     size = wanted.itemsize
     entry = read.source.entry
     shape = tuple(stop - start for start, stop in read.box)
@@ -302,23 +308,23 @@ def geometry(read: Read, wanted: Wanted) -> Geometry:
         origin = [start for start, _ in entry.ranges] if entry.ranges is not None else [0] * len(starts)
         strides = entry.strides if entry.strides is not None else row_major(entry.shape)
         offset = sum((s - o) * step for s, o, step in zip(starts, origin, strides, strict=True))
-    into = row_major(tuple(stop - start for start, stop in wanted.box))
-    target = sum((s - start) * step for s, (start, _), step in zip(starts, wanted.box, into, strict=True))
+    target_strides = row_major(tuple(stop - start for start, stop in wanted.box))
+    target = sum((s - start) * step for s, (start, _), step in zip(starts, wanted.box, target_strides, strict=True))
     return Geometry(
         shape,
         offset * size,
         tuple(step * size for step in strides),
         target * size,
-        tuple(step * size for step in into),
+        tuple(step * size for step in target_strides),
     )
 
 
 def runs(read: Read, wanted: Wanted) -> Iterator[Run]:
-    """The longest runs of bytes that are contiguous both in the saved entry and in the wanted buffer, by target."""
-    found = geometry(read, wanted)
-    # Dimensions as (count, source stride, target stride), innermost last; neighbours that continue each other merge.
+    """Yield the maximal byte runs that are contiguous in both the saved entry and the buffer, in target order."""
+    view = geometry(read, wanted)
+    # Dimensions as (count, source stride, target stride), innermost last. Contiguous neighbors are merged.
     merged: list[tuple[int, int, int]] = []
-    steps = zip(found.shape, found.source_strides, found.target_strides, strict=True)
+    steps = zip(view.shape, view.source_strides, view.target_strides, strict=True)
     for count, source, target in steps:
         if count == 1:
             continue
@@ -330,11 +336,11 @@ def runs(read: Read, wanted: Wanted) -> Iterator[Run]:
         length *= merged.pop()[0]
     last: Run | None = None
     for index in product(*(range(count) for count, _, _ in merged)):
-        source_at, target_at = found.source_offset, found.target_offset
+        source_at, target_at = view.source_offset, view.target_offset
         for i, (_, source, target) in zip(index, merged, strict=True):
             source_at += i * source
             target_at += i * target
-        # Of an entry in another memory order, two may meet where an outer dimension goes on.
+        # If the entry has another memory order, two runs may be adjacent where an outer dimension advances.
         if last is not None and (last.source + last.nbytes, last.target + last.nbytes) == (source_at, target_at):
             last = Run(last.source, last.target, last.nbytes + length)
             continue

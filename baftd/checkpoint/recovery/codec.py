@@ -1,4 +1,4 @@
-"""Inventories and restore plans as records: how nodes tell each other what they hold, and what each is to bring."""
+"""Encode inventories and restore plans as records, which nodes exchange during a restore."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ __all__ = ["inventory_from", "inventory_record", "plan_from", "plan_record"]
 
 
 def inventory_record(inventory: Inventory) -> Record:
-    """A dict of MessagePack types. Chunk digests are left out: who fetches a shard asks for them."""
+    """Encode an inventory as a dict of MessagePack types. Chunk digests are omitted: a fetch requests them later."""
     return {
         "node": inventory.node,
         "incarnation": inventory.incarnation,
-        "shards": [_held_record(held) for held in inventory.shards],
-        "epochs": [facts.to_record() for facts in inventory.epochs],
+        "shards": [_held_record(stored) for stored in inventory.shards],
+        "epochs": [epoch.to_record() for epoch in inventory.epochs],
         "highest": inventory.highest_step,
         "bad": [[checkpoint_record(checkpoint), rank, reason] for checkpoint, rank, reason in inventory.bad],
         "quarantined": [[checkpoint_record(checkpoint), reason] for checkpoint, reason in inventory.quarantined],
@@ -38,50 +38,50 @@ def inventory_record(inventory: Inventory) -> Record:
 
 
 def inventory_from(record: Record) -> Inventory:
-    """The inverse of `inventory_record`; raises `FormatError` for anything else."""
+    """Decode the result of `inventory_record`. Raise `FormatError` if it is malformed."""
     try:
         return Inventory(
             node=str(record["node"]),
             incarnation=str(record["incarnation"]),
-            shards=tuple(_held_from(held) for held in record["shards"]),
-            epochs=tuple(EpochFacts.from_record(facts) for facts in record["epochs"]),
+            shards=tuple(_held_from(stored) for stored in record["shards"]),
+            epochs=tuple(EpochFacts.from_record(epoch) for epoch in record["epochs"]),
             highest_step=int(record["highest"]),
-            bad=tuple((_checkpoint(one), int(rank), str(reason)) for one, rank, reason in record["bad"]),
-            quarantined=tuple((_checkpoint(one), str(reason)) for one, reason in record["quarantined"]),
+            bad=tuple((_checkpoint(checkpoint), int(rank), str(reason)) for checkpoint, rank, reason in record["bad"]),
+            quarantined=tuple((_checkpoint(checkpoint), str(reason)) for checkpoint, reason in record["quarantined"]),
             copied=copied_from(record["copied"]),
         )
     except (KeyError, TypeError, ValueError) as error:
-        raise FormatError(f"an inventory does not have the fields of one: {error!r}") from error
+        raise FormatError(f"malformed inventory record: {error!r}") from error
 
 
 def plan_record(plan: RestorePlan) -> Record:
-    """A dict of MessagePack types, as `inventory_record`."""
+    """Encode a restore plan as a dict of MessagePack types, without chunk digests."""
     return {
         "checkpoint": checkpoint_record(plan.checkpoint),
         "token": token_record(plan.token) if plan.token is not None else None,
         "updates": plan.updates,
         "world": plan.world,
-        "sources": [_held_record(held) for _, held in sorted(plan.sources.items())],
+        "sources": [_held_record(stored) for _, stored in sorted(plan.sources.items())],
         "passed_over": list(plan.passed_over),
         "highest": plan.highest_step,
     }
 
 
 def plan_from(record: Record) -> RestorePlan:
-    """The inverse of `plan_record`; raises `FormatError` for anything else."""
+    """Decode the result of `plan_record`. Raise `FormatError` if it is malformed."""
     try:
-        sources = [_held_from(held) for held in record["sources"]]
+        sources = [_held_from(stored) for stored in record["sources"]]
         return RestorePlan(
             checkpoint=checkpoint_from(record["checkpoint"]),
             token=token_from(record["token"]) if record["token"] is not None else None,
             updates=int(record["updates"]),
             world=int(record["world"]),
-            sources={held.shard.rank: held for held in sources},
+            sources={stored.shard.rank: stored for stored in sources},
             passed_over=tuple(str(text) for text in record["passed_over"]),
             highest_step=int(record["highest"]),
         )
     except (KeyError, TypeError, ValueError) as error:
-        raise FormatError(f"a restore plan does not have the fields of one: {error!r}") from error
+        raise FormatError(f"malformed restore plan record: {error!r}") from error
 
 
 def _held_record(held: Held) -> Record:
@@ -96,12 +96,12 @@ def _held_record(held: Held) -> Record:
 def _held_from(record: Record) -> Held:
     tier = record["tier"]
     if tier not in ("memory", "peer", "durable"):
-        raise FormatError(f"{tier!r} is no tier")
+        raise FormatError(f"unknown tier {tier!r}")
     return Held(ShardFacts.from_record(record["shard"]), Source(tier, str(record["node"]), dict(record["place"])))
 
 
 def _checkpoint(value: object) -> CheckpointId:
     checkpoint = checkpoint_from(value)
     if checkpoint is None:
-        raise FormatError("a checkpoint is missing")
+        raise FormatError("missing checkpoint ID")
     return checkpoint

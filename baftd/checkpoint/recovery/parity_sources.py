@@ -1,8 +1,8 @@
-"""Which lost shards parity brings back. Pure.
+"""Determine which lost shards can be rebuilt from parity.
 
-A node offers each shard that its parity protects. That is no source by itself: a lost shard is there again only with
-the parity of all other members of its group, and with what these have put into it, of that very checkpoint. Wherever
-such a shard lies it will do: ranks may have moved.
+A node's inventory lists every shard that its parity protects, but one such entry is not enough. A rebuild needs the
+parity of all other group members, and the shards that they contributed for the same checkpoint. Those shards may be on
+any node, since ranks can move.
 """
 
 from __future__ import annotations
@@ -19,9 +19,14 @@ __all__ = ["Rebuilding", "with_parity"]
 
 @dataclass(frozen=True)
 class Rebuilding:
-    """How a lost shard is rebuilt, as the `place` of its source says it: each of `keepers` rebuilds a part, from its
-    parity of `group` that the start of epoch `start` had made. `others`: (rank, node) where the shards lie that must be
-    taken out of the parity again."""
+    """How to rebuild a lost shard, as stored in `ShardSource.place`.
+
+    Attributes:
+        group: The members of the parity group.
+        holders: The nodes that each rebuild one part from their parity.
+        others: (rank, node) for the surviving shards that must be XORed out of the parity.
+        attempt_epoch: The epoch of the attempt that computed the parity.
+    """
 
     group: tuple[str, ...]
     keepers: tuple[str, ...]
@@ -29,13 +34,13 @@ class Rebuilding:
     start: int
 
     def to_record(self) -> Record:
-        """The place of a source."""
-        others = [list(one) for one in self.others]
+        """Encode as a `ShardSource.place`."""
+        others = [list(pair) for pair in self.others]
         return {"group": list(self.group), "keepers": list(self.keepers), "others": others, "start": self.start}
 
     @staticmethod
     def of(source: Source) -> Rebuilding | None:
-        """None: the source is a shard that is there."""
+        """Return the rebuild that a source describes, or None if the source is an existing shard."""
         place = source.place
         if "keepers" not in place:
             return None
@@ -48,7 +53,7 @@ class Rebuilding:
 
 
 class _Name(NamedTuple):
-    """One shard of one start, by its bytes."""
+    """Identifies a shard by attempt, step, rank and contents."""
 
     token: Token
     step: int
@@ -62,62 +67,64 @@ class _Name(NamedTuple):
 
 @dataclass
 class _Group:
-    """What the members of a parity group offer of one step: by keeper, and the node that the shards were on."""
+    """The shards of one step that a group's parity protects, by parity holder and then by original node."""
 
     offers: dict[str, dict[str, list[Held]]] = field(default_factory=dict)
 
 
 def with_parity(inventories: Sequence[Inventory]) -> tuple[Inventory, ...]:
-    """The same with one source for each shard that can be rebuilt, instead of what each member offers of it. Where it
-    cannot, `bad` says what is missing, and on which nodes."""
+    """Replace the parity entries in inventories with one source for each shard that can be rebuilt.
+
+    For a shard that cannot be rebuilt, `Inventory.bad` names the nodes whose data is missing.
+    """
     groups: dict[tuple[Token, int, int, tuple[str, ...]], _Group] = {}
-    lying: dict[_Name, str] = {}
-    rest: list[Inventory] = []
+    locations: dict[_Name, str] = {}
+    filtered: list[Inventory] = []
     for inventory in inventories:
         kept: list[Held] = []
-        for held in inventory.shards:
-            place, shard = held.source.place, held.shard
+        for stored in inventory.shards:
+            place, shard = stored.source.place, stored.shard
             if "parity" not in place:
-                kept.append(held)
-                if held.source.tier != "durable":
-                    lying.setdefault(_Name.of(shard), held.source.node)
+                kept.append(stored)
+                if stored.source.tier != "durable":
+                    locations.setdefault(_Name.of(shard), stored.source.node)
                 continue
             start = int(place["start"])
             group = groups.setdefault((shard.token, shard.step, start, tuple(map(str, place["parity"]))), _Group())
-            group.offers.setdefault(held.source.node, {}).setdefault(str(place["of"]), []).append(held)
-        rest.append(replace(inventory, shards=tuple(kept)))
+            group.offers.setdefault(stored.source.node, {}).setdefault(str(place["of"]), []).append(stored)
+        filtered.append(replace(inventory, shards=tuple(kept)))
     sources: list[Held] = []
     bad: list[tuple[CheckpointId, int, str]] = []
-    for (_, _, start, names), group in groups.items():
-        for found in _rebuilt(names, start, group, lying):
-            if isinstance(found, Held):
-                sources.append(found)
+    for (_, _, start, members), group in groups.items():
+        for result in _rebuilt(members, start, group, locations):
+            if isinstance(result, Held):
+                sources.append(result)
             else:
-                bad.append(found)
-    return (*rest, Inventory("", "", tuple(sources), bad=tuple(bad))) if groups else tuple(rest)
+                bad.append(result)
+    return (*filtered, Inventory("", "", tuple(sources), bad=tuple(bad))) if groups else tuple(filtered)
 
 
 def _rebuilt(
     names: tuple[str, ...], start: int, group: _Group, lying: Mapping[_Name, str]
 ) -> Iterator[Held | tuple[CheckpointId, int, str]]:
-    """Of each shard of the group a source, or why there is none."""
-    shards = {node: held for offer in group.offers.values() for node, held in offer.items()}
-    for lost, held in shards.items():
-        keepers = tuple(node for node in names if node != lost)
-        gone = {node for node in keepers if node not in group.offers}
+    """Yield, for each shard of the group, a source or the reason why it cannot be rebuilt."""
+    shards = {node: node_shards for by_node in group.offers.values() for node, node_shards in by_node.items()}
+    for lost, node_shards in shards.items():
+        holders = tuple(node for node in names if node != lost)
+        missing = {node for node in holders if node not in group.offers}
         others: list[tuple[int, str]] = []
-        for node in keepers if len(names) > 2 else ():
-            for one in shards.get(node, ()):  # whose parity is gone need not be known
-                place = lying.get(_Name.of(one.shard))
-                if place is None:
-                    gone.add(node)
+        for node in holders if len(names) > 2 else ():
+            for stored in shards.get(node, ()):  # A node whose parity is lost may not be listed.
+                location = lying.get(_Name.of(stored.shard))
+                if location is None:
+                    missing.add(node)
                 else:
-                    others.append((one.shard.rank, place))
-        for one in held:
-            if gone:
-                why = f"what {', '.join(sorted(gone))} held is missing too"
-                why = f"it was on node {lost}, and parity of {', '.join(names)} does not bring it back: {why}"
-                yield one.shard.checkpoint, one.shard.rank, why
+                    others.append((stored.shard.rank, location))
+        for stored in node_shards:
+            if missing:
+                reason = f"the data of {', '.join(sorted(missing))} is also missing"
+                reason = f"it was on node {lost} and cannot be rebuilt from the parity of {', '.join(names)}: {reason}"
+                yield stored.shard.checkpoint, stored.shard.rank, reason
             else:
-                way = Rebuilding(names, keepers, tuple(others), start)
-                yield Held(one.shard, Source("peer", keepers[0], way.to_record()))
+                rebuild = Rebuilding(names, holders, tuple(others), start)
+                yield Held(stored.shard, Source("peer", holders[0], rebuild.to_record()))

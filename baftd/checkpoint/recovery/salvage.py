@@ -1,8 +1,9 @@
-"""The shard of a rank that died while it was copied: completed from what replicas saved of the same step.
+"""Complete the shard of a rank that died during a snapshot, using other ranks' replicas of the same step.
 
-At the boundary the training process writes what it alone has (header, volatile tensors, small state) into its slot, and
-says in the slot's header that this is there: the *mark*, a digest of the digests of these chunks. Stable tensors
-follow until the fence. Of those that other ranks hold too, the verified shard of any of them has the same bytes.
+At the step boundary, the trainer writes its unique data (header, volatile tensors, auxiliary state) to the slot. It
+then stores the *boundary digest*, a digest of those chunks' digests, in the slot header. Stable tensors are copied
+afterward, until the staging barrier. If another rank holds the same stable range, its verified shard has the same
+bytes.
 """
 
 from __future__ import annotations
@@ -16,12 +17,14 @@ __all__ = ["RescuePlan", "Taken", "boundary_chunks", "boundary_digest", "digests
 
 
 def boundary_digest(digests: BytesLike, image_length: int) -> bytes:
-    """The mark. `digests`: 16 bytes a chunk, those of stable tensors zero."""
+    """Return the boundary digest. `digests` has 16 bytes per chunk, with zeros for the chunks of stable tensors."""
     return root_digest(digests, image_length)
 
 
 def _key(entry: TensorEntry) -> tuple[object, ...] | None:
-    """What two ranks that hold the same stable range agree in; None: the tensor belongs to its rank alone."""
+    """Return a key that is equal on ranks that hold the same stable range, or None if the tensor is unique to its
+    rank.
+    """
     if entry.kind != "stable" or entry.global_shape is None or entry.ranges is None:
         return None
     return (entry.name, entry.dtype, entry.shape, entry.nbytes, entry.global_shape, entry.ranges, entry.strides)
@@ -29,59 +32,60 @@ def _key(entry: TensorEntry) -> tuple[object, ...] | None:
 
 @dataclass(frozen=True)
 class Taken:
-    """A tensor that is taken from a replica."""
+    """A tensor to be copied from another rank's shard."""
 
     rank: int
-    """Whose shard has it."""
+    """The rank whose shard is read."""
     there: Placement
     here: Placement
 
 
 @dataclass(frozen=True)
 class RescuePlan:
-    """Where the stable tensors of a shard come from."""
+    """The sources of a shard's stable tensors."""
 
     taken: tuple[Taken, ...]
     own: tuple[Placement, ...]
-    """No other rank has them."""
+    """Tensors that no other rank holds."""
 
     @property
     def nbytes(self) -> int:
-        """Bytes that are taken."""
-        return sum(one.here.nbytes for one in self.taken)
+        """The bytes to be read from replicas."""
+        return sum(read.here.nbytes for read in self.taken)
 
 
 def plan_rescue(image: ImageMap, replicas: Mapping[int, ImageMap]) -> RescuePlan:
-    """Find each stable tensor of `image` in the shards of other ranks. As few ranks as will do are read.
+    """Find each stable tensor of the shard in other ranks' shards, reading from as few ranks as needed in rank order.
 
-    Shards that were saved under a plan of who saves what have no replicas: then all tensors are `own`."""
-    wanted = {p.index: (p, _key(p.entry)) for p in image.placements if p.entry.kind == "stable" and p.nbytes}
-    taken: list[Taken] = []
+    Deduplicated shards have no replicas, so all of their tensors are `unique`.
+    """
+    missing = {p.index: (p, _key(p.entry)) for p in image.placements if p.entry.kind == "stable" and p.nbytes}
+    reads: list[Taken] = []
     for rank, other in sorted(replicas.items()):
-        if not wanted:
+        if not missing:
             break
         if image.plan or other.plan:
             continue
-        places = {key: p for p in other.placements if (key := _key(p.entry)) is not None}
-        for index, (here, key) in list(wanted.items()):
-            there = places.get(key) if key is not None else None
-            if there is not None:
-                taken.append(Taken(rank, there, here))
-                del wanted[index]
-    return RescuePlan(tuple(taken), tuple(place for place, _ in wanted.values()))
+        by_key = {key: p for p in other.placements if (key := _key(p.entry)) is not None}
+        for index, (target, key) in list(missing.items()):
+            source = by_key.get(key) if key is not None else None
+            if source is not None:
+                reads.append(Taken(rank, source, target))
+                del missing[index]
+    return RescuePlan(tuple(reads), tuple(placement for placement, _ in missing.values()))
 
 
 def boundary_chunks(image: ImageMap, small_length: int) -> Sequence[int]:
-    """Numbers of the chunks that the mark covers: all but those of stable tensors."""
+    """Return the indices of the chunks that the boundary digest covers: all except those of stable tensors."""
     stable = {
-        number
-        for place in image.placements
-        if place.entry.kind == "stable"
-        for number in range(place.first_chunk, place.first_chunk + place.chunk_count)
+        index
+        for placement in image.placements
+        if placement.entry.kind == "stable"
+        for index in range(placement.first_chunk, placement.first_chunk + placement.chunk_count)
     }
-    return [number for number in range(len(image.chunks(small_length))) if number not in stable]
+    return [index for index in range(len(image.chunks(small_length))) if index not in stable]
 
 
 def digests_of(digests: bytes, place: Placement) -> bytes:
-    """A tensor's part of the digests of all chunks."""
+    """Return one tensor's slice of a shard's chunk digests."""
     return digests[DIGEST_BYTES * place.first_chunk : DIGEST_BYTES * (place.first_chunk + place.chunk_count)]

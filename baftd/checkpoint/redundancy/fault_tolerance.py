@@ -1,13 +1,12 @@
-"""Which lost nodes break a step, and from which tier it is whole without them. Pure.
+"""Determine which node failures make a step unrecoverable from memory, and which tier recovers the others.
 
-A job goes on from a step when the shard of every rank can be had: its small state (RNG, data position) is that rank's
-alone, so that replicas of its tensors on other nodes do not bring it back. A node's shards are gone when the node is
-lost and
+Resuming needs the shard of every rank. Auxiliary state (RNG state, data position) is unique to a rank, so data-parallel
+replicas of its tensors are not enough. A node's shards are lost if the node fails together with:
 
-    copies     every node that keeps copies of them
-    parity     a second node of its group
+    replicas   all of its replica holders
+    parity     any other node of its group
 
-So the smallest sets of lost nodes that break a step are known at once: nothing is enumerated.
+The minimal fatal sets of nodes follow directly from this, without enumerating failure combinations.
 """
 
 from __future__ import annotations
@@ -28,8 +27,12 @@ Nodes: TypeAlias = frozenset[str]
 
 @dataclass(frozen=True)
 class Survival:
-    """What a step survives. breaking: the *smallest* sets of nodes, of at most `most`, whose loss leaves the shard of
-    some rank in no memory, by size then name."""
+    """The node failures that a step survives.
+
+    Attributes:
+        max_failures: The size of the largest set of nodes that was analyzed.
+        fatal_sets: The minimal sets of nodes whose loss removes some rank's shard from memory, by size and then name.
+    """
 
     nodes: tuple[str, ...]
     protection: Protection
@@ -38,29 +41,32 @@ class Survival:
     breaking: tuple[Nodes, ...]
 
     def tier(self, lost: Collection[str]) -> Tier | None:
-        """From where a step is whole when `lost` are gone, the worst of its parts: own slots, copies and parity on
-        other nodes, or the durable tier (a step that is older by that tier's cadence). None: from nowhere."""
-        gone = frozenset(lost).intersection(self.nodes)
-        if any(broken <= gone for node in gone for broken in _breaking(node, self.protection)):
+        """Return the slowest tier needed to recover after losing the nodes `lost`, or None if recovery is impossible.
+
+        "peer" means replicas or parity on other nodes. "durable" means a step that may be older by the durable
+        interval.
+        """
+        failed = frozenset(lost).intersection(self.nodes)
+        if any(fatal <= failed for node in failed for fatal in _breaking(node, self.protection)):
             return "durable" if self.durable else None
-        return "peer" if gone else "memory"
+        return "peer" if failed else "memory"
 
     def survives_any(self, count: int) -> bool:
-        """Whether a step stays whole in memory whichever `count` nodes are lost. Raises UsageError beyond `most`."""
+        """Return True if a step stays in memory after any `count` failures. Raise `UsageError` above `max_failures`."""
         if count > self.most:
-            raise UsageError(f"what the loss of {count} nodes means was not asked: only up to {self.most}.")
-        return all(len(one) > count for one in self.breaking)
+            raise UsageError(f"cannot evaluate the loss of {count} nodes: only up to {self.most} were analyzed.")
+        return all(len(fatal) > count for fatal in self.breaking)
 
 
 def survivability(nodes: Iterable[str], protection: Protection, *, most: int = 2, durable: bool = False) -> Survival:
-    """What a step survives whose ranks are on `nodes`. most: sets of lost nodes are looked at up to this size."""
+    """Analyze the loss of up to `max_failures` of the `nodes` that run the job's ranks."""
     ordered = tuple(sorted(set(nodes)))
-    found = (broken for node in ordered for broken in _breaking(node, protection))
+    found = (fatal for node in ordered for fatal in _breaking(node, protection))
     return Survival(ordered, protection, most, durable, _smallest(found, most))
 
 
 def _breaking(node: str, protection: Protection) -> Iterator[Nodes]:
-    """The smallest sets whose loss takes the shards of `node`."""
+    """Yield the minimal sets of nodes whose loss destroys the shards of `node`."""
     others = [other for other in protection.group_of(node) if other != node]
     if others:
         yield from (frozenset((node, other)) for other in others)
@@ -69,15 +75,17 @@ def _breaking(node: str, protection: Protection) -> Iterator[Nodes]:
 
 
 def _smallest(sets: Iterable[Nodes], most: int) -> tuple[Nodes, ...]:
-    """Those of at most `most` nodes that contain no other, by size, then by name."""
-    kept: set[Nodes] = set()
-    for one in sorted({some for some in sets if len(some) <= most}, key=lambda some: (len(some), sorted(some))):
+    """Return the sets of at most `max_size` nodes that contain no other set, by size and then name."""
+    minimal: set[Nodes] = set()
+    for candidate in sorted(
+        {nodes for nodes in sets if len(nodes) <= most}, key=lambda nodes: (len(nodes), sorted(nodes))
+    ):
         smaller: Iterable[Nodes]
-        if 1 << len(one) < len(kept):
-            smaller = (frozenset(some) for size in range(1, len(one)) for some in combinations(one, size))
-            contained = any(some in kept for some in smaller)
+        if 1 << len(candidate) < len(minimal):
+            smaller = (frozenset(nodes) for size in range(1, len(candidate)) for nodes in combinations(candidate, size))
+            contained = any(nodes in minimal for nodes in smaller)
         else:
-            contained = any(some < one for some in kept)
+            contained = any(nodes < candidate for nodes in minimal)
         if not contained:
-            kept.add(one)
-    return tuple(sorted(kept, key=lambda some: (len(some), sorted(some))))
+            minimal.add(candidate)
+    return tuple(sorted(minimal, key=lambda nodes: (len(nodes), sorted(nodes))))

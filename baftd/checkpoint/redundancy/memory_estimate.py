@@ -1,11 +1,12 @@
-"""How much shared memory each node needs for slots: before anything is reserved, from the layout alone. Pure.
+"""Estimate the shared memory that each node needs for slots, from the layout alone and before anything is reserved.
 
-A slot holds the 4 KiB header block, the image's JSON header, the tensors the rank saves and room for its small state.
-A rank has 3 slots with the memory tier alone (committed, sealed, filling), 4 with a durable tier or in a cluster, and 5
-where its shards are copied to other nodes: the one that is copied, and the newest of which there are copies, stay. For
-shards of other nodes a node keeps 2 places each (the newest whole one, and the one that comes in), which take no memory
-for what it holds itself, and so for parity. While a job is laid out anew the old generation stays until the first
-commit of the new one: room for both is needed. All sizes are bytes; the JSON header is estimated from above.
+A slot holds a 4 KiB header block, the shard's JSON header, the rank's tensors and space for its auxiliary state. A rank
+has 3 slots with only the memory tier (committed, sealed, filling), 4 with a durable tier or in a cluster, and 5 with
+replication, which also keeps the step being replicated and the newest replicated step.
+
+A node has 2 buffers for each replica or parity block that it stores: the newest complete one and the incoming one.
+Ranges that the node holds itself take no space in a replica. After a layout change, the old generation stays until the
+new one commits, so both must fit. All sizes are in bytes, and the JSON header size is an upper bound.
 """
 
 from __future__ import annotations
@@ -30,15 +31,18 @@ __all__ = [
 
 _HEADER_BASE = 2048
 _HEADER_ENTRY = 256
-"""Of a range in the JSON header, at most, its name left out; the pad before it included."""
+"""An upper bound on the JSON header bytes for one range and its preceding pad, excluding its name."""
 
 
 @dataclass(frozen=True)
 class NodeMemory:
-    """Bytes of shared memory on one node.
+    """Bytes of shared memory on one node. The field names are keys of `baftd plan --json`.
 
-    slots: of its own ranks. received: places for copies of other nodes' shards. parity: places for parity of its
-    group. before: all of the generation that this one replaces.
+    Attributes:
+        slots: Slots of the node's own ranks.
+        received: Buffers for replicas of other nodes' shards.
+        parity: Buffers for the parity of the node's group.
+        before: Everything of the previous layout generation.
     """
 
     slots: int = 0
@@ -48,27 +52,27 @@ class NodeMemory:
 
     @property
     def generation(self) -> int:
-        """What this generation needs, when the one before it is gone."""
+        """The bytes needed once the previous generation is freed."""
         return self.slots + self.received + self.parity
 
     @property
     def total(self) -> int:
-        """What must fit at once."""
+        """The peak requirement, including the previous generation."""
         return self.generation + self.before
 
     def parts(self) -> tuple[tuple[str, int], ...]:
-        """(what, bytes) of all that is not zero, for people."""
+        """Return (label, bytes) for each nonzero component, for display."""
         named = (
             ("own slots", self.slots),
-            ("copies of other nodes", self.received),
+            ("peer replicas", self.received),
             ("parity", self.parity),
-            ("the generation before", self.before),
+            ("previous layout", self.before),
         )
-        return tuple((what, nbytes) for what, nbytes in named if nbytes)
+        return tuple((label, nbytes) for label, nbytes in named if nbytes)
 
 
 def slots_per_rank(mode: Redundancy, *, nodes: int, durable: bool, given: int | None = None) -> int:
-    """As the daemon makes them. given: the number that the settings name; it is taken as it is."""
+    """Return the number of slots that the daemon creates for each rank. A `configured` number is used unchanged."""
     if given is not None:
         return given
     if nodes > 1:
@@ -77,13 +81,13 @@ def slots_per_rank(mode: Redundancy, *, nodes: int, durable: bool, given: int | 
 
 
 def slot_bytes(assignment: Assignment, rank: int, small_room: int) -> int:
-    """A rank's slot file. `small_room`: kept for the small state (`shard.small_room_for`)."""
+    """Return the size of one slot file of the rank, with `aux_capacity` bytes for auxiliary state."""
     return PAGE + _pages(_header_bytes(assignment, rank) + assignment.loads[rank] + small_room)
 
 
 def _header_bytes(assignment: Assignment, rank: int) -> int:
     header = _HEADER_BASE + _HEADER_ENTRY * assignment.entries[rank] + assignment.name_bytes[rank]
-    if assignment.mode == "divided":  # then the header says too what the rank holds
+    if assignment.mode == "divided":  # The header then also lists the ranges that the rank holds.
         entries, names = assignment.held[rank]
         header += _HEADER_ENTRY * entries + names
     return _pages(header)
@@ -99,29 +103,33 @@ def memory_per_node(
     slots: int | None = None,
     before: Mapping[str, NodeMemory] | None = None,
 ) -> dict[str, NodeMemory]:
-    """What each node needs. `slots`: of each rank, where the settings name a number (`slots_per_rank`). `before`: the
-    generation that runs now, when the job is to be laid out anew."""
+    """Return the shared memory that each node needs.
+
+    Args:
+        slots: The configured number of slots for each rank, if any.
+        before: The memory of the running generation, if the layout is about to change.
+    """
     shard: dict[str, int] = defaultdict(int)
-    apart: dict[str, int] = defaultdict(int)
-    """Of a node's shards what no other node can have: headers and small states."""
+    unique: dict[str, int] = defaultdict(int)
+    """The bytes of a node's shards that no other node can have: headers and auxiliary state."""
     for rank in range(assignment.layout.world):
         shard[node_of_rank[rank]] += slot_bytes(assignment, rank, small_room)
-        apart[node_of_rank[rank]] += _header_bytes(assignment, rank) + _pages(small_room)
+        unique[node_of_rank[rank]] += _header_bytes(assignment, rank) + _pages(small_room)
     received: dict[str, int] = defaultdict(int)
-    for node, keepers in protection.peers.items():
-        for keeper, nbytes in keepers.items():
-            received[keeper] += PLACES * (apart[node] + _pages(nbytes))
+    for node, holders in protection.peers.items():
+        for holder, nbytes in holders.items():
+            received[holder] += PLACES * (unique[node] + _pages(nbytes))
     parity: dict[str, int] = {}
     for group in protection.groups:
         for node in group:
             others = [shard[other] for other in group if other != node and other in shard]
             if others:
                 parity[node] = PLACES * _pages(-(-max(others) // (len(group) - 1)))
-    each = slots_per_rank(protection.mode, nodes=len(shard), durable=durable, given=slots)
+    slot_count = slots_per_rank(protection.mode, nodes=len(shard), durable=durable, given=slots)
     old = before or {}
     return {
         node: NodeMemory(
-            slots=each * shard.get(node, 0),
+            slots=slot_count * shard.get(node, 0),
             received=received.get(node, 0),
             parity=parity.get(node, 0),
             before=old[node].generation if node in old else 0,
@@ -131,19 +139,19 @@ def memory_per_node(
 
 
 def room_problem(memory: Mapping[str, NodeMemory], limit: int) -> str:
-    """Why slots do not fit into `limit` bytes a node: the one that needs most, with the sum. Empty if they do."""
+    """Describe the largest requirement above `limit` bytes per node, or return an empty string if all nodes fit."""
     if not memory:
         return ""
-    node = max(memory, key=lambda one: (memory[one].total, one))
+    node = max(memory, key=lambda item: (memory[item].total, item))
     need = memory[node]
     if need.total <= limit:
         return ""
-    too_small = sum(one.total > limit for one in memory.values())
-    parts = " + ".join(f"{what} {format_bytes(nbytes, rounding='up')}" for what, nbytes in need.parts())
+    too_small = sum(item.total > limit for item in memory.values())
+    parts = " + ".join(f"{label} {format_bytes(nbytes, rounding='up')}" for label, nbytes in need.parts())
     others = f" ({too_small} of {len(memory)} nodes do not have enough)" if too_small > 1 else ""
     total = f" = {format_bytes(need.total, rounding='up')}" if len(need.parts()) > 1 else ""
     available = format_bytes(limit, rounding="down")
-    return f"node {node} needs {parts}{total} of shared memory, and {available} are there{others}"
+    return f"node {node} needs {parts}{total} of shared memory, but only {available} is available{others}"
 
 
 def _pages(nbytes: int) -> int:

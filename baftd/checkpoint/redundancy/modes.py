@@ -1,15 +1,15 @@
-"""What each value of the setting `redundancy` costs a job, and what it survives, side by side. Pure.
+"""Compare the cost and fault tolerance of each value of the `redundancy` setting for one job.
 
-    auto       every rank saves all it holds; a node's shards are copied to other nodes, without what these hold
-    replicas   the same, but only to nodes that hold the same tensors: where there are none, nothing is copied
-    peer       everything is copied
-    parity     groups of nodes keep the exclusive or of their shards: every byte leaves its node once, less memory is
-               needed than for copies, one loss a group is survived
-    none       nothing is copied; on a single node each byte is saved by one rank
+    auto       every rank saves all it holds; shards are replicated to other nodes, except ranges that those hold
+    replicas   like auto, but only to nodes that hold the same tensors; without such nodes, nothing is replicated
+    peer       shards are replicated in full
+    parity     groups of nodes store the XOR of their shards; each byte is sent once, less memory is needed than for
+               replicas, and each group survives one failure
+    none       nothing is replicated; on a single node, each byte is saved by only one rank
 
-The cost of a mode is the larger of two shares: load / window bytes of the fullest rank, and bytes to send / bytes that
-can be sent, of the busiest node, per step. Snapshots in memory are not held up by the network: one that is too slow for
-every step carries every second one, or less.
+The cost of a mode is the larger of two ratios per step: bytes to save over window capacity on the most loaded rank, and
+bytes to send over network capacity on the busiest node. The network never delays memory snapshots. If it is too slow
+for every step, it replicates every second step or fewer.
 """
 
 from __future__ import annotations
@@ -31,13 +31,14 @@ MODES: tuple[Redundancy, ...] = ("auto", "replicas", "peer", "parity", "none")
 
 @dataclass(frozen=True)
 class Offer:
-    """One mode for one job.
+    """The estimated cost of one redundancy mode for one job.
 
-    window_fill: load / window bytes of the fullest rank; infinite where a rank without a window must save something;
-        0 where windows are not known.
-    network_bytes: of tensors that the busiest node sends for a step. network_fill: divided by what it can send; 0 if
-        not known.
-    problem: why the mode will not do; empty if it will.
+    Attributes:
+        window_fill: Bytes to save over window capacity on the most loaded rank. Infinite if a rank without a window
+            must save data, and 0 if the windows are unknown.
+        network_bytes: The tensor bytes that the busiest node sends per step.
+        network_fill: `network_bytes` over the network capacity per step, or 0 if that is unknown.
+        problem: Why the mode is unusable, or an empty string.
     """
 
     mode: Redundancy
@@ -52,30 +53,30 @@ class Offer:
 
     @property
     def survives(self) -> bool:
-        """Whether the loss of any one node leaves the step whole in memory."""
+        """True if a step stays complete in memory after any single node failure."""
         return self.survival.survives_any(1)
 
     @property
     def cost(self) -> float:
-        """The larger of both fills: 0.5 leaves half of the scarcer resource free, 2 takes two steps a snapshot."""
+        """The larger utilization. 0.5 leaves half of the scarcer resource idle, and 2 means two steps per snapshot."""
         return max(self.window_fill, self.network_fill)
 
     @property
     def node_memory(self) -> int:
-        """Bytes that the fullest node needs."""
-        return max((one.total for one in self.memory.values()), default=0)
+        """The largest memory requirement of any node, in bytes."""
+        return max((usage.total for usage in self.memory.values()), default=0)
 
 
 @dataclass(frozen=True)
 class Choice:
-    """The mode that is wanted, and all of them for comparison, in the order of `MODES`."""
+    """The estimate for the requested mode, and the estimates for all modes in the order of `MODES`."""
 
     offer: Offer
     offers: tuple[Offer, ...]
 
     @property
     def mode(self) -> Redundancy:
-        """The mode that is wanted."""
+        """The requested mode."""
         return self.offer.mode
 
 
@@ -96,47 +97,54 @@ def choose(
     slots: int | None = None,
     before: Mapping[str, NodeMemory] | None = None,
 ) -> Choice:
-    """The offers of all modes, and the one that is wanted.
+    """Estimate every redundancy mode and select the `wanted` one.
 
-    window_bytes: that each rank can copy in its windows in a step; None: not known. network_bytes: that a node can
-    send a step; 0: nothing; None: not known. memory: bytes of shared memory that each node may use; None: any. copies,
-    group, domains: see `Protection.of`. most: sets of lost nodes that the survivals look at. slots: of each rank, see
-    `slots_per_rank`. before: what the running generation takes of each node's memory.
+    Args:
+        window_bytes: The bytes that each rank can copy in its windows per step, or None if unknown.
+        network_bytes: The bytes that a node can send per step (may be 0), or None if unknown.
+        memory: The bytes of shared memory that each node may use, or None for no limit.
+        copies: The number of replicas of each shard.
+        group: The maximum size of a parity group.
+        domains: The failure domain of each node.
+        max_failures: The largest number of simultaneous node failures to analyze.
+        slots: The configured number of slots for each rank, if any.
+        before: The memory that the running layout generation uses on each node.
 
-    Raises UsageError for an unknown mode and a rank without a node, and what `divide` raises.
+    Raises:
+        UsageError: The mode is unknown, `copies` is less than 1, a rank has no node, or `window_bytes` is invalid.
     """
     if wanted not in MODES:
-        raise UsageError(f"redundancy {wanted!r} is unknown.", hint=f"Choose one of {', '.join(MODES)}.")
+        raise UsageError(f"unknown redundancy mode {wanted!r}.", hint=f"Choose one of {', '.join(MODES)}.")
     if copies < 1:
-        raise UsageError(f"{copies} copies on other nodes make no sense; 1 or more do.")
+        raise UsageError(f"invalid number of peer replicas: expected at least 1, got {copies}.")
     missing = next((rank for rank in range(layout.world) if rank not in node_of_rank), None)
     if missing is not None:
-        raise UsageError(f"the node of rank {missing} is not known.")
-    every = everyone(layout, window_bytes)
-    ranges = NodeRanges(every, node_of_rank)
-    offers = []
+        raise UsageError(f"rank {missing} is not assigned to a node.")
+    replicated = everyone(layout, window_bytes)
+    ranges = NodeRanges(replicated, node_of_rank)
+    estimates = []
     for mode in MODES:
-        assignment = divide(layout, window_bytes) if mode == "none" and len(ranges.nodes) == 1 else every
-        protection = Protection.of(mode, ranges, copies=copies, group=group, domains=domains)
-        survival = survivability(ranges.nodes, protection, most=max(most, 1), durable=durable)
+        assignment = divide(layout, window_bytes) if mode == "none" and len(ranges.nodes) == 1 else replicated
+        replica_plan = Protection.of(mode, ranges, copies=copies, group=group, domains=domains)
+        tolerance = survivability(ranges.nodes, replica_plan, most=max(most, 1), durable=durable)
         need = memory_per_node(
-            assignment, node_of_rank, protection, durable=durable, small_room=small_room, slots=slots, before=before
+            assignment, node_of_rank, replica_plan, durable=durable, small_room=small_room, slots=slots, before=before
         )
-        sent = _sent(ranges, protection)
-        offers.append(
+        sent = _sent(ranges, replica_plan)
+        estimates.append(
             Offer(
                 mode,
                 assignment,
-                protection,
-                survival,
+                replica_plan,
+                tolerance,
                 need,
                 window_fill=_window_fill(assignment),
                 network_bytes=sent,
                 network_fill=0.0 if network_bytes is None or not sent else _ratio(sent, network_bytes),
-                problem=_problem(mode, survival, need, memory, sent, network_bytes),
+                problem=_problem(mode, tolerance, need, memory, sent, network_bytes),
             )
         )
-    return Choice(next(one for one in offers if one.mode == wanted), tuple(offers))
+    return Choice(next(estimate for estimate in estimates if estimate.mode == wanted), tuple(estimates))
 
 
 def _problem(
@@ -147,26 +155,26 @@ def _problem(
     sent: int,
     network_bytes: int | None,
 ) -> str:
-    short = "" if memory is None else room_problem(need, memory)
-    if short:
-        return short
+    shortfall = "" if memory is None else room_problem(need, memory)
+    if shortfall:
+        return shortfall
     if mode == "none":
         return ""
     if len(survival.nodes) < 2:
         return "there is only one node"
     if sent and network_bytes == 0:
-        return "the network carries nothing"
+        return "no network bandwidth is available"
     if not survival.survives_any(1):
-        alone = next(iter(survival.breaking[0]))
-        return f"no other node holds the same tensors as {alone}"
+        unprotected = next(iter(survival.breaking[0]))
+        return f"no other node holds the same tensors as {unprotected}"
     return ""
 
 
 def _sent(ranges: NodeRanges, protection: Protection) -> int:
-    """Bytes of tensors that the busiest node sends a step. Small states are not counted."""
+    """Return the tensor bytes that the busiest node sends per step, excluding auxiliary state."""
     if protection.mode == "parity":
         return max((ranges.all(node) for node in ranges.nodes if len(protection.group_of(node)) > 1), default=0)
-    return max((sum(keepers.values()) for keepers in protection.peers.values()), default=0)
+    return max((sum(holders.values()) for holders in protection.peers.values()), default=0)
 
 
 def _window_fill(assignment: Assignment) -> float:

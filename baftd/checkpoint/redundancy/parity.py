@@ -1,16 +1,16 @@
-"""Parity of a group of nodes: which bytes of whose shards each member keeps. Pure.
+"""XOR parity within a group of nodes: which bytes of which shards each member protects.
 
-The shards that a node has of a step, in the order of their ranks, are one string of chunks. It is cut into a piece for
-each other member of the group, and a member keeps the exclusive or of the pieces that are for it:
+A node's shards of one step, in rank order, form one sequence of chunks. The sequence is split into one piece for each
+other member of the group, and each member stores the XOR of the pieces that it receives:
 
-    a keeps b1 ^ c1        b keeps a1 ^ c2        c keeps a2 ^ b2
+    a stores b1 ^ c1        b stores a1 ^ c2        c stores a2 ^ b2
 
-When b is lost, a and c have what is left of b1 and b2 once they take each other's pieces out again. So each byte leaves
-its node once, parity takes 1 / (g - 1) of a node's shards, and every other member has a part in bringing a node back.
-Two losses in a group are not survived. In a group of two parity is a copy.
+If b is lost, a and c recover b1 and b2 by XORing out each other's pieces. Each byte is sent once, parity takes
+1 / (g - 1) of the size of a node's shards, and every other member takes part in a rebuild. Two failures in one group
+are not recoverable. In a group of two, parity is a plain replica.
 
-Pieces consist of whole chunks: all that is sent and all that is rebuilt can be compared with a digest. A short piece
-counts as if zeros followed it.
+Pieces consist of whole chunks, so that everything sent or rebuilt can be checked against a digest. A short piece is
+treated as padded with zeros.
 """
 
 from __future__ import annotations
@@ -31,8 +31,10 @@ __all__ = ["Chunked", "Parity", "Run", "counting", "cut"]
 
 
 class Run(NamedTuple):
-    """Chunks `first` to `end` - 1 of the shard of `rank`, within a piece. All others are bytes: `start` in the image of
-    the shard, `at` in the piece."""
+    """Chunks `[first, end)` of the shard of `rank`, within one piece.
+
+    `start` is their byte offset in the shard, `piece_offset` their byte offset in the piece, and `length` their size.
+    """
 
     rank: int
     first: int
@@ -44,54 +46,61 @@ class Run(NamedTuple):
 
 @dataclass(frozen=True)
 class Chunked:
-    """A shard with the digests of its chunks, and their lengths. Raises `FormatError` where these do not fit."""
+    """A shard with its chunk digests and chunk lengths. Raises `FormatError` if they are inconsistent."""
 
     shard: ShardFacts
     lengths: tuple[int, ...]
 
     def __post_init__(self) -> None:
         shard = self.shard
-        fitting = sum(self.lengths) == shard.image_length and min(self.lengths, default=0) > 0
-        if not fitting or len(shard.digests) != DIGEST_BYTES * len(self.lengths):
-            raise FormatError(f"{len(self.lengths)} chunks do not make the shard of rank {shard.rank}.")
+        consistent = sum(self.lengths) == shard.image_length and min(self.lengths, default=0) > 0
+        if not consistent or len(shard.digests) != DIGEST_BYTES * len(self.lengths):
+            raise FormatError(
+                f"invalid chunk table: {len(self.lengths)} chunks do not match the shard of rank {shard.rank}."
+            )
 
     @cached_property
     def starts(self) -> tuple[int, ...]:
-        """First byte of each chunk, and the length of all."""
+        """The offset of each chunk, followed by the total length."""
         return (0, *accumulate(self.lengths))
 
 
 def cut(shards: Sequence[Chunked], count: int) -> tuple[tuple[Run, ...], ...]:
-    """The shards of a node in `count` pieces, as equal as whole chunks allow: none is longer than its share and one
-    chunk. Where there are few chunks some pieces are empty."""
-    total = sum(one.starts[-1] for one in shards)
+    """Split a node's shards into `count` pieces of whole chunks.
+
+    No piece exceeds its equal share by more than one chunk. If there are few chunks, some pieces are empty.
+    """
+    total = sum(chunked.starts[-1] for chunked in shards)
     pieces: list[list[Run]] = [[] for _ in range(count)]
     lengths = [0] * count
-    before = 0
-    for one in shards:
-        starts = one.starts
-        middles = [2 * before + starts[i] + starts[i + 1] for i in range(len(one.lengths))]
+    offset = 0
+    for chunked in shards:
+        starts = chunked.starts
+        middles = [2 * offset + starts[i] + starts[i + 1] for i in range(len(chunked.lengths))]
         first = 0
-        for number in range(count):
-            end = bisect_left(middles, -(-2 * total * (number + 1) // count)) if number + 1 < count else len(middles)
+        for index in range(count):
+            end = bisect_left(middles, -(-2 * total * (index + 1) // count)) if index + 1 < count else len(middles)
             if end > first:
                 length = starts[end] - starts[first]
-                pieces[number].append(Run(one.shard.rank, first, end, starts[first], lengths[number], length))
-                lengths[number] += length
+                pieces[index].append(Run(chunked.shard.rank, first, end, starts[first], lengths[index], length))
+                lengths[index] += length
                 first = end
-        before += starts[-1]
+        offset += starts[-1]
     return tuple(map(tuple, pieces))
 
 
 @dataclass(frozen=True)
 class Parity:
-    """What `keeper` keeps: the exclusive or of one piece of each other member of `group`, whose order all members know.
+    """Describes the parity that `holder` stores: the XOR of one piece from each other member of `group`.
 
-    `shards`: of each other member, by rank. `start`: the epoch whose start had it made. What a start began from is
-    protected anew, where the shards lie by now.
+    Attributes:
+        group: The members, in an order that all of them know.
+        shards: The shards of each other member, in rank order.
+        attempt_epoch: The epoch of the attempt that computed the parity. A new attempt recomputes it for the resume
+            checkpoint, because the shards may have moved.
 
-    Raises `UsageError` for shards of several steps or starts, or of others than the members: there is no parity of
-    such.
+    Raises:
+        UsageError: The shards are from several steps or attempts, or are not exactly those of the other members.
     """
 
     group: tuple[str, ...]
@@ -102,46 +111,52 @@ class Parity:
     def __post_init__(self) -> None:
         others = [node for node in self.group if node != self.keeper]
         if len(others) != len(self.group) - 1 or not others or len(set(others)) != len(others):
-            raise UsageError(f"{self.keeper} is no member of a parity group of {', '.join(self.group) or 'no nodes'}.")
+            raise UsageError(
+                f"invalid parity group: {self.keeper} must be one of two or more distinct members, got "
+                f"{', '.join(self.group) or 'no nodes'}."
+            )
         if set(self.shards) != set(others) or not all(self.shards.values()):
-            raise UsageError(f"parity on node {self.keeper} is of the shards of {', '.join(others)}, and of all these.")
-        found = [one.shard for shards in self.shards.values() for one in shards]
-        if len({(shard.token, shard.step) for shard in found}) != 1:
-            raise UsageError("parity is made of shards of one step and one start of the job only.")
-        if len({shard.rank for shard in found}) != len(found):
-            raise UsageError("two nodes of a parity group say that they hold the shard of the same rank.")
+            raise UsageError(f"parity on node {self.keeper} must cover exactly the shards of {', '.join(others)}.")
+        all_shards = [chunked.shard for shards in self.shards.values() for chunked in shards]
+        if len({(shard.token, shard.step) for shard in all_shards}) != 1:
+            raise UsageError("all shards of a parity block must be from the same step and attempt.")
+        if len({shard.rank for shard in all_shards}) != len(all_shards):
+            raise UsageError("two nodes of a parity group report a shard of the same rank.")
 
     @cached_property
     def checkpoint(self) -> CheckpointId:
-        """Of all its shards."""
+        """The checkpoint that all shards belong to."""
         return next(iter(self.shards.values()))[0].shard.checkpoint
 
     @cached_property
     def pieces(self) -> Mapping[str, tuple[Run, ...]]:
-        """Of each other member, what goes into this parity."""
-        at = self.group.index(self.keeper)
+        """The piece that each other member contributes to this block."""
+        position = self.group.index(self.keeper)
         return {
-            node: cut(self.shards[node], len(self.group) - 1)[at - (at > number)]
-            for number, node in enumerate(self.group)
+            node: cut(self.shards[node], len(self.group) - 1)[position - (position > index)]
+            for index, node in enumerate(self.group)
             if node != self.keeper
         }
 
     @cached_property
     def length(self) -> int:
-        """Bytes of the longest piece, and so of the parity."""
+        """The size of the block in bytes, which is that of the longest piece."""
         return max(sum(run.length for run in runs) for runs in self.pieces.values())
 
     def find(self, rank: int) -> tuple[str, Chunked] | None:
-        """The node and the shard of a rank that this parity protects."""
+        """Return the node and shard of `rank`, if this block protects it."""
         for node, shards in self.shards.items():
-            for one in shards:
-                if one.shard.rank == rank:
-                    return node, one
+            for chunked in shards:
+                if chunked.shard.rank == rank:
+                    return node, chunked
         return None
 
     def part(self, rank: int, chunk: int = 0, most: int | None = None) -> Run | None:
-        """What of the shard of a rank can be rebuilt here, from a chunk on: `most` bytes, or one chunk; None: none of
-        it."""
+        """Return the run of the rank's shard that this block can rebuild, starting at `chunk`, or None if there is
+        none.
+
+        The run has at most `max_bytes` bytes, but always at least one chunk.
+        """
         run = next((run for runs in self.pieces.values() for run in runs if run.rank == rank), None)
         found = self.find(rank)
         if run is None or found is None or chunk >= run.end:
@@ -153,59 +168,64 @@ class Parity:
         return Run(rank, first, end, starts[first], run.at + starts[first] - run.start, starts[end] - starts[first])
 
     def beside(self, part: Run) -> Mapping[str, tuple[Run, ...]]:
-        """What has to be taken out again to be left with `part`: of the other nodes' pieces all chunks of which some
-        byte lies over it."""
+        """Return the chunks of the other nodes' pieces that overlap `part`. XORing them out of the parity yields
+        `part`.
+        """
         lost = self.find(part.rank)
         assert lost is not None
         end = part.at + part.length
-        found: dict[str, tuple[Run, ...]] = {}
+        by_node: dict[str, tuple[Run, ...]] = {}
         for node, runs in self.pieces.items():
-            chunks = {one.shard.rank: one.starts for one in self.shards[node]}
+            chunks = {chunked.shard.rank: chunked.starts for chunked in self.shards[node]}
             if node != lost[0]:
-                near = [run for run in runs if run.at < end and run.at + run.length > part.at]
-                found[node] = tuple(_narrow(run, chunks[run.rank], part.at, end) for run in near)
-        return found
+                overlapping = [run for run in runs if run.at < end and run.at + run.length > part.at]
+                by_node[node] = tuple(_narrow(run, chunks[run.rank], part.at, end) for run in overlapping)
+        return by_node
 
     def place(self, node: str) -> Record:
-        """Of the source that this parity is for the shards of a member: see `baftd.checkpoint.recovery.parity_sources`."""
+        """Return the `ShardSource.place` of this block for a member's shards. See `recovery.parity_sources`."""
         return {"parity": list(self.group), "of": node, "start": self.start}
 
-    # ------------------------------------------------------------------ as a record
+    # ------------------------------------------------------------------ serialization
 
     def to_record(self) -> Record:
-        """A dict of MessagePack types."""
+        """Encode as a dict of MessagePack types."""
         shards = {node: [[c.shard.to_record(), c.lengths] for c in chunked] for node, chunked in self.shards.items()}
         return {"group": self.group, "keeper": self.keeper, "shards": shards, "start": self.start}
 
     @staticmethod
     def from_record(record: Record) -> Parity:
-        """The inverse of `to_record`; raises `FormatError` for anything else."""
+        """Decode the result of `to_record`. Raise `FormatError` if it is malformed."""
         try:
             shards = {
-                str(node): tuple(Chunked(ShardFacts.from_record(one), tuple(map(int, sizes))) for one, sizes in held)
-                for node, held in record["shards"].items()
+                str(node): tuple(
+                    Chunked(ShardFacts.from_record(shard), tuple(map(int, sizes))) for shard, sizes in entries
+                )
+                for node, entries in record["shards"].items()
             }
             group, start = tuple(map(str, record["group"])), int(record["start"])
             return Parity(group, str(record["keeper"]), shards, start)
         except (AttributeError, KeyError, TypeError, ValueError, UsageError) as error:
-            raise FormatError(f"a record of parity does not have the fields of one: {error!r}") from error
+            raise FormatError(f"malformed parity record: {error!r}") from error
 
 
 def counting(kept: Mapping[int, Parity], safe: Copied | None) -> dict[int, CheckpointId]:
-    """What the next parity must look at to choose its place (`place_for`), of what a node has in each.
+    """Return the checkpoint in each parity buffer that `choose_buffer` must take into account.
 
-    A checkpoint that several starts went on from may lie in both places. Then that parity counts which the start that
-    `safe` names had made: it is the last that is whole on all nodes. The other one is either older, and of groups that
-    nodes have left since, or was not finished everywhere."""
+    If several attempts resumed from one checkpoint, both buffers may hold it. Only the block of the attempt named by
+    `last_replicated` then counts, because it is the last that is complete on all nodes. The other is either unfinished,
+    or
+    older and computed for groups that have since changed.
+    """
     return {
-        place: parity.checkpoint
-        for place, parity in kept.items()
+        buffer: parity.checkpoint
+        for buffer, parity in kept.items()
         if safe is None or parity.checkpoint != safe.checkpoint or parity.start == safe.start
     }
 
 
 def _narrow(run: Run, starts: Sequence[int], low: int, high: int) -> Run:
-    """The chunks of a run that lie over bytes `low` to `high` of the parity; `starts`: of all chunks of the shard."""
+    """Return the chunks of a run that overlap bytes `[low, high)` of the block. `starts` is `ChunkedShard.starts`."""
     shift = run.start - run.at
     first = max(run.first, bisect_right(starts, low + shift) - 1)
     end = min(run.end, bisect_left(starts, high + shift))

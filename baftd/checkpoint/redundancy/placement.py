@@ -1,13 +1,13 @@
-"""Which other nodes keep copies of a node's shards. Pure.
+"""Choose the nodes that hold replicas of each node's shards.
 
-Nodes are put in an order in which neighbours lie in different failure domains, as far as their numbers allow. With k
-copies, k + 1 nodes that follow one another make a group whose members keep each other's copies; where the nodes cannot
-be divided so, each one's copies go to the k that follow it, in a ring. Both are the placements of Gemini (Wang et al.,
-SOSP 2023), whose groups keep the number of node sets that lose a checkpoint as small as can be.
+Nodes are ordered so that neighbors are in different failure domains, as far as the domain sizes allow. With k replicas,
+each k + 1 consecutive nodes form a group whose members hold each other's replicas. If the node count is not a multiple
+of k + 1, each node replicates to the next k nodes of a ring. These are the placements of Gemini (Wang et al., SOSP
+2023), whose groups minimize the number of node sets whose failure loses a checkpoint.
 
-Nodes that hold the same tensors themselves go first: there only what differs has to be sent and kept.
+Nodes that already hold the same tensors are preferred, because only the difference has to be sent and stored.
 
-Parity groups are dealt out like cards, one domain after the other, so that a domain is spread over as many as can be.
+Parity groups are assigned round-robin, one domain after another, which spreads each domain over the most groups.
 """
 
 from __future__ import annotations
@@ -24,8 +24,12 @@ __all__ = ["Seat", "arrange", "grouped", "keepers", "parity_groups", "placed"]
 
 @dataclass(frozen=True)
 class Seat:
-    """A node that can keep copies. `domain`: what fails together; empty: the node alone. `alike`: how much of
-    what is to be copied it holds itself, in 64ths."""
+    """A node that can hold replicas.
+
+    Attributes:
+        domain: Its failure domain. If empty, the node is its own domain.
+        overlap: The share of the data to be replicated that it already holds, in 64ths.
+    """
 
     node: str
     domain: str = ""
@@ -33,59 +37,67 @@ class Seat:
 
 
 def arrange(seats: Iterable[Seat]) -> tuple[str, ...]:
-    """The nodes in an order in which neighbours lie in different domains, if no domain has more than half of them."""
+    """Order nodes so that neighbors are in different domains, provided that no domain has more than half of them."""
     domains: dict[str, list[str]] = defaultdict(list)
-    for seat in sorted(seats, key=lambda one: one.node):
-        domains[seat.domain or f"\0{seat.node}"].append(seat.node)
+    for candidate in sorted(seats, key=lambda item: item.node):
+        domains[candidate.domain or f"\0{candidate.node}"].append(candidate.node)
     columns = sorted(domains.values(), key=lambda nodes: (-len(nodes), nodes))
     return tuple(node for row in zip_longest(*columns) for node in row if node is not None)
 
 
 def placed(nodes: Sequence[str], copies: int) -> dict[str, tuple[str, ...]]:
-    """For each node those that keep its copies: `copies` of them, or all others where there are fewer."""
+    """Return `copies` replica holders for each node, or all other nodes if there are fewer."""
     size, count = copies + 1, len(nodes)
-    grouped = count > 0 and count % size == 0
-    found: dict[str, tuple[str, ...]] = {}
-    for at, node in enumerate(nodes):
-        first = at - at % size
-        ring = (nodes[(at + step) % count] for step in range(1, min(size, count)))
-        found[node] = tuple(n for n in nodes[first : first + size] if n != node) if grouped else tuple(ring)
-    return found
+    use_groups = count > 0 and count % size == 0
+    holders: dict[str, tuple[str, ...]] = {}
+    for index, node in enumerate(nodes):
+        first = index - index % size
+        ring = (nodes[(index + step) % count] for step in range(1, min(size, count)))
+        holders[node] = tuple(n for n in nodes[first : first + size] if n != node) if use_groups else tuple(ring)
+    return holders
 
 
 def keepers(own: Seat, others: Iterable[Seat], copies: int) -> tuple[str, ...]:
-    """All other nodes, the best place for a copy of the own node's shards first; the first `copies` are to be asked.
+    """Rank all other nodes as holders of the replicas of `own`, best first. The first `copies` should be used.
 
-    Among nodes that hold equally much themselves: those of another domain, as `placed` says, then those next in order.
+    Nodes with more overlap come first. Ties prefer another domain, then the choice of `place_replicas`, then ring
+    order.
     """
-    seats = {seat.node: seat for seat in others if seat.node != own.node}
-    most = max((seat.alike for seat in seats.values()), default=0)
-    best = [seat for seat in seats.values() if seat.alike == most]
+    candidates = {candidate.node: candidate for candidate in others if candidate.node != own.node}
+    max_overlap = max((candidate.alike for candidate in candidates.values()), default=0)
+    best = [candidate for candidate in candidates.values() if candidate.alike == max_overlap]
     order = arrange([own, *best])
-    at = order.index(own.node)
+    index = order.index(own.node)
     chosen = placed(order, copies)[own.node]
-    ring = [*chosen, *(node for node in order[at + 1 :] + order[:at] if node not in chosen)]
-    ring.sort(key=lambda node: bool(own.domain) and seats[node].domain == own.domain)
-    rest = sorted((seat for seat in seats.values() if seat.alike < most), key=lambda seat: (-seat.alike, seat.node))
-    return (*ring, *(seat.node for seat in rest))
+    ring = [*chosen, *(node for node in order[index + 1 :] + order[:index] if node not in chosen)]
+    ring.sort(key=lambda node: bool(own.domain) and candidates[node].domain == own.domain)
+    rest = sorted(
+        (candidate for candidate in candidates.values() if candidate.alike < max_overlap),
+        key=lambda candidate: (-candidate.alike, candidate.node),
+    )
+    return (*ring, *(candidate.node for candidate in rest))
 
 
 def parity_groups(nodes: Sequence[str], group: int) -> tuple[tuple[str, ...], ...]:
-    """The nodes in groups of at most `group`, in order, whose sizes differ by at most one. A node alone would be
-    protected by nobody: three nodes in groups of two are one group.
+    """Split the nodes, in order, into groups of at most `group` whose sizes differ by at most one.
 
-    Raises UsageError for groups of fewer than two nodes.
+    No node is left alone, since it would be unprotected: three nodes in groups of two form one group.
+
+    Raises:
+        UsageError: `group` is less than 2.
     """
     if group < 2:
-        raise UsageError(f"a parity group of {group} protects nothing; 2 nodes or more are needed.")
-    number = max(1, min(-(-len(nodes) // group), len(nodes) // 2))
-    cuts = [len(nodes) * at // number for at in range(number + 1)]
-    return tuple(tuple(nodes[start:stop]) for start, stop in pairwise(cuts))
+        raise UsageError(f"invalid parity group size: expected at least 2 nodes, got {group}.")
+    count = max(1, min(-(-len(nodes) // group), len(nodes) // 2))
+    bounds = [len(nodes) * index // count for index in range(count + 1)]
+    return tuple(tuple(nodes[start:stop]) for start, stop in pairwise(bounds))
 
 
 def grouped(seats: Iterable[Seat], size: int) -> tuple[tuple[str, ...], ...]:
-    """Parity groups of at most `size` nodes, as many and as large as `parity_groups` makes them. No group has more
-    nodes of a domain than it must. All who know the same seats find the same groups, and the same order in each."""
-    order = [seat.node for seat in sorted(seats, key=lambda one: (one.domain, one.node))]
-    number = len(parity_groups(order, size))
-    return tuple(tuple(order[first::number]) for first in range(number))
+    """Assign nodes to groups sized as in `parity_groups`, with as few nodes of one domain in each group as possible.
+
+    The result, including the order within each group, depends only on the set of candidates.
+    """
+    order = [candidate.node for candidate in sorted(seats, key=lambda item: (item.domain, item.node))]
+    count = len(parity_groups(order, size))
+    return tuple(tuple(order[first::count]) for first in range(count))

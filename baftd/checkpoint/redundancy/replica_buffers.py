@@ -1,8 +1,8 @@
-"""Where a node keeps copies of other nodes' shards, and when it lets them go. Pure.
+"""Choose the buffer for an incoming replica, and decide when replicas can be freed.
 
-Each rank has two places on a node that keeps its copies. One holds the newest copy that counts, the other takes the
-next one. So there is always a whole one, however often a transfer is broken off. Copies of small state, which are made
-beside those, have two places of their own.
+A replica holder has two buffers for each rank. One keeps the newest valid replica while the other receives the next, so
+an interrupted transfer never destroys the last complete replica. Auxiliary-state replicas, which are transferred
+concurrently, have two buffers of their own.
 """
 
 from __future__ import annotations
@@ -15,9 +15,9 @@ from baftd.checkpoint.model.ids import CheckpointId, Copied
 __all__ = ["LIGHT_PLACES", "PLACES", "are_left", "place_for"]
 
 PLACES = 2
-"""For each shard, or parity of shards, that comes from other nodes."""
+"""The number of buffers for each replicated shard or parity block."""
 LIGHT_PLACES = range(PLACES, 2 * PLACES)
-"""For the small state of each rank."""
+"""The indices of the buffers for each rank's auxiliary state."""
 
 
 def place_for(
@@ -27,25 +27,28 @@ def place_for(
     history: History,
     places: Sequence[int] = range(PLACES),
 ) -> int | None:
-    """The place for the next copy of a rank's shard; None while another one is coming in.
+    """Return the buffer for the next replica of a rank's shard, or None while another replica is being received.
 
-    `held`: place -> what lies whole in it; `busy`: places that are being filled; `safe`: the newest checkpoint that
-    counts as copied (`JobView.copied`): it is never overwritten. `places`: to choose from.
+    Args:
+        held: The checkpoint in each buffer that holds a complete replica.
+        busy: The buffers that are being filled.
+        last_replicated: The newest replicated checkpoint (`JobView.replicated`), which is never overwritten.
+        buffers: The buffers to choose from.
     """
     if busy:
         return None
 
-    def worth(place: int) -> tuple[int, ...]:
-        checkpoint = held.get(place)
+    def priority(buffer: int) -> tuple[int, ...]:
+        checkpoint = held.get(buffer)
         if checkpoint is None:
             return (0,)
         if safe is not None and checkpoint == safe.checkpoint:
             return (3,)
         return (1,) if history.is_abandoned(checkpoint) else (2, checkpoint.epoch, checkpoint.step)
 
-    return min(places, key=worth)
+    return min(places, key=priority)
 
 
 def are_left(held: Collection[CheckpointId], safe: CheckpointId | None) -> bool:
-    """Whether nobody can want any copy of a rank that lies here: its newest ones lie on other nodes by now."""
+    """Return True if all local replicas of a rank are obsolete because a newer one is stored on other nodes."""
     return safe is not None and all(checkpoint < safe for checkpoint in held)

@@ -1,11 +1,10 @@
-"""Where copies of each node's shards lie, and how large they are: what the daemons will do with a job, from its layout
-alone. Pure.
+"""Predict, from a job's layout alone, where the daemons will replicate each node's shards and how large they are.
 
-    auto       copies on other nodes, without the ranges that these hold themselves
-    replicas   the same, but only on nodes that hold the same tensors
-    peer       copies of everything
-    parity     the exclusive or of a group's shards, spread over the group
-    none       nothing
+auto       replicas on other nodes, without the ranges that those nodes hold themselves
+replicas   like auto, but only on nodes that hold the same tensors
+peer       full replicas
+parity     the XOR of a group's shards, distributed over the group
+none       no redundancy
 """
 
 from __future__ import annotations
@@ -25,60 +24,62 @@ Redundancy: TypeAlias = Literal["auto", "replicas", "peer", "parity", "none"]
 
 
 class NodeRanges:
-    """What the ranks of each node hold."""
+    """The tensor ranges that the ranks of each node hold."""
 
     def __init__(self, assignment: Assignment, node_of_rank: Mapping[int, str]) -> None:
-        """`node_of_rank`: of every rank."""
+        """Index the ranges by node. `node_of_rank` must include every rank."""
         self.nodes = tuple(sorted(set(node_of_rank.values())))
         self._bytes: list[int] = []
-        """Of ranges that are held alike, on one rank."""
+        """The bytes per rank of each group of ranges with the same holders."""
         self._held: dict[str, dict[int, int]] = {node: defaultdict(int) for node in self.nodes}
-        """Node -> place in `_bytes` -> how many of its ranks hold these ranges."""
+        """For each node and index into `_bytes`, the number of the node's ranks that hold those ranges."""
         self._own: dict[str, int] = defaultdict(int)
-        """Bytes that no other rank has."""
-        for number, held in enumerate(assignment.holdings()):
+        """For each node, the bytes that are not replicated on any other rank."""
+        for index, held in enumerate(assignment.holdings()):
             self._bytes.append(held.nbytes)
             for rank in held.ranks:
                 if held.replicated:
-                    self._held[node_of_rank[rank]][number] += 1
+                    self._held[node_of_rank[rank]][index] += 1
                 else:
                     self._own[node_of_rank[rank]] += held.nbytes
         holders: dict[int, list[str]] = defaultdict(list)
         for node in self.nodes:
-            for number in self._held[node]:
-                holders[number].append(node)
-        together: dict[tuple[str, ...], Counter[str]] = defaultdict(Counter)
-        for number, nodes in holders.items():
+            for index in self._held[node]:
+                holders[index].append(node)
+        by_node_set: dict[tuple[str, ...], Counter[str]] = defaultdict(Counter)
+        for index, nodes in holders.items():
             for node in nodes:
-                together[tuple(nodes)][node] += self._bytes[number] * self._held[node][number]
+                by_node_set[tuple(nodes)][node] += self._bytes[index] * self._held[node][index]
         self._shared: dict[str, Counter[str]] = {node: Counter() for node in self.nodes}
-        """Node -> another one -> bytes in the shards of the first that the other holds, too."""
-        for nodes_, nbytes in together.items():
+        """For each pair of nodes, the bytes in the first node's shards that the second also holds."""
+        for nodes_, nbytes in by_node_set.items():
             for node in nodes_:
                 self._shared[node].update(dict.fromkeys(nodes_, nbytes[node]))
 
     def alike(self, node: str, other: str) -> int:
-        """How much of the shards of `node` a rank of `other` holds too, in 64ths of their bytes. Daemons find it out by
-        as many of their chunks."""
+        """Return the share of the bytes of `node` that `other` also holds, in 64ths. Daemons sample 64 chunks
+        instead.
+        """
         return 64 * self._shared[node][other] // max(1, self.all(node))
 
     def missing(self, node: str, keeper: str) -> int:
-        """Bytes of tensors in the shards of `node` that `keeper` does not hold itself."""
+        """Return the tensor bytes in the shards of `node` that `holder` does not hold itself."""
         theirs = self._held[keeper]
-        shared = sum(self._bytes[one] * ranks for one, ranks in self._held[node].items() if one not in theirs)
+        shared = sum(self._bytes[index] * ranks for index, ranks in self._held[node].items() if index not in theirs)
         return shared + self._own[node]
 
     def all(self, node: str) -> int:
-        """Bytes of tensors in the shards of `node`."""
-        return sum(self._bytes[one] * ranks for one, ranks in self._held[node].items()) + self._own[node]
+        """Return the tensor bytes in the shards of `node`."""
+        return sum(self._bytes[index] * ranks for index, ranks in self._held[node].items()) + self._own[node]
 
 
 @dataclass(frozen=True)
 class Protection:
-    """What protects the shards in a node's memory.
+    """The redundancy that protects each node's shards. Only the field that the mode uses is set.
 
-    peers: for each node those that keep copies of its shards, and the bytes of tensors that are sent to each and kept
-    there. groups: parity groups. Only what the mode asks for is set.
+    Attributes:
+        peers: For each node, its replica holders and the tensor bytes that each receives and stores.
+        groups: The parity groups.
     """
 
     mode: Redundancy
@@ -94,26 +95,28 @@ class Protection:
         group: int = 4,
         domains: Mapping[str, str] | None = None,
     ) -> Protection:
-        """What the daemons of these nodes arrange among themselves. `domains`: what fails together with each node."""
+        """Predict the placement that the daemons will agree on. `domains` gives each node's failure domain."""
         nodes = ranges.nodes
-        of = domains or {}
+        domain_of = domains or {}
         if mode == "parity":
-            return Protection(mode, groups=grouped((Seat(node, of.get(node, "")) for node in nodes), group))
+            return Protection(mode, groups=grouped((Seat(node, domain_of.get(node, "")) for node in nodes), group))
         if mode == "none" or len(nodes) < 2:
             return Protection(mode)
         peers: dict[str, dict[str, int]] = {}
         for node in nodes:
-            seats = [Seat(other, of.get(other, ""), ranges.alike(node, other)) for other in nodes if other != node]
+            candidates = [
+                Seat(other, domain_of.get(other, ""), ranges.alike(node, other)) for other in nodes if other != node
+            ]
             if mode == "replicas":
-                seats = [seat for seat in seats if seat.alike]
-            chosen = keepers(Seat(node, of.get(node, "")), seats, copies)[:copies]
+                candidates = [candidate for candidate in candidates if candidate.alike]
+            chosen = keepers(Seat(node, domain_of.get(node, "")), candidates, copies)[:copies]
             peers[node] = {
-                keeper: ranges.all(node) if mode == "peer" else ranges.missing(node, keeper) for keeper in chosen
+                holder: ranges.all(node) if mode == "peer" else ranges.missing(node, holder) for holder in chosen
             }
         return Protection(mode, peers=peers)
 
     def group_of(self, node: str) -> tuple[str, ...]:
-        """The parity group of a node; itself alone where it has none."""
+        """Return the node's parity group, or only the node itself if it has none."""
         return self._group_of.get(node, (node,))
 
     @cached_property

@@ -1,6 +1,6 @@
-"""CRC-framed MessagePack records: the framing of journals and manifests. Pure: bytes in, values out.
+"""CRC-framed MessagePack records, the on-disk framing of journals and manifests.
 
-A record is 12 bytes of header, then the payload (all numbers little-endian):
+A record is a 12-byte header followed by the payload. All numbers are little-endian.
 
     0  2  magic b"BR"
     2  1  version, 1
@@ -9,8 +9,7 @@ A record is 12 bytes of header, then the payload (all numbers little-endian):
     8  4  CRC-32 of bytes 0-7 and the payload
     12    payload: one MessagePack value without extension types
 
-A journal is records one after the other, possibly with a torn tail; a manifest is a fixed number of records
-and nothing else.
+A journal is a sequence of records, possibly with a torn tail. A manifest is exactly a fixed number of records.
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ __all__ = ["HEADER_BYTES", "MAX_RECORD", "Replayed", "encode_record", "read_mani
 
 HEADER_BYTES = 12
 MAX_RECORD = 64 << 20
-"""Bytes of payload in one record; a longer one is damage, not data."""
+"""The maximum payload size in bytes. A larger length field is treated as corruption."""
 
 _MAGIC = b"BR"
 _VERSION = 1
@@ -38,26 +37,30 @@ _START = _MAGIC + bytes((_VERSION, 0))
 
 @dataclass(frozen=True)
 class Replayed:
-    """What a run of records held. `good_bytes` is the length of the intact part from the beginning."""
+    """The records read from a buffer. `good_bytes` is the length of its intact prefix."""
 
     records: tuple[Any, ...]
     good_bytes: int
     problem: str | None
-    """Why reading stopped before the end of the data; None when everything was read."""
+    """The reason why reading stopped early, or None if all data was read."""
     torn: bool = False
-    """The problem is one that an interrupted append leaves behind: the data ends inside the last record, or only
-    zeros follow (a file whose length was recorded before its bytes). False for damage before the end."""
+    """True if the problem looks like an interrupted append, and False for corruption before the end.
+
+    Either the data ends inside the last record, or only zeros follow because the file size was persisted before its
+    data.
+    """
 
 
 def encode_record(value: Any) -> bytes:
-    """One framed record. `value`: None, bool, int, float, str, bytes, list, tuple or dict of these.
+    """Frame one value, which may consist of None, bool, int, float, str, bytes, list, tuple and dict.
 
-    Raises `FormatError` when the value cannot be written in MessagePack or is longer than `MAX_RECORD`.
+    Raises:
+        FormatError: The value cannot be encoded as MessagePack or exceeds `MAX_RECORD`.
     """
     try:
         payload: bytes = msgpack.packb(value, use_bin_type=True)
     except (TypeError, ValueError, OverflowError) as error:
-        raise FormatError(f"a record cannot be written: {error}") from error
+        raise FormatError(f"cannot encode record: {error}") from error
     if len(payload) > MAX_RECORD:
         raise FormatError(f"a record of {len(payload)} bytes is longer than the limit of {MAX_RECORD}")
     start = _HEADER.pack(_MAGIC, _VERSION, 0, len(payload), 0)[:8]
@@ -65,73 +68,75 @@ def encode_record(value: Any) -> bytes:
 
 
 def replay(data: bytes | memoryview) -> Replayed:
-    """Read records from the beginning until the end or the first one that is not intact. Never raises for bad data."""
+    """Read records up to the end or the first corrupt one. Corrupt data never raises."""
     view = memoryview(data)
     records: list[Any] = []
-    at = 0
-    while at < len(view):
-        found = _one(view, at)
-        if isinstance(found, str):
-            return Replayed(tuple(records), at, f"{found} at byte {at}", torn=_is_torn(view, at))
-        value, at = found
+    offset = 0
+    while offset < len(view):
+        result = _one(view, offset)
+        if isinstance(result, str):
+            return Replayed(tuple(records), offset, f"{result} at byte {offset}", torn=_is_torn(view, offset))
+        value, offset = result
         records.append(value)
-    return Replayed(tuple(records), at, None)
+    return Replayed(tuple(records), offset, None)
 
 
 def salvage(data: bytes | memoryview, damaged_at: int) -> tuple[Any, ...]:
-    """Intact records behind damage that begins at byte `damaged_at`, found by their magic and checksum."""
+    """Return the intact records after the corruption at byte `damaged_at`, located by magic and checksum."""
     view = memoryview(data)
     raw = bytes(view)
     records: list[Any] = []
-    at = raw.find(_START, damaged_at + 1)
-    while at >= 0:
-        found = _one(view, at)
-        if isinstance(found, str):
-            at = raw.find(_START, at + 1)
+    offset = raw.find(_START, damaged_at + 1)
+    while offset >= 0:
+        result = _one(view, offset)
+        if isinstance(result, str):
+            offset = raw.find(_START, offset + 1)
             continue
-        value, end = found
+        value, end = result
         records.append(value)
-        at = raw.find(_START, end)
+        offset = raw.find(_START, end)
     return tuple(records)
 
 
 def read_manifest(data: bytes | memoryview, where: str, records: int | None = 1) -> list[Any]:
-    """Exactly `records` intact records (None: one or more) and nothing else, or `FormatError` naming `where`."""
-    found = replay(data)
-    if found.problem is not None:
-        raise FormatError(f"{where} is damaged: {found.problem} of {len(data)}.")
-    if not found.records or records not in (None, len(found.records)):
-        raise FormatError(f"{where} is damaged: it holds {len(found.records)} records instead of {records or 'some'}.")
-    return list(found.records)
+    """Read exactly `records` intact records, or at least one if None. Otherwise raise `FormatError` naming `where`."""
+    result = replay(data)
+    if result.problem is not None:
+        raise FormatError(f"{where} is damaged: {result.problem} of {len(data)}.")
+    if not result.records or records not in (None, len(result.records)):
+        raise FormatError(
+            f"{where} is damaged: expected {records or 'one or more'} records, got {len(result.records)}."
+        )
+    return list(result.records)
 
 
 def _one(view: memoryview, at: int) -> tuple[Any, int] | str:
-    """The value at `at` and where the next record begins, or what is wrong."""
+    """Return the value at `offset` and the offset of the next record, or a description of the corruption."""
     if len(view) - at < HEADER_BYTES:
-        return "the header is cut off"
+        return "truncated record header"
     magic, version, zero, length, crc = _HEADER.unpack_from(view, at)
     if magic != _MAGIC or zero != 0:
-        return "no record begins"
+        return "invalid record magic"
     if version != _VERSION:
-        return f"a record has framing version {version}, this is {_VERSION}"
+        return f"unsupported framing version {version} (expected {_VERSION})"
     if length > MAX_RECORD:
-        return f"a record claims {length} bytes"
+        return f"invalid record length {length}"
     end = at + HEADER_BYTES + length
     if end > len(view):
-        return "the payload is cut off"
+        return "truncated record payload"
     payload = view[at + HEADER_BYTES : end]
     if zlib.crc32(payload, zlib.crc32(view[at : at + 8])) != crc:
-        return "the checksum of a record is wrong"
+        return "record checksum mismatch"
     try:
         value = msgpack.unpackb(payload, raw=False, strict_map_key=False, ext_hook=_refuse_extension)
     except (ValueError, TypeError, msgpack.UnpackException) as error:
-        return f"the payload of a record is not MessagePack ({type(error).__name__})"
+        return f"record payload is not valid MessagePack ({type(error).__name__})"
     return value, end
 
 
 def _is_torn(view: memoryview, at: int) -> bool:
     rest = bytes(view[at:])
-    written = rest.rstrip(b"\0")  # a file may have grown before its bytes arrived
+    written = rest.rstrip(b"\0")  # The file size may have been persisted before its data.
     if len(rest) < HEADER_BYTES or len(written) < len(_START):
         return _START.startswith(written[: len(_START)])
     magic, version, _, length, _ = _HEADER.unpack_from(rest)

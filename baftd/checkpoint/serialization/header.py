@@ -1,30 +1,30 @@
-"""The safetensors header of an image: rendered at every step, parsed when a shard is found.
+"""The safetensors header of a serialized shard, which is rendered at every step and parsed when a shard is loaded.
 
-safetensors (0.8) refuses numbers padded with zeros, padding other than spaces, any byte after the last tensor, holes
-and overlaps, metadata that is not text, and headers over 100 MB. Fields that change with the step lie in the first
-kilobyte and are padded with spaces to a fixed width; the rest of the header is rendered once, with the plan.
+safetensors (0.8) rejects zero-padded numbers, padding other than spaces, bytes after the last tensor, holes, overlaps,
+non-string metadata and headers over 100 MB. Fields that change with the step are therefore in the first kilobyte and
+padded with spaces to a fixed width. The rest of the header is rendered once per layout.
 
-Keys of `__metadata__`, all text:
+Keys of `__metadata__`, whose values are all strings:
 
-    baft.format       version of this layout of the file: "1"
-    baft.job          job name
-    baft.rank         rank that saved the shard, and
-    baft.world        number of ranks, decimal
-    baft.epoch        token: number of the start of the job, decimal, and
-    baft.incarnation  its 128 random bits, hexadecimal
-    baft.step         boundary at which the state was taken, decimal
-    baft.updates      number of optimizer updates by then, decimal
-    baft.time         optional: when the snapshot was taken, in seconds since 1970, decimal. It replaces padding of
-                      the four fields above, so offsets are the same with and without it
-    baft.entries      JSON object: stored name -> what the safetensors entry itself cannot say (keys below)
-    baft.plan         where replicated ranges were divided among their holders: the plan of the division, 32
-                      hexadecimal digits; all shards of a step have the same, and only together they are its state
-    baft.held         with baft.plan: JSON list of what the rank held, one object a tensor (keys below, and `dtype`,
-                      `name`, `nbytes` and `shape` always), in the order in which it was declared
+    baft.format       the file format version: "1"
+    baft.job          the job name
+    baft.rank         the rank that saved the shard, decimal
+    baft.world        the world size, decimal
+    baft.epoch        the fencing epoch of the attempt, decimal
+    baft.incarnation  the attempt ID: 128 random bits, hexadecimal
+    baft.step         the step boundary at which the state was captured, decimal
+    baft.updates      the number of optimizer updates by then, decimal
+    baft.time         optional: the snapshot time in seconds since 1970, decimal. It replaces padding of the four
+                      fields above, so offsets are the same with and without it
+    baft.entries      a JSON object: stored name -> attributes that safetensors cannot express (keys below)
+    baft.plan         only with deduplication: the plan ID, 32 hexadecimal digits. All shards of a step have the same
+                      ID, and only together do they contain its state
+    baft.held         with baft.plan: a JSON list of the tensors that the rank held, in registration order. Each has
+                      `dtype`, `name`, `nbytes` and `shape`, and optionally the keys below
 
-Keys of one object in `baft.entries`, each left out where it says nothing new: `name` (of the tensor, where several
-ranges of it are stored), `dtype` and `shape` (where stored flat), `kind` ("volatile"), `global_shape`, `ranges`,
-`aliases`, `strides`. A tensor without any has no object.
+Keys of an object in `baft.entries`, each omitted if redundant: `name` (if several ranges of the tensor are stored),
+`dtype` and `shape` (if it is stored flat), `kind` ("volatile"), `global_shape`, `ranges`, `aliases`, `strides`. A
+tensor that needs none of them has no object.
 """
 
 from __future__ import annotations
@@ -63,9 +63,9 @@ FORMAT = "1"
 MAX_HEADER = 100_000_000
 """Bytes of JSON that safetensors accepts."""
 
-_NUMBER = 22  # room for a quoted 64-bit number
-_BYTES = 16  # and for one up to MAX_BYTES
-_RANK = 9  # and for a quoted rank or number of ranks
+_NUMBER = 22  # The width of a quoted 64-bit number.
+_BYTES = 16  # The width of a size up to MAX_BYTES.
+_RANK = 9  # The width of a quoted rank or world size.
 _LIMIT = 10 ** (_NUMBER - 2) - 1
 _STEP_FIELDS = b'"baft.epoch":%%%ds,"baft.incarnation":"%%32s","baft.step":%%%ds,"baft.updates":%%%ds,' % (
     (_NUMBER,) * 3
@@ -74,9 +74,9 @@ _STEP_FIELDS = b'"baft.epoch":%%%ds,"baft.incarnation":"%%32s","baft.step":%%%ds
 
 @dataclass(frozen=True)
 class ImageLayout(ImageMap):
-    """The layout of a rank's shard, planned once for each declaration.
+    """The byte layout of a rank's shard, planned once per registration.
 
-    `small_room`: bytes kept for the small state. `capacity`: length of the image when that is full.
+    `aux_capacity` is the number of bytes reserved for auxiliary state.
     """
 
     job: str
@@ -88,18 +88,21 @@ class ImageLayout(ImageMap):
 
     @property
     def capacity(self) -> int:
-        """Length of the longest image of this layout."""
+        """The maximum size of a shard with this layout."""
         return self.small_offset + self.small_room
 
     def render_header(
         self, token: Token, *, step: int, updates: int, small_length: int, saved_at: int | None = None
     ) -> bytes:
-        """Render the first `data_offset` bytes of the image of `step`. `saved_at` is in seconds since 1970.
+        """Render the first `data_offset` bytes of the shard of `step`. `saved_at` is in seconds since 1970.
 
-        Raises UsageError for a number out of range, above all a small state that outgrew its room.
+        Raises:
+            UsageError: A number is out of range, typically because the auxiliary state has outgrown its capacity.
         """
         if not 0 <= small_length <= self.small_room:
-            raise UsageError(f"the small state has {small_length} bytes, its room is {self.small_room} bytes.")
+            raise UsageError(
+                f"the auxiliary state has {small_length} bytes, but only {self.small_room} bytes are reserved for it."
+            )
         if not (0 <= step <= _LIMIT and 0 <= updates <= _LIMIT and token.epoch <= _LIMIT):
             raise UsageError(f"step {step}, updates {updates} or epoch {token.epoch} is out of range.")
         fields = _STEP_FIELDS % (b'"%d"' % token.epoch, token.incarnation.encode(), b'"%d"' % step, b'"%d"' % updates)
@@ -112,7 +115,7 @@ class ImageLayout(ImageMap):
 
 @dataclass(frozen=True)
 class ParsedImage(ImageMap):
-    """What an image says of itself. Offsets, entries and numbers have been checked against each other."""
+    """The parsed header of a shard. Its offsets, entries and numbers have been checked for consistency."""
 
     job: str
     rank: int
@@ -126,16 +129,16 @@ class ParsedImage(ImageMap):
 
     @property
     def length(self) -> int:
-        """Length of the image, from its first byte to the last of the small state."""
+        """The size of the shard in bytes, including its auxiliary state."""
         return self.small_offset + self.small_length
 
     @property
     def entries(self) -> tuple[TensorEntry, ...]:
-        """The tensors, in image order."""
+        """The tensors in file order."""
         return tuple(placement.entry for placement in self.placements)
 
     def all_chunks(self) -> tuple[Chunk, ...]:
-        """All chunks of this very image."""
+        """Return all chunks of this shard."""
         return self.chunks(self.small_length)
 
 
@@ -149,27 +152,31 @@ def plan_image(
     plan: bytes = b"",
     held: Sequence[TensorEntry] = (),
 ) -> ImageLayout:
-    """Plan the image of a rank. Pure: client and daemon come to the same layout from the same arguments.
+    """Plan the byte layout of a rank's shard. The client and the daemon get the same result from the same arguments.
 
-    `plan`: of the division by which `entries` are a part of what the rank holds, which is `held`; empty: they are all.
+    Args:
+        entries: The tensors to store.
+        plan: The deduplication plan ID, or empty if `entries` is everything that the rank holds.
+        held: With `plan`, everything that the rank holds.
 
-    Raises UsageError naming the entry that makes no sense, or a header that safetensors would refuse.
+    Raises:
+        UsageError: An entry is invalid, or safetensors would reject the header.
     """
     check_job_name(job)
     if not 0 <= rank < world <= MAX_WORLD:
         raise UsageError(f"rank {rank} of {world} is out of range.")
     if not 0 <= small_room <= MAX_BYTES:
-        raise UsageError(f"room of {small_room} bytes for the small state is out of range.")
+        raise UsageError(f"the auxiliary state capacity of {small_room} bytes is out of range.")
     stored = check_entries(entries)
-    # Offsets in the header count from the end of the header: first place everything behind a header of no length.
+    # Header offsets are relative to the end of the header, so first lay everything out after an empty header.
     flat = map_image(entries, stored, 0)
     if flat.small_offset + small_room > MAX_BYTES:
-        raise UsageError(f"the tensors have {flat.small_offset} bytes together, which is out of range.")
-    more = {}
+        raise UsageError(f"the total tensor size of {flat.small_offset} bytes is out of range.")
+    dedup_metadata = {}
     if plan:
         check_entries(held)
-        more = {"baft.plan": plan.hex(), "baft.held": _json([_described(entry) for entry in held])}
-    head = _render_head(flat.small_offset, job, rank, world, flat.placements, more)
+        dedup_metadata = {"baft.plan": plan.hex(), "baft.held": _json([_described(entry) for entry in held])}
+    head = _render_head(flat.small_offset, job, rank, world, flat.placements, dedup_metadata)
     tail = _render_tensors(flat)
     filled = len(head % (0, 0, _STEP_FIELDS % (b"", b"", b"", b"")))
     length = filled + len(tail) + 1
@@ -207,11 +214,11 @@ def _render_head(
     placements: Sequence[Placement],
     more: dict[str, str],
 ) -> bytes:
-    """Template for `%` of everything up to the end of the metadata: 8 bytes for the length, the small state, the
-    metadata. Placeholders: small length, small end, `_STEP_FIELDS`.
+    """Return a `%` template for the header's 8-byte length, its auxiliary state entry and its metadata.
 
-    Of fixed width, too, is what differs between ranks with the same entries: their images, which have one tree digest,
-    have headers of one length, so one map serves them all.
+    The placeholders are the auxiliary state's length and end offset, and `_STEP_FIELDS`. The rank and world size also
+    have
+    a fixed width. Shards with the same tree digest then have headers of equal length and can share one `ShardMap`.
     """
     table = {p.stored_name: extra for p in placements if (extra := _extra(p))}
     fixed = {
@@ -249,7 +256,7 @@ def _render_tensors(plan: ImageMap) -> bytes:
 
 
 def _extra(placement: Placement) -> dict[str, object]:
-    """What the safetensors entry cannot say."""
+    """Return the attributes that this tensor's safetensors entry does not express."""
     entry = placement.entry
     extra: dict[str, object] = {}
     if placement.stored_name != entry.name:
@@ -262,7 +269,7 @@ def _extra(placement: Placement) -> dict[str, object]:
 
 
 def _beyond(entry: TensorEntry) -> dict[str, object]:
-    """What no safetensors entry can say."""
+    """Return the attributes that safetensors has no field for."""
     extra: dict[str, object] = {}
     if entry.kind != "stable":
         extra["kind"] = entry.kind
@@ -277,7 +284,7 @@ def _beyond(entry: TensorEntry) -> dict[str, object]:
 
 
 def _described(entry: TensorEntry) -> dict[str, object]:
-    """All of an entry."""
+    """Return all attributes of an entry."""
     named = {"name": entry.name, "dtype": entry.dtype, "shape": entry.shape, "nbytes": entry.nbytes}
     return {**named, **_beyond(entry)}
 
@@ -290,12 +297,13 @@ def _json(value: object) -> str:
 
 
 def header_length(first8: bytes) -> int:
-    """Length of the whole header, the 8 bytes included: where the tensors begin.
+    """Return the header length including its 8-byte prefix, which is the offset of the first tensor.
 
-    Raises FormatError if no image of ours begins like this.
+    Raises:
+        FormatError: The prefix is not that of a baftd shard.
     """
     if len(first8) < 8:
-        _bad("length", f"the image ends after {len(first8)} bytes")
+        _bad("length", f"the shard is truncated after {len(first8)} bytes")
     length = int.from_bytes(first8[:8], "little")
     if not 2 <= length <= MAX_HEADER:
         _bad("length", f"{length} is not between 2 and {MAX_HEADER}")
@@ -305,28 +313,30 @@ def header_length(first8: bytes) -> int:
 
 
 def parse_image_header(data: BytesLike) -> ParsedImage:
-    """Read the header at the start of `data` (which may go on behind it).
+    """Parse the header at the start of `data`, which may continue after it.
 
-    Raises FormatError naming the field that is wrong. Whatever is accepted is consistent in itself: tensors cover
-    the data without hole or overlap, and sizes fit shapes.
+    An accepted header is self-consistent: tensors cover the data without holes or overlaps, and sizes match shapes.
+
+    Raises:
+        FormatError: The header is invalid. The error names the field.
     """
     data_offset = header_length(bytes(data[:8]))
     if len(data) < data_offset:
-        _bad("length", f"the header has {data_offset} bytes, but only {len(data)} are there")
+        _bad("length", f"the header has {data_offset} bytes, but only {len(data)} are available")
     root = _parse_json(bytes(memoryview(data)[8:data_offset]), "header")
     metadata = root.pop("__metadata__", None)
     if not isinstance(metadata, dict) or not all(isinstance(value, str) for value in metadata.values()):
-        _bad("__metadata__", "missing, or not an object of texts: the file was not written by baftd")
+        _bad("__metadata__", "missing, or not an object of strings: the file was not written by baftd")
     version = metadata.get("baft.format")
     if version != FORMAT:
-        _bad("baft.format", f"{version!r} is not the format {FORMAT} that this version of baftd reads")
+        _bad("baft.format", f"unsupported version {version!r}; this version of baftd reads format {FORMAT}")
     table = _parse_json(_text(metadata, "baft.entries").encode("utf-8", "surrogatepass"), "baft.entries")
     job, rank, world = _text(metadata, "baft.job"), _number(metadata, "baft.rank"), _number(metadata, "baft.world")
     try:
         check_job_name(job)
         token = Token(_number(metadata, "baft.epoch"), check_incarnation(_text(metadata, "baft.incarnation")))
     except UsageError as error:
-        raise FormatError(f"image header: {error}") from error
+        raise FormatError(f"shard header: {error}") from error
     if not 0 <= rank < world <= MAX_WORLD:
         _bad("baft.rank", f"{rank} of {world} is out of range")
     plan, held = _read_division(metadata)
@@ -352,7 +362,7 @@ def parse_image_header(data: BytesLike) -> ParsedImage:
 
 
 def _read_division(metadata: dict[str, Any]) -> tuple[bytes, tuple[TensorEntry, ...]]:
-    """The plan under which the shard was saved, and what its rank held; empty where nothing was divided."""
+    """Return the deduplication plan ID and the tensors that the rank held. Both are empty without deduplication."""
     text = metadata.get("baft.plan", "")
     if not re.fullmatch("([0-9a-f]{32})?", text):
         _bad("baft.plan", f"{text[:40]!r} is not 32 hexadecimal digits")
@@ -372,14 +382,14 @@ def _read_division(metadata: dict[str, Any]) -> tuple[bytes, tuple[TensorEntry, 
     try:
         check_entries(held)
     except UsageError as error:
-        raise FormatError(f"image header: baft.held: {error}") from error
+        raise FormatError(f"shard header: baft.held: {error}") from error
     return bytes.fromhex(text), tuple(held)
 
 
 def _read_tensors(
     root: dict[str, Any], table: dict[str, Any], data_offset: int
 ) -> tuple[tuple[Placement, ...], tuple[Pad, ...], int, int]:
-    """Check the tensors of the file; take what the table says of them out of it."""
+    """Validate the file's tensors, and remove their entries from `table`."""
     spans: list[tuple[int, int, str]] = []
     for name, described in root.items():
         if not isinstance(described, dict) or set(described) != {"dtype", "shape", "data_offsets"}:
@@ -407,7 +417,7 @@ def _read_tensors(
             _bad(name, f"{dtype} of shape {list(shape)} does not have {end - begin} bytes")
         if name == SMALL_STATE or name.startswith(PAD_PREFIX):
             if dtype != "U8" or len(shape) != 1:
-                _bad(name, "is not a row of U8")
+                _bad(name, "must be a one-dimensional U8 tensor")
             pads[name] = begin
             continue
         entry = _read_entry(name, dtype, shape, end - begin, table.pop(name, {}))
@@ -417,20 +427,20 @@ def _read_tensors(
         stored.append(name)
     try:
         if check_entries(entries) != stored:
-            _bad("baft.entries", "stored names do not fit the tensors' names")
+            _bad("baft.entries", "the stored names do not match the tensor names")
     except UsageError as error:
-        raise FormatError(f"image header: {error}") from error
+        raise FormatError(f"shard header: {error}") from error
 
-    # The same places as planned from the same entries: this proves order, pads and chunks at once.
+    # Compare with the layout planned from the same entries, which validates order, pads and chunks at once.
     plan = map_image(entries, stored, data_offset)
     for placement in plan.placements:
         begin = root[placement.stored_name]["data_offsets"][0] + data_offset
         if begin != placement.offset:
-            _bad(placement.stored_name, f"lies at {begin}, not at {placement.offset} where this format puts it")
+            _bad(placement.stored_name, f"is at offset {begin}, expected {placement.offset}")
     expected = {pad.name: pad.offset - data_offset for pad in plan.pads}
     small_begin = pads.pop(SMALL_STATE)
     if pads != expected or small_begin + data_offset != plan.small_offset:
-        _bad(PAD_PREFIX, "the pads are not where this format puts them")
+        _bad(PAD_PREFIX, "the pads are not at the expected offsets")
     return plan.placements, plan.pads, plan.small_offset, reached - small_begin
 
 
@@ -441,15 +451,15 @@ def _read_entry(name: str, dtype: str, shape: tuple[int, ...], nbytes: int, extr
         _bad(where, f"is not an object with keys among {', '.join(sorted(known))}")
     for key in ("name", "dtype", "kind"):
         if not isinstance(extra.get(key, ""), str):
-            _bad(where, f"{key} is not a text")
+            _bad(where, f"{key} is not a string")
     aliases, ranges = extra.get("aliases", []), extra.get("ranges")
     if not isinstance(aliases, list) or not all(isinstance(alias, str) for alias in aliases):
-        _bad(where, "aliases is not a list of texts")
+        _bad(where, "aliases is not a list of strings")
     if ranges is not None and not isinstance(ranges, list):
         _bad(where, "ranges is not a list")
     pairs = None if ranges is None else tuple(_sizes(pair, f"{where}: ranges") for pair in ranges)
     if pairs is not None and any(len(pair) != 2 for pair in pairs):
-        _bad(where, "ranges is not a list of begin and end")
+        _bad(where, "ranges is not a list of (begin, end) pairs")
     return TensorEntry(
         name=extra.get("name", name),
         dtype=extra.get("dtype", dtype),
@@ -469,13 +479,13 @@ def _parse_json(data: bytes, what: str) -> dict[str, Any]:
         if len(found) != len(pairs):
             names = [name for name, _ in pairs]
             twice = next(name for name in names if names.count(name) > 1)
-            _bad(what, f"{twice!r} stands there twice")
+            _bad(what, f"duplicate key {twice!r}")
         return found
 
     try:
         value = json.loads(data, object_pairs_hook=unique)
     except (ValueError, RecursionError) as error:
-        raise FormatError(f"image header: {what} is not JSON: {error}") from error
+        raise FormatError(f"shard header: {what} is not JSON: {error}") from error
     if not isinstance(value, dict):
         _bad(what, "is not a JSON object")
     return cast("dict[str, Any]", value)
@@ -501,4 +511,4 @@ def _sizes(value: object, where: str) -> tuple[int, ...]:
 
 
 def _bad(field_name: str, problem: str) -> NoReturn:
-    raise FormatError(f"image header: {field_name}: {problem}.")
+    raise FormatError(f"shard header: {field_name}: {problem}.")

@@ -1,15 +1,15 @@
-"""What one rank saves of one step: tensor entries, and where their bytes lie in the image of the shard.
+"""The tensor entries of a shard (one rank's data for one step) and their byte offsets in the serialized shard.
 
-An image is a complete safetensors file (`image.py` makes and reads its header). In image order:
+A serialized shard is a complete safetensors file, whose header is handled by `header`. It contains, in order:
 
-    8-byte length + JSON header, padded with spaces to a multiple of 4 KiB
-    the tensors without holes, by falling alignment, then by name; `.pad.N` (U8, zeros) before a large tensor that
-        would not begin on a cache line
-    `baft.small_state` (U8), the last tensor; nothing after it
+    an 8-byte length and the JSON header, padded with spaces to a multiple of 4 KiB
+    the tensors without holes, by descending alignment and then by name; a `.pad.N` tensor (U8, zeros) precedes a
+        large tensor that would not start on a cache line
+    `baft.small_state` (U8), the auxiliary state, as the last tensor with nothing after it
 
-so every offset but the end is fixed when the layout is planned, once for each declaration. Digests are xxh3-128 of
-chunks of at most 4 MiB. Every entry starts a new chunk: equal ranges saved by two replicas have equal digests,
-wherever they lie. Offsets and lengths are bytes; offsets count from the start of the image.
+Every offset except the end is therefore fixed when the layout is planned, once per registration. Digests are xxh3-128
+over chunks of at most 4 MiB. Each entry starts a new chunk, so two replicas of a range have equal digests regardless of
+their offsets. Offsets and lengths are in bytes, and offsets are relative to the start of the shard.
 """
 
 from __future__ import annotations
@@ -59,13 +59,13 @@ BytesLike: TypeAlias = "bytes | bytearray | memoryview"
 Kind: TypeAlias = Literal["stable", "volatile"]
 
 CHUNK = 4 << 20
-"""Bytes covered by one digest, at most."""
+"""The maximum number of bytes covered by one digest."""
 PAGE = 4096
 DIGEST_BYTES = 16
 LINE = 64
-"""A large tensor begins at a multiple of this, so that it is copied with full cache lines."""
+"""Large tensors start at a multiple of this, so that they are copied in full cache lines."""
 LARGE = 1 << 20
-"""Bytes from which a tensor is worth a pad."""
+"""The size from which a tensor is padded to a cache line."""
 SMALL_STATE = "baft.small_state"
 PAD_PREFIX = ".pad."
 MAX_NAME = 1024
@@ -77,23 +77,29 @@ NATIVE_DTYPES = {
     "U32": 4, "I32": 4, "F32": 4,
     "U64": 8, "I64": 8, "F64": 8,
 }  # fmt: skip
-"""Bytes an element of the types that every safetensors reader since 0.4 opens. Any other type is stored as flat U8,
-its own name kept in the metadata: one unknown tag would make older readers refuse the whole file."""
+"""The bytes per element of the dtypes that every safetensors reader since 0.4 supports.
+
+Other dtypes are stored as flat U8 with their name in the metadata, since one unknown tag makes older readers reject the
+whole file.
+"""
 
 _DTYPE = re.compile(r"[A-Za-z][A-Za-z0-9_.]{0,63}")
 
 
 @dataclass(frozen=True)
 class TensorEntry:
-    """One tensor, or one range of it, as the rank that saves it sees it.
+    """A tensor, or one range of it, as seen by the rank that saves it.
 
-    dtype: a safetensors tag ("F32", "BF16") or the name of a foreign type ("C64", "QINT8").
-    shape: of the saved part, in elements. nbytes: of the saved part; must fit shape for safetensors' types.
-    kind: "stable" (constant between updates, copied in windows) or "volatile" (copied at the boundary).
-    global_shape, ranges: both or neither. Which part of the whole tensor this is: one (start, stop) a dimension, or a
-        single (start, stop) over the flattened tensor. Several entries may share a name if their ranges differ.
-    aliases: other names of the same bytes (tied tensors).
-    strides: in elements, of a dense tensor that is not row-major; the bytes are saved in memory order.
+    Attributes:
+        dtype: A safetensors tag ("F32", "BF16") or the name of another dtype ("C64", "QINT8").
+        shape: The shape of the saved part.
+        nbytes: The size of the saved part. It must match `shape` for safetensors dtypes.
+        kind: "stable" (constant between updates, copied in windows) or "volatile" (copied at the step boundary).
+        global_shape: The shape of the global tensor. Set if and only if `ranges` is.
+        ranges: One (start, stop) pair per dimension, or a single pair over the flattened tensor. Several entries may
+            share a name if their ranges differ.
+        aliases: Other names for the same storage (tied tensors).
+        strides: The strides, in elements, of a dense tensor that is not row-major. Its bytes are saved in memory order.
     """
 
     name: str
@@ -108,7 +114,7 @@ class TensorEntry:
 
     @property
     def native(self) -> bool:
-        """Stored under its own dtype and shape, so that any safetensors reader sees the tensor as it is."""
+        """True if it is stored with its own dtype and shape, so that any safetensors reader loads it unchanged."""
         return self.dtype in NATIVE_DTYPES and self.strides is None
 
     @property
@@ -118,14 +124,14 @@ class TensorEntry:
 
     @property
     def stored_shape(self) -> tuple[int, ...]:
-        """The shape in the safetensors header: flat where a reader would otherwise see elements in a wrong order."""
+        """The shape in the safetensors header. It is flat if a reader would otherwise see the wrong element order."""
         if self.native:
             return self.shape
         return (prod(self.shape),) if self.dtype in NATIVE_DTYPES else (self.nbytes,)
 
     @property
     def alignment(self) -> int:
-        """Largest power of two, at most 16, that divides the size of an element."""
+        """The largest power of two, at most 16, that divides the element size."""
         size = NATIVE_DTYPES.get(self.dtype, 0)
         if not size:
             elements = prod(self.shape)
@@ -134,14 +140,14 @@ class TensorEntry:
 
 
 class Chunk(NamedTuple):
-    """Bytes of the image that one digest covers."""
+    """The byte range of a shard that one digest covers."""
 
     offset: int
     length: int
 
 
 class Pad(NamedTuple):
-    """A tensor of zeros without meaning, and the number of its first chunk."""
+    """A padding tensor of zeros, with the index of its first chunk."""
 
     name: str
     offset: int
@@ -151,7 +157,7 @@ class Pad(NamedTuple):
 
 @dataclass(frozen=True)
 class Placement:
-    """Where an entry lies. `index` is its place in the sequence that was declared (in a parsed image: in the file)."""
+    """The location of an entry in a shard. `index` is its registration order, or its file order in a parsed header."""
 
     index: int
     entry: TensorEntry
@@ -164,11 +170,14 @@ class Placement:
 
 @dataclass(frozen=True)
 class ImageMap:
-    """Where everything lies in an image. `placements` are in image order; `small_offset` is where the small state
-    begins; the JSON header is chunks 0 to `header_chunks` - 1.
+    """The locations of everything in a serialized shard.
 
-    `plan`: identifies the division of replicated ranges under which the shard was saved; empty: not divided. `held`:
-    what the rank held then, as it declared it: more than what was saved of it here.
+    Attributes:
+        placements: The tensors in file order.
+        data_offset: The end of the JSON header, which occupies the first `header_chunks` chunks.
+        aux_offset: The start of the auxiliary state.
+        plan: The deduplication plan ID, or empty without deduplication.
+        held: With deduplication, the entries that the rank registered, of which this shard stores only a part.
     """
 
     placements: tuple[Placement, ...]
@@ -180,45 +189,47 @@ class ImageMap:
 
     @property
     def header_chunks(self) -> int:
-        """Number of chunks that cover the JSON header."""
+        """The number of chunks that cover the JSON header."""
         return _chunk_count(self.data_offset)
 
     @property
     def small_first_chunk(self) -> int:
-        """Number of the small state's first chunk: the number of all chunks before it."""
+        """The index of the first chunk of the auxiliary state."""
         return len(self._fixed_chunks)
 
     def image_length(self, small_length: int) -> int:
-        """Length of the image when the small state has `small_length` bytes."""
+        """Return the size of the shard with `aux_length` bytes of auxiliary state."""
         return self.small_offset + small_length
 
     def chunks(self, small_length: int) -> tuple[Chunk, ...]:
-        """All chunks in image order, the header's first."""
+        """Return all chunks in file order, starting with the header's."""
         return (*self._fixed_chunks, *_split(self.small_offset, small_length))
 
     def digest_table(self, small_length: int) -> bytearray:
-        """Room for one digest a chunk, those of the pads filled in. An entry's go to 16 * first_chunk."""
+        """Allocate one digest per chunk and fill in those of the pads. An entry's digests start at 16 * first_chunk."""
         table = bytearray(DIGEST_BYTES * (len(self._fixed_chunks) + _chunk_count(small_length)))
         for pad in self.pads:
-            at = DIGEST_BYTES * pad.first_chunk
-            table[at : at + DIGEST_BYTES] = digest(bytes(pad.nbytes))
+            offset = DIGEST_BYTES * pad.first_chunk
+            table[offset : offset + DIGEST_BYTES] = digest(bytes(pad.nbytes))
         return table
 
     @cached_property
     def by_index(self) -> tuple[Placement, ...]:
-        """The placements in the order in which the entries were declared."""
+        """The placements in registration order."""
         return tuple(sorted(self.placements, key=lambda placement: placement.index))
 
     @cached_property
     def tree_digest(self) -> bytes:
-        """Identity of the layout, independent of step, rank and order of declaration; of a divided one it covers the
-        plan, and what was held."""
+        """An ID of the layout that is independent of step, rank and registration order.
+
+        With deduplication, it also covers `plan` and `held`.
+        """
         tree = tree_digest_of(self.placements)
         return digest(tree + self.plan + json.dumps(_canonical(self.held)).encode()) if self.plan else tree
 
     @property
     def declared(self) -> tuple[TensorEntry, ...]:
-        """What the rank held."""
+        """The entries that the rank registered."""
         return self.held if self.plan else tuple(placement.entry for placement in self.by_index)
 
     @cached_property
@@ -226,13 +237,13 @@ class ImageMap:
         spans = [(0, self.data_offset)]
         spans += [(placement.offset, placement.nbytes) for placement in self.placements]
         spans += [(pad.offset, pad.nbytes) for pad in self.pads]
-        # A stable sort: an empty tensor has no chunk, so it does not matter on which side of its neighbour it falls.
+        # An empty tensor has no chunk, so its order relative to a neighbor at the same offset does not matter.
         spans.sort(key=lambda span: span[0])
         return tuple(chunk for offset, length in spans for chunk in _split(offset, length))
 
 
 def map_image(entries: Sequence[TensorEntry], stored_names: Sequence[str], data_offset: int) -> ImageMap:
-    """Place checked entries behind a header of `data_offset` bytes."""
+    """Lay out validated entries after a header of `data_offset` bytes."""
     order = sorted(range(len(entries)), key=lambda i: (-entries[i].alignment, stored_names[i]))
     offset = data_offset
     chunk = _chunk_count(data_offset)
@@ -253,30 +264,30 @@ def map_image(entries: Sequence[TensorEntry], stored_names: Sequence[str], data_
 
 
 def small_room_for(small_bytes: int) -> int:
-    """Room kept for the small state when its first size is `small_bytes`."""
+    """Return the bytes to reserve for auxiliary state whose initial size is `aux_bytes`."""
     return max(1 << 20, 2 * small_bytes)
 
 
 def digest(data: BytesLike) -> bytes:
-    """xxh3-128 of `data`, 16 bytes, big-endian."""
+    """Return the 16-byte, big-endian xxh3-128 digest of `data`."""
     return xxhash.xxh3_128_digest(data)
 
 
 def digest_chunks(image: BytesLike, chunks: Iterable[Chunk]) -> bytes:
-    """Digests of chunks of an image in memory, one after the other."""
+    """Return the concatenated digests of `chunks` of a shard in memory."""
     view = memoryview(image).cast("B")
     return b"".join(digest(view[offset : offset + length]) for offset, length in chunks)
 
 
 def root_digest(chunk_digests: BytesLike, image_length: int) -> bytes:
-    """Digest of an image: over the digests of its chunks and its length."""
+    """Return the digest of a whole shard, computed from its chunk digests and its length."""
     state = xxhash.xxh3_128(chunk_digests)
     state.update(image_length.to_bytes(8, "little"))
     return state.digest()
 
 
 def tree_digest_of(placements: Iterable[Placement]) -> bytes:
-    """xxh3-128 over the entries in canonical form, sorted by stored name."""
+    """Return the xxh3-128 digest of the entries in canonical form, sorted by stored name."""
     ordered = sorted(placements, key=lambda placement: placement.stored_name)
     canonical = [
         [p.stored_name, *fields] for p, fields in zip(ordered, _canonical(p.entry for p in ordered), strict=True)
@@ -291,38 +302,39 @@ def _canonical(entries: Iterable[TensorEntry]) -> list[list[object]]:
 
 
 def check_entries(entries: Sequence[TensorEntry]) -> list[str]:
-    """Check entries one by one and together; return the name under which each is stored.
+    """Validate the entries individually and together, and return the stored name of each.
 
-    Raises UsageError naming the entry and what is wrong with it.
+    Raises:
+        UsageError: An entry is invalid. The error names the entry and the problem.
     """
     for entry in entries:
         problem = _problem(entry)
         if problem:
-            raise UsageError(f"tensor {entry.name!r} cannot be declared: {problem}.")
+            raise UsageError(f"cannot register tensor {entry.name!r}: {problem}.")
     shared = Counter(entry.name for entry in entries)
     stored = [_stored_name(entry) if shared[entry.name] > 1 else entry.name for entry in entries]
     owners: dict[str, str] = {}
     for entry, name in zip(entries, stored, strict=True):
         if shared[entry.name] > 1 and entry.ranges is None:
-            raise UsageError(f"tensor {entry.name!r} is declared {shared[entry.name]} times, once without ranges.")
+            raise UsageError(f"tensor {entry.name!r} is registered {shared[entry.name]} times, once without ranges.")
         for taken in (name, *entry.aliases):
             if taken in owners or (taken != name and taken in shared):
-                raise UsageError(f"the name {taken!r} of tensor {entry.name!r} is declared twice.")
+                raise UsageError(f"the name {taken!r} of tensor {entry.name!r} is registered twice.")
             owners[taken] = entry.name
     return stored
 
 
 def _problem(entry: TensorEntry) -> str:
-    """What is wrong with an entry by itself; empty if nothing is."""
+    """Return the reason why a single entry is invalid, or an empty string."""
     for name in (entry.name, *entry.aliases):
         if not 0 < len(name) <= MAX_NAME:
-            return f"a name has {len(name)} characters, not 1 to {MAX_NAME}"
+            return f"a name must have 1 to {MAX_NAME} characters, got {len(name)}"
         if name.startswith(("baft.", PAD_PREFIX, "__metadata__")):
-            return f"names beginning with 'baft.', '{PAD_PREFIX}' or '__metadata__' are ours, and {name!r} does"
+            return f"names starting with 'baft.', '{PAD_PREFIX}' or '__metadata__' are reserved, got {name!r}"
         if not name.isascii() and any("\ud800" <= character <= "\udfff" for character in name):
-            return "its name is not Unicode text"
+            return "its name is not valid Unicode"
     if not _DTYPE.fullmatch(entry.dtype):
-        return f"dtype {entry.dtype!r} is not a name"
+        return f"dtype {entry.dtype!r} is not a valid dtype name"
     if entry.kind not in ("stable", "volatile"):
         return f"kind {entry.kind!r} is neither 'stable' nor 'volatile'"
     if min(entry.shape, default=0) < 0 or not 0 <= entry.nbytes <= MAX_BYTES or prod(entry.shape) > MAX_BYTES:
@@ -337,20 +349,20 @@ def _range_problem(entry: TensorEntry) -> str:
     if entry.ranges is None and entry.global_shape is None:
         return ""
     if entry.ranges is None or entry.global_shape is None:
-        return "ranges and global_shape go together, and only one is given"
-    whole = entry.global_shape
-    if min(whole, default=0) < 0 or prod(whole) > MAX_BYTES:
-        return f"global_shape {whole} is out of range"
-    if len(entry.ranges) != len(whole):
+        return "ranges and global_shape must be given together"
+    shape = entry.global_shape
+    if min(shape, default=0) < 0 or prod(shape) > MAX_BYTES:
+        return f"global_shape {shape} is out of range"
+    if len(entry.ranges) != len(shape):
         if len(entry.ranges) != 1:
-            return f"{len(entry.ranges)} ranges do not fit global_shape {whole}"
-        whole = (prod(whole),)  # one range over the flattened tensor
-    for (start, stop), size in zip(entry.ranges, whole, strict=True):
+            return f"{len(entry.ranges)} ranges do not match global_shape {shape}"
+        shape = (prod(shape),)  # one range over the flattened tensor
+    for (start, stop), size in zip(entry.ranges, shape, strict=True):
         if not 0 <= start <= stop <= size:
-            return f"range {start}:{stop} does not lie in 0:{size}"
+            return f"range {start}:{stop} is outside of 0:{size}"
     part = tuple(stop - start for start, stop in entry.ranges)
     if part != entry.shape:
-        return f"ranges {entry.ranges} cut a part of shape {part}, not {entry.shape}"
+        return f"ranges {entry.ranges} select a part of shape {part}, not {entry.shape}"
     return ""
 
 
@@ -358,7 +370,7 @@ def _stride_problem(entry: TensorEntry) -> str:
     if entry.strides is None:
         return ""
     if len(entry.strides) != len(entry.shape):
-        return f"{len(entry.strides)} strides do not fit shape {entry.shape}"
+        return f"{len(entry.strides)} strides do not match shape {entry.shape}"
     if prod(entry.shape) == 0:
         return ""
     expected = 1

@@ -1,9 +1,9 @@
-"""Small state as bytes: a typed tree in MessagePack. What is encoded comes back with the same types and values.
+"""Serialize auxiliary state as a typed MessagePack tree that preserves types and values.
 
-    4 bytes "BST1", then one MessagePack value. Plain types are MessagePack's own (nil, bool, int of 64 bits, float64,
-    str, bin, array = list, map = dict); the rest are extension types:
+    4 bytes "BST1", then one MessagePack value. Plain types use MessagePack's own (nil, bool, 64-bit int, float64,
+    str, bin, array = list, map = dict). The rest are extension types:
 
-    code  type                      payload (MessagePack unless said otherwise)
+    code  type                      payload (MessagePack unless noted)
     1     tuple                     array
     2     set                       array, sorted by encoded bytes
     3     frozenset                 array, sorted by encoded bytes
@@ -17,14 +17,14 @@
     11    OrderedDict               map
     12    defaultdict               [name of the factory, or nil; map]
 
-dtype of numpy is what `numpy.lib.format.dtype_to_descr` makes: a text, or for a structured type a list.
+A numpy dtype is stored as the result of `numpy.lib.format.dtype_to_descr`: a string, or a list for a structured dtype.
 
-Not kept: which objects are one and the same, strides other than those of C and Fortran order, the write-protection of
-an array, the insertion order of a set, the hidden bit of a signalling NaN on processors that drop it. An enum member
-comes back as its value unless the caller names the class. Subclasses other than those above are refused, as is
-everything that is not data: the message names the path (`extra.lr.lr_lambdas[0]: function`).
+Not preserved: object identity, strides other than C and Fortran order, an array's read-only flag, the insertion order
+of a set, and the signaling bit of a NaN on processors that drop it. An enum member is decoded as its value unless the
+caller passes its class. Other subclasses and all non-data objects are rejected with an error that names their path
+(`extra.lr.lr_lambdas[0]: function`).
 
-Nothing in the bytes is executed: no name in them is looked up anywhere but in tables of this file and of the caller.
+Decoding never executes code: names in the data are looked up only in this module's tables and the caller's enums.
 """
 
 from __future__ import annotations
@@ -50,10 +50,10 @@ __all__ = ["MAX_DEPTH", "MAX_TREE_BYTES", "TreeTensor", "decode", "encode", "val
 
 MAGIC: Final = b"BST1"
 MAX_DEPTH: Final = 64
-"""Containers within containers. A tree that is deeper holds itself, or is no training state."""
+"""The maximum nesting of containers. A deeper tree is either cyclic or not training state."""
 MAX_TREE_BYTES: Final = 1 << 30
 MAX_ITEMS: Final = 1 << 24
-"""Items in one container."""
+"""The maximum number of items in one container."""
 MAX_DIMENSIONS: Final = 64
 
 _TUPLE, _SET, _FROZENSET, _INT, _COMPLEX, _BYTEARRAY, _ARRAY, _SCALAR, _TENSOR, _ENUM, _ORDERED, _DEFAULT = range(1, 13)
@@ -71,7 +71,7 @@ _UNREADABLE = (
     ArithmeticError,
     RecursionError,
     MemoryError,
-    SyntaxError,  # numpy's, for a dtype that is no dtype
+    SyntaxError,  # Raised by numpy for an invalid dtype string.
     struct.error,
     msgpack.UnpackException,
 )
@@ -79,8 +79,12 @@ _UNREADABLE = (
 
 @dataclass(frozen=True)
 class TreeTensor:
-    """A tensor of a framework, as its adapter took it apart: dtype (a safetensors tag or a foreign name), shape, and
-    the bytes of its elements in row-major order. `data` may be any buffer; it comes back as bytes."""
+    """A framework tensor as converted by its adapter.
+
+    Attributes:
+        dtype: A safetensors tag or the name of another dtype.
+        data: The elements in row-major order. Any buffer is accepted, and it is decoded as bytes.
+    """
 
     dtype: str
     shape: tuple[int, ...]
@@ -88,7 +92,7 @@ class TreeTensor:
 
 
 class _Refused(Exception):
-    """A value that is not data; never leaves this module. `steps` is the path to it, innermost first."""
+    """An internal error for a value that cannot be serialized. `steps` is the path to it, innermost first."""
 
     def __init__(self, problem: str) -> None:
         super().__init__(problem)
@@ -100,30 +104,31 @@ class _Refused(Exception):
 
 
 def encode(value: object, path: str = "") -> bytes:
-    """`value` as bytes. `path` is what the caller calls it, for messages.
+    """Serialize `value`. `path` is its name in error messages.
 
-    Raises StateTreeError naming the path of a value that the tree cannot hold, or the size of one that is too large.
+    Raises:
+        StateTreeError: A value is unsupported (the error names its path) or the result is too large.
     """
     try:
         data = MAGIC + _pack(_to_wire(value, 0))
-    except _Refused as refused:
-        where = path + "".join(reversed(refused.steps))
-        where = (where if path else where.removeprefix(".")) or "small state"
+    except _Refused as unsupported:
+        where = path + "".join(reversed(unsupported.steps))
+        where = (where if path else where.removeprefix(".")) or "auxiliary state"
         if len(where) > 200:
             where = f"{where[:100]} ... {where[-80:]}"
         raise StateTreeError(
-            f"{where}: {refused.problem}.",
-            hint="Leave it out, or save what it is made of (numbers, text, lists, dicts, arrays).",
+            f"{where}: {unsupported.problem}.",
+            hint="Exclude it, or save its contents as plain data (numbers, strings, lists, dicts, arrays).",
         ) from None
     except (ValueError, MemoryError) as error:
-        raise StateTreeError(f"{path or 'small state'}: too large to encode ({error}).") from error
+        raise StateTreeError(f"{path or 'auxiliary state'}: too large to encode ({error}).") from error
     if len(data) > MAX_TREE_BYTES:
-        raise StateTreeError(f"{path or 'small state'}: {len(data)} bytes are more than {MAX_TREE_BYTES}.")
+        raise StateTreeError(f"{path or 'auxiliary state'}: {len(data)} bytes exceed the limit of {MAX_TREE_BYTES}.")
     return data
 
 
 def validate(value: object, path: str = "") -> None:
-    """Raise StateTreeError, as `encode` does, if the tree cannot hold `value`."""
+    """Raise `StateTreeError` if `encode` would reject `value`."""
     encode(value, path)
 
 
@@ -136,7 +141,7 @@ def _ext(code: int, payload: bytes) -> msgpack.ExtType:
 
 
 def _to_wire(value: object, depth: int) -> Any:
-    """`value` with everything that MessagePack does not know replaced by an ExtType."""
+    """Replace every value that MessagePack does not support with an ExtType."""
     kind = type(value)
     if kind in _PLAIN:
         return value
@@ -174,7 +179,7 @@ def _int_to_wire(value: int) -> object:
 
 
 def _items(values: Iterable[object], depth: int) -> list[Any]:
-    """Items of a sequence. Python's RNG state is 625 numbers, so plain items are passed on without a look at each."""
+    """Convert the items of a sequence. Plain items take a fast path, because Python's RNG state has 625 numbers."""
     items = list(values)
     kinds = set(map(type, items))
     if kinds <= _PLAIN:
@@ -221,7 +226,7 @@ def _key(key: object, depth: int) -> object:
 
 
 def _hashable_when_read(key: object) -> bool:
-    """Enum members come back as their values, which need not be hashable; structured scalars come back writable."""
+    """Return True if a key is hashable after decoding, when enums become values and structured scalars are writable."""
     numpy = sys.modules.get("numpy")
     if numpy is not None and isinstance(key, numpy.void):
         return False
@@ -237,7 +242,7 @@ def _hashable_when_read(key: object) -> bool:
 
 
 def _collide(keys: Collection[object]) -> bool:
-    """Whether two keys would be equal where no enum class is known."""
+    """Return True if two keys would be equal when decoded without their enum classes."""
     return any(map(_holds_enum, keys)) and len({_shown(key) for key in keys}) != len(keys)
 
 
@@ -248,7 +253,7 @@ def _holds_enum(key: object) -> bool:
 
 
 def _shown(key: object) -> object:
-    """A key as it comes back where no enum class is known."""
+    """Return a key as it would be decoded without enum classes."""
     if isinstance(key, enum.Enum):
         return _shown(key.value)
     if type(key) is tuple:
@@ -259,7 +264,7 @@ def _shown(key: object) -> object:
 
 
 def _members(value: Collection[object], depth: int) -> bytes:
-    """Members of a set, in an order that does not depend on hashes."""
+    """Encode the members of a set in an order that does not depend on hashes."""
     members = sorted(_pack(_key(member, depth)) for member in value)
     if _collide(value):
         raise _Refused("set with two members that are equal once an enum member is replaced by its value")
@@ -306,9 +311,9 @@ _WRITERS: dict[type, Callable[[Any, int], Any]] = {
 
 
 def _dtype_to_wire(dtype: Any, numpy: Any) -> object:
-    """A numpy type as text or list; refused if it would not come back as it is."""
+    """Encode a numpy dtype as a string or list, and reject it if it would not round-trip."""
     if dtype.kind in "biuf" and numpy.dtype(dtype.str) is dtype:
-        return dtype.str  # one of numpy's own, at every step in the state of a generator
+        return dtype.str  # Fast path for built-in dtypes, which RNG state contains at every step.
     problem = f"numpy array of dtype {dtype!s}, which cannot be restored"
     if dtype.hasobject or dtype.kind not in _ARRAY_KINDS or _has_metadata(dtype):
         raise _Refused(problem)
@@ -351,35 +356,38 @@ def _scalar_to_wire(value: Any, numpy: Any) -> object:
 
 
 def decode(data: BytesLike, *, enums: Iterable[type[enum.Enum]] = ()) -> Any:
-    """The value that was encoded. Members of the classes in `enums` come back as members, others as their values.
+    """Deserialize a value. Members of the classes in `enums` are restored, and other enums become their values.
 
-    Nothing in the result shares memory with `data`. Raises FormatError for bytes that `encode` cannot have made.
+    The result shares no memory with `data`.
+
+    Raises:
+        FormatError: The data is not a valid result of `encode`.
     """
     if len(data) > MAX_TREE_BYTES:
-        raise FormatError(f"small state of {len(data)} bytes is larger than {MAX_TREE_BYTES} bytes.")
+        raise FormatError(f"auxiliary state of {len(data)} bytes exceeds the limit of {MAX_TREE_BYTES} bytes.")
     if bytes(data[:4]) != MAGIC:
-        raise FormatError(f"small state begins with {bytes(data[:4])!r}, not with {MAGIC!r}.")
+        raise FormatError(f"invalid auxiliary state magic: expected {MAGIC!r}, got {bytes(data[:4])!r}.")
     known = {f"{kind.__module__}:{kind.__qualname__}": kind for kind in enums}
     try:
         return _Reader(known).read(memoryview(data)[4:])
     except FormatError:
         raise
     except _UNREADABLE as error:
-        raise FormatError(f"small state cannot be read: {type(error).__name__}: {error}") from error
+        raise FormatError(f"auxiliary state cannot be read: {type(error).__name__}: {error}") from error
 
 
 class _Reader:
-    """Decoding, one nested payload within another."""
+    """Decodes nested extension payloads and tracks their depth."""
 
     def __init__(self, enums: dict[str, type[enum.Enum]]) -> None:
         self.enums = enums
         self.depth = 0
 
     def read(self, data: BytesLike) -> Any:
-        """One MessagePack value that fills `data`."""
+        """Decode one MessagePack value that spans all of `data`."""
         self.depth += 1
         if self.depth > MAX_DEPTH + 4:
-            raise FormatError(f"small state is nested deeper than {MAX_DEPTH} containers.")
+            raise FormatError(f"auxiliary state is nested deeper than {MAX_DEPTH} containers.")
         size = max(len(data), 1)
         value = msgpack.unpackb(
             data,
@@ -398,49 +406,49 @@ class _Reader:
         )
         self.depth -= 1
         if type(value) is msgpack.Timestamp:
-            raise FormatError("small state holds a timestamp, which is not among its types.")
+            raise FormatError("auxiliary state contains a timestamp, which is not a supported type.")
         return value
 
     def extension(self, code: int, payload: bytes) -> Any:
-        """The value of an extension type."""
+        """Decode an extension type."""
         reader = _READERS.get(code)
         if reader is None:
-            raise FormatError(f"small state holds extension type {code}, which this version does not know.")
+            raise FormatError(f"auxiliary state contains extension type {code}, which this version does not support.")
         return reader(self, payload)
 
     def fields(self, payload: bytes, *kinds: type | tuple[type, ...]) -> list[Any]:
-        """A list of values of these types."""
+        """Decode a list of values with the given types."""
         value = self.read(payload)
         if type(value) is not list or len(value) != len(kinds) or not all(map(isinstance, value, kinds)):
-            raise FormatError(f"small state holds {value!r:.80} where a list of {len(kinds)} fields is due.")
+            raise FormatError(f"malformed auxiliary state: expected a list of {len(kinds)} fields, got {value!r:.80}.")
         return value
 
     def one(self, payload: bytes, kind: type) -> Any:
-        """A value of this type."""
+        """Decode a value of the given type."""
         value = self.read(payload)
         if type(value) is not kind:
-            raise FormatError(f"small state holds {type(value).__name__} where {kind.__name__} is due.")
+            raise FormatError(f"malformed auxiliary state: expected {kind.__name__}, got {type(value).__name__}.")
         return value
 
     def enum(self, payload: bytes) -> Any:
-        """A member if its class is known, else its value."""
+        """Decode an enum member if its class is known, and otherwise its value."""
         name, value = self.fields(payload, str, object)
         kind = self.enums.get(name)
         return value if kind is None else kind(value)
 
     def default(self, payload: bytes) -> Any:
-        """A defaultdict with a factory of the table."""
+        """Decode a defaultdict whose factory is in `_FACTORIES`."""
         name, items = self.fields(payload, (str, NoneType), dict)
         return defaultdict(None if name is None else _FACTORIES[name], items)
 
     def array(self, payload: bytes) -> Any:
-        """A writable numpy array of its own memory."""
-        import numpy as np  # late: most readers of a small state have no array in it
+        """Decode a writable numpy array that owns its memory."""
+        import numpy as np  # Imported lazily, because most auxiliary state has no arrays.
 
         descr, shape, order, data = self.fields(payload, (str, list), list, str, bytes)
         dtype = _dtype_from_wire(descr)
         if order not in ("C", "F") or not _is_shape(shape) or prod(shape) * dtype.itemsize != len(data):
-            raise FormatError(f"small state holds an array {descr} {shape} {order} of {len(data)} bytes.")
+            raise FormatError(f"malformed auxiliary state: invalid array {descr} {shape} {order} of {len(data)} bytes.")
         array = np.empty(tuple(shape), dtype=dtype, order=cast("Any", order))
         if len(data):
             flat = np.frombuffer(data, dtype=np.uint8)
@@ -448,26 +456,26 @@ class _Reader:
         return array
 
     def scalar(self, payload: bytes) -> Any:
-        """A numpy scalar."""
+        """Decode a numpy scalar."""
         import numpy as np
 
         descr, data = self.fields(payload, (str, list), (str, bytes))
         if descr == "str" and type(data) is str:
             return np.str_(data)
         if type(data) is not bytes:
-            raise FormatError("small state holds a numpy scalar without bytes.")
+            raise FormatError("malformed auxiliary state: a numpy scalar has no bytes.")
         if descr == "bytes":
             return np.bytes_(data)
         dtype = _dtype_from_wire(descr)
         if dtype.itemsize != len(data):
-            raise FormatError(f"small state holds a scalar {descr} of {len(data)} bytes.")
+            raise FormatError(f"malformed auxiliary state: invalid scalar {descr} of {len(data)} bytes.")
         return np.ndarray((), dtype=dtype, buffer=bytearray(data))[()] if data else np.zeros((), dtype=dtype)[()]
 
     def tensor(self, payload: bytes) -> TreeTensor:
-        """A TreeTensor."""
+        """Decode a `TreeTensor`."""
         dtype, shape, data = self.fields(payload, str, list, bytes)
         if not _is_shape(shape):
-            raise FormatError(f"small state holds a tensor of shape {shape!r:.80}.")
+            raise FormatError(f"malformed auxiliary state: invalid tensor shape {shape!r:.80}.")
         return TreeTensor(dtype, tuple(shape), data)
 
 
@@ -489,7 +497,7 @@ _READERS: dict[int, Callable[[_Reader, bytes], Any]] = {
 
 def _checked_list(items: list[Any]) -> list[Any]:
     if msgpack.Timestamp in map(type, items):
-        raise FormatError("small state holds a timestamp, which is not among its types.")
+        raise FormatError("auxiliary state contains a timestamp, which is not a supported type.")
     return items
 
 
@@ -497,7 +505,7 @@ def _checked_map(pairs: Iterable[tuple[Any, Any]]) -> dict[Any, Any]:
     pairs = list(pairs)
     found = dict(pairs)
     if len(found) != len(pairs):
-        raise FormatError("small state holds a dict with a key that stands there twice.")
+        raise FormatError("malformed auxiliary state: a dict has a duplicate key.")
     for pair in pairs:
         _checked_list(list(pair))
     return found
@@ -506,7 +514,7 @@ def _checked_map(pairs: Iterable[tuple[Any, Any]]) -> dict[Any, Any]:
 def _checked_set(kind: Callable[[list[Any]], Any], members: list[Any]) -> Any:
     found = kind(members)
     if len(found) != len(members):
-        raise FormatError("small state holds a set with a member that stands there twice.")
+        raise FormatError("malformed auxiliary state: a set has a duplicate member.")
     return found
 
 
@@ -519,20 +527,20 @@ def _dtype_from_wire(described: object) -> Any:
 
     dtype = np.lib.format.descr_to_dtype(_descr_from_wire(described, 0))  # type: ignore[no-untyped-call]
     if dtype.hasobject or dtype.kind not in _ARRAY_KINDS:
-        raise FormatError(f"small state holds an array of dtype {described!r:.80}, which is not data.")
+        raise FormatError(f"auxiliary state contains an array of unsupported dtype {described!r:.80}.")
     return dtype
 
 
 def _descr_from_wire(described: object, depth: int) -> object:
-    """A structured type is a list of (name, type) or (name, type, shape); a name may be a (title, name) pair."""
+    """Rebuild a dtype description: a string, or a list of (name, type[, shape]) where a name may be (title, name)."""
     if isinstance(described, str):
         return described
     if not isinstance(described, list) or depth > 8:
-        raise FormatError(f"small state holds a numpy dtype {described!r:.80}.")
+        raise FormatError(f"malformed auxiliary state: invalid numpy dtype {described!r:.80}.")
     fields = []
     for item in described:
         if not isinstance(item, list) or len(item) not in (2, 3):
-            raise FormatError(f"small state holds a numpy field {item!r:.80}.")
+            raise FormatError(f"malformed auxiliary state: invalid numpy field {item!r:.80}.")
         name = tuple(item[0]) if isinstance(item[0], list) else item[0]
         shape = [tuple(item[2])] if len(item) == 3 else []
         fields.append((name, _descr_from_wire(item[1], depth + 1), *shape))

@@ -1,20 +1,20 @@
-"""A layout as bytes: what is equal is written once. Pure.
+"""The compact binary encoding of a layout, in which equal values are stored once.
 
     4 bytes "BLO1", then one MessagePack array:
 
-    0  number of ranks
-    1  places: [ranks, axes, coordinates + 1 (0: none) for each axis, stage lists, which of them, nodes, which of them]
+    0  world size
+    1  positions: [ranks, axes, coordinate + 1 (0: none) per axis, stage lists, index per rank, nodes, index per rank]
     2  types: [[dtype, itemsize, kind], ...]
-    3  patterns: [[shape, crossing, boxes of each part, for each dimension nil (whole) or [starts, stops]], ...]
-    4  forms: sets of ranks, less their first: [numbers, ...]
-    5  holdings: [[pattern, form of each part, first rank of each part], ...]
-    6  tensors: [names, type of each, holding of each, {number: aliases}]
-    7  own tensors: [[name, type, shape, owners, aliases], ...]
+    3  patterns: [[shape, crossing, box count per part, per dimension nil (full extent) or [starts, stops]], ...]
+    4  forms, which are rank sets relative to their first rank: [numbers, ...]
+    5  sharding specs: [[pattern, form of each part, first rank of each part], ...]
+    6  tensors: [names, type of each, sharding spec of each, {index: aliases}]
+    7  rank-local tensors: [[name, type, shape, owners, aliases], ...]
 
-Every list of numbers is [0, the numbers ...] or, where that is shorter, [1, first, count, step, first, count, step
-...]. So ranks at equal distances, and equal slices, take a few bytes however many they are, and a stage's holdings
-differ from those of the next one in their first ranks alone. Tables are in the order in which the tensors, sorted by
-name and owner, first need them: equal layouts have equal bytes.
+A list of numbers is [0, the numbers ...] or, if shorter, the runs [1, first, count, step, first, count, step ...].
+Evenly spaced ranks and equal slices therefore take a few bytes regardless of their number, and the specs of successive
+pipeline stages differ only in their first ranks. Tables are ordered by first use, with tensors sorted by name and
+owner, so equal layouts have equal encodings.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ __all__ = ["MAX_LAYOUT_BYTES", "MAX_NUMBERS", "pack", "unpack"]
 MAGIC: Final = b"BLO1"
 MAX_LAYOUT_BYTES: Final = 256 << 20
 MAX_NUMBERS: Final = 1 << 26
-"""Numbers that all lists of one layout may stand for together: a few bytes can say a long list."""
+"""The limit on the total decoded length of all lists in a layout, since a few bytes can encode a very long list."""
 
 _T = TypeVar("_T")
 
@@ -44,7 +44,7 @@ _T = TypeVar("_T")
 
 
 class _Table(dict[Any, int]):
-    """Numbers values in the order in which they first come."""
+    """Assigns consecutive indices to values in order of first use."""
 
     def __missing__(self, value: Any) -> int:
         number = self[value] = len(self)
@@ -52,37 +52,37 @@ class _Table(dict[Any, int]):
 
 
 def pack(world: int, places: Sequence[RankPlace], tensors: Sequence[TensorLayout]) -> bytes:
-    """A checked layout as bytes. `places` sorted by rank, `tensors` by name and owner."""
+    """Encode a validated layout. `places` must be sorted by rank, and `tensors` by name and owner."""
     types, patterns, forms, holdings = _Table(), _Table(), _Table(), _Table()
     names: list[str] = []
     type_of: list[int] = []
     holding_of: list[int] = []
     aliases: dict[int, list[str]] = {}
-    own: dict[tuple[str, int, tuple[int, ...], tuple[str, ...]], list[int]] = {}
+    local: dict[tuple[str, int, tuple[int, ...], tuple[str, ...]], list[int]] = {}
     for tensor in tensors:
         kind = types[(tensor.dtype, tensor.itemsize, tensor.kind)]
         if tensor.owner is not None:
-            own.setdefault((tensor.name, kind, tensor.shape, tensor.aliases), []).append(tensor.owner)
+            local.setdefault((tensor.name, kind, tensor.shape, tensor.aliases), []).append(tensor.owner)
             continue
         if tensor.aliases:
             aliases[len(names)] = list(tensor.aliases)
         names.append(tensor.name)
         type_of.append(kind)
         holding_of.append(holdings[tensor.holding])
-    written: list[Any] = []
+    encoded_specs: list[Any] = []
     for holding in holdings:
         form_of = [forms[tuple(rank - ranks[0] for rank in ranks)] for ranks in holding.ranks]
         first = [ranks[0] for ranks in holding.ranks]
-        written.append([patterns[holding.pattern], _numbers(form_of), _numbers(first)])
+        encoded_specs.append([patterns[holding.pattern], _numbers(form_of), _numbers(first)])
     value = [
         world,
         _places(places),
-        [list(one) for one in types],
+        [list(item) for item in types],
         [_pattern(pattern) for pattern in patterns],
         [_numbers(form) for form in forms],
-        written,
+        encoded_specs,
         [names, _numbers(type_of), _numbers(holding_of), aliases],
-        [[name, kind, shape, _numbers(owners), others] for (name, kind, shape, others), owners in own.items()],
+        [[name, kind, shape, _numbers(owners), others] for (name, kind, shape, others), owners in local.items()],
     ]
     return MAGIC + cast("bytes", msgpack.packb(value, use_bin_type=True))
 
@@ -96,7 +96,7 @@ def _places(places: Sequence[RankPlace]) -> list[Any]:
         _numbers([place.rank for place in places]),
         axes,
         [_numbers([place.coordinates.get(axis, -1) + 1 for place in places]) for axis in axes],
-        [list(one) for one in stages],
+        [list(item) for item in stages],
         stage_of,
         list(nodes),
         node_of,
@@ -116,18 +116,18 @@ def _pattern(pattern: Pattern) -> list[Any]:
 
 
 def _numbers(values: Sequence[int]) -> list[int]:
-    """A list of numbers, as itself or as runs of equal distances."""
+    """Encode a list of numbers plainly or as arithmetic runs, whichever is shorter."""
     runs: list[int] = [1]
-    at, count = 0, len(values)
-    while at < count:
-        start, end = at, at + 1
-        step = values[end] - values[at] if end < count else 0
+    position, count = 0, len(values)
+    while position < count:
+        start, end = position, position + 1
+        step = values[end] - values[position] if end < count else 0
         while end < count and values[end] - values[end - 1] == step:
             end += 1
         runs += (values[start], end - start, step)
         if len(runs) > count:
             return [0, *values]
-        at = end
+        position = end
     return runs if len(runs) < count + 1 else [0, *values]
 
 
@@ -135,75 +135,76 @@ def _numbers(values: Sequence[int]) -> list[int]:
 
 
 def unpack(data: BytesLike) -> tuple[int, list[RankPlace], list[TensorLayout]]:
-    """The inverse of `pack`: ranks, places and tensors, their form checked but not yet whether they fit together.
+    """Decode the result of `pack` into the world size, rank positions and tensors. Only the structure is validated.
 
-    Raises FormatError for anything that is not what `pack` writes.
+    Raises:
+        FormatError: The data is not an encoded layout.
     """
     view = memoryview(data).cast("B")
     if len(view) > MAX_LAYOUT_BYTES:
-        raise FormatError(f"a layout of {len(view)} bytes is longer than {MAX_LAYOUT_BYTES}.")
+        raise FormatError(f"encoded layout is too large: {len(view)} bytes, the limit is {MAX_LAYOUT_BYTES}.")
     if bytes(view[:4]) != MAGIC:
-        raise FormatError(f"a layout begins with {MAGIC!r}, these bytes with {bytes(view[:4])!r}.")
+        raise FormatError(f"invalid layout magic: expected {MAGIC!r}, got {bytes(view[:4])!r}.")
     try:
         value = msgpack.unpackb(view[4:], raw=False, strict_map_key=False)
         return _Reader().layout(value)
     except (ValueError, TypeError, LookupError, ArithmeticError, RecursionError, msgpack.UnpackException) as error:
-        raise FormatError(f"the bytes are no layout: {error or type(error).__name__}") from error
+        raise FormatError(f"malformed layout: {error or type(error).__name__}") from error
 
 
 class _Reader:
-    """Takes a value apart. Its methods raise ValueError, TypeError or LookupError for what is not of the form."""
+    """Decodes an unpacked MessagePack value. Methods raise ValueError, TypeError or LookupError if it is malformed."""
 
     def __init__(self) -> None:
         self._left = MAX_NUMBERS
 
     def layout(self, value: Any) -> tuple[int, list[RankPlace], list[TensorLayout]]:
-        world, places, types, patterns, forms, holdings, tensors, own = _list(value, 8)
+        world, places, types, patterns, forms, holdings, tensors, local = _list(value, 8)
         if not 1 <= _int(world) <= MAX_WORLD:
-            raise ValueError(f"{world} ranks are out of range")
-        known_types = [self._type(one) for one in _list(types)]
-        known_patterns = [self._pattern(one) for one in _list(patterns)]
-        known_forms = [self._numbers(one) for one in _list(forms)]
-        known_holdings = [self._holding(one, known_patterns, known_forms) for one in _list(holdings)]
+            raise ValueError(f"world size {world} is out of range")
+        known_types = [self._type(item) for item in _list(types)]
+        known_patterns = [self._pattern(item) for item in _list(patterns)]
+        known_forms = [self._numbers(item) for item in _list(forms)]
+        known_holdings = [self._holding(item, known_patterns, known_forms) for item in _list(holdings)]
         names, type_of, holding_of, aliases = _list(tensors, 4)
-        found: list[TensorLayout] = []
+        decoded: list[TensorLayout] = []
         rows = zip(_list(names), self._numbers(type_of), self._numbers(holding_of), strict=True)
         if not isinstance(aliases, dict):
-            raise TypeError("aliases are no map")
-        for number, (name, kind, held) in enumerate(rows):
-            others = _texts(aliases.pop(number, []))
-            found.append(TensorLayout(_text(name), *_at(known_types, kind), _at(known_holdings, held), None, others))
+            raise TypeError("aliases must be a map")
+        for index, (name, kind, held) in enumerate(rows):
+            others = _texts(aliases.pop(index, []))
+            decoded.append(TensorLayout(_text(name), *_at(known_types, kind), _at(known_holdings, held), None, others))
         if aliases:
-            raise ValueError("aliases of tensors that are not there")
-        alone: dict[tuple[tuple[int, ...], int], Holding] = {}
-        for one in _list(own):
-            name, kind, shape, owners, others = _list(one, 5)
+            raise ValueError("aliases refer to unknown tensors")
+        local_specs: dict[tuple[tuple[int, ...], int], Holding] = {}
+        for item in _list(local):
+            name, kind, shape, owners, others = _list(item, 5)
             size, name, others = tuple(map(_size, _list(shape))), _text(name), _texts(others)
             for owner in self._numbers(owners):
-                if (size, owner) not in alone:
-                    alone[size, owner] = Holding.own(size, owner)
-                found.append(TensorLayout(name, *_at(known_types, kind), alone[size, owner], owner, others))
-        return world, self._places(places), found
+                if (size, owner) not in local_specs:
+                    local_specs[size, owner] = Holding.own(size, owner)
+                decoded.append(TensorLayout(name, *_at(known_types, kind), local_specs[size, owner], owner, others))
+        return world, self._places(places), decoded
 
     def _numbers(self, value: Any) -> list[int]:
-        how, *rest = map(_int, _list(value))
-        if how == 0:
+        encoding, *rest = map(_int, _list(value))
+        if encoding == 0:
             self._spend(len(rest))
             return rest
-        if how != 1 or len(rest) % 3:
-            raise ValueError("a list of numbers is neither plain nor runs")
-        found: list[int] = []
+        if encoding != 1 or len(rest) % 3:
+            raise ValueError("a list of numbers has an unknown encoding")
+        numbers: list[int] = []
         for first, count, step in zip(rest[::3], rest[1::3], rest[2::3], strict=True):
             if count < 1:
-                raise ValueError(f"a run of {count} numbers")
+                raise ValueError(f"invalid run length {count}")
             self._spend(count)
-            found += range(first, first + count * step, step) if step else [first] * count
-        return found
+            numbers += range(first, first + count * step, step) if step else [first] * count
+        return numbers
 
     def _spend(self, count: int) -> None:
         self._left -= count
         if self._left < 0:
-            raise ValueError(f"it stands for more than {MAX_NUMBERS} numbers")
+            raise ValueError(f"it expands to more than {MAX_NUMBERS} numbers")
 
     def _type(self, value: Any) -> tuple[str, int, Kind]:
         dtype, itemsize, kind = _list(value, 3)
@@ -213,10 +214,10 @@ class _Reader:
         size, crossing, counts, columns = _list(value, 4)
         shape = tuple(map(_size, _list(size)))
         if not isinstance(crossing, bool):
-            raise TypeError("a flag is neither true nor false")
+            raise TypeError("the crossing flag must be a boolean")
         lengths = self._numbers(counts)
         if min(lengths, default=0) < 0:
-            raise ValueError("a part of less than no boxes")
+            raise ValueError("a part has a negative number of boxes")
         total = sum(lengths)
         self._spend(total * max(1, len(shape)))
         intervals: list[list[tuple[int, int]]] = []
@@ -228,10 +229,10 @@ class _Reader:
             intervals.append(list(zip(starts, stops, strict=True)))
         boxes: list[Box] = list(zip(*intervals, strict=True)) if shape else [()] * total
         if len(boxes) != total:
-            raise ValueError(f"{len(boxes)} boxes where {total} belong")
+            raise ValueError(f"expected {total} boxes, got {len(boxes)}")
         for box in boxes:
             if any(start < 0 or stop <= start for start, stop in box):
-                raise ValueError("a box without elements")
+                raise ValueError("a box is empty or has a negative start")
         parts: list[tuple[Box, ...]] = []
         at = 0
         for length in lengths:
@@ -253,26 +254,26 @@ class _Reader:
     def _places(self, value: Any) -> list[RankPlace]:
         ranks, axes, coordinates, stages, stage_of, nodes, node_of = _list(value, 7)
         names = _texts(axes)
-        columns = [self._numbers(one) for one in _list(coordinates)]
-        known_stages = [tuple(map(_size, _list(one))) for one in _list(stages)]
+        columns = [self._numbers(item) for item in _list(coordinates)]
+        known_stages = [tuple(map(_size, _list(item))) for item in _list(stages)]
         known_nodes = _texts(nodes)
-        found = []
+        positions = []
         rows = zip(self._numbers(ranks), self._numbers(stage_of), self._numbers(node_of), strict=True)
         for row, (rank, stage, node) in enumerate(rows):
-            where = {axis: column[row] - 1 for axis, column in zip(names, columns, strict=True) if column[row]}
-            found.append(RankPlace(rank, _at(known_stages, stage), where, _at(known_nodes, node)))
-        return found
+            position = {axis: column[row] - 1 for axis, column in zip(names, columns, strict=True) if column[row]}
+            positions.append(RankPlace(rank, _at(known_stages, stage), position, _at(known_nodes, node)))
+        return positions
 
 
 def _list(value: Any, length: int | None = None) -> list[Any]:
     if type(value) is not list or (length is not None and len(value) != length):
-        raise TypeError("a list is missing or has another length")
+        raise TypeError("expected a list, or the list has the wrong length")
     return value
 
 
 def _int(value: Any) -> int:
     if type(value) is not int:
-        raise TypeError("a number is none")
+        raise TypeError("expected an integer")
     return value
 
 
@@ -284,7 +285,7 @@ def _size(value: Any) -> int:
 
 def _text(value: Any) -> str:
     if type(value) is not str:
-        raise TypeError("a text is none")
+        raise TypeError("expected a string")
     return value
 
 
@@ -293,5 +294,5 @@ def _texts(value: Any) -> tuple[str, ...]:
 
 
 def _at(table: Sequence[_T], number: Any) -> _T:
-    """An entry of a table; a negative number is none."""
+    """Return a table entry, rejecting negative indices."""
     return table[_size(number)]

@@ -1,12 +1,11 @@
-"""The neutral layout of a job: for each tensor its shape and type, and which ranks hold which ranges of it. Pure.
+"""The framework-neutral layout of a job: each tensor's shape and dtype, and the ranges of it that each rank holds.
 
-Nothing here knows a framework or a strategy. Ranks that hold equal ranges of a stable tensor are replicas, and nothing
-else is assumed: stages may have different numbers of replicas, a stage may live on two devices (Chimera, DualPipe),
-optimizers may be divided in any way (whole tensors, rows, ranges of the flattened tensor, unevenly, not at all),
-experts may differ from rank to rank, and a tied embedding lies on the first and the last stage because both hold it. A
-tensor of which nothing is known belongs to its rank alone.
+The only assumption is that ranks holding equal ranges of a stable tensor are replicas. Stages may have different
+numbers of replicas or run on two devices (Chimera, DualPipe). Optimizers may be sharded in any way: by tensor, by rows,
+by flat ranges, unevenly or not at all. Experts may differ between ranks, and a tied embedding is simply held by both
+the first and the last stage. A tensor without sharding information is local to its rank.
 
-Layouts are equal, and have one digest, whatever the order in which they were put together.
+Equality and the digest of a layout do not depend on the order in which it was built.
 """
 
 from __future__ import annotations
@@ -29,11 +28,11 @@ __all__ = ["Box", "Cell", "Holding", "Layout", "LayoutBuilder", "Pattern", "Rank
 
 
 class LayoutBuilder:
-    """Puts a layout together. `world`: number of ranks. Order of calls does not matter."""
+    """Builds a `Layout` for `world` ranks. The order of calls does not matter."""
 
     def __init__(self, world: int) -> None:
         if not 1 <= world <= MAX_WORLD:
-            raise LayoutError(f"a layout of {world} ranks is none: 1 to {MAX_WORLD} are possible.")
+            raise LayoutError(f"invalid world size: expected 1 to {MAX_WORLD} ranks, got {world}.")
         self.world = world
         self._places: dict[int, RankPlace] = {}
         self._tensors: dict[tuple[str, int], TensorLayout] = {}
@@ -42,14 +41,14 @@ class LayoutBuilder:
         self._own: dict[tuple[tuple[int, ...], int], Holding] = {}
 
     def place(self, place: RankPlace) -> None:
-        """Say where a rank stands. Raises LayoutError for a rank outside, or placed twice."""
+        """Set a rank's position. Raise `LayoutError` if it is invalid, out of range or already set."""
         if not 0 <= place.rank < self.world:
-            raise LayoutError(f"rank {place.rank} is placed, but there are {self.world} ranks.", rank=place.rank)
+            raise LayoutError(f"rank {place.rank} is out of range for a world size of {self.world}.", rank=place.rank)
         if place.rank in self._places:
-            raise LayoutError(f"rank {place.rank} is placed twice.", rank=place.rank)
+            raise LayoutError(f"the position of rank {place.rank} is given twice.", rank=place.rank)
         problem = place.problem()
         if problem:
-            raise LayoutError(f"rank {place.rank} cannot be placed: {problem}.", rank=place.rank)
+            raise LayoutError(f"invalid position for rank {place.rank}: {problem}.", rank=place.rank)
         self._places[place.rank] = place
 
     def add(
@@ -64,11 +63,16 @@ class LayoutBuilder:
         crossing: bool = False,
         aliases: Iterable[str] = (),
     ) -> None:
-        """Add a tensor and the boxes that each rank holds of it, in storage order (none: an empty shard).
+        """Add a sharded or replicated tensor. Coverage is checked later, by `build`.
 
-        A `Holding` says it for many ranks at once (`Holding.of_groups`), and is meant to be used for many tensors.
-        itemsize: bytes an element, for types other than safetensors'. crossing: ranges may overlap in any way.
-        Raises LayoutError for what is wrong by itself; coverage is looked at in `build`.
+        Args:
+            held: The boxes that each rank holds, in storage order (none for an empty shard). A `ShardingSpec` describes
+                many ranks at once and can be shared by many tensors.
+            itemsize: The bytes per element, for dtypes that safetensors does not define.
+            crossing: Allow ranges to overlap partially.
+
+        Raises:
+            LayoutError: The tensor is invalid or was already added.
         """
         if not isinstance(held, Holding):
             try:
@@ -76,7 +80,9 @@ class LayoutBuilder:
             except (ValueError, OverflowError) as error:
                 raise LayoutError(f"tensor {name!r}: {error}.", tensor=name) from error
         elif held.shape != tuple(shape):
-            raise LayoutError(f"tensor {name!r} has shape {tuple(shape)}, its holding {held.shape}.", tensor=name)
+            raise LayoutError(
+                f"tensor {name!r} has shape {tuple(shape)}, but its sharding spec has shape {held.shape}.", tensor=name
+            )
         self._put(name, dtype, itemsize, kind, held, None, aliases)
 
     def own(
@@ -90,7 +96,7 @@ class LayoutBuilder:
         kind: Kind = "stable",
         aliases: Iterable[str] = (),
     ) -> None:
-        """Add a tensor that belongs to `rank` alone. Other ranks may have one of that name: theirs is another."""
+        """Add a tensor that is local to `rank`. Tensors with the same name on other ranks are unrelated."""
         key = (tuple(shape), rank)
         if key not in self._own:
             self._own[key] = Holding.own(shape, rank)
@@ -109,16 +115,17 @@ class LayoutBuilder:
         size = NATIVE_DTYPES.get(dtype, itemsize)
         if size is None or (itemsize is not None and itemsize != size):
             if size is None:
-                known = f"{', '.join(NATIVE_DTYPES)} are known, a type of another name needs its itemsize"
-                raise LayoutError(f"tensor {name!r} is of type {dtype!r}: {known}.", tensor=name)
+                known = f"expected one of {', '.join(NATIVE_DTYPES)}, or an itemsize for any other dtype"
+                raise LayoutError(f"tensor {name!r} has unknown dtype {dtype!r}: {known}.", tensor=name)
             raise LayoutError(
-                f"tensor {name!r} of type {dtype} and itemsize {itemsize}: an element has {size} bytes.", tensor=name
+                f"tensor {name!r} has the wrong itemsize for {dtype}: expected {size} bytes, got {itemsize}.",
+                tensor=name,
             )
         others = tuple(sorted(set(aliases)))
         tensor = TensorLayout(name, dtype, size, kind, self._shared(holding), owner, others)
         problem = tensor.problem()
         if problem:
-            raise LayoutError(f"tensor {name!r} cannot be in a layout: {problem}.", tensor=name, rank=owner)
+            raise LayoutError(f"invalid tensor {name!r}: {problem}.", tensor=name, rank=owner)
         key = (name, -1 if owner is None else owner)
         if key in self._tensors:
             where = "" if owner is None else f" by rank {owner}"
@@ -126,11 +133,11 @@ class LayoutBuilder:
         self._tensors[key] = tensor
 
     def take(self, tensor: TensorLayout) -> None:
-        """Add a tensor of another layout. Raises LayoutError as `add` does."""
+        """Add a tensor from another layout. Raise `LayoutError` as `add` does."""
         self._put(tensor.name, tensor.dtype, tensor.itemsize, tensor.kind, tensor.holding, tensor.owner, tensor.aliases)
 
     def _shared(self, holding: Holding) -> Holding:
-        """The holding, or an equal one that is known already; of known patterns in any case."""
+        """Return the shared instance that is equal to this spec. Equal patterns are shared as well."""
         known = self._holdings.get(holding)
         if known is None:
             pattern = self._patterns.setdefault(holding.pattern, holding.pattern)
@@ -138,10 +145,11 @@ class LayoutBuilder:
         return known
 
     def build(self) -> Layout:
-        """Check everything and return the layout.
+        """Validate and return the layout.
 
-        Raises LayoutError naming tensor, rank and range: ranges outside of a shape, that overlap without being equal
-        or nested, or leave a hole; a rank that does not exist; a rank without a coordinate that others have.
+        Raises:
+            LayoutError: Ranges are out of bounds, overlap without being equal or nested, or leave a hole; a rank does
+                not exist; or a rank lacks a coordinate that others have. The error names the tensor, rank and range.
         """
         tensors = tuple(self._tensors[key] for key in sorted(self._tensors))
         checked: set[int] = set()
@@ -167,7 +175,7 @@ class LayoutBuilder:
             what = "nothing" if tensor is None else f"{held} of tensor {tensor.name!r}"
             raise LayoutError(
                 f"rank {rank} has no coordinate {' and '.join(map(repr, missing))} on the mesh; it holds {what}.",
-                hint=f"Other ranks have {', '.join(axes)}: every rank needs them, or none.",
+                hint=f"Other ranks have {', '.join(axes)}. Give coordinates for all ranks or for none.",
                 tensor="" if tensor is None else tensor.name,
                 rank=rank,
                 ranges=held,
@@ -175,10 +183,14 @@ class LayoutBuilder:
 
 
 class Layout:
-    """Who holds what in a whole job. Made by `LayoutBuilder.build`, `Layout.of_entries` or `Layout.decode`.
+    """The tensor ranges that each rank of a job holds.
 
-    places: of the ranks that are placed, ascending. tensors: sorted by name, then owner; numbers of tensors elsewhere
-    are places in it.
+    Create it with `LayoutBuilder.build`, `Layout.of_entries` or `Layout.decode`.
+
+    Attributes:
+        world: The number of ranks.
+        places: The known rank positions, sorted by rank.
+        tensors: The tensors, sorted by name and then owner. Other modules refer to tensors by their index here.
     """
 
     def __init__(self, world: int, places: tuple[RankPlace, ...], tensors: tuple[TensorLayout, ...]) -> None:
@@ -194,33 +206,33 @@ class Layout:
 
     @cached_property
     def _numbers(self) -> dict[tuple[str, int | None], int]:
-        return {(tensor.name, tensor.owner): number for number, tensor in enumerate(self.tensors)}
+        return {(tensor.name, tensor.owner): index for index, tensor in enumerate(self.tensors)}
 
     @cached_property
     def _placed(self) -> dict[int, RankPlace]:
         return {place.rank: place for place in self.places}
 
     def index(self, name: str, owner: int | None = None) -> int:
-        """Number of a tensor. Raises LayoutError where there is none."""
-        number = self._numbers.get((name, owner))
-        if number is None:
-            whose = "" if owner is None else f" of rank {owner} alone"
-            raise LayoutError(f"the layout has no tensor {name!r}{whose}.", tensor=name, rank=owner)
-        return number
+        """Return the index of a tensor. Raise `LayoutError` if there is no such tensor."""
+        index = self._numbers.get((name, owner))
+        if index is None:
+            suffix = "" if owner is None else f" local to rank {owner}"
+            raise LayoutError(f"the layout has no tensor {name!r}{suffix}.", tensor=name, rank=owner)
+        return index
 
     def tensor(self, name: str, owner: int | None = None) -> TensorLayout:
-        """The tensor with declared ranges of that name, or the one that `owner` has for itself."""
+        """Return the sharded tensor with this name or, if `owner` is given, that rank's local tensor."""
         return self.tensors[self.index(name, owner)]
 
     def place(self, rank: int) -> RankPlace | None:
-        """Where a rank stands; None where nothing was said of it."""
+        """Return a rank's position, or None if it is unknown."""
         return self._placed.get(rank)
 
     @cached_property
     def by_holding(self) -> tuple[tuple[Holding, tuple[int, ...]], ...]:
-        """Each holding with the numbers of the tensors that are held so, in order of the first of them.
+        """Each distinct sharding spec with the indices of its tensors, in order of first use.
 
-        What depends on who holds what, and not on names, need be worked out only once for each.
+        Results that depend only on the sharding, and not on names, can be computed once per spec.
         """
         grouped: dict[int, tuple[Holding, list[int]]] = {}
         for number, tensor in enumerate(self.tensors):
@@ -229,25 +241,25 @@ class Layout:
 
     @cached_property
     def bytes_by_rank(self) -> npt.NDArray[np.int64]:
-        """Bytes that each rank holds, replicas counted on each; length `world`."""
+        """The bytes that each rank holds, including replicas, as an array of length `world`."""
         total = np.zeros(self.world, dtype=np.int64)
         for holding, numbers in self.by_holding:
             weight = sum(self.tensors[number].itemsize for number in numbers)
-            total[holding.rank_array] += holding.element_array * weight  # no rank is in a holding twice
+            total[holding.rank_array] += holding.element_array * weight  # No rank appears twice in a spec.
         return total
 
     def bytes_of(self, rank: int) -> int:
-        """Bytes that a rank holds."""
+        """Return the bytes that a rank holds."""
         return int(self.bytes_by_rank[rank])
 
     @cached_property
     def held_bytes(self) -> int:
-        """Bytes on all ranks together: what is saved when every holder saves all it has."""
+        """The total bytes on all ranks, which is the size of a checkpoint without deduplication."""
         return int(self.bytes_by_rank.sum())
 
     @cached_property
     def unique_bytes(self) -> int:
-        """Bytes to save when of all replicas one is saved: every stable element once, volatile ones on each holder."""
+        """The size after deduplication: each stable element once, and volatile elements once per holder."""
         total = 0
         for holding, numbers in self.by_holding:
             once, all_ = prod(holding.shape), int(holding.element_array.sum())
@@ -257,7 +269,7 @@ class Layout:
         return total
 
     def encode(self) -> bytes:
-        """The layout as bytes (`layout_wire.py`): equal bytes for equal layouts."""
+        """Encode the layout (see `codec`). Equal layouts have equal encodings."""
         return self._encoded
 
     @cached_property
@@ -269,12 +281,12 @@ class Layout:
         return digest(self._encoded)
 
     def digest(self) -> bytes:
-        """xxh3-128 of the encoded layout, 16 bytes."""
+        """Return the 16-byte xxh3-128 digest of the encoded layout."""
         return self._digest
 
     @staticmethod
     def decode(data: BytesLike) -> Layout:
-        """The inverse of `encode`. Raises FormatError for anything that is not a whole and consistent layout."""
+        """Decode the result of `encode`. Raise `FormatError` unless it is a complete and consistent layout."""
         world, places, tensors = unpack(data)
         try:
             builder = LayoutBuilder(world)
@@ -284,47 +296,53 @@ class Layout:
                 builder.take(tensor)
             return builder.build()
         except LayoutError as error:
-            raise FormatError(f"the bytes describe a layout that cannot be: {error.message}") from error
+            raise FormatError(f"the encoded layout is inconsistent: {error.message}") from error
 
     @staticmethod
     def of_entries(
         entries: Mapping[int, Iterable[TensorEntry]], places: Iterable[RankPlace] = (), *, world: int | None = None
     ) -> Layout:
-        """From what each rank declared. A tensor without ranges is its rank's own.
+        """Build a layout from the entries that each rank registered.
 
-        Entries of one name on one rank are its ranges in storage order. A range of the flattened tensor becomes boxes.
-        Where any rank calls a tensor volatile, it is. `world`: where not all ranks have entries.
-        Raises LayoutError as `build` does, and where ranks disagree about a tensor's type or shape.
+        A tensor without ranges is local to its rank. Entries with the same name on one rank are that tensor's ranges in
+        storage
+        order. Flat ranges are converted to boxes. A tensor is volatile if any rank marks it so.
+
+        Args:
+            world: The world size, needed if some ranks have no entries.
+
+        Raises:
+            LayoutError: Ranks disagree about a tensor's dtype or shape, or `LayoutBuilder.build` fails.
         """
         builder = LayoutBuilder(max(entries, default=0) + 1 if world is None else world)
         for place in places:
             builder.place(place)
-        declared: dict[str, _Declared] = {}
+        sharded: dict[str, _Declared] = {}
         for rank in sorted(entries):
             for entry in entries[rank]:
                 itemsize = _itemsize(entry)
                 if entry.ranges is None or entry.global_shape is None or itemsize == 0:
                     _own(builder, entry, rank, itemsize)
                     continue
-                known = declared.get(entry.name)
+                known = sharded.get(entry.name)
                 if known is None:
-                    known = declared[entry.name] = _Declared(entry, rank)
+                    known = sharded[entry.name] = _Declared(entry, rank)
                 known.take(entry, rank, itemsize)
-        for name, one in declared.items():
+        for name, merged in sharded.items():
             builder.add(
                 name,
-                one.first.dtype,
-                one.first.global_shape or (),
-                one.held,
-                itemsize=one.itemsize or 1,
-                kind=one.kind,
-                aliases=one.aliases,
+                merged.first.dtype,
+                merged.first.global_shape or (),
+                merged.held,
+                itemsize=merged.itemsize or 1,
+                kind=merged.kind,
+                aliases=merged.aliases,
             )
         return builder.build()
 
 
 class _Declared:
-    """A tensor with ranges, as the ranks that have come by declared it."""
+    """Accumulates the entries that ranks registered for one sharded tensor."""
 
     def __init__(self, first: TensorEntry, rank: int) -> None:
         self.first = first
@@ -336,7 +354,7 @@ class _Declared:
         self._shape = first.global_shape or ()
 
     def take(self, entry: TensorEntry, rank: int, itemsize: int | None) -> None:
-        """Add a range. itemsize: None for one without elements of a type of unknown size."""
+        """Add a range. `itemsize` is None for an empty range of a dtype with unknown size."""
         first, ranges = self.first, entry.ranges or ()
         if (entry.dtype, entry.global_shape) != (first.dtype, first.global_shape):
             raise LayoutError(
@@ -348,8 +366,8 @@ class _Declared:
             )
         if itemsize is not None and self.itemsize not in (None, itemsize):
             raise LayoutError(
-                f"tensor {entry.name!r}: elements of {said(ranges)} on rank {rank} have {itemsize} bytes, "
-                f"elsewhere {self.itemsize}.",
+                f"tensor {entry.name!r}: elements of {said(ranges)} on rank {rank} have {itemsize} bytes, but "
+                f"{self.itemsize} on other ranks.",
                 tensor=entry.name,
                 rank=rank,
                 ranges=said(ranges),
@@ -366,7 +384,7 @@ class _Declared:
             boxes.extend(flat_boxes(self._shape, *ranges[0]))
         except (IndexError, ValueError) as error:
             raise LayoutError(
-                f"tensor {entry.name!r}: {said(ranges)} of rank {rank} is no range of shape {self._shape}.",
+                f"tensor {entry.name!r}: range {said(ranges)} of rank {rank} is out of bounds for shape {self._shape}.",
                 tensor=entry.name,
                 rank=rank,
                 ranges=said(ranges),
@@ -374,7 +392,7 @@ class _Declared:
 
 
 def _itemsize(entry: TensorEntry) -> int | None:
-    """Bytes an element; 0 where that is no whole number, None where there is no element to tell by."""
+    """Return the bytes per element: 0 if that is not an integer, or None if an empty tensor leaves it unknown."""
     if entry.dtype in NATIVE_DTYPES:
         return NATIVE_DTYPES[entry.dtype]
     elements = prod(entry.shape)
@@ -384,8 +402,7 @@ def _itemsize(entry: TensorEntry) -> int | None:
 
 
 def _own(builder: LayoutBuilder, entry: TensorEntry, rank: int, itemsize: int | None) -> None:
-    """Add what belongs to a rank alone. One whose elements are not whole bytes is added as bytes: no range of it can
-    be told apart from the rest."""
+    """Add a rank-local tensor. One with sub-byte elements is added as raw bytes, since it cannot be sliced."""
     name = entry.name
     if entry.ranges is not None:
         name += "@" + ",".join(f"{start}:{stop}" for start, stop in entry.ranges)

@@ -1,8 +1,8 @@
-"""Named axes over ranks: meshes, and the ranks of tensor, pipeline, data, context and expert parallelism. Pure.
+"""Device meshes, and the rank layout of tensor, pipeline, data, context and expert parallelism.
 
-Words and orders of `ParallelDescription` are Megatron's (megatron.core.parallel_state.RankGenerator): an order names
-the axes from the one along which neighbouring ranks lie to the slowest. Dense layers see tp, cp, dp and pp; expert
-layers see etp, ep, their own data parallelism (edp) and pp, over the same ranks and in the same order.
+`ParallelDescription` uses the terms and rank order of Megatron (megatron.core.parallel_state.RankGenerator). An order
+lists the axes from fastest-varying to slowest. Dense layers use tp, cp, dp and pp. Expert layers use etp, ep, edp
+(their own data parallelism) and pp, over the same ranks and in the same order.
 """
 
 from __future__ import annotations
@@ -27,10 +27,14 @@ _NUMBERS = ("tp", "pp", "dp", "cp", "ep", "etp", "vpp", "zero")
 
 @dataclass(frozen=True)
 class Mesh:
-    """Ranks on a grid with named axes, the slowest first: `Mesh((("pp", 2), ("dp", 4)))`.
+    """A grid of ranks with named axes, such as `Mesh((("pp", 2), ("dp", 4)))`.
 
-    ranks: those of the grid in row-major order, where they are not 0, 1, 2 ... (torch's DeviceMesh allows any).
-    Raises UsageError for sizes, names or ranks that make no mesh.
+    Args:
+        axes: (name, size) for each axis, slowest-varying first.
+        ranks: The ranks in row-major order, if they are not 0, 1, 2, ... (PyTorch's DeviceMesh allows any order).
+
+    Raises:
+        UsageError: The names, sizes or ranks are invalid.
     """
 
     axes: tuple[tuple[str, int], ...]
@@ -40,35 +44,39 @@ class Mesh:
         names = [name for name, _ in self.axes]
         for name, size in self.axes:
             if not name or names.count(name) > 1:
-                raise UsageError(f"mesh axes {names} cannot be told apart: {name!r} is no name of one axis.")
+                raise UsageError(f"invalid mesh axes {names}: the name {name!r} is empty or not unique.")
             if size < 1:
-                raise UsageError(f"mesh axis {name!r} has size {size}, not 1 or more.")
+                raise UsageError(f"invalid size for mesh axis {name!r}: expected at least 1, got {size}.")
         if self.size > MAX_WORLD:
-            raise UsageError(f"a mesh of {self.size} ranks is larger than {MAX_WORLD}.")
+            raise UsageError(f"a mesh of {self.size} ranks exceeds the limit of {MAX_WORLD}.")
         if self.ranks is not None:
             if len(self.ranks) != self.size:
-                raise UsageError(f"{len(self.ranks)} ranks do not fill a mesh of {self._words()} = {self.size}.")
+                raise UsageError(f"a mesh of {self._words()} needs {self.size} ranks, got {len(self.ranks)}.")
             if len(set(self.ranks)) != self.size or min(self.ranks) < 0:
-                raise UsageError(f"the ranks of a mesh of {self._words()} are not different numbers from 0 on.")
+                raise UsageError(f"the ranks of a mesh of {self._words()} must be distinct and non-negative.")
 
     def _words(self) -> str:
         return " x ".join(f"{name} {size}" for name, size in self.axes) or "no axes"
 
     @property
     def size(self) -> int:
-        """Number of ranks."""
+        """The number of ranks."""
         return prod(size for _, size in self.axes)
 
     @property
     def shape(self) -> tuple[int, ...]:
-        """Size of each axis, the slowest first."""
+        """The size of each axis, slowest-varying first."""
         return tuple(size for _, size in self.axes)
 
     def axis(self, name: str) -> int:
-        """Place of an axis; raises UsageError for one that the mesh does not have."""
-        for number, (known, _) in enumerate(self.axes):
+        """Return the index of the axis `name`.
+
+        Raises:
+            UsageError: The mesh has no such axis.
+        """
+        for index, (known, _) in enumerate(self.axes):
             if known == name:
-                return number
+                return index
         raise UsageError(f"the mesh {self._words()} has no axis {name!r}.")
 
     @cached_property
@@ -79,50 +87,73 @@ class Mesh:
 
     @cached_property
     def _places(self) -> Mapping[int, int]:
-        return {rank: place for place, rank in enumerate(self.grid.ravel().tolist())}
+        return {rank: index for index, rank in enumerate(self.grid.ravel().tolist())}
 
     def coordinates(self, rank: int) -> dict[str, int]:
-        """Coordinate of a rank on each axis, in the order of the axes. Raises UsageError for a rank outside."""
-        place = self._places.get(rank)
-        if place is None:
+        """Return the coordinate of `rank` on each axis, in axis order.
+
+        Raises:
+            UsageError: The rank is not in the mesh.
+        """
+        index = self._places.get(rank)
+        if index is None:
             raise UsageError(f"rank {rank} is not in the mesh {self._words()}.")
-        found: dict[str, int] = {}
+        coordinates: dict[str, int] = {}
         for name, size in reversed(self.axes):
-            place, found[name] = divmod(place, size)
-        return dict(reversed(found.items()))
+            index, coordinates[name] = divmod(index, size)
+        return dict(reversed(coordinates.items()))
 
     def rank_of(self, coordinates: Mapping[str, int]) -> int:
-        """The rank at these coordinates, one for each axis. Raises UsageError for any that are not of the mesh."""
+        """Return the rank at the given coordinates.
+
+        Args:
+            coordinates: One coordinate for each axis, by axis name.
+
+        Raises:
+            UsageError: An axis is missing or unknown, or a coordinate is out of range.
+        """
         if set(coordinates) != {name for name, _ in self.axes}:
-            raise UsageError(f"coordinates {dict(coordinates)} are not one for each axis of {self._words()}.")
-        place = 0
+            raise UsageError(f"expected one coordinate for each axis of {self._words()}, got {dict(coordinates)}.")
+        index = 0
         for name, size in self.axes:
             if not 0 <= coordinates[name] < size:
                 raise UsageError(f"coordinate {name} = {coordinates[name]} is outside of {self._words()}.")
-            place = place * size + coordinates[name]
-        return int(self.grid.ravel()[place])
+            index = index * size + coordinates[name]
+        return int(self.grid.ravel()[index])
 
     def groups(self, *names: str) -> tuple[tuple[int, ...], ...]:
-        """Ranks that differ in these axes alone, a group for each place on the others, both in mesh order."""
-        kept = [self.axis(name) for name in dict.fromkeys(names)]
-        others = [number for number in range(len(self.axes)) if number not in kept]
-        length = prod(self.shape[number] for number in kept)
-        rows = self.grid.transpose([*others, *sorted(kept)]).reshape(-1, length)
+        """Return the groups of ranks that differ only along the axes `names`.
+
+        Returns:
+            One group for each position on the other axes. Groups and their ranks are in mesh order.
+
+        Raises:
+            UsageError: The mesh has no such axis.
+        """
+        selected = [self.axis(name) for name in dict.fromkeys(names)]
+        others = [index for index in range(len(self.axes)) if index not in selected]
+        length = prod(self.shape[index] for index in selected)
+        rows = self.grid.transpose([*others, *sorted(selected)]).reshape(-1, length)
         return tuple(tuple(row) for row in rows.tolist())
 
 
 @dataclass(frozen=True)
 class ParallelDescription:
-    """Degrees of parallelism of a job, in Megatron's words.
+    """The degrees of parallelism of a job, in Megatron's terms. `tp * cp * dp * pp` is the world size.
 
-    tp, cp, dp, pp: tensor, context, data and pipeline parallel. They multiply to the number of ranks.
-    ep: expert parallel; expert layers spread their experts over it, and it lies within tp * cp * dp.
-    etp: tensor parallel of expert layers; None: tp.
-    vpp: model chunks a pipeline rank holds (interleaved schedule).
-    zero: what is divided over data parallel ranks: 0 nothing, 1 optimizer state, 2 gradients too, 3 parameters too.
-    order: axes joined by "-", the fastest first. An axis of size 1 may be left out.
+    Args:
+        tp: The tensor-parallel degree.
+        pp: The pipeline-parallel degree.
+        dp: The data-parallel degree.
+        cp: The context-parallel degree.
+        ep: The expert-parallel degree. Experts are distributed over it, within the `tp * cp * dp` ranks of a stage.
+        etp: The tensor-parallel degree of expert layers. None means `tp`.
+        vpp: The model chunks per pipeline rank, for interleaved schedules.
+        zero: The ZeRO stage: 0 shards nothing, 1 the optimizer state, 2 also gradients, 3 also parameters.
+        order: The axes joined by "-", fastest-varying first. Axes of size 1 may be omitted.
 
-    Raises UsageError for anything that does not fit together.
+    Raises:
+        UsageError: The values are invalid or inconsistent.
     """
 
     tp: int = 1
@@ -138,21 +169,21 @@ class ParallelDescription:
     def __post_init__(self) -> None:
         for name in ("tp", "pp", "dp", "cp", "ep", "vpp"):
             if getattr(self, name) < 1:
-                raise UsageError(f"parallel description: {name} = {getattr(self, name)} is not 1 or more.")
+                raise UsageError(f"parallel description: {name} must be at least 1, got {getattr(self, name)}.")
         if self.etp is not None and self.etp < 1:
-            raise UsageError(f"parallel description: etp = {self.etp} is not 1 or more.")
+            raise UsageError(f"parallel description: etp must be at least 1, got {self.etp}.")
         if not 0 <= self.zero <= 3:
-            raise UsageError(f"parallel description: zero = {self.zero} is none of 0, 1, 2 and 3.")
+            raise UsageError(f"parallel description: zero must be 0, 1, 2 or 3, got {self.zero}.")
         if self.world > MAX_WORLD:
-            raise UsageError(f"parallel description: {self._words()} are {self.world} ranks, more than {MAX_WORLD}.")
-        words = self.order.split("-")
-        if sorted(set(words)) != sorted(words) or not set(words) <= set(_WORDS):
+            raise UsageError(f"parallel description: {self._words()} gives {self.world} ranks, more than {MAX_WORLD}.")
+        axes = self.order.split("-")
+        if sorted(set(axes)) != sorted(axes) or not set(axes) <= set(_WORDS):
             raise UsageError(
-                f"parallel description: order {self.order!r} is not made of {', '.join(_WORDS)}, each at most once.",
-                hint=f"Megatron's own is {DEFAULT_ORDER!r}.",
+                f"parallel description: order {self.order!r} must consist of {', '.join(_WORDS)}, each at most once.",
+                hint=f"Megatron's default is {DEFAULT_ORDER!r}.",
             )
         for name in _WORDS:
-            if getattr(self, name) > 1 and name not in words:
+            if getattr(self, name) > 1 and name not in axes:
                 raise UsageError(
                     f"parallel description: {name} = {getattr(self, name)}, but order {self.order!r} lacks it."
                 )
@@ -167,9 +198,9 @@ class ParallelDescription:
             )
         if self.has_experts and self.dense.groups("pp") != self.expert.groups("pp"):
             raise UsageError(
-                f"parallel description: with order {self.order!r} expert and dense layers would lie in different "
+                f"parallel description: order {self.order!r} would put expert and dense layers in different "
                 f"pipelines ({self._words()}, ep {self.ep}, etp {self.expert_tp}).",
-                hint="Let the order end with pp.",
+                hint="Use an order that ends with pp.",
             )
 
     def _words(self) -> str:
@@ -177,9 +208,14 @@ class ParallelDescription:
 
     @classmethod
     def parse(cls, text: str, world: int | None = None) -> ParallelDescription:
-        """From `"tp=8,pp=16,dp=16,order=tp-cp-ep-dp-pp"`; what is left out is 1, dp follows from `world`.
+        """Parse a description such as `"tp=8,pp=16,dp=16,order=tp-cp-ep-dp-pp"`.
 
-        Raises UsageError for unknown words, what is no number, and degrees that do not multiply to `world`.
+        Args:
+            text: NAME=VALUE pairs separated by commas. Omitted degrees are 1.
+            world: The expected world size. If given, an omitted `dp` is derived from it.
+
+        Raises:
+            UsageError: A name is unknown, a value is not a number, or the degrees do not multiply to `world`.
         """
         given: dict[str, str] = {}
         for part in text.replace(";", ",").split(","):
@@ -188,7 +224,7 @@ class ParallelDescription:
             name, sign, value = (piece.strip() for piece in part.partition("="))
             if not sign or name not in (*_NUMBERS, "order") or name in given:
                 raise UsageError(
-                    f"parallel description {text!r}: {part.strip()!r} is not understood.",
+                    f"parallel description {text!r}: cannot parse {part.strip()!r}.",
                     hint=f"Write NAME=NUMBER once for each of {', '.join(_NUMBERS)}, and order={DEFAULT_ORDER}.",
                 )
             given[name] = value
@@ -204,76 +240,83 @@ class ParallelDescription:
                 ranks = f"{world} rank{'s' * (world != 1)}"
                 raise UsageError(f"parallel description {text!r}: tp x pp x cp = {others} does not divide {ranks}.")
             numbers["dp"] = world // others
-        made = cls(order=order, **numbers)
-        if world is not None and made.world != world:
+        description = cls(order=order, **numbers)
+        if world is not None and description.world != world:
             there = "is 1 rank" if world == 1 else f"are {world} ranks"
-            raise UsageError(f"parallel description {text!r}: {made._words()} = {made.world}, but there {there}.")
-        return made
+            raise UsageError(
+                f"parallel description {text!r}: {description._words()} = {description.world}, but there {there}."
+            )
+        return description
 
     @property
     def world(self) -> int:
-        """Number of ranks."""
+        """The number of ranks."""
         return self.tp * self.cp * self.dp * self.pp
 
     @property
     def expert_tp(self) -> int:
-        """Tensor parallel degree of expert layers."""
+        """The tensor-parallel degree of expert layers."""
         return self.tp if self.etp is None else self.etp
 
     @property
     def has_experts(self) -> bool:
-        """Whether expert layers lie otherwise than dense ones."""
+        """True if expert layers are distributed differently from dense layers."""
         return self.ep > 1 or self.expert_tp != self.tp
 
     @property
     def edp(self) -> int:
-        """Data parallel degree of expert layers."""
+        """The data-parallel degree of expert layers."""
         return self.tp * self.cp * self.dp // (self.expert_tp * self.ep)
 
     @property
     def virtual_stages(self) -> int:
-        """Model chunks of the whole pipeline."""
+        """The number of model chunks in the whole pipeline."""
         return self.pp * self.vpp
 
     @cached_property
     def dense(self) -> Mesh:
-        """Axes of everything but experts: tp, cp, dp, pp, all present, the slowest first."""
+        """The mesh of dense layers. It always has the axes tp, cp, dp and pp, slowest-varying first."""
         return self._mesh({"tp": self.tp, "cp": self.cp, "dp": self.dp, "pp": self.pp}, {})
 
     @cached_property
     def expert(self) -> Mesh:
-        """Axes of expert layers: etp, ep, edp, pp, all present, the slowest first."""
+        """The mesh of expert layers. It always has the axes etp, ep, edp and pp, slowest-varying first."""
         sizes = {"tp": self.expert_tp, "ep": self.ep, "dp": self.edp, "pp": self.pp}
         return self._mesh(sizes, {"tp": "etp", "dp": "edp"})
 
     def _mesh(self, sizes: Mapping[str, int], called: Mapping[str, str]) -> Mesh:
-        words = [word for word in self.order.split("-") if word in sizes]
-        words += [word for word in sizes if word not in words]  # left out: of size 1 (or the last of what remains)
-        return Mesh(tuple((called.get(word, word), sizes[word]) for word in reversed(words)))
+        axes = [axis for axis in self.order.split("-") if axis in sizes]
+        # Omitted axes have size 1, or are the slowest of those that remain.
+        axes += [axis for axis in sizes if axis not in axes]
+        return Mesh(tuple((called.get(axis, axis), sizes[axis]) for axis in reversed(axes)))
 
     def coordinates(self, rank: int) -> dict[str, int]:
-        """Coordinates of a rank: tp, cp, dp, pp, and ep, etp, edp where there is expert parallelism."""
-        found = self.dense.coordinates(rank)
+        """Return the rank's tp, cp, dp and pp coordinates and, with expert parallelism, also ep, etp and edp."""
+        coordinates = self.dense.coordinates(rank)
         if self.has_experts:
-            found |= self.expert.coordinates(rank)
-        return found
+            coordinates |= self.expert.coordinates(rank)
+        return coordinates
 
     def stages(self, rank: int) -> tuple[int, ...]:
-        """Virtual stages of a rank: chunk c of pipeline rank p is stage c * pp + p."""
-        place = self.dense.coordinates(rank)["pp"]
-        return tuple(chunk * self.pp + place for chunk in range(self.vpp))
+        """Return the rank's virtual stages. Chunk c of pipeline rank p is stage c * pp + p."""
+        pipeline_rank = self.dense.coordinates(rank)["pp"]
+        return tuple(chunk * self.pp + pipeline_rank for chunk in range(self.vpp))
 
     def ranks_of_stage(self, stage: int) -> tuple[int, ...]:
-        """Ranks that hold a virtual stage, ascending. Raises UsageError for a stage that is not there."""
+        """Return the ranks that hold a virtual stage, in ascending order.
+
+        Raises:
+            UsageError: The stage does not exist.
+        """
         if not 0 <= stage < self.virtual_stages:
             raise UsageError(f"stage {stage} is not one of the {self.virtual_stages} stages.")
         along = self.dense.axis("pp")
         return tuple(np.sort(self.dense.grid.take(stage % self.pp, axis=along).ravel()).tolist())
 
     def data_parallel_groups(self) -> tuple[tuple[int, ...], ...]:
-        """Ranks that hold the same dense parameters: those that differ in dp and cp alone."""
+        """Return the groups of ranks that hold the same dense parameters, which differ only in dp and cp."""
         return self.dense.groups("dp", "cp")
 
     def expert_data_parallel_groups(self) -> tuple[tuple[int, ...], ...]:
-        """Ranks that hold the same expert parameters: those that differ in edp alone."""
+        """Return the groups of ranks that hold the same expert parameters, which differ only in edp."""
         return self.expert.groups("edp")

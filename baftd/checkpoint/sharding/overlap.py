@@ -1,6 +1,6 @@
-"""How boxes lie to one another: overlaps, holes, and the disjoint cells that they make. Pure.
+"""Find the overlaps and holes in a set of boxes, and split the boxes into disjoint cells.
 
-Thousands of ranks make thousands of boxes, too many to look at pair by pair: they are swept along one dimension.
+Thousands of ranks produce too many boxes to compare pairwise, so they are swept along one dimension.
 """
 
 from __future__ import annotations
@@ -22,16 +22,15 @@ __all__ = ["MAX_OVERLAPS", "Arrangement", "tiling_problem"]
 _Ints: TypeAlias = npt.NDArray[np.int64]
 
 _PAIRS_AT_ONCE = 1 << 20
-"""Candidate pairs looked at in one go: bounds the memory that finding overlaps takes."""
+"""The number of candidate pairs tested per batch, which bounds the memory used to find overlaps."""
 MAX_OVERLAPS = 1 << 22
-"""Pairs of ranges of one tensor that may overlap: nested divisions of thousands of ranks have some thousands."""
+"""The maximum number of overlapping range pairs in one tensor. Nested sharding over thousands of ranks has
+thousands.
+"""
 
 
 class Arrangement:
-    """Different boxes of one tensor, none of them empty, and how they lie to one another.
-
-    The boxes are sorted; numbers stand for their places in that order.
-    """
+    """The distinct, nonempty boxes of one tensor. They must be sorted, and are referred to by index."""
 
     def __init__(self, boxes: Sequence[Box], dimensions: int) -> None:
         self.boxes = boxes
@@ -41,18 +40,19 @@ class Arrangement:
 
     @cached_property
     def volumes(self) -> list[int]:
-        """Elements of each box."""
+        """The number of elements in each box."""
         sizes: list[int] = np.prod(self._high - self._low, axis=1, dtype=np.int64).tolist()
         return sizes
 
     @cached_property
     def overlaps(self) -> tuple[_Ints, _Ints]:
-        """Pairs of boxes that share elements: two arrays of numbers, the first smaller, sorted.
+        """The sorted pairs of overlapping boxes as two index arrays, with the smaller index first.
 
-        Raises LayoutError where they are more than `MAX_OVERLAPS`.
+        Raises:
+            LayoutError: There are more than `MAX_OVERLAPS` pairs.
         """
-        none = np.empty(0, np.int64)
-        firsts, seconds, total = [none], [none], 0
+        empty = np.empty(0, np.int64)
+        firsts, seconds, total = [empty], [empty], 0
         for first, second in self._meeting():
             total += len(first)
             if total > MAX_OVERLAPS:
@@ -68,20 +68,20 @@ class Arrangement:
 
     @property
     def overlap(self) -> tuple[int, int] | None:
-        """A pair of boxes that share elements; None where there is none."""
+        """One pair of overlapping boxes, or None if all are disjoint."""
         for first, second in self._meeting():
             if len(first):
                 return min(int(first[0]), int(second[0])), max(int(first[0]), int(second[0]))
         return None
 
     def _meeting(self) -> Iterator[tuple[_Ints, _Ints]]:
-        """Pairs that share elements, some millions of candidates at a time."""
+        """Yield the overlapping pairs, one batch of candidates at a time."""
         for first, second in self._candidates():
-            meet = ((self._low[first] < self._high[second]) & (self._low[second] < self._high[first])).all(axis=1)
-            yield first[meet], second[meet]
+            intersects = ((self._low[first] < self._high[second]) & (self._low[second] < self._high[first])).all(axis=1)
+            yield first[intersects], second[intersects]
 
     def _is_grid(self) -> bool:
-        """The boxes are all combinations of disjoint intervals of each dimension, and so do not overlap."""
+        """Return True if the boxes are the Cartesian product of disjoint intervals, in which case none overlap."""
         count, dimensions = self._low.shape
         combinations = 1
         for axis in range(dimensions):
@@ -93,7 +93,7 @@ class Arrangement:
 
     @cached_property
     def first_crossing(self) -> tuple[int, int] | None:
-        """The first pair of boxes that overlap, neither within the other."""
+        """The first pair of boxes that overlap without one containing the other."""
         first, second = self.overlaps
         if not len(first):
             return None
@@ -101,7 +101,7 @@ class Arrangement:
         return (int(first[crossing[0]]), int(second[crossing[0]])) if len(crossing) else None
 
     def hole(self, shape: Sequence[int]) -> Box | None:
-        """A range of a tensor of this shape that no box covers; None where there is none."""
+        """Return a range of a tensor of this shape that no box covers, or None if there is none."""
         if self._covered() >= prod(shape):
             return None
         holes = [whole(shape)]
@@ -110,28 +110,28 @@ class Arrangement:
         return min(box for box, _ in _join([(hole, ()) for hole in holes]))
 
     def cells(self, holders: Sequence[tuple[int, ...]]) -> tuple[Cell, ...]:
-        """Disjoint cells of all boxes, sorted; `holders[i]` are the ranks of box i, ascending."""
-        made = []
-        for numbers in self._components():
-            if len(numbers) == 1:
-                made.append(Cell(self.boxes[numbers[0]], holders[numbers[0]]))
+        """Split the boxes into sorted, disjoint cells. `holders[i]` lists the ranks of box i in ascending order."""
+        cells = []
+        for indices in self._components():
+            if len(indices) == 1:
+                cells.append(Cell(self.boxes[indices[0]], holders[indices[0]]))
                 continue
-            together: dict[tuple[int, ...], tuple[int, ...]] = {}
-            for box, signature in _cut(self.boxes, numbers):
-                if signature not in together:
-                    together[signature] = tuple(sorted({rank for number in signature for rank in holders[number]}))
-                made.append(Cell(box, together[signature]))
-        made.sort(key=lambda cell: cell.box)
-        return tuple(made)
+            merged_holders: dict[tuple[int, ...], tuple[int, ...]] = {}
+            for box, signature in _cut(self.boxes, indices):
+                if signature not in merged_holders:
+                    merged_holders[signature] = tuple(sorted({rank for index in signature for rank in holders[index]}))
+                cells.append(Cell(box, merged_holders[signature]))
+        cells.sort(key=lambda cell: cell.box)
+        return tuple(cells)
 
     def _covered(self) -> int:
-        """Elements that lie in some box."""
+        """Return the number of elements covered by at least one box."""
         first, second = self.overlaps
         if not len(first):
             return sum(self.volumes)
         if self.first_crossing is None:
             inner = set(np.where(self._within(first, second), first, second).tolist())
-            return sum(size for number, size in enumerate(self.volumes) if number not in inner)
+            return sum(size for index, size in enumerate(self.volumes) if index not in inner)
         return sum(volume(cell.box) for cell in self.cells([()] * len(self.boxes)))
 
     def _within(self, inner: _Ints, outer: _Ints) -> npt.NDArray[np.bool_]:
@@ -141,7 +141,7 @@ class Arrangement:
         return inside
 
     def _candidates(self) -> Iterator[tuple[_Ints, _Ints]]:
-        """Pairs that overlap along the dimension in which the fewest do, some millions at a time."""
+        """Yield, in batches, the pairs that overlap along the dimension with the fewest overlaps."""
         count, dimensions = self._low.shape
         if count < 2 or not dimensions:
             return
@@ -149,23 +149,23 @@ class Arrangement:
         for axis in range(dimensions):
             order = np.argsort(self._low[:, axis], kind="stable")
             low = self._low[order, axis]
-            # Box k of this order meets those after it that begin before it ends.
-            meets = np.searchsorted(low, self._high[order, axis], side="left") - np.arange(1, count + 1)
-            total = int(meets.sum())
+            # In this order, box k overlaps the later boxes that start before it ends.
+            counts = np.searchsorted(low, self._high[order, axis], side="left") - np.arange(1, count + 1)
+            total = int(counts.sum())
             if not total:
                 return
             if best is None or total < best[0]:
-                best = total, order, meets
+                best = total, order, counts
         assert best is not None
-        total, order, meets = best
+        total, order, counts = best
         if total > _PAIRS_AT_ONCE and self._is_grid():
             return
-        ends = np.cumsum(meets)
+        ends = np.cumsum(counts)
         begin = 0
         while begin < count:
-            already = int(ends[begin - 1]) if begin else 0
-            end = max(begin + 1, int(np.searchsorted(ends, already + _PAIRS_AT_ONCE, side="right")))
-            part = meets[begin:end]
+            done = int(ends[begin - 1]) if begin else 0
+            end = max(begin + 1, int(np.searchsorted(ends, done + _PAIRS_AT_ONCE, side="right")))
+            part = counts[begin:end]
             first = np.repeat(np.arange(begin, end), part)
             second = np.arange(int(part.sum())) - np.repeat(np.cumsum(part) - part, part) + first + 1
             if len(first):
@@ -173,60 +173,60 @@ class Arrangement:
             begin = end
 
     def _components(self) -> list[list[int]]:
-        """Numbers of boxes that hang together by overlaps, each list and the lists ascending."""
+        """Return the connected components of the overlap graph as sorted lists of box indices."""
         parent = list(range(len(self.boxes)))
 
-        def root(number: int) -> int:
-            while parent[number] != number:
-                parent[number] = parent[parent[number]]
-                number = parent[number]
-            return number
+        def root(index: int) -> int:
+            while parent[index] != index:
+                parent[index] = parent[parent[index]]
+                index = parent[index]
+            return index
 
         first, second = self.overlaps
         for one, other in zip(first.tolist(), second.tolist(), strict=True):
             a, b = root(one), root(other)
             parent[max(a, b)] = min(a, b)
         grouped: dict[int, list[int]] = {}
-        for number in range(len(self.boxes)):
-            grouped.setdefault(root(number), []).append(number)
+        for index in range(len(self.boxes)):
+            grouped.setdefault(root(index), []).append(index)
         return list(grouped.values())
 
 
 def tiling_problem(boxes: Iterable[Box], shape: Sequence[int]) -> str:
-    """Why `boxes` do not cover a tensor of `shape` exactly once, in words; empty when they do.
+    """Describe why `boxes` do not cover a tensor of `shape` exactly once. Return an empty string if they do.
 
-    Near-linear in the number of boxes for a grid, and for anything else that is a tiling or almost one.
+    The cost is near-linear in the number of boxes for grids, and for other inputs that are tilings or close to one.
     """
     listed = list(boxes)
     for box in listed:
         if outside(box, shape):
             return f"the range {said(box)} is outside of shape {tuple(shape)}"
-    filled = sorted(box for box in listed if volume(box))
-    for left, right in pairwise(filled):
+    nonempty = sorted(box for box in listed if volume(box))
+    for left, right in pairwise(nonempty):
         if left == right:
-            return f"the range {said(left)} is there twice"
-    arrangement = Arrangement(filled, len(shape))
-    pair = arrangement.overlap
+            return f"the range {said(left)} appears twice"
+    box_set = Arrangement(nonempty, len(shape))
+    pair = box_set.overlap
     if pair is not None:
-        return f"the ranges {said(filled[pair[0]])} and {said(filled[pair[1]])} overlap"
-    hole = arrangement.hole(shape)
+        return f"the ranges {said(nonempty[pair[0]])} and {said(nonempty[pair[1]])} overlap"
+    hole = box_set.hole(shape)
     return "" if hole is None else f"the range {said(hole)} is missing"
 
 
 def _cut(boxes: Sequence[Box], numbers: Sequence[int]) -> list[tuple[Box, tuple[int, ...]]]:
-    """Disjoint boxes that cover those with these numbers, each with the numbers of all that it lies in.
+    """Cover the boxes at `indices` with disjoint boxes, each paired with the indices of the boxes that contain it.
 
-    Halves the region at the middle one of the corners inside it until every box covers all of a part or nothing of
-    it, then joins neighbours that were cut for the sake of others.
+    The region is bisected at its median interior corner until each box covers every part either fully or not at all.
+    Neighbors that were split unnecessarily are then merged.
     """
     hull = tuple(
         (min(boxes[n][axis][0] for n in numbers), max(boxes[n][axis][1] for n in numbers))
         for axis in range(len(boxes[numbers[0]]))
     )
     done: list[tuple[Box, tuple[int, ...]]] = []
-    open_: list[tuple[Box, list[int]]] = [(hull, list(numbers))]
-    while open_:
-        region, inside = open_.pop()
+    stack: list[tuple[Box, list[int]]] = [(hull, list(numbers))]
+    while stack:
+        region, inside = stack.pop()
         corners: list[int] = []
         cut_axis = 0
         for axis, (start, stop) in enumerate(region):
@@ -236,18 +236,18 @@ def _cut(boxes: Sequence[Box], numbers: Sequence[int]) -> list[tuple[Box, tuple[
         if not corners:
             done.append((region, tuple(inside)))
             continue
-        at = corners[len(corners) // 2]
+        median = corners[len(corners) // 2]
         start, stop = region[cut_axis]
-        for part in ((start, at), (at, stop)):
+        for part in ((start, median), (median, stop)):
             half = (*region[:cut_axis], part, *region[cut_axis + 1 :])
             left = [n for n in inside if boxes[n][cut_axis][0] < part[1] and part[0] < boxes[n][cut_axis][1]]
             if left:
-                open_.append((half, left))
+                stack.append((half, left))
     return _join(done)
 
 
 def _join(parts: list[tuple[Box, tuple[int, ...]]]) -> list[tuple[Box, tuple[int, ...]]]:
-    """Join boxes of equal signature that touch along one dimension and are equal in the others."""
+    """Merge boxes with the same signature that touch along one dimension and are equal in all others."""
     axis, unchanged, dimensions = 0, 0, len(parts[0][0])
     while unchanged < dimensions:
         rows: dict[tuple[tuple[int, ...], Box, Box], list[tuple[int, int]]] = {}

@@ -1,7 +1,7 @@
-"""Index ranges of tensors: boxes, the ranges of a flattened tensor as boxes, disjoint cells of overlapping boxes. Pure.
+"""Operations on boxes, the rectangular index ranges of a tensor.
 
-A box is one (start, stop) a dimension, in elements of the whole tensor; `()` is the one element of a 0-dimensional
-tensor. A box without elements is legal everywhere and counts as nothing.
+A box has one (start, stop) pair per dimension, in elements of the global tensor. `()` is the single element of a
+0-dimensional tensor. Empty boxes are valid everywhere and cover nothing.
 """
 
 from __future__ import annotations
@@ -28,23 +28,26 @@ __all__ = [
 ]
 
 Box: TypeAlias = tuple[tuple[int, int], ...]
-"""One (start, stop) a dimension."""
+"""One (start, stop) pair per dimension."""
 
 
 class Cell(NamedTuple):
-    """A range that no other cell shares, and the ranks that hold it, ascending. It lies within one box of each."""
+    """A range that is disjoint from all other cells, with its holders in ascending order.
+
+    The cell is contained in one box of each holder.
+    """
 
     box: Box
     holders: tuple[int, ...]
 
 
 def whole(shape: Sequence[int]) -> Box:
-    """The box of a whole tensor."""
+    """Return the box that covers a whole tensor."""
     return tuple((0, size) for size in shape)
 
 
 def row_major(shape: Sequence[int]) -> tuple[int, ...]:
-    """Strides, in elements, of a tensor of this shape whose last dimension lies closest together."""
+    """Return the strides, in elements, of a row-major tensor of this shape."""
     strides: list[int] = []
     step = 1
     for size in reversed(shape):
@@ -54,28 +57,28 @@ def row_major(shape: Sequence[int]) -> tuple[int, ...]:
 
 
 def volume(box: Box) -> int:
-    """Elements in a box."""
+    """Return the number of elements in a box."""
     return prod(max(0, stop - start) for start, stop in box)
 
 
 def intersection(a: Box, b: Box) -> Box | None:
-    """What two boxes of one tensor share; None where that is no element. `()` and `()` share `()`."""
+    """Return the intersection of two boxes, or None if it is empty. That of `()` and `()` is `()`."""
     shared = tuple((max(p, r), min(q, s)) for (p, q), (r, s) in zip(a, b, strict=True))
     return shared if all(start < stop for start, stop in shared) else None
 
 
 def contains(outer: Box, inner: Box) -> bool:
-    """Whether every element of `inner` lies in `outer` (one without elements lies in any)."""
+    """Return True if every element of `inner` is in `outer`. An empty box is contained in any box."""
     return not volume(inner) or all(p <= r and s <= q for (p, q), (r, s) in zip(outer, inner, strict=True))
 
 
 def row_major_parts(box: Box, most: int) -> Iterator[Box]:
-    """Boxes of at most `most` elements (1 or more) that make `box`, in the row-major order of their elements."""
+    """Split a box, in row-major order, into boxes of at most `max_elements` (at least 1) elements."""
     sides = [stop - start for start, stop in box]
     axis = 0
     while axis < len(box) and prod(sides[axis:]) > most:
         axis += 1
-    # Dimensions before `axis - 1` go one by one, that one in steps, those behind it are whole.
+    # Step through dimensions before `axis - 1` by one and through that one in blocks. Later ones stay whole.
     if axis == 0:
         if volume(box):
             yield box
@@ -83,56 +86,58 @@ def row_major_parts(box: Box, most: int) -> Iterator[Box]:
     start, stop = box[axis - 1]
     step = max(1, most // max(1, prod(sides[axis:])))
     for outer in product(*(range(*side) for side in box[: axis - 1])):
-        for at in range(start, stop, step):
-            yield (*((i, i + 1) for i in outer), (at, min(at + step, stop)), *box[axis:])
+        for offset in range(start, stop, step):
+            yield (*((i, i + 1) for i in outer), (offset, min(offset + step, stop)), *box[axis:])
 
 
 def subtract(a: Box, b: Box) -> tuple[Box, ...]:
-    """What is left of `a` without `b`: disjoint boxes, at most two a dimension, in row-major order of their corners."""
+    """Return `a` minus `b` as disjoint boxes, at most two per dimension, sorted by their corners."""
     shared = intersection(a, b)
     if shared is None:
         return (a,) if volume(a) else ()
-    left: list[Box] = []
+    remainder: list[Box] = []
     for axis, ((start, stop), (low, high)) in enumerate(zip(a, shared, strict=True)):
         for part in ((start, low), (high, stop)):
             if part[0] < part[1]:
-                left.append((*shared[:axis], part, *a[axis + 1 :]))
-    return tuple(sorted(left))
+                remainder.append((*shared[:axis], part, *a[axis + 1 :]))
+    return tuple(sorted(remainder))
 
 
 def said(box: Box) -> str:
-    """A box in words: `[0:4, 2:8]`; `[]` for the element of a 0-dimensional tensor."""
+    """Format a box as `[0:4, 2:8]`, or `[]` for a 0-dimensional tensor."""
     return "[" + ", ".join(f"{start}:{stop}" for start, stop in box) + "]"
 
 
 def said_all(boxes: Sequence[Box], most: int = 3) -> str:
-    """Boxes in words, at most `most` of them: `[0:4], [8:12] and 5 more`; `nothing` where there is none."""
+    """Format up to `limit` boxes as `[0:4], [8:12] and 5 more`, or `nothing` if there are none."""
     if not boxes:
         return "nothing"
-    words = ", ".join(said(box) for box in boxes[:most])
-    return words if len(boxes) <= most else f"{words} and {len(boxes) - most} more"
+    text = ", ".join(said(box) for box in boxes[:most])
+    return text if len(boxes) <= most else f"{text} and {len(boxes) - most} more"
 
 
 def outside(box: Box, shape: Sequence[int]) -> bool:
-    """Whether a box cannot be a range of a tensor of this shape: other dimensions, beyond it, or stop before start."""
+    """Return True if a box has the wrong number of dimensions for `shape`, exceeds it, or stops before it starts."""
     return len(box) != len(shape) or any(
         not 0 <= start <= stop <= size for (start, stop), size in zip(box, shape, strict=True)
     )
 
 
 def flat_boxes(shape: Sequence[int], start: int, stop: int) -> tuple[Box, ...]:
-    """Elements `start` to `stop` of the row-major flattened tensor, as boxes in the order of their elements.
+    """Convert elements `[start, stop)` of the row-major flattened tensor to boxes, in element order.
 
-    Each box is contiguous in the flattened tensor; there are at most 2 * dimensions - 1. Raises ValueError where the
-    range is not one of the tensor (padding beyond its end is no part of it: cut it off first).
+    Each box is contiguous in the flattened tensor, and there are at most 2 * dimensions - 1.
+
+    Raises:
+        ValueError: The range is out of bounds. The caller must first remove any padding past the end of the tensor.
     """
     if not 0 <= start <= stop <= prod(shape):
-        raise ValueError(f"elements {start}:{stop} are no range of a tensor of shape {tuple(shape)}")
+        raise ValueError(f"elements {start}:{stop} are out of bounds for a tensor of shape {tuple(shape)}")
     return tuple(_flat(tuple(shape), start, stop)) if start < stop else ()
 
 
 def _flat(shape: tuple[int, ...], start: int, stop: int) -> Iterator[Box]:
-    """The boxes of a range that is not empty."""
+    """Yield the boxes of a nonempty flat range."""
     if len(shape) <= 1:
         yield ((start, stop),) if shape else ()
         return

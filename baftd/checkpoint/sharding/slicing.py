@@ -1,6 +1,6 @@
-"""A part of a declared entry that is saved alone: one run of the entry's memory. Pure.
+"""Select a contiguous slice of a registered tensor entry to be saved on its own.
 
-Client and daemon cut alike, so that both come to the same image.
+The client and the daemon share this code so that they compute the same shard layout.
 """
 
 from __future__ import annotations
@@ -16,23 +16,31 @@ __all__ = ["Cut", "cut_entry"]
 
 
 class Cut(NamedTuple):
-    """What a rank saves of one entry. entry: its place among those that were declared; ranges: None: all of it."""
+    """The part of one entry that a rank saves. `entry` is its registration index, and `ranges` is None for all of
+    it.
+    """
 
     entry: int
     ranges: Box | None
 
 
 def cut_entry(entry: TensorEntry, ranges: Box | None) -> tuple[TensorEntry, int]:
-    """(the entry for these ranges of it, their first byte in it). Raises UsageError unless they are one run of it."""
+    """Return the entry for `ranges` of `entry`, and its byte offset within `entry`.
+
+    Raises:
+        UsageError: The ranges are not one contiguous part of the entry's memory.
+    """
     if ranges is None:
         return entry, 0
     held = entry.ranges
     if held is None or len(ranges) != len(held) or entry.strides is not None or not contains(held, ranges):
-        raise UsageError(f"{said(ranges)} of tensor {entry.name!r} cannot be cut out of what this rank has declared.")
+        raise UsageError(
+            f"cannot slice {said(ranges)} from the part of tensor {entry.name!r} that this rank registered."
+        )
     itemsize, first, inner, split = entry.nbytes // prod(entry.shape), 0, 1, False
     for (start, stop), (low, high) in zip(reversed(ranges), reversed(held), strict=True):
         if split and stop - start != 1:
-            raise UsageError(f"{said(ranges)} of tensor {entry.name!r} is no run of {said(held)} in its memory.")
+            raise UsageError(f"slice {said(ranges)} of tensor {entry.name!r} is not contiguous within {said(held)}.")
         split = split or (start, stop) != (low, high)
         first += (start - low) * inner
         inner *= high - low
