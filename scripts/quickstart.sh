@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
-# See baftd at work: train a small GPT as a 2-stage pipeline, kill a process, restore, compare every loss.
+# Quickstart: train a small GPT as a 2-stage pipeline, kill a process, restore and compare every loss.
 #
 #   scripts/quickstart.sh
 #
-# Makes the virtual environment .venv, installs the project, and runs scripts/examples/quickstart.py (its options may
-# be given here). Needs no argument; root on bare Debian or an ordinary user where compiler and headers are there. Uses
-# directories of its own (.quickstart/, one below /dev/shm, one below /tmp) and a daemon of its own, which it ends.
+# Creates .venv, installs the project and runs scripts/examples/quickstart.py, passing on any options. Works as root on
+# bare Debian, or as a regular user if a compiler and headers are installed. Writes to .quickstart/ and to private
+# directories in /dev/shm and /tmp, and starts a private daemon, which it stops at the end.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 # shellcheck source=scripts/prepare.sh

@@ -15,7 +15,7 @@ __all__ = ["compare_stall"]
 
 
 def compare_stall(report: Report, baseline: Path, *, nbytes: int, rounds: int, work: float, disk: Path) -> None:
-    """Add `stall_ratio` and each checkout's median and mean stall. Each has its own daemon and trainer."""
+    """Report `stall_ratio` and each checkout's median and mean stall. Each gets its own daemon and trainer."""
 
     def start(root: Path) -> Callable[[], float]:
         service = stack.enter_context(Service(durable=disk, root=root))
@@ -23,7 +23,7 @@ def compare_stall(report: Report, baseline: Path, *, nbytes: int, rounds: int, w
         lines = trainer.lines()
 
         def step() -> float:
-            trainer.go_on()
+            trainer.proceed()
             return float(next(lines)["stall"]) * 1e3
 
         return step

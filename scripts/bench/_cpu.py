@@ -1,21 +1,21 @@
-"""CPU time, of a process and of the whole machine."""
+"""CPU time of a process or of the whole machine."""
 
 from __future__ import annotations
 
 import os
 from pathlib import Path
 
-__all__ = ["busy", "cpu_of"]
+__all__ = ["machine_cpu_seconds", "process_cpu_seconds"]
 
 
-def busy() -> float:
-    """CPU seconds of all processes of the machine."""
+def machine_cpu_seconds() -> float:
+    """Return the CPU seconds used by all processes on the machine."""
     fields = Path("/proc/stat").read_text().split("\n", 1)[0].split()[1:]
     user, nice, system, _, _, irq, softirq, steal = (int(field) for field in fields[:8])
     return (user + nice + system + irq + softirq + steal) / os.sysconf("SC_CLK_TCK")
 
 
-def cpu_of(pid: int) -> float:
-    """CPU seconds of a process."""
+def process_cpu_seconds(pid: int) -> float:
+    """Return the CPU seconds used by a process."""
     fields = Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")

@@ -1,8 +1,8 @@
-"""What something costs each step that it falls on, from one long run on a machine that is never quiet. Pure.
+"""Estimate per-step overheads from one long run on a noisy machine, by robust regression. Performs no I/O.
 
-A step is compared with the one before it, which met the same neighbours: differences in time are explained by
-differences in the causes. A disturbance that lasts longer than a step is in both and cancels out; one that does not
-counts less the rarer it is (Huber's weights), so that a few steps of twice the time do not decide.
+Differences in time between consecutive steps are regressed on differences in the causes. A disturbance that lasts
+longer than a step affects both steps and cancels out. Shorter ones are down-weighted (Huber weights), so that a few
+very slow steps do not dominate.
 """
 
 from __future__ import annotations
@@ -15,64 +15,68 @@ import numpy.typing as npt
 
 __all__ = ["effects", "overlap"]
 
-AROUND = 6
-"""Steps on each side whose median a step's time is divided by."""
-STRIPE = 12
-"""Steps that are drawn together when the error is estimated: neighbours have much in common."""
-ROUNDS = 25
-CUT = 2.5
-"""Robust standard deviations beyond which a difference counts less."""
+WINDOW = 6
+"""Number of steps on each side whose median normalizes a step's time."""
+BLOCK_LENGTH = 12
+"""Block length of the bootstrap, since neighboring steps are correlated."""
+ITERATIONS = 25
+HUBER_THRESHOLD = 2.5
+"""Residual, in robust standard deviations, beyond which a sample is down-weighted."""
 Array = npt.NDArray[np.float64]
 
 
 def overlap(steps: Sequence[tuple[float, float]], spans: Iterable[tuple[float, float]]) -> list[float]:
-    """How much of each step, 0 to 1, lies within any of the spans. All are (begin, end) in seconds of one clock."""
-    joined: list[list[float]] = []
+    """Return the fraction of each step that the spans cover. All are (begin, end) in seconds on the same clock."""
+    merged: list[list[float]] = []
     for begin, end in sorted(spans):
-        if joined and begin <= joined[-1][1]:
-            joined[-1][1] = max(joined[-1][1], end)
+        if merged and begin <= merged[-1][1]:
+            merged[-1][1] = max(merged[-1][1], end)
         else:
-            joined.append([begin, end])
+            merged.append([begin, end])
     return [
-        sum(max(0.0, min(end, last) - max(begin, first)) for first, last in joined) / (end - begin)
+        sum(max(0.0, min(end, last) - max(begin, first)) for first, last in merged) / (end - begin)
         for begin, end in steps
     ]
 
 
 def effects(seconds: Sequence[float], causes: Sequence[Sequence[float]]) -> list[tuple[float, float]]:
-    """(value, standard error) for each cause, then for all of them together: the part of a step's time, on the average
-    over all steps, that goes to it. `causes`: for each one its strength at every step."""
+    """Return (value, standard error) for each cause, followed by their total.
+
+    The value is the mean fraction of step time due to the cause. `causes` holds each cause's strength at every step.
+    """
     times = np.asarray(seconds, np.float64)
     strengths = np.asarray(causes, np.float64).T
     changes, shifts = np.diff(times), np.diff(strengths, axis=0)
-    means, found = strengths.mean(axis=0), np.zeros(strengths.shape[1])
-    for _ in range(4):  # what a step takes without the causes is known once they are
-        plain = times / (1 + strengths @ found)
-        around = np.asarray([np.median(plain[max(0, i - AROUND) : i + AROUND + 1]) for i in range(len(times))])
-        changes = np.diff(times / around)
-        found = _fit(changes, shifts)
+    means, coefficients = strengths.mean(axis=0), np.zeros(strengths.shape[1])
+    for _ in range(4):  # iterate: the baseline step time depends on the estimated effects
+        plain = times / (1 + strengths @ coefficients)
+        local_median = np.asarray([np.median(plain[max(0, i - WINDOW) : i + WINDOW + 1]) for i in range(len(times))])
+        changes = np.diff(times / local_median)
+        coefficients = _fit(changes, shifts)
 
-    def of(picked: Array | slice) -> Array:
+    def estimate(picked: Array | slice) -> Array:
         parts = _fit(changes[picked], shifts[picked]) * means
         return np.append(parts, parts.sum())
 
-    dice = random.Random(len(times))
+    rng = random.Random(len(times))
     count = len(changes)
-    drawn = []
+    resamples = []
     for _ in range(200):
-        firsts = [dice.randrange(max(1, count - STRIPE)) for _ in range(-(-count // STRIPE))]
-        drawn.append(of(np.concatenate([np.arange(first, min(count, first + STRIPE)) for first in firsts])))
-    return list(zip(of(slice(None)).tolist(), np.std(drawn, axis=0).tolist(), strict=True))
+        firsts = [rng.randrange(max(1, count - BLOCK_LENGTH)) for _ in range(-(-count // BLOCK_LENGTH))]
+        resamples.append(
+            estimate(np.concatenate([np.arange(first, min(count, first + BLOCK_LENGTH)) for first in firsts]))
+        )
+    return list(zip(estimate(slice(None)).tolist(), np.std(resamples, axis=0).tolist(), strict=True))
 
 
 def _fit(changes: Array, causes: Array) -> Array:
-    """Least squares, with Huber's weights found again and again."""
+    """Fit iteratively reweighted least squares with Huber weights."""
     weights = np.ones(len(changes))
-    found = np.zeros(causes.shape[1])
-    for _ in range(ROUNDS):
+    coefficients = np.zeros(causes.shape[1])
+    for _ in range(ITERATIONS):
         root = np.sqrt(weights)
-        found = np.linalg.lstsq(causes * root[:, None], changes * root, rcond=None)[0]
-        left = np.abs(changes - causes @ found)
-        limit = CUT * 1.4826 * np.median(left)
-        weights = np.minimum(1.0, limit / np.maximum(left, 1e-12))
-    return found
+        coefficients = np.linalg.lstsq(causes * root[:, None], changes * root, rcond=None)[0]
+        residuals = np.abs(changes - causes @ coefficients)
+        limit = HUBER_THRESHOLD * 1.4826 * np.median(residuals)
+        weights = np.minimum(1.0, limit / np.maximum(residuals, 1e-12))
+    return coefficients

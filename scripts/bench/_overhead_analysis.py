@@ -1,11 +1,12 @@
-"""From the records of a job's ranks to figures: overhead of each contestant, bytes inside windows, gaps. Pure.
+"""Compute overheads, the share of bytes copied in bubbles and gap lengths from rank records. Performs no I/O.
 
-A step's time is the mean over the ranks, from its boundary to the next. A step counts only if all ranks had the same
-contestant, and if other processes used at most FOREIGN cores meanwhile. It is compared with its surroundings: the
-median of the plain steps (no contestant, none in the step before) at most AROUND steps away. What baftd costs is the
-excess of a step with a snapshot and of the one after it, in which the daemon verifies and commits, divided by the
-interval. At every step both fall on each step with a snapshot after one with a snapshot, which is measured, too: these
-count twice as much, since the sum of two excesses has twice the variance of one.
+A step's time runs from one step boundary to the next and is averaged over ranks. A step is clean if all ranks used the
+same checkpoint method and other processes used at most MAX_FOREIGN_CORES cores. Its excess is measured against the
+median of the control steps (no checkpoint in the step or the one before) at most WINDOW steps away.
+
+baftd's overhead is the excess of a snapshot step plus that of the next step, in which the daemon verifies and commits,
+divided by the interval. At an interval of 1, a snapshot step that follows another one carries both costs and measures
+the sum directly. That estimate gets twice the weight, since a sum of two excesses has twice the variance of one.
 """
 
 from __future__ import annotations
@@ -21,67 +22,69 @@ from baftd.pipeline.events import Event, EventKind
 
 __all__ = ["Overhead", "Series", "gap_errors", "inside_share", "measured_gaps"]
 
-FOREIGN = 0.2
-AROUND = 8
-_OTHERS = frozenset({"torch_save", "dcp_default", "dcp_thread", "dcp_process", "dlrover"})
-"""Contestants for which processes of their own or the kernel work, too, which would count as foreign."""
+MAX_FOREIGN_CORES = 0.2
+WINDOW = 8
+_MULTIPROCESS_METHODS = frozenset({"torch_save", "dcp_default", "dcp_thread", "dcp_process", "dlrover"})
+"""Methods that also use helper processes or the kernel, whose CPU time would otherwise count as foreign load."""
 _COPIES = frozenset({EventKind.COPY_INSIDE, EventKind.COPY_OUTSIDE, EventKind.COPY_FENCE})
 
 
 @dataclass(frozen=True)
 class Overhead:
-    """In percent of a step, with its standard error. `pairs`: steps it stands on."""
+    """Overhead in percent of a step, with its standard error and the number of samples."""
 
     value: float
     error: float
-    pairs: int
+    samples: int
 
 
 @dataclass
 class Series:
-    """Steps of a job, each with its contestant and its excess over its surroundings."""
+    """The steps of a job, each with its checkpoint method and its excess over nearby control steps."""
 
     seconds: list[float]
     modes: list[str]
     clean: list[bool]
     excess: list[float | None]
     dropped: int
-    held_ms: list[float] = field(default_factory=list)
+    stall_ms: list[float] = field(default_factory=list)
 
     @classmethod
-    def of(cls, ranks: Sequence[dict[str, Any]], skip: int) -> Series:
-        """Of the records of all ranks, without the first `skip` steps."""
+    def from_ranks(cls, ranks: Sequence[dict[str, Any]], skip: int) -> Series:
+        """Build a series from the records of all ranks, ignoring the first `skip` steps."""
         rows = list(zip(*(rank["steps"] for rank in ranks), strict=True))
-        seconds = [statistics.fmean(one["end"] - one["begin"] for one in row) for row in rows]
-        modes = [row[0]["mode"] if len({one["mode"] for one in row}) == 1 else "mixed" for row in rows]
+        seconds = [statistics.fmean(step["end"] - step["begin"] for step in row) for row in rows]
+        modes = [row[0]["mode"] if len({step["mode"] for step in row}) == 1 else "mixed" for row in rows]
         clean = []
         for number, (row, time, mode) in enumerate(zip(rows, seconds, modes, strict=True)):
-            own = sum(one["cpu"] for one in row) + row[0].get("daemon", 0.0)
-            foreign = (statistics.fmean(one["busy"] for one in row) - own) / time
-            clean.append(number >= skip and mode != "mixed" and (foreign <= FOREIGN or mode in _OTHERS))
-        plain = [n for n in range(1, len(rows)) if clean[n] and modes[n] == "none" and modes[n - 1] != "ours"]
+            own = sum(step["cpu"] for step in row) + row[0].get("daemon", 0.0)
+            foreign = (statistics.fmean(step["busy"] for step in row) - own) / time
+            clean.append(
+                number >= skip and mode != "mixed" and (foreign <= MAX_FOREIGN_CORES or mode in _MULTIPROCESS_METHODS)
+            )
+        controls = [n for n in range(1, len(rows)) if clean[n] and modes[n] == "none" and modes[n - 1] != "ours"]
         excess: list[float | None] = []
         for number, time in enumerate(seconds):
-            near = plain[bisect_left(plain, number - AROUND) : bisect_right(plain, number + AROUND)]
+            near = controls[bisect_left(controls, number - WINDOW) : bisect_right(controls, number + WINDOW)]
             around = [seconds[n] for n in near if n != number]
             good = clean[number] and len(around) >= 2
             excess.append(time / statistics.median(around) - 1 if good else None)
-        held = [one["held_ms"] for row in rows[skip:] for one in row if "held_ms" in one]
-        return cls(seconds, modes, clean, excess, sum(not one for one in clean[skip:]), held)
+        stalls = [step["held_ms"] for row in rows[skip:] for step in row if "held_ms" in step]
+        return cls(seconds, modes, clean, excess, sum(not step for step in clean[skip:]), stalls)
 
     def baseline(self) -> tuple[float, float]:
-        """Median of the steps without contestant in seconds, and the scatter (standard deviation) of their excess."""
+        """Return the median control step in seconds and the standard deviation of the control steps' excess."""
         plain = [s for s, m, c in zip(self.seconds, self.modes, self.clean, strict=True) if m == "none" and c]
         scatter = [e for e, m in zip(self.excess, self.modes, strict=True) if m == "none" and e is not None]
         return (statistics.median(plain) if plain else 0.0, statistics.pstdev(scatter) if scatter else 0.0)
 
-    def peer(self, mode: str) -> Overhead | None:
-        """What a contestant costs that leaves nothing running; None: too few steps."""
+    def method_overhead(self, mode: str) -> Overhead | None:
+        """Return the overhead of a method that leaves no background work, or None if there are too few steps."""
         found = [e for e, m in zip(self.excess, self.modes, strict=True) if m == mode and e is not None]
         return _overhead([found], lambda parts: statistics.median(parts[0]), 1)
 
-    def ours(self, interval: int) -> Overhead | None:
-        """What baftd costs per step at a snapshot every `interval` steps; None: too few steps."""
+    def baftd_overhead(self, interval: int) -> Overhead | None:
+        """Return baftd's overhead per step at the given snapshot interval, or None if there are too few steps."""
         classes: dict[tuple[bool, bool], list[float]] = {(a, b): [] for a in (True, False) for b in (True, False)}
         for number in range(1, len(self.modes)):
             excess, mode, before = self.excess[number], self.modes[number], self.modes[number - 1]
@@ -103,18 +106,20 @@ def _overhead(
 ) -> Overhead | None:
     if any(len(part) < 3 for part in parts):
         return None
-    dice = random.Random(len(parts[0]))
-    again = [statistic([dice.choices(part, k=len(part)) for part in parts]) for _ in range(400)]
+    rng = random.Random(len(parts[0]))
+    resamples = [statistic([rng.choices(part, k=len(part)) for part in parts]) for _ in range(400)]
     scale = 100.0 / interval
-    return Overhead(statistic(parts) * scale, statistics.stdev(again) * scale, min(len(part) for part in parts))
+    return Overhead(statistic(parts) * scale, statistics.stdev(resamples) * scale, min(len(part) for part in parts))
 
 
 # ------------------------------------------------------------------------------------ windows
 
 
 def inside_share(ranks: Sequence[dict[str, Any]], events: dict[tuple[int, int], list[Event]], skip: int) -> list[float]:
-    """For every snapshot of every rank: the part of its bytes that was copied while the rank computed nothing, judged
-    by the benchmark's own record of its operations, from boundary to fence."""
+    """Return, for each snapshot of each rank, the fraction of bytes copied while the rank was not computing.
+
+    Uses the benchmark's own record of operations, from the step boundary to the staging barrier.
+    """
     shares = []
     for rank in ranks:
         operations = sorted((begin, end) for _, _, _, begin, end in rank["operations"])
@@ -145,8 +150,7 @@ def inside_share(ranks: Sequence[dict[str, Any]], events: dict[tuple[int, int], 
 
 
 def measured_gaps(ranks: Sequence[dict[str, Any]], skip: int) -> list[list[float]]:
-    """For every rank the median length in seconds of the gap before each of its operations, in the order in which a
-    step has them, and of the one behind the last."""
+    """Return each rank's median idle time in seconds before each operation of a step, and after the last one."""
     found = []
     for rank in ranks:
         steps = [step for step in rank["steps"][skip:] if step["mode"] == "none"]
@@ -161,7 +165,7 @@ def measured_gaps(ranks: Sequence[dict[str, Any]], skip: int) -> list[list[float
 
 
 def gap_errors(predicted: Sequence[Sequence[float]], measured: Sequence[Sequence[float]], least: float) -> list[float]:
-    """|predicted - measured| / measured in percent, of every gap that is at least `least` seconds long in both."""
+    """Return the relative error in percent of each gap whose predicted or measured length reaches `least` seconds."""
     return [
         100 * abs(p - m) / m
         for rank_p, rank_m in zip(predicted, measured, strict=True)

@@ -1,4 +1,4 @@
-"""Copies on other nodes: how fast one gets there, and what they cost a job that keeps every core busy."""
+"""Peer replication benchmarks: transfer throughput, and the overhead for a job that keeps every core busy."""
 
 from __future__ import annotations
 
@@ -19,22 +19,22 @@ from scripts.harness.cluster import Cluster
 from scripts.harness.daemon import wait_until
 from scripts.harness.zygote import Zygote
 
-__all__ = ["copies", "overhead"]
+__all__ = ["bench_replication", "bench_replication_overhead"]
 
-WARM = 3
-"""Copies that make the pages of their places; later ones write them again."""
-LOOK = 0.25
-"""Seconds between two questions whether a copy is there: each takes CPU from the daemon that copies."""
+WARMUP_TRANSFERS = 3
+"""Unmeasured transfers that fault in the replica buffers; later ones reuse the pages."""
+POLL_INTERVAL = 0.25
+"""Seconds between polls for a replica. Each poll takes CPU from the daemon that is copying."""
 SETTLE = 40
-"""Steps at the beginning that do not count: the daemon learns the windows, and makes the pages of slots and copies."""
+"""Unmeasured initial steps, in which the daemon learns the bubbles and faults in slots and replica buffers."""
 PROBE = "4 steps"
-"""One step in this many has no snapshot, as the daemon draws it."""
+"""On average one step in this many has no snapshot; the daemon picks them at random."""
 TRAINING = {"kind": "matmul", "schedule": "Schedule1F1B", "micro": 4, "batch": 512, "width": 1024, "layers": 4}
-"""The longer of the contended jobs of bench/overhead.py."""
+"""The longer of the CPU-bound jobs in overhead.py."""
 
 
-def copies(report: Report, *, nbytes: int, rounds: int) -> None:
-    """Add how long a shard takes into the memory of another node, between real daemons, against a plain socket copy."""
+def bench_replication(report: Report, *, nbytes: int, rounds: int) -> None:
+    """Report shard replication throughput between real daemons, relative to a plain socket copy."""
     series: dict[str, list[float]] = {"ours": [], "plain": []}
     with (
         bench(nbytes) as plain,
@@ -46,39 +46,43 @@ def copies(report: Report, *, nbytes: int, rounds: int) -> None:
                  for rank, (node, size) in enumerate((("node-a", nbytes), ("node-b", 10**6)))]  # fmt: skip
         try:
             for rank in ranks:
-                rank.hear()
-            for number in range(1, rounds + WARM + 2):  # of the last step nothing is known until the next
+                rank.receive()
+            for number in range(
+                1, rounds + WARMUP_TRANSFERS + 2
+            ):  # a step's trace is available only after the next step
                 for rank in ranks:
-                    rank.tell("train")
+                    rank.send("train")
                 for rank in ranks:
-                    rank.hear()
-                _wait_copied(cluster, number)
+                    rank.receive()
+                _wait_replicated(cluster, number)
                 series["plain"].append(plain.bare())
-            taken = _copied(cluster["node-b"].dirs.run / "baftd.sock")
-            series["ours"] = [taken[number] for number in range(WARM + 1, rounds + WARM + 1)]
-            series["plain"] = series["plain"][WARM : rounds + WARM]
+            taken = _transfer_times(cluster["node-b"].dirs.run / "baftd.sock")
+            series["ours"] = [taken[number] for number in range(WARMUP_TRANSFERS + 1, rounds + WARMUP_TRANSFERS + 1)]
+            series["plain"] = series["plain"][WARMUP_TRANSFERS : rounds + WARMUP_TRANSFERS]
         finally:
             for rank in ranks:
-                rank.end()
-    how = f"{nbytes / 1e9:.2f} GB, slot to another node's memory, digests checked: sendfile + recv_into / ours"
+                rank.kill()
+    how = f"{nbytes / 1e9:.2f} GB from a slot to a peer's memory, verified; throughput relative to sendfile + recv_into"
     report.add("peer_ratio", ratio(series["plain"], series["ours"]), unit="", goal=0.8, better="higher", how=how)
-    report.steady("peer_ratio", series["plain"])
+    report.warn_if_noisy("peer_ratio", series["plain"])
 
 
-def _wait_copied(cluster: Cluster, step: int) -> None:
-    wait_until(lambda: cluster.committed("node-b", "bench", tier="peer") >= step, "copies", timeout=60, pause=LOOK)
+def _wait_replicated(cluster: Cluster, step: int) -> None:
+    wait_until(
+        lambda: cluster.committed("node-b", "bench", tier="peer") >= step, "copies", timeout=60, pause=POLL_INTERVAL
+    )
 
 
-def _copied(socket: Path) -> dict[int, float]:
-    """Step -> seconds in which the node took in its copy of it, as its daemon has noted them."""
+def _transfer_times(socket: Path) -> dict[int, float]:
+    """Return the seconds that the node took to receive each step's replica, from its daemon's trace."""
     with Connection(socket, connect_timeout=5.0) as connection:
         trace = connection.request(TraceRequest(job="bench"), 30.0)
     assert isinstance(trace, TraceReply)
     return {one.step: one.duration / 1e9 for one in trace.spans if one.what == "keep" and one.rank == 0}
 
 
-def overhead(report: Report, disk: Path, *, seconds: float, state: int, quick: bool) -> None:
-    """Add what snapshots and copies on other nodes cost 2 ranks, on a node each, that keep both cores busy."""
+def bench_replication_overhead(report: Report, disk: Path, *, seconds: float, state: int, quick: bool) -> None:
+    """Report the overhead of snapshots and replication for two CPU-bound ranks, each on its own node."""
     settle = 4 if quick else SETTLE
     spec: dict[str, Any] = {**TRAINING, "state": state}
     if quick:
@@ -91,19 +95,24 @@ def overhead(report: Report, disk: Path, *, seconds: float, state: int, quick: b
     steps = [(min(one["begin"] for one in row), max(one["end"] for one in row)) for row in rows]
     copied = [(begin, end) for what, begin, end in record.spans if what == "keep" and end > steps[0][0]]
     if len(steps) < 20 or not copied:
-        report.note(f"overhead_with_peers_percent: too little in {seconds:.0f} s: {len(steps)} steps")
+        report.note(f"overhead_with_peers_percent: too few steps or replicas ({len(steps)} steps in {seconds:.0f} s)")
         return
     taken = [statistics.fmean(one["end"] - one["begin"] for one in row) for row in rows]
     snapshots = [float(row[0]["snapshot"]) for row in rows]
     parts = effects(taken, [snapshots, overlap(steps, copied)])
     pacing = record.pacing[-1] if record.pacing else None
-    how = f"{state / 1e6:.0f} MB a rank, steps of {statistics.median(taken) * 1e3:.0f} ms, n={len(steps)}"
+    how = f"{state / 1e6:.0f} MB per rank, steps of {statistics.median(taken) * 1e3:.0f} ms, n={len(steps)}"
     for name, (value, error), goal, what in (
         ("overhead_with_peers_percent", parts[2], 1.0, how),
-        ("overhead_of_snapshots_percent", parts[0], None, f"of that; in {statistics.fmean(snapshots):.0%} of steps"),
-        ("overhead_of_copies_percent", parts[1], None, "of that: beside steps in which nothing is copied"),
+        (
+            "overhead_of_snapshots_percent",
+            parts[0],
+            None,
+            f"share due to snapshots, taken in {statistics.fmean(snapshots):.0%} of steps",
+        ),
+        ("overhead_of_copies_percent", parts[1], None, "share due to replication, relative to steps without it"),
     ):
         report.add(name, (100 * value, 100 * error), unit="%", goal=goal, better="lower", how=what)
-    interval = f"interval in memory {pacing.interval}: {pacing.why}" if pacing else "the daemon said nothing"
+    interval = f"snapshot interval {pacing.interval}: {pacing.why}" if pacing else "no planner status"
     every = len(steps) / (len(copied) / len(record.ranks))
     report.add("interval_peers_steps", (every, 0.0), unit="steps", goal=3.0, better="lower", how=interval)

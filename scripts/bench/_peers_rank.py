@@ -1,4 +1,4 @@
-"""One rank of the job of bench/peers.py that trains with snapshots and copies on other nodes."""
+"""One rank of the peers.py job that trains with snapshots and peer replication."""
 
 from __future__ import annotations
 
@@ -12,30 +12,30 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from _overhead_rank import FIRST, Rank
+from _overhead_rank import WARMUP_STEPS, Rank
 
 import baft_torch
 
 
-class Copied(Rank):
-    """The training loop."""
+class ReplicatedRank(Rank):
+    """A training loop that records when each step ran and whether it took a snapshot."""
 
     def run(self, directory: Path) -> None:
-        """Warm up, then measure until the time is over."""
+        """Warm up, then measure until the time limit."""
         spec = self.spec
         self.ckpt = baft_torch.attach(self.modules, self.optimizer, job=spec["job"], schedule=self.schedule)
         self.ckpt.resume()
-        for _ in range(FIRST):
+        for _ in range(WARMUP_STEPS):
             self.train()
             self.update()
             self.ckpt.step()
             self.ckpt._session.settle(60.0)
         number = 0
-        while self._goes_on(number):
+        while self._should_continue(number):
             self._step(number, [])
             number += 1
 
-    def _step(self, number: int, drawn: list[str]) -> None:
+    def _step(self, number: int, choices: list[str]) -> None:
         begin, began = time.monotonic(), self.ckpt.counters.began
         self.ckpt.step()
         self.train()
@@ -45,13 +45,13 @@ class Copied(Rank):
 
 
 def main() -> None:
-    """Train as the JSON argument says."""
+    """Train according to the JSON spec in argv[1]."""
     spec: dict[str, Any] = json.loads(sys.argv[1])
     signal.alarm(int(spec["seconds"]) + 300)
     torch.set_num_threads(1)
     dist.init_process_group("gloo")
     importlib.import_module("torch.distributed.checkpoint")
-    rank = Copied(spec)
+    rank = ReplicatedRank(spec)
     rank.run(Path(spec["scratch"]))
     rank.ckpt.close()
     Path(spec["record"]).with_suffix(f".{rank.rank}").write_text(json.dumps(rank.record()))

@@ -1,7 +1,7 @@
-"""What the benchmarks share: interleaved timing, ratios with their error, a table for people and JSON for programs.
+"""Shared benchmark code: interleaved timing, ratios with standard errors, and text and JSON reports.
 
-A figure that compares is the ratio of medians of two things measured in turn in this run; its standard error comes
-from resampling the rounds. `met` only if the value and twice its error clear the goal.
+A comparison is the ratio of the medians of two series measured alternately in the same run. Its standard error comes
+from bootstrapping the rounds. A goal is met only if the value clears it by two standard errors.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Literal
 
-__all__ = ["Figure", "Report", "arguments", "interleave", "machine", "median", "ratio", "timed"]
+__all__ = ["Figure", "Report", "interleave", "machine", "make_parser", "median", "ratio", "timed"]
 
 Better = Literal["higher", "lower"]
 
 
 @dataclass(frozen=True)
 class Figure:
-    """One number and what it means."""
+    """One benchmark result."""
 
     name: str
     value: float
@@ -34,74 +34,72 @@ class Figure:
     """Standard error, in `unit`."""
     unit: str
     goal: float | None
-    """None: given for comparison only."""
+    """None if the result is informational."""
     better: Better
     met: bool | None
     how: str
-    """How it was measured, in one line."""
+    """One line that describes the measurement."""
 
 
 def figure(
     name: str, measured: tuple[float, float], *, unit: str, goal: float | None, better: Better, how: str
 ) -> Figure:
-    """A figure from (value, standard error); `met` is decided here."""
+    """Build a result from (value, standard error) and decide whether it meets its goal."""
     value, se = measured
     met = None if goal is None else value - 2 * se >= goal if better == "higher" else value + 2 * se <= goal
     return Figure(name, value, se, unit, goal, better, met, how)
 
 
-def _resampled(rounds: int, statistic: Callable[[Sequence[int]], float]) -> float:
-    """Standard error of a statistic of `rounds` rounds, by 400 resamples; the same for the same data."""
+def _bootstrap_error(rounds: int, statistic: Callable[[Sequence[int]], float]) -> float:
+    """Return the bootstrap standard error of a statistic, from 400 deterministic resamples of the rounds."""
     if rounds < 2:
         return 0.0
-    dice = random.Random(rounds)
-    return statistics.stdev(statistic([dice.randrange(rounds) for _ in range(rounds)]) for _ in range(400))
+    rng = random.Random(rounds)
+    return statistics.stdev(statistic([rng.randrange(rounds) for _ in range(rounds)]) for _ in range(400))
 
 
 def median(samples: Sequence[float]) -> tuple[float, float]:
-    """Median and its standard error."""
-    return statistics.median(samples), _resampled(
+    """Return the median and its standard error."""
+    return statistics.median(samples), _bootstrap_error(
         len(samples), lambda picked: statistics.median(samples[i] for i in picked)
     )
 
 
-def ratio(above: Sequence[float], below: Sequence[float]) -> tuple[float, float]:
-    """Ratio of the medians of two series measured in turn, and its standard error. Same lengths, at least 1."""
+def ratio(numerator: Sequence[float], denominator: Sequence[float]) -> tuple[float, float]:
+    """Return the ratio of the medians of two paired, non-empty series, and its standard error."""
 
-    def of(picked: Sequence[int]) -> float:
-        return statistics.median(above[i] for i in picked) / statistics.median(below[i] for i in picked)
+    def statistic(picked: Sequence[int]) -> float:
+        return statistics.median(numerator[i] for i in picked) / statistics.median(denominator[i] for i in picked)
 
-    if len(above) != len(below):
-        raise ValueError(f"{len(above)} and {len(below)} samples are no pairs")
-    return of(range(len(above))), _resampled(len(above), of)
+    if len(numerator) != len(denominator):
+        raise ValueError(f"expected series of equal length, got {len(numerator)} and {len(denominator)} samples")
+    return statistic(range(len(numerator))), _bootstrap_error(len(numerator), statistic)
 
 
 def timed(work: Callable[[], object]) -> float:
-    """Seconds that `work` takes."""
-    began = time.perf_counter()
+    """Return the seconds that `work` takes."""
+    start = time.perf_counter()
     work()
-    return time.perf_counter() - began
+    return time.perf_counter() - start
 
 
-def interleave(
-    contestants: Mapping[str, Callable[[], float]], rounds: int, *, warm_up: int = 1
-) -> dict[str, list[float]]:
-    """Let each contestant measure itself once a round, in an order drawn anew; `warm_up` rounds do not count.
+def interleave(methods: Mapping[str, Callable[[], float]], rounds: int, *, warm_up: int = 1) -> dict[str, list[float]]:
+    """Call each method once per round, in random order, and collect the times that they return.
 
-    Returns one series a contestant; element i of all of them belongs to round i.
+    The `warm_up` rounds are discarded. Element i of every returned series belongs to round i.
     """
-    dice = random.Random(1)
-    series: dict[str, list[float]] = {name: [] for name in contestants}
+    rng = random.Random(1)
+    series: dict[str, list[float]] = {name: [] for name in methods}
     for number in range(warm_up + rounds):
-        for name in dice.sample(sorted(contestants), len(contestants)):
-            seconds = contestants[name]()
+        for name in rng.sample(sorted(methods), len(methods)):
+            seconds = methods[name]()
             if number >= warm_up:
                 series[name].append(seconds)
     return series
 
 
 def machine() -> dict[str, object]:
-    """Facts a reader needs to compare two runs."""
+    """Return the machine details needed to compare two runs."""
     cpu = next(
         (line.split(":", 1)[1].strip() for line in _lines("/proc/cpuinfo") if line.startswith("model name")),
         platform.machine(),
@@ -120,12 +118,12 @@ def machine() -> dict[str, object]:
 def _lines(path: str) -> list[str]:
     try:
         return Path(path).read_text().splitlines()
-    except OSError:  # not every kernel shows it; then the report goes without
+    except OSError:  # not every kernel provides the file
         return []
 
 
 class Report:
-    """Figures and notes of one run."""
+    """The results and notes of one benchmark run."""
 
     def __init__(self, bench: str) -> None:
         self.bench = bench
@@ -136,26 +134,28 @@ class Report:
     def add(
         self, name: str, measured: tuple[float, float], *, unit: str, goal: float | None, better: Better, how: str
     ) -> Figure:
-        """Add (value, standard error) under a name."""
+        """Add a result given as (value, standard error)."""
         made = figure(name, measured, unit=unit, goal=goal, better=better, how=how)
         self.figures.append(made)
         return made
 
     def note(self, text: str) -> None:
-        """Add a line that qualifies the figures: what was absent, what was not discriminating."""
+        """Add a note that qualifies the results, such as a missing method or a noisy baseline."""
         self.notes.append(text)
 
-    def steady(self, name: str, baseline: Sequence[float], *, most: float = 0.25) -> None:
-        """Note that figure `name` cannot tell good from bad where its baseline alone varies by more than `most`."""
+    def warn_if_noisy(self, name: str, baseline: Sequence[float], *, max_spread: float = 0.25) -> None:
+        """Note that result `name` is inconclusive if its baseline's relative interquartile range exceeds
+        `max_spread`.
+        """
         if len(baseline) < 4:
             return
         low, middle, high = statistics.quantiles(baseline, n=4)
-        if (high - low) / middle > most:
+        if (high - low) / middle > max_spread:
             share = (high - low) / middle
-            self.note(f"{name} is not discriminating here: its baseline alone varies by {share:.0%} (quartiles).")
+            self.note(f"{name} is inconclusive: the interquartile range of its baseline is {share:.0%} of the median.")
 
     def as_dict(self) -> dict[str, object]:
-        """What --json prints."""
+        """Return the report as printed by --json."""
         return {
             "bench": self.bench,
             "machine": self.machine,
@@ -164,7 +164,7 @@ class Report:
         }
 
     def print(self, *, as_json: bool) -> None:
-        """Write to stdout."""
+        """Write the report to stdout."""
         if as_json:
             json.dump(self.as_dict(), sys.stdout, indent=1)
             sys.stdout.write("\n")
@@ -194,9 +194,9 @@ class Report:
             console.print(f"- {text}", markup=False, highlight=False)
 
 
-def arguments(description: str) -> argparse.ArgumentParser:
-    """The flags every benchmark has."""
+def make_parser(description: str) -> argparse.ArgumentParser:
+    """Return a parser with the flags that all benchmarks share."""
     parser = argparse.ArgumentParser(description=description)
-    parser.add_argument("--quick", action="store_true", help="seconds: checks the machinery, proves nothing")
+    parser.add_argument("--quick", action="store_true", help="run a short smoke test; its results are not meaningful")
     parser.add_argument("--json", action="store_true", help="print JSON instead of a table")
     return parser

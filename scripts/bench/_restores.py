@@ -1,7 +1,7 @@
-"""Jobs of two ranks that are killed and started again on the nodes of a cluster, for bench/cluster.py.
+"""Two-rank jobs that are killed and restarted on a simulated cluster, for cluster.py.
 
-Nodes are daemons of their own on this machine, with a Redis server between them. What a start takes is told apart: the
-ranks' own beginning (a process, its imports, its arrays), and from there on what baftd takes until all can train.
+Each node is a daemon on this machine, coordinated through Redis. Restart time is split into process start-up (imports
+and array allocation) and baftd's share, which lasts until all ranks can train.
 """
 
 from __future__ import annotations
@@ -30,56 +30,56 @@ from scripts.harness.zygote import Zygote
 __all__ = ["CASES", "SHARDS", "Case", "Jobs", "Restore", "jobs"]
 
 STEPS = 2
-"""Steps of the first start, as many as a rank has slots."""
+"""Steps before the restart: one per slot."""
 SHARDS = 2 * (STEPS + 2)
-"""Memory of a job whose ranks change places, in states of one rank: slots, one more slot each, and arrays."""
-ANSWER_WITHIN = 120.0
-"""Seconds for a rank to do what it was told."""
+"""Memory needed when ranks swap nodes, in multiples of one rank's state: slots, one extra slot each, and arrays."""
+COMMAND_TIMEOUT = 120.0
+"""Seconds that a rank gets to execute a command."""
 _SCRIPT = Path(__file__).parent / "ranks" / "cluster_arrays.py"
 
 
 @dataclass(frozen=True)
 class Case:
-    """What happens between two starts of a job."""
+    """A failure scenario between two runs of a job."""
 
     name: str
     how: str
     lost: Literal["", "one", "all"] = ""
-    """Nodes whose memory is gone: the second one, for which another one comes, or all."""
+    """Which nodes lose their memory: none, the second one (which is replaced), or all."""
     swapped: bool = False
-    """Each rank starts where the other one was."""
+    """Whether the two ranks swap nodes on restart."""
 
     @property
     def durable(self) -> bool:
-        """Whether the job must have been made durable."""
+        """Return True if the scenario needs a durable checkpoint."""
         return bool(self.lost)
 
 
 CASES = (
-    Case("memory_same", "memory, ranks where they were"),
-    Case("memory_permuted", "memory, ranks on each other's node", swapped=True),
-    Case("durable_same", "durable tier, ranks where they were", lost="all"),
-    Case("durable_permuted", "durable tier, ranks on each other's node", lost="all", swapped=True),
+    Case("memory_same", "memory, same placement"),
+    Case("memory_permuted", "memory, ranks swapped", swapped=True),
+    Case("durable_same", "durable tier, same placement", lost="all"),
+    Case("durable_permuted", "durable tier, ranks swapped", lost="all", swapped=True),
     Case("replaced", "one rank from memory, one on a new node from the durable tier", lost="one"),
 )
 
 
 @dataclass(frozen=True)
 class Restore:
-    """Seconds of one start."""
+    """The phases of one restart, in seconds."""
 
-    own: float
-    """From the first SIGKILL until the last rank has its arrays and attaches: nothing of it is baftd's."""
-    joined: float
-    """From there until the last rank asks to resume."""
-    resumed: float
-    """From there until the last rank has its state, and trains."""
-    copied: float
-    """The same bytes from their files into the same arrays, by both ranks at once."""
+    startup: float
+    """From the first SIGKILL until the last rank has allocated its arrays. Does not involve baftd."""
+    attach: float
+    """From then until the last rank calls resume()."""
+    resume: float
+    """From then until the last rank has its state."""
+    plain_copy: float
+    """Baseline: both ranks concurrently read the same bytes from their files into the same arrays."""
 
 
 class Rank:
-    """One process."""
+    """A rank process that is driven through its stdin and stdout."""
 
     def __init__(self, node: Node, job: str, rank: int, world: int, incarnation: str, nbytes: int) -> None:
         self.rank = rank
@@ -91,24 +91,24 @@ class Rank:
                 env={**node.dirs.environ(), **environ}, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log,
             )  # fmt: skip
 
-    def tell(self, word: str) -> None:
-        """Have it do something."""
+    def send(self, command: str) -> None:
+        """Send a command."""
         assert self.process.stdin is not None
-        self.process.stdin.write(f"{word}\n".encode())
+        self.process.stdin.write(f"{command}\n".encode())
         self.process.stdin.flush()
 
-    def hear(self) -> dict[str, float]:
-        """What it says next. Raises `RuntimeError` if that is nothing."""
+    def receive(self) -> dict[str, float]:
+        """Return the next reply. Raise `RuntimeError` on timeout or if the rank has exited."""
         assert self.process.stdout is not None
-        ready, _, _ = select.select([self.process.stdout], [], [], ANSWER_WITHIN)
+        ready, _, _ = select.select([self.process.stdout], [], [], COMMAND_TIMEOUT)
         line = self.process.stdout.readline() if ready else b""
         if not line:
-            raise RuntimeError(f"rank {self.rank} says nothing:\n{self._log.read_text(errors='replace')[-4000:]}")
-        said: dict[str, float] = json.loads(line)
-        return said
+            raise RuntimeError(f"rank {self.rank} did not reply:\n{self._log.read_text(errors='replace')[-4000:]}")
+        reply: dict[str, float] = json.loads(line)
+        return reply
 
-    def end(self) -> None:
-        """SIGKILL and wait."""
+    def kill(self) -> None:
+        """Kill the process and wait for it."""
         self.process.kill()
         self.process.wait()
         for stream in (self.process.stdin, self.process.stdout):
@@ -117,7 +117,7 @@ class Rank:
 
 
 class Jobs:
-    """Starts jobs of two ranks with `nbytes` each, one after the other."""
+    """Runs two-rank jobs one after another."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -125,67 +125,69 @@ class Jobs:
         self._ranks: list[Rank] = []
 
     def measure(self, case: Case, nbytes: int) -> Restore:
-        """Train a step, kill the ranks, let happen what the case says, start them again. The slots of
-        the job stay until `clear`."""
+        """Train, kill the ranks, apply the scenario and time the restart. The job's slots remain until `clear`."""
         cluster, job = self._cluster, f"bench-{next(self._numbers)}"
-        places = list(cluster.nodes)[:2]
-        self._start(job, places, nbytes)
-        self._all("train")
-        self._all("save" if case.durable else "train")  # into their other slots: nobody touches pages any more then
-        files = self._files(job, places, durable=case.durable)
+        nodes = list(cluster.nodes)[:2]
+        self._start(job, nodes, nbytes)
+        self._command("train")
+        self._command("save" if case.durable else "train")  # uses the second slots, so that no prefaulting runs later
+        files = self._files(job, nodes, durable=case.durable)
         killed = monotonic()
-        self.end()
+        self.kill_ranks()
         if case.lost == "one":
-            cluster.replace(places.pop())
-            places.append(list(cluster.nodes)[-1])
+            cluster.replace(nodes.pop())
+            nodes.append(list(cluster.nodes)[-1])
         elif case.lost:
             self.clear()
         if case.lost:
-            killed = monotonic()  # how long a machine takes to boot is nobody's figure
-        said = self._start(job, places[::-1] if case.swapped else places, nbytes)
-        if any(one["step"] != STEPS for one in said):
-            raise RuntimeError(f"the ranks were to go on at step {STEPS}: {said}")
-        began, asked, resumed = (max(one[what] for one in said) for what in ("began", "asked", "resumed"))
+            killed = monotonic()  # exclude the simulated reboot
+        replies = self._start(job, nodes[::-1] if case.swapped else nodes, nbytes)
+        if any(reply["step"] != STEPS for reply in replies):
+            raise RuntimeError(f"expected the ranks to resume from step {STEPS}, got {replies}")
+        began, asked, resumed = (max(reply[key] for reply in replies) for key in ("began", "asked", "resumed"))
         if case.durable:
             for path in files:
-                forget(path)
-        copied = max(one["seconds"] for one in self._all(*(f"copy {path}" for path in files)))
-        self.end()
+                drop_page_cache(path)
+        copied = max(reply["seconds"] for reply in self._command(*(f"copy {path}" for path in files)))
+        self.kill_ranks()
         assert cluster.durable is not None
         shutil.rmtree(cluster.durable / job, ignore_errors=True)
         return Restore(began - killed, asked - began, resumed - asked, copied)
 
-    def _start(self, job: str, places: Sequence[str], nbytes: int) -> list[dict[str, float]]:
+    def _start(self, job: str, nodes: Sequence[str], nbytes: int) -> list[dict[str, float]]:
         incarnation = f"{next(self._numbers):032x}"
-        for rank, name in enumerate(places):
+        for rank, name in enumerate(nodes):
             node = self._cluster[name]
-            self._ranks.append(Rank(node, job, rank, len(places), incarnation, nbytes))
-        return [rank.hear() for rank in self._ranks]
+            self._ranks.append(Rank(node, job, rank, len(nodes), incarnation, nbytes))
+        return [rank.receive() for rank in self._ranks]
 
-    def _all(self, *words: str) -> list[dict[str, float]]:
-        """Tell each rank its word, or all the same one; what they say when they have done it."""
-        for rank, word in zip(self._ranks, itertools.cycle(words), strict=False):
-            rank.tell(word)
-        return [rank.hear() for rank in self._ranks]
+    def _command(self, *commands: str) -> list[dict[str, float]]:
+        """Send one command per rank, or the same one to all, and return the replies."""
+        for rank, command in zip(self._ranks, itertools.cycle(commands), strict=False):
+            rank.send(command)
+        return [rank.receive() for rank in self._ranks]
 
-    def _files(self, job: str, places: Sequence[str], *, durable: bool) -> list[Path]:
-        """Where the bytes of each rank lie."""
+    def _files(self, job: str, nodes: Sequence[str], *, durable: bool) -> list[Path]:
+        """Return the file that holds each rank's shard."""
         found = []
-        for rank, name in enumerate(places):
+        for rank, name in enumerate(nodes):
             base = self._cluster.durable if durable else self._cluster[name].dirs.shm
             assert base is not None
             pattern = f"rank-{rank:05}.safetensors" if durable else f"rank-{rank:05}.slot-*"
             found += [path for path in look_for(base, pattern) if job in path.parts][:1]
         return found
 
-    def end(self) -> None:
+    def kill_ranks(self) -> None:
         """Kill all ranks."""
         while self._ranks:
-            self._ranks.pop().end()
+            self._ranks.pop().kill()
 
     def clear(self) -> None:
-        """Every node is shut down and boots: nothing is in memory any more. (One that loses its power boots for longer
-        than its lease lasts; here its next daemon would wait for that.)"""
+        """Reboot every node, which empties its memory.
+
+        The shutdown is clean because, after a power loss, the next daemon would wait for the old lease to expire. A
+        real reboot takes longer than that anyway.
+        """
         for node in self._cluster.nodes.values():
             node.daemon.terminate()
             node.die()
@@ -194,8 +196,8 @@ class Jobs:
             node.daemon.wait_ready()
 
 
-def forget(path: Path) -> None:
-    """Let the kernel keep nothing of a file in memory, so that it is read from the disk."""
+def drop_page_cache(path: Path) -> None:
+    """Evict a file from the page cache, so that it is read from disk."""
     fd = os.open(path, os.O_RDONLY)
     try:
         os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
@@ -205,12 +207,12 @@ def forget(path: Path) -> None:
 
 @contextmanager
 def jobs() -> Iterator[Jobs]:
-    """A cluster of three nodes for some jobs; everything is gone afterwards."""
+    """Start a three-node cluster to run jobs on, and remove it afterwards."""
     before = signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
     with Zygote() as zygote, Cluster(3, zygote=zygote, durable_every="1000000 steps", slots=str(STEPS)) as cluster:
         running = Jobs(cluster)
         try:
             yield running
         finally:
-            running.end()
+            running.kill_ranks()
             signal.signal(signal.SIGTERM, before)

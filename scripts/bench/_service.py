@@ -1,4 +1,4 @@
-"""A daemon of the benchmark's own, in directories of its own, as a user would start it."""
+"""A private daemon for a benchmark, started through the command line in temporary directories."""
 
 from __future__ import annotations
 
@@ -22,11 +22,16 @@ ROOT = Path(__file__).resolve().parents[2]
 
 
 class Service:
-    """`baftd start --foreground`; everything is removed at the end."""
+    """Runs `baftd start --foreground` and removes its directories on exit."""
 
     def __init__(self, *, durable: Path, settings: Mapping[str, str] | None = None, root: Path = ROOT) -> None:
-        """`durable`: where to make the directory of the durable tier, on the disk that is measured. `settings`: others
-        than the default, by name. `root`: the checkout whose code runs."""
+        """Create the daemon's directories.
+
+        Args:
+            durable: Parent directory of the durable tier, on the disk to measure.
+            settings: Overrides of daemon settings, by name.
+            root: The checkout whose code runs.
+        """
         self._root = root
         self._settings = dict(settings or {})
         self.base = Path(tempfile.mkdtemp(prefix="baftd-bench-", dir="/tmp"))
@@ -36,7 +41,7 @@ class Service:
 
     @staticmethod
     def plain_environ(root: Path = ROOT) -> dict[str, str]:
-        """For processes that know the project and no daemon."""
+        """Return an environment that can import the project but has no baftd settings."""
         environ = {key: value for key, value in os.environ.items() if not key.startswith("BAFTD_")}
         ours = [str(root / part) for part in ("", "clients", "adapters")]
         environ["PYTHONPATH"] = os.pathsep.join([*ours, *filter(None, [environ.get("PYTHONPATH")])])
@@ -44,12 +49,12 @@ class Service:
 
     @property
     def socket(self) -> Path:
-        """The daemon's control socket."""
+        """Return the path of the daemon's control socket."""
         return self.base / "run" / "baftd.sock"
 
     @property
     def environ(self) -> dict[str, str]:
-        """For every process that belongs to it."""
+        """Return the environment for the daemon and its clients."""
         environ = self.plain_environ(self._root)
         environ.update(
             BAFTD_RUN_DIR=str(self.base / "run"),
@@ -66,7 +71,7 @@ class Service:
 
     @property
     def pid(self) -> int:
-        """Of the daemon."""
+        """Return the daemon's PID."""
         assert self._process is not None
         return self._process.pid
 
@@ -83,7 +88,7 @@ class Service:
             raise
         return self
 
-    def _wait_ready(self, until: float) -> None:
+    def _wait_ready(self, deadline: float) -> None:
         socket = self.socket
         while True:
             try:
@@ -92,27 +97,27 @@ class Service:
                         connection.request(StatusRequest(), 2.0)
                     return
             except Unreachable:
-                pass  # not yet
-            if self._process is None or self._process.poll() is not None or time.monotonic() > until:
+                pass  # still starting
+            if self._process is None or self._process.poll() is not None or time.monotonic() > deadline:
                 raise RuntimeError(f"the daemon did not start:\n{(self.base / 'log').read_text()[-4000:]}")
             time.sleep(0.05)
 
     def resident_mb(self) -> float:
-        """Memory of the daemon beside shared pages, in 10^6 bytes: slots are shared memory."""
+        """Return the daemon's resident memory in MB, excluding shared memory such as slots."""
         fields = dict(
             line.split(":", 1) for line in Path(f"/proc/{self.pid}/status").read_text().splitlines() if ":" in line
         )
         return sum(int(fields[name].split()[0]) << 10 for name in ("RssAnon", "RssFile")) / 1e6
 
     def cpu_seconds(self) -> float:
-        """Time the daemon's threads have run so far."""
+        """Return the CPU time of the daemon's threads."""
         total = 0
         for task in Path(f"/proc/{self.pid}/task").iterdir():
             total += int((task / "schedstat").read_text().split()[0])
         return total / 1e9
 
     def log(self) -> str:
-        """What it wrote."""
+        """Return the daemon's output."""
         return (self.base / "log").read_text(errors="replace")
 
     def __exit__(

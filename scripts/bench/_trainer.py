@@ -1,6 +1,7 @@
-"""The training process of bench/snapshot.py: real steps on numpy arrays, with several ways to checkpoint in turn.
+"""The trainer of snapshot.py: runs steps on NumPy arrays and alternates between checkpoint methods.
 
-Run by `_training.py` with one JSON argument; speaks JSON lines on stdout, and goes on at each line of stdin.
+`_training.py` starts it with a JSON spec as its argument. It writes JSON lines to stdout and continues whenever it
+reads a line from stdin.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from typing import Any
 
 import numpy as np
 import numpy.typing as npt
-from _copying import pattern
+from _copy_engine import pattern
 from _report import interleave, timed
 
 from baft_client.arrays import ArrayCheckpointer, attach_arrays
@@ -29,29 +30,29 @@ Arrays = dict[str, npt.NDArray[np.float32]]
 
 
 _parent = os.fdopen(os.dup(1), "w")
-os.dup2(2, 1)  # what libraries print goes with the errors
+os.dup2(2, 1)  # redirect library output to stderr
 
 
-def say(**fields: object) -> None:
-    """One line to the parent."""
+def emit(**fields: object) -> None:
+    """Send one JSON line to the parent."""
     _parent.write(json.dumps(fields) + "\n")
     _parent.flush()
 
 
 def wait_for_parent() -> None:
-    """Until it wrote a line, or is gone."""
+    """Wait until the parent writes a line or exits."""
     sys.stdin.readline()
 
 
 def make_arrays(nbytes: int) -> Arrays:
-    """`nbytes` in 300 tensors of mixed sizes: a model with its optimizer's moments."""
+    """Return `nbytes` in 300 tensors of mixed sizes, like a model and its optimizer state."""
     weights = [1.0 + 30.0 * (i % 10 == 0) for i in range(300)]
     elements = [max(16, int(nbytes / 4 * weight / sum(weights))) for weight in weights]
     return {f"t{i:03d}": pattern(4 * n).view(np.float32) for i, n in enumerate(elements)}
 
 
 class Work:
-    """Computing on one core for a given time: the step between boundary and fence."""
+    """Keeps one core busy for a given time, standing in for forward and backward."""
 
     def __init__(self, seconds: float) -> None:
         self._seconds = seconds
@@ -63,49 +64,51 @@ class Work:
             np.matmul(self._a, self._a)
 
 
-def change(arrays: Arrays) -> None:
-    """The update: some elements of every tensor."""
+def update_arrays(arrays: Arrays) -> None:
+    """Simulate an optimizer update by changing a few elements of every tensor."""
     for array in arrays.values():
         array.view(np.uint32)[::4096] += 1
 
 
-# ------------------------------------------------------------------------------------ contestants: held milliseconds
+# ------------------------------------------------------------------------------------ stall of each method
 
 
-def baftd_turn(ckpt: ArrayCheckpointer, work: Callable[[], None]) -> Callable[[], float]:
-    """Boundary, work, fence."""
+def baftd_step(ckpt: ArrayCheckpointer, work: Callable[[], None]) -> Callable[[], float]:
+    """Return a function that runs step(), the work and fence(), and returns the stall in seconds."""
 
-    def turn() -> float:
+    def run() -> float:
         outcomes = []
-        held = timed(lambda: outcomes.append(ckpt.step()))
+        stall = timed(lambda: outcomes.append(ckpt.step()))
         work()
-        held += timed(lambda: outcomes.append(ckpt.fence()))
+        stall += timed(lambda: outcomes.append(ckpt.fence()))
         kinds = [str(outcome.kind.value) for outcome in outcomes]
         if kinds != ["began", "sealed"] or not ckpt.session.settle(60.0):
-            raise RuntimeError(f"no snapshot: {outcomes}")
-        return held
+            raise RuntimeError(f"expected a snapshot to begin and seal, got {outcomes}")
+        return stall
 
-    return turn
+    return run
 
 
-def memcpy_turn(arrays: Arrays, work: Callable[[], None]) -> Callable[[], float]:
-    """One warm copy of everything, in the training thread."""
+def memcpy_step(arrays: Arrays, work: Callable[[], None]) -> Callable[[], float]:
+    """Return a step function that copies all arrays into warm buffers on the training thread."""
     copies = {name: array.copy() for name, array in arrays.items()}
 
     def copy() -> None:
         for name, array in arrays.items():
             np.copyto(copies[name], array)
 
-    def turn() -> float:
-        held = timed(copy)
+    def run() -> float:
+        stall = timed(copy)
         work()
-        return held
+        return stall
 
-    return turn
+    return run
 
 
-def torch_turns(arrays: Arrays, work: Callable[[], None], directory: Path) -> dict[str, Callable[[], float]]:
-    """torch.save; DCP async_save with a stager that is kept, staging in the call and in its background thread."""
+def torch_steps(arrays: Arrays, work: Callable[[], None], directory: Path) -> dict[str, Callable[[], float]]:
+    """Return step functions for torch.save and for DCP async_save with a reused stager, inline and in the
+    background.
+    """
     import torch
     from torch.distributed.checkpoint.staging import DefaultStager, StagingOptions
     from torch.distributed.checkpoint.state_dict_saver import async_save as dcp_async_save
@@ -114,28 +117,28 @@ def torch_turns(arrays: Arrays, work: Callable[[], None], directory: Path) -> di
     state = {name: torch.from_numpy(array) for name, array in arrays.items()}
     target = directory / "peer"
 
-    def forget() -> None:
+    def reset_target() -> None:
         shutil.rmtree(target, ignore_errors=True)
         target.mkdir()
 
     def save() -> float:
-        forget()
-        held = timed(lambda: torch.save(state, target / "state.pt"))
+        reset_target()
+        stall = timed(lambda: torch.save(state, target / "state.pt"))
         work()
-        return held
+        return stall
 
     def async_save(stager: DefaultStager) -> float:
-        forget()
-        began = time.perf_counter()
-        answer: Any = dcp_async_save(state, checkpoint_id=target, async_stager=stager, no_dist=True)
-        held = time.perf_counter() - began
+        reset_target()
+        start = time.perf_counter()
+        response: Any = dcp_async_save(state, checkpoint_id=target, async_stager=stager, no_dist=True)
+        stall = time.perf_counter() - start
         work()
-        if hasattr(answer, "staging_completion"):
-            held += timed(answer.staging_completion.result)
-            answer.upload_completion.result()
+        if hasattr(response, "staging_completion"):
+            stall += timed(response.staging_completion.result)
+            response.upload_completion.result()
         else:
-            answer.result()
-        return held
+            response.result()
+        return stall
 
     options = {"use_pinned_memory": False, "use_shared_memory": False, "use_non_blocking_copy": False}
     inline = DefaultStager(StagingOptions(use_async_staging=False, **options))
@@ -147,8 +150,8 @@ def torch_turns(arrays: Arrays, work: Callable[[], None], directory: Path) -> di
     }
 
 
-def dlrover_turn(arrays: Arrays, work: Callable[[], None], directory: Path) -> Callable[[], float]:
-    """dlrover's flash checkpoint into its own shared memory."""
+def dlrover_step(arrays: Arrays, work: Callable[[], None], directory: Path) -> Callable[[], float]:
+    """Return a step function for DLRover Flash Checkpoint, which saves to its own shared memory."""
     import torch
     import torch.distributed as dist
     from dlrover.trainer.torch.flash_checkpoint.checkpointer import StorageType
@@ -159,52 +162,52 @@ def dlrover_turn(arrays: Arrays, work: Callable[[], None], directory: Path) -> C
     checkpointer = DdpCheckpointer(str(directory / "dlrover"))
     step = 0
 
-    def turn() -> float:
+    def run() -> float:
         nonlocal step
         step += 1
-        held = timed(lambda: checkpointer.save_checkpoint(step, {"state": state}, storage_type=StorageType.MEMORY))
+        stall = timed(lambda: checkpointer.save_checkpoint(step, {"state": state}, storage_type=StorageType.MEMORY))
         work()
-        return held
+        return stall
 
-    return turn
+    return run
 
 
-def held(ckpt: ArrayCheckpointer, arrays: Arrays, spec: dict[str, Any]) -> None:
-    """Every contestant in turn; one line with the series, one for each that is absent."""
+def measure_stalls(ckpt: ArrayCheckpointer, arrays: Arrays, spec: dict[str, Any]) -> None:
+    """Measure the stall of each method. Emit one line with the series and one per unavailable method."""
     work = Work(spec["work"])
     scratch = Path(spec["scratch"])
-    for _ in range(6):  # every slot once: the daemon makes their pages beside the first steps
-        baftd_turn(ckpt, Work(spec["work"] / 4))()
-        change(arrays)
-    turns: dict[str, Callable[[], float]] = {"baftd": baftd_turn(ckpt, work), "memcpy": memcpy_turn(arrays, work)}
+    for _ in range(6):  # use every slot, since the daemon prefaults them during the first steps
+        baftd_step(ckpt, Work(spec["work"] / 4))()
+        update_arrays(arrays)
+    methods: dict[str, Callable[[], float]] = {"baftd": baftd_step(ckpt, work), "memcpy": memcpy_step(arrays, work)}
     if importlib.util.find_spec("torch") is None:
-        say(absent="torch.save and DCP async_save: torch is not installed")
+        emit(absent="torch.save and DCP async_save: torch is not installed")
     else:
-        turns.update(torch_turns(arrays, work, scratch))
+        methods.update(torch_steps(arrays, work, scratch))
         if importlib.util.find_spec("dlrover") is None:
-            say(absent="dlrover: not installed (pip install dlrover==0.6.1 grpcio tornado psutil)")
+            emit(absent="dlrover: not installed (pip install dlrover==0.6.1 grpcio tornado psutil)")
         else:
             try:
-                turns["dlrover"] = dlrover_turn(arrays, work, scratch)
-            except Exception as error:  # noqa: BLE001 - a peer that cannot start here is reported as absent
-                say(absent=f"dlrover: {type(error).__name__}: {error}")
+                methods["dlrover"] = dlrover_step(arrays, work, scratch)
+            except Exception as error:  # noqa: BLE001  # report a method that fails to start as unavailable
+                emit(absent=f"dlrover: {type(error).__name__}: {error}")
 
-    def between(turn: Callable[[], float]) -> Callable[[], float]:
+    def with_update(method: Callable[[], float]) -> Callable[[], float]:
         def run() -> float:
-            seconds = turn()
-            change(arrays)
+            seconds = method()
+            update_arrays(arrays)
             return seconds
 
         return run
 
-    say(held=interleave({name: between(turn) for name, turn in turns.items()}, spec["rounds"]))
+    emit(held=interleave({name: with_update(method) for name, method in methods.items()}, spec["rounds"]))
 
 
 # ------------------------------------------------------------------------------------ durable
 
 
-def durable(ckpt: ArrayCheckpointer, arrays: Arrays, spec: dict[str, Any]) -> None:
-    """A committed step made durable by the daemon, against a plain O_DIRECT write of as many bytes."""
+def measure_durable(ckpt: ArrayCheckpointer, arrays: Arrays, spec: dict[str, Any]) -> None:
+    """Time the daemon's durable write of a committed step against a plain O_DIRECT write of the same size."""
     directory = Path(spec["durable"])
     nbytes = sum(array.nbytes for array in arrays.values()) // BLOCK * BLOCK or BLOCK
     buffer = mmap.mmap(-1, BLOCK)
@@ -214,7 +217,7 @@ def durable(ckpt: ArrayCheckpointer, arrays: Arrays, spec: dict[str, Any]) -> No
         os.close(os.open(directory / "probe", os.O_WRONLY | os.O_CREAT | os.O_DIRECT, 0o600))
     except OSError:
         direct = 0
-        say(absent=f"O_DIRECT: refused by the file system of {directory}; the plain write is buffered")
+        emit(absent=f"O_DIRECT: not supported by the file system of {directory}; the baseline write is buffered")
 
     def plain() -> float:
         path = directory / "plain"
@@ -234,27 +237,27 @@ def durable(ckpt: ArrayCheckpointer, arrays: Arrays, spec: dict[str, Any]) -> No
         return seconds / nbytes
 
     def saved() -> float:
-        change(arrays)
+        update_arrays(arrays)
         ckpt.step()
         ckpt.fence()
         if not ckpt.session.settle(60.0):
             raise RuntimeError("the step was not committed in memory")
         return timed(lambda: ckpt.save(timeout=300.0)) / sum(array.nbytes for array in arrays.values())
 
-    say(durable=interleave({"plain": plain, "baftd": saved}, spec["rounds"]))
+    emit(durable=interleave({"plain": plain, "baftd": saved}, spec["rounds"]))
 
 
 # ------------------------------------------------------------------------------------ restore
 
 
-def restore(ckpt: ArrayCheckpointer, arrays: Arrays, spec: dict[str, Any]) -> None:
-    """From the pinned slot into the arrays, verified, against numpy.copyto between the same memory."""
+def measure_restore(ckpt: ArrayCheckpointer, arrays: Arrays, spec: dict[str, Any]) -> None:
+    """Time a verified restore from a slot into the arrays against numpy.copyto between the same buffers."""
     resumed = ckpt.session.resume()
     image = resumed.image
     if image is None:
         raise UsageError("nothing to restore: the first trainer left no checkpoint.")
-    view = image._slot.image()  # the very pages that are restored from
-    places = {p.stored_name: view[p.offset : p.offset + p.nbytes] for p in image.parsed.placements}
+    view = image._slot.image()  # the same pages that the restore reads
+    sources = {p.stored_name: view[p.offset : p.offset + p.nbytes] for p in image.parsed.placements}
 
     def ours() -> float:
         def copy() -> None:
@@ -266,40 +269,40 @@ def restore(ckpt: ArrayCheckpointer, arrays: Arrays, spec: dict[str, Any]) -> No
     def plain() -> float:
         def copy() -> None:
             for name, array in arrays.items():
-                np.copyto(array.view(np.uint8), places[name])
+                np.copyto(array.view(np.uint8), sources[name])
 
         return timed(copy)
 
     series = interleave({"plain": plain, "baftd": ours}, spec["rounds"])
     image.verify_rest()
-    say(restore=series, step=resumed.step)
-    places.clear()
+    emit(restore=series, step=resumed.step)
+    sources.clear()
     del view
     ckpt.session.restored()
 
 
 def main() -> None:
-    """Do what the JSON argument says: mode train, restore or steps (one for each line of input)."""
-    os.setpgid(0, 0)  # with all that peers start, so that the parent can end them
+    """Run the mode in the JSON spec: train, restore, or steps (one step per line of input)."""
+    os.setpgid(0, 0)  # new process group, so that the parent can also kill helper processes
     spec = json.loads(sys.argv[1])
     arrays = make_arrays(spec["nbytes"])
     ckpt = attach_arrays("bench", arrays, rank=0, world=1, strict=True)
     if spec["mode"] == "restore":
-        restore(ckpt, arrays, spec)
+        measure_restore(ckpt, arrays, spec)
         ckpt.finish()
         return
     ckpt.resume()
     if spec["mode"] == "steps":
-        turn = baftd_turn(ckpt, Work(spec["work"]))
+        turn = baftd_step(ckpt, Work(spec["work"]))
         for _ in sys.stdin:
             stall = turn()
             with ckpt.session.paused():  # The planner must not take the wait for the other trainer for step time.
-                change(arrays)
-            say(stall=stall)
+                update_arrays(arrays)
+            emit(stall=stall)
         return
-    held(ckpt, arrays, spec)
-    durable(ckpt, arrays, {**spec, "rounds": spec["durable_rounds"]})
-    say(idle=True)
+    measure_stalls(ckpt, arrays, spec)
+    measure_durable(ckpt, arrays, {**spec, "rounds": spec["durable_rounds"]})
+    emit(idle=True)
     wait_for_parent()
     ckpt.close()
 

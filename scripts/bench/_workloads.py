@@ -1,7 +1,7 @@
-"""Training steps of the overhead benchmark: pipeline stages that sleep, multiply matrices, or compute in Python.
+"""Workloads of the overhead benchmark: pipeline stages that sleep, multiply matrices or spin in Python.
 
-A sleeping stage occupies its "device" and no core, a multiplying one a core and the memory, a spinning one the
-interpreter. Each keeps a state of a given size beside its weights, in tensors of 16 MiB, as optimizer moments would be.
+A sleeping stage simulates an accelerator and uses no CPU, a matmul stage uses a core and memory bandwidth, and a
+spinning stage holds the GIL. Each also has extra state of a given size, in 16 MiB tensors, like optimizer moments.
 """
 
 from __future__ import annotations
@@ -16,30 +16,30 @@ from torch import nn
 from torch.distributed.pipelining import PipelineStage
 from torch.distributed.pipelining import schedules as torch_schedules
 
-__all__ = ["Marking", "Operations", "all_reduced_norm", "make_schedule", "state_of"]
+__all__ = ["OperationLog", "StateUpdatingSGD", "all_reduced_norm", "make_schedule", "state_of"]
 
 WIDTH = 64
-TENSOR = 16 << 20
+TENSOR_BYTES = 16 << 20
 
 
-class _Wait(torch.autograd.Function):
-    """The identity, which takes its time in both directions; `spin`: in Python, holding the interpreter's lock."""
+class _Delay(torch.autograd.Function):
+    """An identity function with a delay in both directions. With `spin`, it busy-waits and holds the GIL."""
 
     @staticmethod
     def forward(ctx: Any, x: torch.Tensor, forward: float, backward: float, spin: bool) -> torch.Tensor:
-        """x as it is, after `forward` seconds."""
+        """Return x after `forward` seconds."""
         ctx.backward_seconds, ctx.spin = backward, spin
-        _pass(forward, spin)
+        _spend(forward, spin)
         return x * 1.0
 
     @staticmethod
     def backward(ctx: Any, *grads: Any) -> Any:
-        """The gradient as it is, after `backward` seconds."""
-        _pass(ctx.backward_seconds, ctx.spin)
+        """Return the gradient after `backward` seconds."""
+        _spend(ctx.backward_seconds, ctx.spin)
         return grads[0], None, None, None
 
 
-def _pass(seconds: float, spin: bool) -> None:
+def _spend(seconds: float, spin: bool) -> None:
     if not spin:
         time.sleep(seconds)
         return
@@ -48,8 +48,8 @@ def _pass(seconds: float, spin: bool) -> None:
         pass
 
 
-class _Waiting(nn.Module):
-    """One small layer and a given time."""
+class _DelayStage(nn.Module):
+    """One small layer followed by a fixed delay."""
 
     def __init__(self, forward: float, backward: float, spin: bool) -> None:
         super().__init__()
@@ -57,28 +57,28 @@ class _Waiting(nn.Module):
         self._times = (forward, backward, spin)
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
-        """(batch, WIDTH) to the same."""
-        out: torch.Tensor = _Wait.apply(torch.tanh(self.layer(x)), *self._times)  # type: ignore[no-untyped-call]
+        """Transform a batch of shape (batch, WIDTH)."""
+        out: torch.Tensor = _Delay.apply(torch.tanh(self.layer(x)), *self._times)  # type: ignore[no-untyped-call]
         return out
 
 
-class _Multiplying(nn.Module):
-    """`layers` real products of (batch, width) with (width, width)."""
+class _MatmulStage(nn.Module):
+    """A stack of `layers` (width, width) matrix products."""
 
     def __init__(self, width: int, layers: int) -> None:
         super().__init__()
         self.layers = nn.ModuleList([nn.Linear(width, width, bias=False) for _ in range(layers)])
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
-        """(batch, width) to the same."""
+        """Transform a batch of shape (batch, width)."""
         for layer in self.layers:
             x = torch.tanh(layer(x))
         return x
 
 
 def _with_state(module: nn.Module, nbytes: int) -> nn.Module:
-    """Adds the state: parameters that no gradient reaches, which the optimizer marks at each update."""
-    count = max(1, nbytes // TENSOR)
+    """Add `nbytes` of frozen parameters, which the optimizer modifies at every update."""
+    count = max(1, nbytes // TENSOR_BYTES)
     for number in range(count):
         size = nbytes // count // 4
         module.register_parameter(f"state{number}", nn.Parameter(torch.rand(size), requires_grad=False))
@@ -86,23 +86,26 @@ def _with_state(module: nn.Module, nbytes: int) -> nn.Module:
 
 
 def make_stages(spec: dict[str, Any], rank: int, stages: Sequence[int]) -> list[nn.Module]:
-    """Modules of the stages that a rank holds. spec: kind, forward and backward (seconds of a stage), uneven (a factor
-    for every stage), width and layers, state (bytes of the rank)."""
+    """Build the stage modules of one rank.
+
+    `spec` gives kind, forward and backward (seconds per stage), uneven (a factor per stage), width, layers and state
+    (bytes per rank).
+    """
     torch.manual_seed(rank)
-    made: list[nn.Module] = []
+    modules: list[nn.Module] = []
     for stage in stages:
         factor = spec["uneven"][stage] if spec.get("uneven") else 1.0
         module: nn.Module
         if spec["kind"] == "matmul":
-            module = _Multiplying(spec["width"], max(1, round(spec["layers"] * factor)))
+            module = _MatmulStage(spec["width"], max(1, round(spec["layers"] * factor)))
         else:
-            module = _Waiting(spec["forward"] * factor, spec["backward"] * factor, spec["kind"] == "spin")
-        made.append(_with_state(module, spec["state"] // len(stages)))
-    return made
+            module = _DelayStage(spec["forward"] * factor, spec["backward"] * factor, spec["kind"] == "spin")
+        modules.append(_with_state(module, spec["state"] // len(stages)))
+    return modules
 
 
 def state_of(modules: Sequence[nn.Module]) -> dict[str, torch.Tensor]:
-    """The tensors of the state, by name."""
+    """Return the extra state tensors by name."""
     return {
         f"{number}.{name}": parameter.detach()
         for number, module in enumerate(modules)
@@ -111,35 +114,35 @@ def state_of(modules: Sequence[nn.Module]) -> dict[str, torch.Tensor]:
     }
 
 
-class Marking(torch.optim.SGD):
-    """SGD that also changes some elements of every tensor of the state, in place."""
+class StateUpdatingSGD(torch.optim.SGD):
+    """SGD that also modifies a few elements of every extra state tensor in place."""
 
     def __init__(self, modules: Sequence[nn.Module]) -> None:
         super().__init__([p for module in modules for p in module.parameters() if p.requires_grad], lr=1e-3)
-        self._marked = list(state_of(modules).values())
+        self._extra_state = list(state_of(modules).values())
 
     @torch.no_grad()
     def step(self, closure: Any = None) -> Any:
-        """One update."""
+        """Run one update."""
         loss = super().step(closure)
-        for tensor in self._marked:
+        for tensor in self._extra_state:
             tensor[:: 1 << 20] += 1.0
         return loss
 
 
-class Operations:
-    """The benchmark's own record of when a stage computed: (kind, stage, micro-batch, begin, end) in seconds."""
+class OperationLog:
+    """Records (kind, stage, micro-batch, begin, end) of each stage operation, in seconds, independently of baftd."""
 
     KINDS: ClassVar = {"forward_one_chunk": "F", "backward_one_chunk": "B", "backward_weight_one_chunk": "W"}
 
     def __init__(self, stages: Sequence[Any]) -> None:
-        self.seen: list[tuple[str, int, int, float, float]] = []
+        self.entries: list[tuple[str, int, int, float, float]] = []
         for stage in stages:
             for name, kind in self.KINDS.items():
                 self._wrap(stage, name, kind)
 
     def _wrap(self, stage: Any, name: str, kind: str) -> None:
-        inner, index, seen = getattr(stage, name), stage.stage_index, self.seen
+        inner, index, seen = getattr(stage, name), stage.stage_index, self.entries
 
         def timed(number: int, *args: Any, **kwargs: Any) -> Any:
             begin = time.perf_counter()
@@ -153,8 +156,11 @@ class Operations:
 
 
 def make_schedule(spec: dict[str, Any], rank: int, world: int) -> tuple[Any, list[nn.Module], list[Any], Any, Any]:
-    """(schedule, modules, stages, input of the first stage or None, target of the last or None). spec also has:
-    schedule (name of the class), micro, batch."""
+    """Return (schedule, modules, stages, input, target) for one rank.
+
+    The input is None except on the first stage, and the target except on the last. In addition to the keys of
+    `make_stages`, `spec` gives schedule (a class name), micro and batch.
+    """
     name, micro = spec["schedule"], spec["micro"]
     chunks = 1 if name in ("Schedule1F1B", "ScheduleGPipe") else 2
     total = world * chunks
@@ -177,7 +183,7 @@ def make_schedule(spec: dict[str, Any], rank: int, world: int) -> tuple[Any, lis
 
 
 def all_reduced_norm(modules: Sequence[nn.Module]) -> torch.Tensor:
-    """The gradient norm over all ranks, as clipping needs it."""
+    """Return the global gradient norm, as needed for clipping."""
     grads = [p.grad for module in modules for p in module.parameters() if p.grad is not None]
     total = torch.stack([grad.square().sum() for grad in grads]).sum()
     dist.all_reduce(total)

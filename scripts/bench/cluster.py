@@ -1,6 +1,8 @@
-"""What several nodes cost: a shard from one node's slot into another's, beside a bare copy over a socket; restores of
-a job of two ranks on a cluster of three nodes, beside a plain copy of the same bytes; and the time from the death of a
-rank until all train again."""
+"""Benchmark multi-node operation.
+
+Measures shard transfer between nodes against a plain socket copy, restores of a two-rank job on three nodes against a
+plain copy of the same bytes, and the time from a rank failure until all ranks train again.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,7 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
-from _report import Report, arguments, interleave, median, ratio
+from _report import Report, interleave, make_parser, median, ratio
 from _restores import CASES, SHARDS, Case, Restore, jobs
 
 from baftd.checkpoint.serialization.shard import CHUNK, digest
@@ -27,13 +29,16 @@ from baftd.peers.server import BulkServer
 
 MIB = 1 << 20
 HEADER = 4096
-BARE = 8 * MIB
-"""Bytes that the bare copy receives at once."""
+RECV_BYTES = 8 * MIB
+"""Receive size of the baseline copy, in bytes."""
 
 
 def send(fd: int, nbytes: int) -> None:
-    """The sending node, a process of its own: prints where bare copies and shards can be had, in clear and encrypted,
-    and its certificate; then a ticket for each line that it reads. That is empty, or the certificate of who fetches."""
+    """Run the sending node in its own process.
+
+    Prints the baseline port, the plaintext and TLS addresses and its certificate. Then prints a ticket for each line of
+    input, which is either empty or the receiver's certificate.
+    """
     listener = socket.create_server(("127.0.0.1", 0))
 
     def bare() -> None:
@@ -45,17 +50,17 @@ def send(fd: int, nbytes: int) -> None:
                     at += os.sendfile(line.fileno(), fd, at, end - at)
 
     threading.Thread(target=bare, daemon=True).start()
-    clear, sealed = BulkServer("127.0.0.1:0"), BulkServer("127.0.0.1:0", certificate=tls.make_certificate())
-    print(listener.getsockname()[1], clear.start(), sealed.start(), sealed.public.hex(), flush=True)
+    plaintext, encrypted = BulkServer("127.0.0.1:0"), BulkServer("127.0.0.1:0", certificate=tls.make_certificate())
+    print(listener.getsockname()[1], plaintext.start(), encrypted.start(), encrypted.public.hex(), flush=True)
     for line in sys.stdin:
-        server, certificate = sealed if line.strip() else clear, bytes.fromhex(line)
+        server, certificate = encrypted if line.strip() else plaintext, bytes.fromhex(line)
         print(server.offer(Part(fd, HEADER, nbytes), lambda why: None, certificate=certificate).hex(), flush=True)
-    clear.close()
-    sealed.close()
+    plaintext.close()
+    encrypted.close()
 
 
 class Bench:
-    """Two slots of `nbytes` on tmpfs, and the process that sends from the first one."""
+    """Two slots of `nbytes` on tmpfs, and a process that serves the first one."""
 
     def __init__(self, source: int, target: int, nbytes: int) -> None:
         self.target = target
@@ -76,12 +81,12 @@ class Bench:
             stdout=subprocess.PIPE,
             text=True,
         )
-        port, self.address, self.sealed, certificate = self._hear().split()
+        port, self.address, self.tls_address, certificate = self._read_line().split()
         self.port = int(port)
-        self.own = tls.make_certificate()
-        self.tls = tls.context(self.own, [bytes.fromhex(certificate)], server=False)
+        self.certificate = tls.make_certificate()
+        self.tls = tls.context(self.certificate, [bytes.fromhex(certificate)], server=False)
 
-    def _hear(self) -> str:
+    def _read_line(self) -> str:
         assert self.sender.stdout is not None
         return self.sender.stdout.readline()
 
@@ -89,15 +94,17 @@ class Bench:
         assert self.sender.stdin is not None
         self.sender.stdin.write(f"{certificate.hex()}\n")
         self.sender.stdin.flush()
-        return bytes.fromhex(self._hear())
+        return bytes.fromhex(self._read_line())
 
     def ours(self) -> float:
-        """Seconds of `fetch`, from the first connection to the last verified chunk."""
+        """Time `fetch`, from the first connection to the last verified chunk."""
         return self._fetch(Peer("bench", self.address, self._ticket(), "the shard"))
 
     def encrypted(self) -> float:
-        """The same with `bulk_tls`."""
-        return self._fetch(Peer("bench", self.sealed, self._ticket(self.own.public), "the shard", self.tls))
+        """Time `fetch` with `bulk_tls`."""
+        return self._fetch(
+            Peer("bench", self.tls_address, self._ticket(self.certificate.public), "the shard", self.tls)
+        )
 
     def _fetch(self, peer: Peer) -> float:
         missing = Missing(self.lengths, self.digests)
@@ -106,43 +113,44 @@ class Bench:
         return time.perf_counter() - began
 
     def bare(self) -> float:
-        """Seconds of the simplest program that copies well: `sendfile` there, here `recv_into` the file, which it has
-        mapped with all its pages. Nothing is checked."""
-        began = time.perf_counter()
+        """Time the baseline: `sendfile` on the sender and `recv_into` a prefaulted mapping here, without
+        verification.
+        """
+        start = time.perf_counter()
         flags = mmap.MAP_SHARED | mmap.MAP_POPULATE
         with mmap.mmap(self.target, HEADER + self.nbytes, flags=flags) as mapped, memoryview(mapped) as window:
-            with socket.create_connection(("127.0.0.1", self.port)) as line:
+            with socket.create_connection(("127.0.0.1", self.port)) as connection:
                 at = HEADER
                 while at < len(window):
-                    with window[at : at + BARE] as piece:
-                        at += line.recv_into(piece)
-            return time.perf_counter() - began
+                    with window[at : at + RECV_BYTES] as piece:
+                        at += connection.recv_into(piece)
+            return time.perf_counter() - start
 
     def close(self) -> None:
-        """End the sender."""
+        """Stop the sender."""
         self.sender.communicate(timeout=30)
 
 
 @contextmanager
 def bench(nbytes: int) -> Iterator[Bench]:
-    """Two slots and a sender, gone afterwards."""
+    """Create two slots and a sender, and remove them afterwards."""
     with (
         tempfile.TemporaryFile(prefix="baftd-bench-", dir="/dev/shm") as source,
         tempfile.TemporaryFile(prefix="baftd-bench-", dir="/dev/shm") as target,
     ):
         for slot in (source, target):
             os.posix_fallocate(slot.fileno(), 0, HEADER + nbytes)
-        one = Bench(source.fileno(), target.fileno(), nbytes)
+        fixture = Bench(source.fileno(), target.fileno(), nbytes)
         try:
-            yield one
+            yield fixture
         finally:
-            one.close()
+            fixture.close()
 
 
-def bulk(report: Report, *, nbytes: int, rounds: int) -> None:
-    """Add the figures of the bulk channel to `report`."""
-    with bench(nbytes) as one:
-        series = interleave({"ours": one.ours, "encrypted": one.encrypted, "bare": one.bare}, rounds)
+def bench_transfer(report: Report, *, nbytes: int, rounds: int) -> None:
+    """Report the throughput of the bulk channel."""
+    with bench(nbytes) as fixture:
+        series = interleave({"ours": fixture.ours, "encrypted": fixture.encrypted, "bare": fixture.bare}, rounds)
     size = nbytes / 1e9
     report.add(
         "bulk_ratio",
@@ -150,7 +158,8 @@ def bulk(report: Report, *, nbytes: int, rounds: int) -> None:
         unit="",
         goal=0.8,
         better="higher",
-        how=f"{size:.2f} GB, two processes, loopback: sendfile + recv_into the mapped file / fetch, digests checked",
+        how=f"verified fetch of {size:.2f} GB between two processes over loopback; throughput relative to sendfile + "
+        "recv_into",
     )
     report.add(
         "bulk_gbps",
@@ -158,7 +167,7 @@ def bulk(report: Report, *, nbytes: int, rounds: int) -> None:
         unit="GB/s",
         goal=None,
         better="higher",
-        how="slot to slot, digests checked",
+        how="verified slot-to-slot throughput",
     )
     report.add(
         "bulk_tls_ratio",
@@ -166,14 +175,16 @@ def bulk(report: Report, *, nbytes: int, rounds: int) -> None:
         unit="",
         goal=None,
         better="higher",
-        how="the same fetch in clear / with bulk_tls",
+        how="throughput with bulk_tls relative to plaintext",
     )
-    report.steady("bulk_ratio", series["bare"])
+    report.warn_if_noisy("bulk_ratio", series["bare"])
 
 
-def restores(report: Report, cases: Sequence[Case], *, nbytes: int, rounds: int, clear: bool = True) -> None:
-    """Add what it takes to restore two ranks of `nbytes`, from each tier and on several maps of ranks to nodes.
-    `clear`: let no slots of one job lie beside those of the next."""
+def bench_restores(report: Report, cases: Sequence[Case], *, nbytes: int, rounds: int, clear: bool = True) -> None:
+    """Report restore times for two ranks of `nbytes`, for each tier and rank placement.
+
+    With `clear`, each job's slots are removed before the next job starts.
+    """
     series: dict[str, list[Restore]] = {case.name: [] for case in cases}
     with jobs() as running:
         for _ in range(rounds):
@@ -182,15 +193,15 @@ def restores(report: Report, cases: Sequence[Case], *, nbytes: int, rounds: int,
                 if clear:
                     running.clear()
     for case in cases:
-        taken = series[case.name]
-        ours, copied = [one.resumed for one in taken], [one.copied for one in taken]
+        samples = series[case.name]
+        ours, copied = [sample.resume for sample in samples], [sample.plain_copy for sample in samples]
         report.add(
             f"restore_ratio_{case.name}",
             ratio(copied, ours),
             unit="",
             goal=None,
             better="higher",
-            how="both ranks read these bytes from their files into their arrays, unchecked / the restore",
+            how="restore throughput relative to both ranks reading the same files without verification",
         )
         report.add(
             f"restore_s_{case.name}",
@@ -198,62 +209,62 @@ def restores(report: Report, cases: Sequence[Case], *, nbytes: int, rounds: int,
             unit="s",
             goal=None,
             better="lower",
-            how=f"2 ranks of {nbytes / 1e9:.3g} GB, last resume() called until all have returned: {case.how}",
+            how=f"2 ranks of {nbytes / 1e9:.3g} GB, from the last resume() call until all return: {case.how}",
         )
-        report.steady(f"restore_ratio_{case.name}", copied)
+        report.warn_if_noisy(f"restore_ratio_{case.name}", copied)
         if case is CASES[0]:
-            again(report, "large", nbytes, taken)
+            report_restart(report, "large", nbytes, samples)
 
 
-def restarts(report: Report, *, nbytes: int, rounds: int) -> None:
-    """Add the time from a rank's death to training again, for a job with small state."""
+def bench_restarts(report: Report, *, nbytes: int, rounds: int) -> None:
+    """Report the time from a rank failure until training resumes, for a job with little state."""
     with jobs() as running:
-        again(report, "small", nbytes, [running.measure(CASES[0], nbytes) for _ in range(rounds)])
+        report_restart(report, "small", nbytes, [running.measure(CASES[0], nbytes) for _ in range(rounds)])
 
 
-def again(report: Report, name: str, nbytes: int, taken: list[Restore]) -> None:
-    """Add the figures of starts after a SIGKILL: in all, and baftd's part of it."""
-    of = f"2 ranks of {nbytes / 1e9:.3g} GB"
+def report_restart(report: Report, name: str, nbytes: int, samples: list[Restore]) -> None:
+    """Report the total restart time after a SIGKILL, and baftd's share of it."""
+    size = f"2 ranks of {nbytes / 1e9:.3g} GB"
     report.add(
         f"again_s_{name}",
-        median([one.own + one.joined + one.resumed for one in taken]),
+        median([sample.startup + sample.attach + sample.resume for sample in samples]),
         unit="s",
         goal=None,
         better="lower",
-        how=f"{of}: SIGKILL of one until all train again, with the start of their processes",
+        how=f"{size}: from SIGKILL until all ranks train again, including process start-up",
     )
     report.add(
         f"again_baftd_ms_{name}",
-        median([1e3 * (one.joined + one.resumed) for one in taken]),
+        median([1e3 * (sample.attach + sample.resume) for sample in samples]),
         unit="ms",
         goal=None,
         better="lower",
-        how="of that, from the moment when the last process has its arrays and attaches",
+        how="baftd's share: from the time the last rank attaches",
     )
 
 
 def main() -> None:
-    """Measure, print, exit 0: a goal not met is printed as not met."""
+    """Run the benchmark and print the report. A missed goal does not change the exit code."""
     if sys.argv[1:2] == ["--send"]:
         send(int(sys.argv[2]), int(sys.argv[3]))
         return
-    parser = arguments(__doc__ or "")
+    parser = make_parser(__doc__ or "")
     parts = ["bulk", "restores", *(case.name for case in CASES), "restarts"]
-    parser.add_argument("--only", choices=parts, help="one part of the figures, or one of the restores")
-    needed = f"state of a rank that is restored [700]; {SHARDS} times that is needed in memory"
+    parser.add_argument("--only", choices=parts, help="run only this part or restore scenario")
+    needed = f"state per rank in MB (default: 700); needs {SHARDS} times as much memory"
     parser.add_argument("--mb", type=int, default=700, help=needed)
     options = parser.parse_args()
     quick: bool = options.quick
     report = Report("cluster")
     if options.only in (None, "bulk"):
-        bulk(report, nbytes=(64 if quick else 1024) * MIB, rounds=2 if quick else 61)
+        bench_transfer(report, nbytes=(64 if quick else 1024) * MIB, rounds=2 if quick else 61)
     if cases := [case for case in CASES if options.only in (None, "restores", case.name)]:
         size = (4 if quick else options.mb) * 10**6
-        restores(report, cases, nbytes=size, rounds=1 if quick else 3, clear=not quick)
-    if options.only in (None, "restarts") and not quick:  # the restores of --quick are as small
-        restarts(report, nbytes=10**6, rounds=11)
+        bench_restores(report, cases, nbytes=size, rounds=1 if quick else 3, clear=not quick)
+    if options.only in (None, "restarts") and not quick:  # with --quick, the restores already use a small state
+        bench_restarts(report, nbytes=10**6, rounds=11)
     if quick:
-        report.note("--quick: sizes and rounds are too small for the figures to mean anything")
+        report.note("--quick is a smoke test; these results are not meaningful")
     report.print(as_json=options.json)
 
 

@@ -1,4 +1,6 @@
-"""What the durable tier costs beside the disk itself: writing a shard, reading it back into a slot, verifying it."""
+"""Benchmark the durable tier against the raw disk: writing a shard, and reading it back into a slot with
+verification.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import xxhash
-from _report import Report, arguments, interleave, median, ratio
+from _report import Report, interleave, make_parser, median, ratio
 
 from baftd.checkpoint.model.ids import CheckpointId, Token
 from baftd.checkpoint.serialization.shard import CHUNK, root_digest
@@ -29,7 +31,7 @@ TOKEN = Token(1, "0" * 32)
 
 
 class Bench:
-    """A slot of `nbytes` on tmpfs, and a directory on the disk to be measured."""
+    """A slot of `nbytes` on tmpfs, and a directory on the disk to measure."""
 
     def __init__(self, slot: int, directory: Path, nbytes: int) -> None:
         self.slot = slot
@@ -45,7 +47,7 @@ class Bench:
         self.digests = b"".join(xxhash.xxh3_128_digest(os.pread(slot, n, HEADER + at)) for at, n in self.table)
 
     def measured(self, name: str, work: Callable[[], object]) -> float:
-        """Seconds of `work`; its CPU seconds go to `cpu`."""
+        """Return the seconds that `work` takes, and record its CPU time in `cpu`."""
         before = resource.getrusage(resource.RUSAGE_SELF)
         began = time.perf_counter()
         work()
@@ -55,17 +57,17 @@ class Bench:
         self.cpu.setdefault(name, []).append(spent)
         return seconds
 
-    # ------------------------------------------------------------------------------------ contestants
+    # ------------------------------------------------------------------------------------ methods
 
     def ours(self) -> float:
-        """A whole durable checkpoint of one rank, from the call to the return of the commit; then deleted."""
+        """Time a one-rank durable checkpoint up to its commit, then delete it."""
         checkpoint = CheckpointId(1, next(self.steps))
         seconds = self.measured("ours", lambda: self.save(checkpoint))
         self.tier.delete("bench", checkpoint)
         return seconds
 
     def save(self, checkpoint: CheckpointId) -> ShardRecord:
-        """Write and commit."""
+        """Write and commit one shard."""
         shard = ShardWrite(
             job="bench",
             checkpoint=checkpoint,
@@ -85,7 +87,7 @@ class Bench:
         return record
 
     def plain(self) -> float:
-        """The same bytes with O_DIRECT, 16 MiB at a time, two threads, preallocated, synced; nothing checked."""
+        """Time an unverified O_DIRECT write of the same bytes: preallocated, two threads, 16 MiB blocks, then fsync."""
         window = memoryview(mmap.mmap(self.slot, HEADER + self.nbytes, prot=mmap.PROT_READ))[HEADER:]
         return self.measured("plain", lambda: self.write_directly(window))
 
@@ -105,19 +107,19 @@ class Bench:
                     return
                 os.pwrite(fd, window[offset : offset + BLOCK], offset)
 
-        crew = [threading.Thread(target=work) for _ in range(2)]
-        for thread in crew:
+        threads = [threading.Thread(target=work) for _ in range(2)]
+        for thread in threads:
             thread.start()
-        for thread in crew:
+        for thread in threads:
             thread.join()
         os.fsync(fd)
         os.close(fd)
-        above = os.open(self.directory, os.O_RDONLY)
-        os.fsync(above)
-        os.close(above)
+        parent = os.open(self.directory, os.O_RDONLY)
+        os.fsync(parent)
+        os.close(parent)
 
     def buffered(self) -> float:
-        """The same bytes through the page cache, one thread, synced: what a plain `write` and `fsync` do."""
+        """Time a single-threaded buffered `write` and `fsync` of the same bytes."""
         window = memoryview(mmap.mmap(self.slot, HEADER + self.nbytes, prot=mmap.PROT_READ))[HEADER:]
 
         def work() -> None:
@@ -129,11 +131,11 @@ class Bench:
 
         return self.measured("buffered", work)
 
-    def removing(self, contestant: Callable[[], float]) -> Callable[[], float]:
-        """Measure, then remove what a contestant wrote, so that every round makes new files."""
+    def with_cleanup(self, method: Callable[[], float]) -> Callable[[], float]:
+        """Wrap a method to delete its output afterwards, so that every round creates new files."""
 
         def run() -> float:
-            seconds = contestant()
+            seconds = method()
             for name in ("plain", "buffered"):
                 (self.directory / name).unlink(missing_ok=True)
             return seconds
@@ -141,12 +143,12 @@ class Bench:
         return run
 
     def fetch(self, checkpoint: CheckpointId) -> float:
-        """The shard from the disk into the slot, every chunk verified."""
+        """Time a verified read of the shard from disk into the slot."""
         sink = FileSink(self.slot, HEADER, self.nbytes)
         return self.measured("fetch", lambda: self.tier.fetch("bench", checkpoint, 0, sink))
 
     def read_directly(self, path: str) -> float:
-        """The same file with O_DIRECT into memory, two threads: nothing checked or kept."""
+        """Time an unverified O_DIRECT read of the same file by two threads, discarding the data."""
 
         def work() -> None:
             fd = os.open(path, os.O_RDONLY | os.O_DIRECT)
@@ -162,10 +164,10 @@ class Bench:
                         return
                     os.preadv(fd, [buffer], offset)
 
-            crew = [threading.Thread(target=body) for _ in range(2)]
-            for thread in crew:
+            threads = [threading.Thread(target=body) for _ in range(2)]
+            for thread in threads:
                 thread.start()
-            for thread in crew:
+            for thread in threads:
                 thread.join()
             os.close(fd)
 
@@ -174,7 +176,7 @@ class Bench:
 
 @contextmanager
 def bench(nbytes: int, directory: str | None) -> Iterator[Bench]:
-    """A slot and a directory, removed afterwards."""
+    """Create a slot and a directory, and remove them afterwards."""
     with (
         tempfile.TemporaryFile(prefix="baftd-bench-", dir="/dev/shm") as slot,
         tempfile.TemporaryDirectory(prefix="baftd-bench-", dir=directory) as base,
@@ -183,10 +185,12 @@ def bench(nbytes: int, directory: str | None) -> Iterator[Bench]:
         yield Bench(slot.fileno(), Path(base), nbytes)
 
 
-def durable(report: Report, *, nbytes: int, rounds: int, directory: str | None = None) -> None:
-    """Add the figures of the durable tier to `report`. `directory`: on the disk to be measured."""
-    with bench(nbytes, directory) as one:
-        series = interleave({name: one.removing(getattr(one, name)) for name in ("ours", "plain", "buffered")}, rounds)
+def bench_durable(report: Report, *, nbytes: int, rounds: int, directory: str | None = None) -> None:
+    """Report durable tier throughput on the disk that holds `directory`."""
+    with bench(nbytes, directory) as fixture:
+        series = interleave(
+            {name: fixture.with_cleanup(getattr(fixture, name)) for name in ("ours", "plain", "buffered")}, rounds
+        )
         size = nbytes / 1e9
         report.add(
             "durable_ratio",
@@ -194,7 +198,8 @@ def durable(report: Report, *, nbytes: int, rounds: int, directory: str | None =
             unit="",
             goal=0.9,
             better="higher",
-            how=f"{size:.2f} GB: bare O_DIRECT write of 2 threads + fsync / write_shard + commit, digests included",
+            how=f"write_shard + commit of {size:.2f} GB, with digests; throughput relative to a 2-thread O_DIRECT "
+            "write + fsync",
         )
         report.add(
             "durable_gbps",
@@ -206,11 +211,11 @@ def durable(report: Report, *, nbytes: int, rounds: int, directory: str | None =
         )
         report.add(
             "durable_cpu_per_gb",
-            median([seconds / size for seconds in one.cpu["ours"][1:]]),
+            median([seconds / size for seconds in fixture.cpu["ours"][1:]]),
             unit="s",
             goal=None,
             better="lower",
-            how="CPU seconds a GB of write_shard + commit",
+            how="CPU seconds per GB of write_shard + commit",
         )
         report.add(
             "buffered_ratio",
@@ -218,37 +223,38 @@ def durable(report: Report, *, nbytes: int, rounds: int, directory: str | None =
             unit="",
             goal=None,
             better="higher",
-            how="the same for a write through the page cache and fsync, nothing checked",
+            how="unverified buffered write + fsync; throughput relative to the O_DIRECT write",
         )
-        checkpoint = CheckpointId(1, next(one.steps))
-        path = one.save(checkpoint).path
-        back = interleave(
-            {"fetch": lambda: one.fetch(checkpoint), "read": lambda: one.read_directly(path)}, max(1, rounds // 2)
+        checkpoint = CheckpointId(1, next(fixture.steps))
+        path = fixture.save(checkpoint).path
+        reads = interleave(
+            {"fetch": lambda: fixture.fetch(checkpoint), "read": lambda: fixture.read_directly(path)},
+            max(1, rounds // 2),
         )
         report.add(
             "fetch_ratio",
-            ratio(back["read"], back["fetch"]),
+            ratio(reads["read"], reads["fetch"]),
             unit="",
             goal=None,
             better="higher",
-            how="bare O_DIRECT read of 2 threads / the shard verified and in the slot",
+            how="verified read into a slot; throughput relative to a 2-thread O_DIRECT read",
         )
-        assert root_digest(one.digests, nbytes)
+        assert root_digest(fixture.digests, nbytes)
     spread = statistics.stdev(series["plain"]) / statistics.mean(series["plain"]) if rounds > 1 else 0.0
     if spread > 0.25:
-        report.note(f"durable_ratio is not discriminating here: bare writes alone vary by {spread:.0%}")
+        report.note(f"durable_ratio is inconclusive: the baseline writes vary by {spread:.0%}")
 
 
 def main() -> None:
-    """Measure, print, exit 0: a goal not met is printed as not met."""
-    parser = arguments(__doc__ or "")
-    parser.add_argument("--directory", help="on the disk to be measured (default: the temporary directory)")
+    """Run the benchmark and print the report. A missed goal does not change the exit code."""
+    parser = make_parser(__doc__ or "")
+    parser.add_argument("--directory", help="directory on the disk to measure (default: the temporary directory)")
     options = parser.parse_args()
     quick: bool = options.quick
     report = Report("durable")
-    durable(report, nbytes=(32 if quick else 1024) * MIB, rounds=2 if quick else 11, directory=options.directory)
+    bench_durable(report, nbytes=(32 if quick else 1024) * MIB, rounds=2 if quick else 11, directory=options.directory)
     if quick:
-        report.note("--quick: sizes and rounds are too small for the figures to mean anything")
+        report.note("--quick is a smoke test; these results are not meaningful")
     report.print(as_json=options.json)
 
 

@@ -1,10 +1,9 @@
-"""What a plan costs: who holds which of 10,000 tensors on thousands of ranks, who saves what, proved and encoded.
+"""Benchmark save planning for 10,000 tensors on thousands of ranks: build, assign, check and encode the layout.
 
-The job is a transformer in Megatron's manner: tensor, pipeline and data parallel (tp 8, pp 16, dp as large as the
-ranks allow), parameters in 16 bits, and three optimizer tensors for each, divided over the data parallel ranks like
-Megatron's distributed optimizer does it: all parameters of a rank in one flat buffer, cut into equal parts wherever
-that falls. So hardly two optimizer tensors are held alike, which is the hard case; a division of each tensor by itself
-(FSDP, DeepSpeed) is given beside it.
+The job is a Megatron-style transformer (tp 8, pp 16, dp over the remaining ranks) with 16-bit parameters and three
+optimizer tensors per parameter. As in Megatron's distributed optimizer, each rank's parameters form one flat buffer
+that is split evenly over the data-parallel ranks, regardless of tensor boundaries. This is the hard case, because
+almost every optimizer tensor is sharded differently. Per-tensor sharding (FSDP, DeepSpeed) is measured too.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ from dataclasses import dataclass
 from math import prod
 from typing import TypeAlias
 
-from _report import Report, arguments, median, timed
+from _report import Report, make_parser, median, timed
 
 from baftd.checkpoint.planning.assignment import divide
 from baftd.checkpoint.planning.commit_plan import CommitPlan
@@ -40,34 +39,34 @@ LAYER: tuple[tuple[str, tuple[int, ...], int | None], ...] = (
     ("fc2.weight", (WIDTH, 4 * WIDTH), 1),
     ("fc2.bias", (WIDTH,), None),
 )
-"""Name, shape, and the dimension that tensor parallel ranks divide (None: each has all of it)."""
+"""Name, shape and tensor-parallel dimension (None if replicated) of each parameter."""
 
 Part: TypeAlias = "tuple[tuple[Box, ...], tuple[int, ...]]"
-"""Boxes, and the ranks that hold them."""
+"""Index ranges, and the ranks that hold them."""
 
 
 @dataclass(frozen=True)
 class Parameter:
-    """A parameter of one stage, and where it begins in the flat buffer of each of the stage's ranks."""
+    """A parameter of one stage, with its offset in each rank's flat buffer."""
 
     name: str
     stage: int
     shape: tuple[int, ...]
     axis: int | None
-    begins: int
+    offset: int
 
 
 def main() -> None:
-    """Measure, print, exit 0: a goal not met is printed as not met."""
-    options = arguments(__doc__ or "").parse_args()
+    """Run the benchmark and print the report. A missed goal does not change the exit code."""
+    options = make_parser(__doc__ or "").parse_args()
     quick: bool = options.quick
     report = Report("layout")
     tensors, rounds = (600, 1) if quick else (10_000, 5)
     measure(report, ParallelDescription(tp=8, pp=16, dp=8, zero=1), tensors, rounds)
     measure(report, ParallelDescription(tp=8, pp=16, dp=32, zero=1), tensors, rounds, goal_s=10, goal_mb=8)
-    apart(report, ParallelDescription(tp=8, pp=16, dp=32, zero=1), tensors, rounds)
+    measure_per_tensor(report, ParallelDescription(tp=8, pp=16, dp=32, zero=1), tensors, rounds)
     if quick:
-        report.note("--quick: sizes and rounds are too small for the figures to mean anything")
+        report.note("--quick is a smoke test; these results are not meaningful")
     report.print(as_json=options.json)
 
 
@@ -80,19 +79,19 @@ def measure(
     goal_s: float | None = None,
     goal_mb: float | None = None,
 ) -> None:
-    """Plan for the flat buffers, and the size and reading of the layout."""
+    """Report planning time, layout size and decoding time with flat optimizer buffers."""
     world = description.world
-    seconds, layout = plans(lambda: build(description, tensors, apart=False), rounds)
+    seconds, layout = time_planning(lambda: build(description, tensors, per_tensor=False), rounds)
     encoded = layout.encode()
     reading = [timed(lambda: Layout.decode(encoded)) for _ in range(rounds)]
-    what = f"{len(layout.tensors)} tensors, tp 8, pp 16, dp {description.dp}, optimizer cut anywhere"
+    what = f"{len(layout.tensors)} tensors, tp 8, pp 16, dp {description.dp}, flat optimizer buffers"
     report.add(
         f"plan_s_{world}",
         median(seconds),
         unit="s",
         goal=goal_s,
         better="lower",
-        how=f"build, divide among savers, prove, encode, digest: {what}",
+        how=f"build, assign to ranks, check coverage, encode and digest: {what}",
     )
     report.add(
         f"layout_mb_{world}",
@@ -100,21 +99,19 @@ def measure(
         unit="MB",
         goal=goal_mb,
         better="lower",
-        how="the encoded layout",
+        how="size of the encoded layout",
     )
-    report.add(
-        f"decode_s_{world}", median(reading), unit="s", goal=None, better="lower", how="read it and check it again"
-    )
+    report.add(f"decode_s_{world}", median(reading), unit="s", goal=None, better="lower", how="decode and validate")
     ranges = sum(len(holding.cells) * len(numbers) for holding, numbers in layout.by_holding)
     report.note(
-        f"{world} ranks: {layout.held_bytes / 1e12:.1f} TB held, {layout.unique_bytes / 1e12:.1f} TB of it different, "
-        f"{ranges} ranges held in {len(layout.by_holding)} ways"
+        f"{world} ranks: {layout.held_bytes / 1e12:.1f} TB in total, {layout.unique_bytes / 1e12:.1f} TB unique, "
+        f"{ranges} ranges in {len(layout.by_holding)} distinct shardings"
     )
 
 
-def apart(report: Report, description: ParallelDescription, tensors: int, rounds: int) -> None:
-    """Plan with each optimizer tensor divided by itself."""
-    seconds, layout = plans(lambda: build(description, tensors, apart=True), rounds)
+def measure_per_tensor(report: Report, description: ParallelDescription, tensors: int, rounds: int) -> None:
+    """Report planning time and layout size with each optimizer tensor sharded separately."""
+    seconds, layout = time_planning(lambda: build(description, tensors, per_tensor=True), rounds)
     world = description.world
     report.add(
         f"plan_apart_s_{world}",
@@ -122,7 +119,7 @@ def apart(report: Report, description: ParallelDescription, tensors: int, rounds
         unit="s",
         goal=None,
         better="lower",
-        how=f"as plan_s_{world}, each optimizer tensor divided by itself over {description.dp} ranks",
+        how=f"like plan_s_{world}, with each optimizer tensor sharded separately over {description.dp} ranks",
     )
     report.add(
         f"layout_apart_mb_{world}",
@@ -130,119 +127,119 @@ def apart(report: Report, description: ParallelDescription, tensors: int, rounds
         unit="MB",
         goal=None,
         better="lower",
-        how="the encoded layout of that",
+        how="size of the encoded layout with per-tensor sharding",
     )
 
 
-def plans(make: Callable[[], Layout], rounds: int) -> tuple[list[float], Layout]:
-    """Seconds of each round, all caches cold, and the last layout."""
+def time_planning(make: Callable[[], Layout], rounds: int) -> tuple[list[float], Layout]:
+    """Return the planning time of each round, with cold caches, and the last layout."""
     seconds: list[float] = []
     digests: set[bytes] = set()
     for _ in range(rounds):
         gc.collect()
         began = time.perf_counter()
         layout = make()
-        plan = CommitPlan.of(divide(layout))  # proves that it covers the layout
+        plan = CommitPlan.of(divide(layout))  # checks that the plan covers the layout
         layout.encode()
         digests.add(plan.digest)
         seconds.append(time.perf_counter() - began)
     if len(digests) > 1:
-        raise RuntimeError("equal jobs had different plans")
+        raise RuntimeError("planning is not deterministic: identical jobs produced different plans")
     return seconds, layout
 
 
-def build(description: ParallelDescription, tensors: int, *, apart: bool) -> Layout:
-    """The layout of a job with about so many tensors. apart: each optimizer tensor is divided by itself."""
+def build(description: ParallelDescription, tensors: int, *, per_tensor: bool) -> Layout:
+    """Build the layout of a job with about `tensors` tensors. With `per_tensor`, shard optimizer tensors separately."""
     builder = LayoutBuilder(description.world)
     for rank in range(description.world):
         place = RankPlace(rank, description.stages(rank), description.coordinates(rank), f"node{rank // 8:04}")
         builder.place(place)
     layers = max(1, tensors // (len(LAYER) * (1 + len(STATES)) * description.pp))
     for stage in range(description.pp):
-        ranks = places(description, stage)
+        ranks = stage_ranks(description, stage)
         parts: dict[object, Holding] = {}
-        divided: dict[object, Holding] = {}
+        sharded: dict[object, Holding] = {}
         parameters, length = stage_parameters(description, stage, layers)
-        for one in parameters:
-            key = (one.shape, one.axis)
+        for param in parameters:
+            key = (param.shape, param.axis)
             if key not in parts:
-                parts[key] = Holding.of_groups(one.shape, whole_parts(description, one, ranks))
-            if not apart:
-                state = Holding.of_groups(one.shape, flat_shards(description, one, length, ranks))
-            elif key not in divided:
-                state = divided[key] = Holding.of_groups(one.shape, own_shards(description, one, ranks))
+                parts[key] = Holding.of_groups(param.shape, parameter_shards(description, param, ranks))
+            if not per_tensor:
+                state = Holding.of_groups(param.shape, flat_shards(description, param, length, ranks))
+            elif key not in sharded:
+                state = sharded[key] = Holding.of_groups(param.shape, per_tensor_shards(description, param, ranks))
             else:
-                state = divided[key]
-            builder.add(one.name, "BF16", one.shape, parts[key])
+                state = sharded[key]
+            builder.add(param.name, "BF16", param.shape, parts[key])
             for name in STATES:
-                builder.add(f"optim.{name}.{one.name}", "F32", one.shape, state)
+                builder.add(f"optim.{name}.{param.name}", "F32", param.shape, state)
     return builder.build()
 
 
 def stage_parameters(description: ParallelDescription, stage: int, layers: int) -> tuple[list[Parameter], int]:
-    """Parameters of a stage, in the order in which they lie in the flat buffer of a rank, and its length."""
-    found: list[Parameter] = []
-    at = 0
+    """Return a stage's parameters in flat-buffer order, and the length of the buffer."""
+    params: list[Parameter] = []
+    offset = 0
     for layer in range(stage * layers, (stage + 1) * layers):
         for name, shape, axis in LAYER:
-            found.append(Parameter(f"decoder.layers.{layer}.{name}", stage, shape, axis, at))
-            at += elements(description, found[-1])
-    return found, at
+            params.append(Parameter(f"decoder.layers.{layer}.{name}", stage, shape, axis, offset))
+            offset += elements(description, params[-1])
+    return params, offset
 
 
-def elements(description: ParallelDescription, one: Parameter) -> int:
-    """Elements of a parameter on a rank that has it."""
-    return prod(one.shape) // (1 if one.axis is None else description.tp)
+def elements(description: ParallelDescription, param: Parameter) -> int:
+    """Return the number of elements of a parameter on one tensor-parallel rank."""
+    return prod(param.shape) // (1 if param.axis is None else description.tp)
 
 
-def places(description: ParallelDescription, stage: int) -> list[list[int]]:
-    """Ranks of a stage by data parallel, then tensor parallel coordinate."""
+def stage_ranks(description: ParallelDescription, stage: int) -> list[list[int]]:
+    """Return a stage's ranks, indexed by data-parallel and then tensor-parallel coordinate."""
     mesh = description.dense
     axes = [mesh.axis(name) for name in ("pp", "cp", "dp", "tp")]
     ranks: list[list[int]] = mesh.grid.transpose(axes)[stage, 0].tolist()
     return ranks
 
 
-def local(description: ParallelDescription, one: Parameter, tp: int, start: int, stop: int) -> tuple[Box, ...]:
-    """Elements `start` to `stop` of what a tensor parallel rank has of a parameter, as boxes of the whole."""
-    if one.axis is None:
-        return flat_boxes(one.shape, start, stop)
-    width = one.shape[one.axis] // description.tp
-    own = (*one.shape[: one.axis], width, *one.shape[one.axis + 1 :])
+def global_boxes(description: ParallelDescription, param: Parameter, tp: int, start: int, stop: int) -> tuple[Box, ...]:
+    """Convert elements `start` to `stop` of a tensor-parallel rank's shard to boxes of the global tensor."""
+    if param.axis is None:
+        return flat_boxes(param.shape, start, stop)
+    width = param.shape[param.axis] // description.tp
+    local_shape = (*param.shape[: param.axis], width, *param.shape[param.axis + 1 :])
     return tuple(
         tuple(
-            (low + tp * width, high + tp * width) if axis == one.axis else (low, high)
+            (low + tp * width, high + tp * width) if axis == param.axis else (low, high)
             for axis, (low, high) in enumerate(box)
         )
-        for box in flat_boxes(own, start, stop)
+        for box in flat_boxes(local_shape, start, stop)
     )
 
 
-def whole_parts(description: ParallelDescription, one: Parameter, ranks: list[list[int]]) -> Iterator[Part]:
-    """A parameter: divided among tensor parallel ranks, replicated over data parallel ones."""
+def parameter_shards(description: ParallelDescription, param: Parameter, ranks: list[list[int]]) -> Iterator[Part]:
+    """Yield the shards of a parameter: split over tensor-parallel ranks, replicated over data-parallel ranks."""
     for tp in range(description.tp):
-        yield local(description, one, tp, 0, elements(description, one)), tuple(row[tp] for row in ranks)
+        yield global_boxes(description, param, tp, 0, elements(description, param)), tuple(row[tp] for row in ranks)
 
 
 def flat_shards(
-    description: ParallelDescription, one: Parameter, length: int, ranks: list[list[int]]
+    description: ParallelDescription, param: Parameter, length: int, ranks: list[list[int]]
 ) -> Iterator[Part]:
-    """An optimizer tensor in the flat buffer: its ranks are those whose part of the buffer it touches."""
-    each = -(-length // description.dp)
-    count = elements(description, one)
-    for dp in range(one.begins // each, (one.begins + count - 1) // each + 1):
-        start, stop = max(0, dp * each - one.begins), min(count, (dp + 1) * each - one.begins)
+    """Yield the shards of an optimizer tensor on the ranks whose slice of the flat buffer overlaps it."""
+    per_rank = -(-length // description.dp)
+    count = elements(description, param)
+    for dp in range(param.offset // per_rank, (param.offset + count - 1) // per_rank + 1):
+        start, stop = max(0, dp * per_rank - param.offset), min(count, (dp + 1) * per_rank - param.offset)
         for tp in range(description.tp):
-            yield local(description, one, tp, start, stop), (ranks[dp][tp],)
+            yield global_boxes(description, param, tp, start, stop), (ranks[dp][tp],)
 
 
-def own_shards(description: ParallelDescription, one: Parameter, ranks: list[list[int]]) -> Iterator[Part]:
-    """An optimizer tensor divided by itself: equal ranges of the flattened part of each tensor parallel rank."""
-    count = elements(description, one)
+def per_tensor_shards(description: ParallelDescription, param: Parameter, ranks: list[list[int]]) -> Iterator[Part]:
+    """Yield the shards of an optimizer tensor as equal ranges of each flattened tensor-parallel shard."""
+    count = elements(description, param)
     for dp in range(description.dp):
         start, stop = count * dp // description.dp, count * (dp + 1) // description.dp
         for tp in range(description.tp):
-            yield local(description, one, tp, start, stop), (ranks[dp][tp],)
+            yield global_boxes(description, param, tp, start, stop), (ranks[dp][tp],)
 
 
 if __name__ == "__main__":

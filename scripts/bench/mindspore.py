@@ -1,7 +1,8 @@
-"""What snapshots of a MindSpore program cost: how long each way to save holds training, and a pipeline's steps.
+"""Benchmark MindSpore: the training stall of each checkpoint method, and the snapshot overhead in a pipeline.
 
-All ways save the same network in turn, in one process. The pipeline is the one of scripts/examples/pangu_mindspore.py,
-larger; its steps with and without a snapshot are paired within one run (see _overhead_analysis.py for the rules).
+The methods take turns saving the same network in one process. The pipeline is a larger version of
+scripts/examples/pangu_mindspore.py. Its steps with and without a snapshot are compared within one run, as described in
+_overhead_analysis.py.
 """
 
 from __future__ import annotations
@@ -13,96 +14,103 @@ from pathlib import Path
 
 from _overhead_analysis import Series
 from _overhead_run import Job, run_job
-from _report import Report, arguments, median
+from _report import Report, make_parser, median
 from _service import Service
 from _training import Trainer
 
 if __name__ != "__main__":
-    # Somebody has this directory on the path and means the framework, which is not there.
+    # This directory is on sys.path and the importer wants the MindSpore framework, which is not installed.
     raise ModuleNotFoundError("No module named 'mindspore'", name="mindspore")
 
-HOW = {
-    "baftd": "step() and fence(), forward and backward passes between",
+DESCRIPTIONS = {
+    "baftd": "step() and fence(), with forward and backward passes between them",
     "save_checkpoint": "mindspore.save_checkpoint",
-    "async_save_thread": "the same, async_save='thread'",
-    "async_save_process": "the same, async_save='process'",
+    "async_save_thread": "save_checkpoint with async_save='thread'",
+    "async_save_process": "save_checkpoint with async_save='process'",
     "model_checkpoint": "ModelCheckpoint, format='safetensors'",
 }
 
 
-def held(report: Report, disk: Path, **sizes: float) -> None:
-    """Add `held_ms_<way>` for each way to save. `sizes`: width and layers of the network, seconds of work in a step,
-    steps to settle, and rounds."""
+def bench_stalls(report: Report, disk: Path, **sizes: float) -> None:
+    """Report `held_ms_<method>`, the stall of each method.
+
+    `sizes` gives the network's width and layers, work (seconds per step), settle (warm-up steps) and rounds.
+    """
     with Service(durable=disk) as service, tempfile.TemporaryDirectory(prefix="baftd-bench-", dir=disk) as scratch:
-        trainer = Trainer(service, script="ranks/mindspore_held.py", scratch=scratch, **sizes)
+        trainer = Trainer(service, script="ranks/mindspore_stall.py", scratch=scratch, **sizes)
         try:
             for line in trainer.lines():
                 size = f"{line['nbytes'] / 1e6:.0f} MB of parameters and optimizer state"
                 for name, seconds in line["held"].items():
                     report.add(
                         f"held_ms_{name}", median([1e3 * each for each in seconds]), unit="ms", goal=None,
-                        better="lower", how=f"{HOW[name]}; {size}",
+                        better="lower", how=f"{DESCRIPTIONS[name]}; {size}",
                     )  # fmt: skip
         finally:
             trainer.close()
 
 
-def pipeline(report: Report, disk: Path, name: str, *, width: int, device: float, seconds: float, settle: int) -> None:
-    """Add `overhead_<name>_percent` and what a snapshot holds. `device`: seconds for which a forward pass of a
-    micro-batch occupies a device beside what the process computes, a backward pass twice; 0: there is none."""
+def bench_pipeline(
+    report: Report, disk: Path, name: str, *, width: int, device: float, seconds: float, settle: int
+) -> None:
+    """Report `overhead_<name>_percent` and the stall per snapshot.
+
+    `device` is the simulated accelerator time of a micro-batch's forward pass, in seconds; backward takes twice as
+    long. With 0, only the CPU computes.
+    """
     settings = {"interval": "auto", "overhead_probe": "2 steps"}
-    length = 1 if device else 8  # few words: much state for the time that a step takes
+    length = 1 if device else 8  # short sequences give a large state relative to the step time
     spec = {"width": width, "layers": 4, "length": length, "device": device}
     job = Job("pangu", 2, spec, seconds, settings=settings, script="ranks/mindspore_pipeline.py")
     record = run_job(job, disk)
-    series = Series.of(record.ranks, settle)
+    series = Series.from_ranks(record.ranks, settle)
     pacing = record.pacing[-1]
-    overhead = series.ours(pacing.interval)
+    overhead = series.baftd_overhead(pacing.interval)
     step, scatter = series.baseline()
     state = record.ranks[0]["state"] / 1e6
     counts = {mode: series.modes.count(mode) for mode in sorted(set(series.modes))}
     report.note(
-        f"overhead_{name}_percent: step {step * 1e3:.0f} ms, plain steps scatter by {scatter:.1%}, steps {counts}, "
-        f"{series.dropped} dropped; rung {pacing.rung}, interval {pacing.interval}: {pacing.why}"
+        f"overhead_{name}_percent: step {step * 1e3:.0f} ms, control steps vary by {scatter:.1%}, steps {counts}, "
+        f"{series.dropped} dropped; strategy {pacing.rung}, interval {pacing.interval}: {pacing.why}"
     )
-    if series.held_ms:
-        report.add(f"held_ms_{name}", median(series.held_ms), unit="ms", goal=1.0, better="lower",
-                   how=f"training thread held per snapshot of {state:.0f} MB, begin + seal + fence")  # fmt: skip
+    if series.stall_ms:
+        report.add(f"held_ms_{name}", median(series.stall_ms), unit="ms", goal=1.0, better="lower",
+                   how=f"training stall per snapshot of {state:.0f} MB, in step() and fence()")  # fmt: skip
     if overhead is None:
-        report.note(f"overhead_{name}_percent: too few clean steps to say anything; run longer on a quieter machine")
+        report.note(f"overhead_{name}_percent: too few clean steps; run longer or on a quieter machine")
         return
-    where = "computing elsewhere" if device else "both cores busy"
-    how = f"2 stages 1F1B, {where}, {state:.0f} MB a stage, interval {pacing.interval}, n={overhead.pairs}"
+    where = "simulated accelerator" if device else "both cores busy"
+    how = f"2 stages 1F1B, {where}, {state:.0f} MB per stage, interval {pacing.interval}, n={overhead.samples}"
     report.add(f"overhead_{name}_percent", (overhead.value, overhead.error), unit="%", goal=1.0, better="lower",
                how=how)  # fmt: skip
 
 
 def main() -> None:
-    """Measure, print, exit 0: a goal not met is printed as not met."""
-    parser = arguments(__doc__ or "")
-    parser.add_argument("--disk", type=Path, default=Path("/var/tmp"), help="directory for what the peers write")
+    """Run the benchmark and print the report. A missed goal does not change the exit code."""
+    parser = make_parser(__doc__ or "")
+    parser.add_argument("--disk", type=Path, default=Path("/var/tmp"), help="directory for checkpoint files")
     parser.add_argument("--minutes", type=float, default=6.0, help="time of each pipeline [6]")
-    parser.add_argument("--only", choices=["held", "pipeline", "busy_pipeline"], help="one part of the figures")
+    parser.add_argument("--only", choices=["held", "pipeline", "busy_pipeline"], help="run only this part")
     options = parser.parse_args()
     quick: bool = options.quick
     report = Report("mindspore")
     try:
         report.note(f"MindSpore {metadata.version('mindspore')}")
     except metadata.PackageNotFoundError:
-        sys.exit("MindSpore is not installed: pip install 'baftd[mindspore]'")
+        sys.exit("MindSpore is not installed. In the baftd checkout, run: pip install '.[mindspore]'")
     if options.only in (None, "held"):
         small = {"width": 128, "layers": 2, "work": 0.05, "settle": 6, "rounds": 2}
         large = {"width": 1024, "layers": 12, "work": 1.0, "settle": 16, "rounds": 12}
-        held(report, options.disk, **(small if quick else large))
+        bench_stalls(report, options.disk, **(small if quick else large))
     for name, device in (("pipeline", 0.08), ("busy_pipeline", 0.0)):
         if options.only in (None, name):
             seconds = 8.0 if quick else options.minutes * 60 - 90
-            pipeline(
+            bench_pipeline(
                 report, options.disk, name, width=64 if quick else 512, device=0.01 if quick and device else device,
                 seconds=seconds, settle=4 if quick else 30,
             )  # fmt: skip
     if quick:
-        report.note("--quick: sizes and times are too small for the figures to mean anything")
+        report.note("--quick is a smoke test; these results are not meaningful")
     report.print(as_json=options.json)
 
 

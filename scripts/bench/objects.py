@@ -1,7 +1,7 @@
-"""What the durable tier costs beside an object store itself: a shard sent and committed, and read back into a slot.
+"""Benchmark the durable tier against a raw object store: uploading and committing a shard, and reading it back.
 
-Without --url the store is moto's S3 server on this machine. It is written in Python and takes most of the time, so its
-ratios say only that nothing is lost beside it.
+Without --url, the store is a local moto S3 server. It is written in Python and dominates the time, so its ratios show
+only that baftd adds no large overhead.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from contextlib import contextmanager
 
 import obstore
 import xxhash
-from _report import Report, arguments, interleave, median, ratio, timed
+from _report import Report, interleave, make_parser, median, ratio, timed
 
 from baftd.checkpoint.model.ids import CheckpointId, Token
 from baftd.checkpoint.serialization.shard import CHUNK
@@ -48,7 +48,7 @@ class Bench:
         self.window = memoryview(mmap.mmap(slot, HEADER + nbytes, prot=mmap.PROT_READ))[HEADER:]
 
     def save(self, checkpoint: CheckpointId) -> None:
-        """A whole durable checkpoint of one rank."""
+        """Write and commit a one-rank checkpoint."""
         shard = ShardWrite(
             job="bench",
             checkpoint=checkpoint,
@@ -67,36 +67,36 @@ class Bench:
         self.tier.commit("bench", checkpoint, [record], plan_digest=bytes(16), token=TOKEN, updates=1, world=1)
 
     def ours(self) -> float:
-        """From the call to the return of the commit; then deleted."""
+        """Time a checkpoint up to its commit, then delete it."""
         checkpoint = CheckpointId(1, next(self.steps))
         seconds = timed(lambda: self.save(checkpoint))
         self.tier.delete("bench", checkpoint)
         return seconds
 
     def put(self) -> float:
-        """The library's own `put` of the same bytes from memory, as it is by default; nothing checked."""
+        """Time an unverified `obstore.put` of the same bytes from memory, with default options."""
         store = self.tier._store.bulk
         seconds = timed(lambda: obstore.put(store, "plain", self.window))
         obstore.delete(store, "plain")
         return seconds
 
     def fetch(self, checkpoint: CheckpointId) -> float:
-        """The shard into the slot, every chunk verified."""
+        """Time a verified download of the shard into the slot."""
         sink = FileSink(self.slot, HEADER, self.nbytes)
         return timed(lambda: self.tier.fetch("bench", checkpoint, 0, sink))
 
     def get(self, checkpoint: CheckpointId) -> float:
-        """The library's own `get` of the same object into memory."""
+        """Time `obstore.get` of the same object into memory."""
         name = f"bench/{checkpoint}/rank-00000.safetensors"
         return timed(lambda: obstore.get(self.tier._store.bulk, name).bytes())
 
 
 @contextmanager
 def moto() -> Iterator[tuple[str, str]]:
-    """An S3 server in a process of its own: address of a bucket in it, and the server's."""
-    with socket.socket() as trial:
-        trial.bind(("127.0.0.1", 0))
-        port = trial.getsockname()[1]
+    """Start a local S3 server and yield a bucket URL and the server's endpoint."""
+    with socket.socket() as probe:
+        probe.bind(("127.0.0.1", 0))
+        port = probe.getsockname()[1]
     endpoint = f"http://127.0.0.1:{port}"
     os.environ.update(AWS_ACCESS_KEY_ID="bench", AWS_SECRET_ACCESS_KEY="bench", AWS_REGION="us-east-1")
     command = [sys.executable, "-m", "moto.server", "-H", "127.0.0.1", "-p", str(port)]
@@ -117,60 +117,62 @@ def moto() -> Iterator[tuple[str, str]]:
         server.wait(10)
 
 
-def objects(report: Report, *, nbytes: int, rounds: int, url: str, endpoint: str) -> None:
-    """Add the figures of the store at `url` to `report`."""
+def bench_object_store(report: Report, *, nbytes: int, rounds: int, url: str, endpoint: str) -> None:
+    """Report the throughput of the store at `url`."""
     with tempfile.TemporaryFile(prefix="baftd-bench-", dir="/dev/shm") as slot:
         os.posix_fallocate(slot.fileno(), 0, HEADER + nbytes)
-        one = Bench(slot.fileno(), nbytes, url, endpoint)
+        fixture = Bench(slot.fileno(), nbytes, url, endpoint)
         size = nbytes / 1e9
-        sent = interleave({"ours": one.ours, "put": one.put}, rounds)
+        uploads = interleave({"ours": fixture.ours, "put": fixture.put}, rounds)
         report.add(
             "upload_ratio",
-            ratio(sent["put"], sent["ours"]),
+            ratio(uploads["put"], uploads["ours"]),
             unit="",
             goal=0.9,
             better="higher",
-            how=f"{size:.2f} GB: obstore's put / write_shard + commit, digests and fence included",
+            how=f"write_shard + commit of {size:.2f} GB, with digests and fencing; throughput relative to obstore.put",
         )
         report.add(
             "upload_gbps",
-            median([size / seconds for seconds in sent["ours"]]),
+            median([size / seconds for seconds in uploads["ours"]]),
             unit="GB/s",
             goal=None,
             better="higher",
             how="write_shard + commit",
         )
-        checkpoint = CheckpointId(1, next(one.steps))
-        one.save(checkpoint)
-        back = interleave({"fetch": lambda: one.fetch(checkpoint), "get": lambda: one.get(checkpoint)}, rounds)
+        checkpoint = CheckpointId(1, next(fixture.steps))
+        fixture.save(checkpoint)
+        downloads = interleave(
+            {"fetch": lambda: fixture.fetch(checkpoint), "get": lambda: fixture.get(checkpoint)}, rounds
+        )
         report.add(
             "fetch_ratio",
-            ratio(back["get"], back["fetch"]),
+            ratio(downloads["get"], downloads["fetch"]),
             unit="",
             goal=None,
             better="higher",
-            how="obstore's get / the shard verified and in the slot",
+            how="verified download into a slot; throughput relative to obstore.get",
         )
-        one.tier.delete("bench", checkpoint)
+        fixture.tier.delete("bench", checkpoint)
 
 
 def main() -> None:
-    """Measure, print, exit 0: a goal not met is printed as not met."""
-    parser = arguments(__doc__ or "")
-    parser.add_argument("--url", help="a prefix in a store, as durable_url has it (default: moto's server)")
-    parser.add_argument("--endpoint", default="", help="its server, as durable_endpoint has it")
+    """Run the benchmark and print the report. A missed goal does not change the exit code."""
+    parser = make_parser(__doc__ or "")
+    parser.add_argument("--url", help="store prefix, as in durable_url (default: a local moto server)")
+    parser.add_argument("--endpoint", default="", help="store endpoint, as in durable_endpoint")
     options = parser.parse_args()
     quick: bool = options.quick
     report = Report("objects")
     sizes = {"nbytes": (9 if quick else 128) * MIB, "rounds": 1 if quick else 7}
     if options.url:
-        objects(report, **sizes, url=options.url, endpoint=options.endpoint)
+        bench_object_store(report, **sizes, url=options.url, endpoint=options.endpoint)
     else:
         with moto() as (url, endpoint):
-            objects(report, **sizes, url=url, endpoint=endpoint)
-        report.note("the store is moto's server on this machine: it is slow, and reads the whole object for each range")
+            bench_object_store(report, **sizes, url=url, endpoint=endpoint)
+        report.note("the store is a local moto server, which is slow and reads the whole object for each range request")
     if quick:
-        report.note("--quick: sizes and rounds are too small for the figures to mean anything")
+        report.note("--quick is a smoke test; these results are not meaningful")
     report.print(as_json=options.json)
 
 

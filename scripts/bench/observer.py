@@ -1,9 +1,9 @@
-"""What observing a pipeline costs: its events in a step, times the cost of each, as a share of a step of 100 ms.
+"""Benchmark the pipeline observer: events per step times the cost per event, as a share of a 100 ms step.
 
-Four ranks train small stages over gloo under the observers of `baft_torch` and count, by kind, what passes through
-them in one step. Then one process measures what each kind costs: the same call observed and bare, in turn, many in a
-row, with the real recorder, windows and copy engine, and a copy armed. The same is given for calls half a millisecond
-apart, when caches are cold and the copying thread sleeps: it is woken in a wait, when the rank has nothing to do.
+Four ranks train small stages over gloo and count the events that `baft_torch` observes in one step. One process then
+measures each kind of event by alternating batches of observed and unobserved calls, with the real recorder and copy
+engine and a pending copy. It also measures calls 0.5 ms apart, when caches are cold and the copy thread is asleep. That
+thread is woken during a wait, when the rank is idle anyway.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from typing import Any
 import numpy as np
 import torch
 import torch.distributed as dist
-from _report import Report, arguments, median
+from _report import Report, make_parser, median
 from torch import nn
 from torch.distributed.pipelining import PipelineStage, schedules
 
@@ -36,48 +36,48 @@ from baft_torch._waits import Waits
 from baftd.pipeline.events import OPERATIONS, WAITS, EventKind, unpack_events
 
 STEP_US = 100_000.0
-"""The step that the goal speaks of."""
+"""Step time that the goal refers to, in microseconds."""
 CALLS = 200
-"""In a row."""
+"""Consecutive calls per sample."""
 RANKS, MICRO, DIM = 4, 8, 8
 SCHEDULES = {"Schedule1F1B": 1, "ScheduleInterleaved1F1B": 2, "ScheduleDualPipeV": 2}
-"""Schedules, and the stages of each rank."""
+"""Stages per rank, by schedule."""
 PAUSE = 0.0005
-"""Seconds before a call and within it, where caches shall be cold."""
+"""Seconds to sleep before and during a call in the cold-cache measurement."""
 
 
 def main() -> None:
-    """Measure, print, exit 0: a goal not met is printed as not met."""
-    options = arguments(__doc__ or "").parse_args()
+    """Run the benchmark and print the report. A missed goal does not change the exit code."""
+    options = make_parser(__doc__ or "").parse_args()
     quick: bool = options.quick
     report = Report("observer")
     names = ["Schedule1F1B"] if quick else list(SCHEDULES)
-    counted = count(names)
+    counted = count_events(names)
     with Costs() as costs:
         warm = costs.measure(5 if quick else 60, CALLS)
         cold = costs.measure(20 if quick else 300, 1)
     for kind, cost in warm.items():
-        report.add(f"{kind}_us", cost, unit="us", goal=None, better="lower", how=HOW[kind])
+        report.add(f"{kind}_us", cost, unit="us", goal=None, better="lower", how=DESCRIPTIONS[kind])
     for name in names:
-        share(report, name, counted[name], warm, cold)
+        report_share(report, name, counted[name], warm, cold)
     if quick:
-        report.note("--quick: too few samples for the figures to mean anything")
+        report.note("--quick is a smoke test; these results are not meaningful")
     report.print(as_json=options.json)
 
 
 Measured = dict[str, tuple[float, float]]
-"""Microseconds of each kind, and their standard error."""
+"""Cost in microseconds and its standard error, by event kind."""
 
 
-def share(report: Report, name: str, counted: list[Counter[str]], warm: Measured, cold: Measured) -> None:
-    """Add what the rank with the most to see pays in a step."""
+def report_share(report: Report, name: str, counted: list[Counter[str]], warm: Measured, cold: Measured) -> None:
+    """Report the per-step cost on the rank where it is highest."""
     worst = max(range(RANKS), key=lambda rank: total(counted[rank], warm)[0])
     seen = ", ".join(f"{number} x {kind}" for kind, number in counted[worst].items())
     first = name == "Schedule1F1B"
     short = "observer" if first else f"observer_{name.removeprefix('Schedule').lower()}"
     for figure, costs, goal, how in (
         (f"{short}_percent_of_100ms", warm, 0.1 if first else None, f"{name}, 4 ranks, 8 micro-batches: {seen}"),
-        (f"{short}_cold_percent_of_100ms", cold, None, "the same with cold caches and the copying thread asleep"),
+        (f"{short}_cold_percent_of_100ms", cold, None, "with cold caches and the copy thread asleep"),
     ):
         value, error = total(counted[worst], costs)
         percent = value / STEP_US * 100, error / STEP_US * 100
@@ -85,49 +85,53 @@ def share(report: Report, name: str, counted: list[Counter[str]], warm: Measured
 
 
 def total(counted: Counter[str], costs: Measured) -> tuple[float, float]:
-    """Microseconds of a step, and their standard error."""
+    """Return the cost per step in microseconds, and its standard error."""
     value = sum(number * costs[kind][0] for kind, number in counted.items())
     return value, math.sqrt(sum((number * costs[kind][1]) ** 2 for kind, number in counted.items()))
 
 
-# ------------------------------------------------------------------------------------ how many
+# ------------------------------------------------------------------------------------ event counts
 
 
-def count(names: list[str]) -> dict[str, list[Counter[str]]]:
-    """What each rank meets in a step of each schedule."""
+def count_events(names: list[str]) -> dict[str, list[Counter[str]]]:
+    """Return each rank's event counts for one step of each schedule."""
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         port = probe.getsockname()[1]
     context = multiprocessing.get_context("fork")
-    found: Any = context.Queue()
-    ranks = [context.Process(target=train, args=(rank, port, names, found)) for rank in range(RANKS)]
-    for each in ranks:
-        each.start()
+    results: Any = context.Queue()
+    ranks = [context.Process(target=train, args=(rank, port, names, results)) for rank in range(RANKS)]
+    for process in ranks:
+        process.start()
     try:
-        got = dict(found.get(timeout=120) for _ in ranks)
+        by_rank = dict(results.get(timeout=120) for _ in ranks)
     finally:
-        for each in ranks:
-            each.join(10)
-            if each.is_alive():
-                each.kill()
-                each.join()
-    return {name: [Counter(got[rank][name]) for rank in range(RANKS)] for name in names}
+        for process in ranks:
+            process.join(10)
+            if process.is_alive():
+                process.kill()
+                process.join()
+    return {name: [Counter(by_rank[rank][name]) for rank in range(RANKS)] for name in names}
 
 
-def train(rank: int, port: int, names: list[str], found: Any) -> None:
-    """One rank: two steps of each schedule, the second counted."""
+def train(rank: int, port: int, names: list[str], results: Any) -> None:
+    """Run two steps of each schedule on one rank and count the events of the second."""
     warnings.simplefilter("ignore")
     torch.set_num_threads(1)
     store = dist.TCPStore("127.0.0.1", port, RANKS, rank == 0)
     dist.init_process_group("gloo", store=store, rank=rank, world_size=RANKS)
-    seen = {}
+    counts = {}
     for name in names:
         chunks = SCHEDULES[name]
         stages = chunks * RANKS
-        own = [rank, stages - 1 - rank] if name == "ScheduleDualPipeV" else list(range(rank, stages, RANKS))
+        local_stages = [rank, stages - 1 - rank] if name == "ScheduleDualPipeV" else list(range(rank, stages, RANKS))
         cpu = torch.device("cpu")
-        made = [PipelineStage(nn.Sequential(nn.Linear(DIM, DIM), nn.Tanh()), at, stages, cpu) for at in own]
-        schedule = getattr(schedules, name)(made if chunks > 1 else made[0], MICRO, loss_fn=nn.functional.mse_loss)
+        stage_objects = [
+            PipelineStage(nn.Sequential(nn.Linear(DIM, DIM), nn.Tanh()), at, stages, cpu) for at in local_stages
+        ]
+        schedule = getattr(schedules, name)(
+            stage_objects if chunks > 1 else stage_objects[0], MICRO, loss_fn=nn.functional.mse_loss
+        )
         recorder = Recorder()
         windows = Windows(recorder)
         calls: Counter[str] = Counter()
@@ -138,19 +142,19 @@ def train(rank: int, port: int, names: list[str], found: Any) -> None:
                 recorder.take()
                 windows.begin((), NO_LIMIT, 0)
                 batch = torch.randn(MICRO, DIM)
-                last = stages - 1 in own
-                schedule.step(*((batch,) if 0 in own else ()), **({"target": batch} if last else {}))
+                last = stages - 1 in local_stages
+                schedule.step(*((batch,) if 0 in local_stages else ()), **({"target": batch} if last else {}))
             observer.detach()
         kinds = Counter(event.kind for event in unpack_events(recorder.take()[0]))
-        seen[name] = {
+        counts[name] = {
             "operation": sum(kinds[kind] for kind in OPERATIONS),
             "wait": sum(kinds[kind] for kind in WAITS),
             "start": calls["start"],
             "work": calls["work"],
-            "loss": MICRO * chunks if stages - 1 in own else 0,
+            "loss": MICRO * chunks if stages - 1 in local_stages else 0,
             "step": kinds[EventKind.SCHEDULE],
         }
-    found.put((rank, seen))
+    results.put((rank, counts))
     dist.barrier()
     dist.destroy_process_group()
 
@@ -171,25 +175,25 @@ def counting(owner: Any, name: str, calls: Counter[str], what: str) -> Iterator[
         setattr(owner, name, inner)
 
 
-# ------------------------------------------------------------------------------------ how much
+# ------------------------------------------------------------------------------------ event costs
 
-HOW = {
-    "operation": "a forward, backward ... of a stage: one record",
-    "wait": "a wait for a list of works: a record, and a window opened and closed while a copy is armed",
-    "start": "the start of sends or receives: says what they are",
-    "work": "a Work.wait within such a wait: passes through",
-    "loss": "a schedule's look for a loss, on the rank with the last stage",
-    "step": "schedule.step(): a record, and the window of the step's tail",
+DESCRIPTIONS = {
+    "operation": "a stage operation, such as forward or backward: one record",
+    "wait": "waiting for a batch of sends or receives: one record and one window, with a copy pending",
+    "start": "starting sends or receives, which the observer classifies",
+    "work": "a Work.wait nested in such a wait, which is passed through",
+    "loss": "the schedule's loss check on the rank with the last stage",
+    "step": "schedule.step(): one record and the window at the end of the step",
 }
 
 
-class Bench:
-    """A schedule of the shape of torch's, with the functions that it finds in its module. Does nothing, or pauses."""
+class FakeSchedule:
+    """A stand-in for a torch schedule and the module functions that it calls. Its calls do nothing or sleep."""
 
     def __init__(self, name: str) -> None:
         self.pause = 0.0
         self.inside = 0
-        """Nanoseconds of the pause within the last call."""
+        """Nanoseconds slept during the last call."""
         works, started = [object()], [types.SimpleNamespace(op=dist.irecv)]
         self.module = types.ModuleType(name)
         self.module.__dict__["_batch_p2p"] = lambda operations, desc=None: self._work() or list(works)
@@ -219,34 +223,34 @@ class Bench:
             self.inside = time.perf_counter_ns() - began
 
     def wait_once(self) -> None:
-        """A schedule that never waits would be observed plainly."""
+        """Wait once, since the observer falls back to plain mode for a schedule that never waits."""
         self.works = self.module._batch_p2p(self.started)
         self.module._wait_batch_p2p(self.works)
 
     def sample(self, call: Callable[[], object] | None, calls: int) -> float:
-        """Microseconds that a call spends outside of its pause. None: schedule.step() itself."""
-        took: list[int] = []
+        """Return the microseconds per call, excluding sleep. If `call` is None, time schedule.step() itself."""
+        elapsed: list[int] = []
         self.pause = PAUSE if calls == 1 else 0.0
 
-        def all_of_them(which: Callable[[], object]) -> None:
+        def run_calls(function: Callable[[], object]) -> None:
             self.inside = 0
             time.sleep(self.pause)
-            began = time.perf_counter_ns()
+            start = time.perf_counter_ns()
             for _ in range(calls):
-                which()
-            took.append(time.perf_counter_ns() - began - self.inside)
+                function()
+            elapsed.append(time.perf_counter_ns() - start - self.inside)
 
         if call is None:
             self.body = self._work
-            all_of_them(self.schedule.step)
+            run_calls(self.schedule.step)
         else:
-            self.body = lambda: all_of_them(call)
+            self.body = lambda: run_calls(call)
             self.schedule.step()
-        return took[0] / calls / 1e3
+        return elapsed[0] / calls / 1e3
 
 
 class Costs:
-    """An observed schedule and a bare one, a copy engine, and a group of one rank."""
+    """Measures event costs with an observed and an unobserved schedule, a copy engine and a one-rank process group."""
 
     def __init__(self) -> None:
         dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
@@ -258,17 +262,17 @@ class Costs:
         self._table = self._engine.prepare([Segment(self._source.ctypes.data, 0, self._source.nbytes)])
         self._recorder = Recorder()
         self._windows = Windows(self._recorder)
-        self._bare, self._seen = Bench("bench_bare"), Bench("bench_seen")
+        self._bare, self._instrumented = FakeSchedule("bench_bare"), FakeSchedule("bench_seen")
         self._waits = Waits(self._windows, self._recorder, pipeline=True)
-        self._observer = PipelineObserver(self._seen.schedule, self._recorder, self._windows, waits=self._waits)
+        self._observer = PipelineObserver(self._instrumented.schedule, self._recorder, self._windows, waits=self._waits)
         self._bare.calls["work"] = lambda: bare_wait(self._reduced)
-        self._seen.calls["work"] = self._reduced.wait
+        self._instrumented.calls["work"] = self._reduced.wait
 
     def __enter__(self) -> Costs:
         self._bare.schedule.step()
-        self._seen.schedule.step()
+        self._instrumented.schedule.step()
         if self._observer.plain:
-            raise RuntimeError("the schedule of this benchmark is not seen to wait")
+            raise RuntimeError("the observer detected no waits in the benchmark's schedule")
         return self
 
     def __exit__(self, *exception: object) -> None:
@@ -278,16 +282,16 @@ class Costs:
         dist.destroy_process_group()
 
     def measure(self, samples: int, calls: int) -> Measured:
-        """What each kind costs more than a bare call: so many calls a sample."""
-        series: dict[str, list[float]] = {kind: [] for kind in HOW}
+        """Return the extra cost of each event kind over an unobserved call, with `calls` calls per sample."""
+        series: dict[str, list[float]] = {kind: [] for kind in DESCRIPTIONS}
         for _ in range(samples):
-            for kind in HOW:
+            for kind in DESCRIPTIONS:
                 bare = self._bare.sample(self._bare.calls.get(kind), calls)
                 series[kind].append(self._observed(kind, calls) - bare)
         return {kind: median(values) for kind, values in series.items()}
 
     def _observed(self, kind: str, calls: int) -> float:
-        """With a snapshot under way, of which each window may take 64 KiB."""
+        """Take one sample during a snapshot, with a quota of 64 KiB per window."""
         self._engine.start(self._slot.ctypes.data, self._slot.nbytes, self._table)
         self._recorder.take()
         self._windows.begin((), 64 << 10, 0)
@@ -295,7 +299,7 @@ class Costs:
         self._waits.boundary()
         self._waits.covered = kind == "work"
         try:
-            return self._seen.sample(self._seen.calls.get(kind), calls)
+            return self._instrumented.sample(self._instrumented.calls.get(kind), calls)
         finally:
             self._waits.covered = False
             self._waits.fence()

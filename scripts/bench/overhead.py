@@ -1,8 +1,8 @@
-"""What snapshots cost a training step: baftd with its whole daemon, against no checkpoint and against peers.
+"""Benchmark step-time overhead: baftd with its daemon, against no checkpointing and against other methods.
 
-Every job interleaves steps with and without a checkpoint at random and pairs each with its neighbours; see
-_overhead_analysis.py for the rules. Which steps are baftd's its own daemon decides, with one probe in two steps. Peers
-have a job of their own beside it: what they leave behind on cores and disk would count as baftd's.
+Each job randomly interleaves steps with and without a checkpoint and compares each step with its neighbors, as
+described in _overhead_analysis.py. The daemon chooses baftd's steps, leaving one in two free as a probe. Other methods
+run in a separate job, because their background CPU and disk load would otherwise be charged to baftd.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import Any
 
 from _overhead_analysis import Overhead, Series, gap_errors, inside_share, measured_gaps
 from _overhead_run import Job, Record, run_job
-from _report import Report, arguments, median
+from _report import Report, make_parser, median
 
 from baftd.pipeline.events import EventKind
 from baftd.pipeline.operations import StageTimes, Times
@@ -25,10 +25,10 @@ from baftd.pipeline.simulate import simulate
 
 MB = 10**6
 SETTLE = 60
-"""Steps at the beginning that do not count: the daemon learns the windows and makes up its mind."""
-FIRST_PLAIN = 4
-"""The same of a job without baftd."""
-PEERS = ("clone", "copy", "torch_save", "dcp_default", "dcp_thread", "dcp_process", "dlrover", "ungated")
+"""Unmeasured initial steps, in which the daemon learns the bubbles and its planner converges."""
+SETTLE_WITHOUT_BAFTD = 4
+"""Unmeasured initial steps of a job without baftd."""
+OTHER_METHODS = ("clone", "copy", "torch_save", "dcp_default", "dcp_thread", "dcp_process", "dlrover", "ungated")
 SLEEP: dict[str, Any] = {
     "kind": "sleep", "schedule": "Schedule1F1B", "micro": 8, "batch": 4, "forward": 0.02, "backward": 0.04
 }  # fmt: skip
@@ -36,14 +36,14 @@ MATMUL: dict[str, Any] = {
     "kind": "matmul", "schedule": "Schedule1F1B", "micro": 4, "batch": 256, "width": 1024, "layers": 4
 }  # fmt: skip
 LONG = {**MATMUL, "batch": 512}
-"""Steps of more than a second: a copy of 1 GB in the training thread takes a sixth of one."""
+"""Steps longer than a second; a 1 GB copy on the training thread takes a sixth of one."""
 SPIN = {**SLEEP, "kind": "spin", "micro": 4, "forward": 0.03, "backward": 0.06}
 AUTO = {"interval": "auto", "overhead_probe": "2 steps"}
 
 
 @dataclass(frozen=True)
 class Case:
-    """One job whose overhead is a figure."""
+    """A job whose overhead is reported."""
 
     figure: str
     ranks: int
@@ -51,43 +51,44 @@ class Case:
     state: int
     goal: float
     share: float
-    """Of the time of a full run."""
+    """Relative share of the run time."""
     how: str
-    peers: tuple[str, ...] = ()
-    peers_share: float = 0.0
-    """The same of the job in which peers take their steps."""
+    other_methods: tuple[str, ...] = ()
+    other_methods_share: float = 0.0
+    """Relative share of the run time for the job that measures the other methods."""
     settings: tuple[tuple[str, str], ...] = ()
 
     @property
     def label(self) -> str:
-        """What the job is, in a word."""
+        """Return the job's short name."""
         return self.figure.removeprefix("overhead_").removesuffix("_percent")
 
 
 CASES = (
-    Case("overhead_sleep_200mb_percent", 4, SLEEP, 200 * MB, 0.5, 0.15, "4 stages 1F1B that sleep", PEERS, 0.09),
-    Case("overhead_sleep_500mb_percent", 4, SLEEP, 500 * MB, 0.5, 0.13, "the same", ("clone", "copy"), 0.03),
-    Case("overhead_matmul_300mb_percent", 2, MATMUL, 300 * MB, 1.0, 0.16, "2 stages of matrix products",
+    Case("overhead_sleep_200mb_percent", 4, SLEEP, 200 * MB, 0.5, 0.15, "4 sleeping stages, 1F1B", OTHER_METHODS, 0.09),
+    Case("overhead_sleep_500mb_percent", 4, SLEEP, 500 * MB, 0.5, 0.13, "4 sleeping stages, 1F1B",
+         ("clone", "copy"), 0.03),
+    Case("overhead_matmul_300mb_percent", 2, MATMUL, 300 * MB, 1.0, 0.16, "2 matmul stages",
          ("ungated",), 0.05),
-    Case("overhead_matmul_1gb_percent", 2, LONG, 1000 * MB, 1.0, 0.14, "the same, twice as long",
+    Case("overhead_matmul_1gb_percent", 2, LONG, 1000 * MB, 1.0, 0.14, "2 matmul stages, double batch size",
          ("ungated",), 0.05),
-    Case("overhead_gil_percent", 2, SPIN, 300 * MB, 1.0, 0.05, "2 stages that hold the interpreter's lock"),
+    Case("overhead_gil_percent", 2, SPIN, 300 * MB, 1.0, 0.05, "2 stages that hold the GIL"),
     Case("overhead_interleaved_percent", 4, {**SLEEP, "schedule": "ScheduleInterleaved1F1B", "forward": 0.01,
          "backward": 0.02}, 200 * MB, 1.0, 0.05, "4 ranks with 2 chunks each, interleaved 1F1B"),
     Case("overhead_zero_bubble_percent", 4, {**SLEEP, "schedule": "ScheduleInterleavedZeroBubble", "forward": 0.01,
          "backward": 0.01}, 200 * MB, 1.0, 0.05, "4 ranks with 2 chunks each, interleaved zero bubble"),
-    Case("overhead_durable_percent", 4, SLEEP, 200 * MB, 1.0, 0.05, "4 stages that sleep, durable writes all the time",
+    Case("overhead_durable_percent", 4, SLEEP, 200 * MB, 1.0, 0.05, "4 sleeping stages, continuous durable writes",
          settings=(("durable_every", "1 step"), ("durable_keep", "1"))),
 )  # fmt: skip
 
 
 def progress(text: str) -> None:
-    """A line for whoever waits."""
+    """Print a progress line to stderr."""
     print(text, file=sys.stderr, flush=True)
 
 
 class Bench:
-    """All jobs of one run of the benchmark."""
+    """Runs the benchmark's jobs and collects their results."""
 
     def __init__(self, report: Report, *, seconds: float, disk: Path, quick: bool) -> None:
         self.report = report
@@ -95,92 +96,97 @@ class Bench:
         self.disk = disk
         self.quick = quick
         self.settle = 4 if quick else SETTLE
-        self.held: list[float] = []
+        self.stalls: list[float] = []
         self.inside: list[float] = []
         self.at_fence: list[float] = []
 
     def case(self, case: Case) -> None:
-        """Run a job and add its figures."""
+        """Run a case with baftd and report its results."""
         record = self._run(case, case.share, settle=self.settle, settings={**AUTO, **dict(case.settings)})
-        series = Series.of(record.ranks, self.settle)
+        series = Series.from_ranks(record.ranks, self.settle)
         interval = record.pacing[-1].interval if record.pacing else 1
         rung = record.pacing[-1].rung if record.pacing else "unknown"
-        self._ours(case, series, record, interval, rung)
+        self._report_baftd(case, series, record, interval, rung)
         if case.spec is SLEEP and not case.settings:
-            self.held += series.held_ms
+            self.stalls += series.stall_ms
             self.inside += inside_share(record.ranks, record.events, self.settle)
             self.at_fence.append(_at_fence(record))
 
     def _run(self, case: Case, share: float, **options: Any) -> Record:
-        """A job of the case's kind."""
+        """Run one job with the case's workload."""
         spec, state = dict(case.spec), case.state
         if self.quick:
             spec |= {"forward": 0.004, "backward": 0.008, "width": 128, "layers": 1}
             state = 4 * MB
         job = Job(case.label.replace("_", "-"), case.ranks, {**spec, "state": state}, self.seconds * share, **options)
-        progress(f"{case.figure}: {job.seconds:.0f} s{' of peers' if job.contestants else ''}")
+        progress(f"{case.figure}: {job.seconds:.0f} s{' (other methods)' if job.methods else ''}")
         return run_job(job, self.disk)
 
-    def _ours(self, case: Case, series: Series, record: Record, interval: int, rung: str) -> None:
+    def _report_baftd(self, case: Case, series: Series, record: Record, interval: int, rung: str) -> None:
         step, scatter = series.baseline()
-        overhead = series.ours(interval)
+        overhead = series.baftd_overhead(interval)
         counts = {mode: series.modes.count(mode) for mode in sorted(set(series.modes))}
-        why = record.pacing[-1].why if record.pacing else "the daemon said nothing"
+        why = record.pacing[-1].why if record.pacing else "no planner status"
         self.report.note(
-            f"{case.figure}: step {step * 1e3:.0f} ms, plain steps scatter by {scatter:.1%}, steps {counts}, "
-            f"{series.dropped} dropped; rung {rung}, interval {interval}: {why}"
+            f"{case.figure}: step {step * 1e3:.0f} ms, control steps vary by {scatter:.1%}, steps {counts}, "
+            f"{series.dropped} dropped; strategy {rung}, interval {interval}: {why}"
         )
         if overhead is None:
-            self.report.note(f"{case.figure}: too few clean steps to say anything; run longer on a quieter machine")
+            self.report.note(f"{case.figure}: too few clean steps; run longer or on a quieter machine")
             return
-        how = f"{case.how}; {case.state // MB} MB a rank, interval {interval}, rung {rung}, n={overhead.pairs}"
+        how = f"{case.how}; {case.state // MB} MB per rank, interval {interval}, strategy {rung}, n={overhead.samples}"
         self._add(case.figure, overhead, case.goal, how)
         name = {"overhead_matmul_1gb_percent": ("interval_matmul_1gb_steps", 3.0),
                 "overhead_zero_bubble_percent": ("interval_zero_bubble_steps", None)}.get(case.figure)  # fmt: skip
         if name is not None:
             self.report.add(name[0], (float(interval), 0.0), unit="steps", goal=name[1], better="lower",
-                            how=f"chosen by the daemon (rung {rung})")  # fmt: skip
+                            how=f"chosen by the daemon (strategy {rung})")  # fmt: skip
 
     def _add(self, name: str, overhead: Overhead, goal: float | None, how: str) -> None:
         self.report.add(name, (overhead.value, overhead.error), unit="%", goal=goal, better="lower", how=how)
 
-    def peers(self, case: Case) -> None:
-        """The same of other ways to checkpoint, at every step, and of a copy that keeps to no windows."""
-        peers = tuple(name for name in case.peers if name in ("ungated", "copy") or not self.quick)
+    def other_methods(self, case: Case) -> None:
+        """Report the overhead of other methods at every step, including a copy that ignores bubbles."""
+        methods = tuple(name for name in case.other_methods if name in ("ungated", "copy") or not self.quick)
         record = self._run(
-            case, case.peers_share, settle=FIRST_PLAIN, contestants=peers, none_weight=len(peers), settings=None
+            case,
+            case.other_methods_share,
+            settle=SETTLE_WITHOUT_BAFTD,
+            methods=methods,
+            none_weight=len(methods),
+            settings=None,
         )
-        series = Series.of(record.ranks, FIRST_PLAIN)
+        series = Series.from_ranks(record.ranks, SETTLE_WITHOUT_BAFTD)
         for name, why in record.absent.items():
-            self.report.note(f"absent: {name}: {why}")
-        for name in peers:
-            overhead = series.peer(name)
+            self.report.note(f"unavailable: {name}: {why}")
+        for name in methods:
+            overhead = series.method_overhead(name)
             if overhead is None:
-                self.report.note(f"{case.label}: too few steps with {name} to say anything")
+                self.report.note(f"{case.label}: too few steps with {name} for a result")
                 continue
-            at = "" if case.label == "sleep_200mb" else f"_{case.label}"
-            self._add(f"peer_{name}{at}_percent", overhead, None, f"{name} at every step, n={overhead.pairs}")
+            suffix = "" if case.label == "sleep_200mb" else f"_{case.label}"
+            self._add(f"peer_{name}{suffix}_percent", overhead, None, f"{name} at every step, n={overhead.samples}")
             contended = case.figure.startswith("overhead_matmul")
             if name == "ungated" and contended and overhead.value - 2 * overhead.error <= case.goal:
                 self.report.note(
-                    f"{case.figure} is not discriminating: an ungated copy costs {overhead.value:.2f} ± "
+                    f"{case.figure} is inconclusive: an ungated copy costs {overhead.value:.2f} ± "
                     f"{overhead.error:.2f} % here, which does not clearly fail the goal"
                 )
 
     def windows(self) -> None:
-        """Figures of the sleeping runs that are no overheads."""
-        if self.held:
-            self.report.add("held_ms", median(self.held), unit="ms", goal=1.0, better="lower",
-                            how="training thread held per snapshot, begin + seal + fence, sleeping runs")  # fmt: skip
+        """Report the stall and the share of bytes copied in bubbles, from the sleeping jobs."""
+        if self.stalls:
+            self.report.add("held_ms", median(self.stalls), unit="ms", goal=1.0, better="lower",
+                            how="training stall per snapshot, in step() and fence(); sleeping jobs")  # fmt: skip
         if self.inside:
             share = statistics.fmean(self.inside)
             error = statistics.pstdev(self.inside) / len(self.inside) ** 0.5
             self.report.add("inside_window_percent", (100 * share, 100 * error), unit="%", goal=99.0, better="higher",
-                            how="bytes copied while the rank computed nothing, by the benchmark's record")  # fmt: skip
+                            how="bytes copied while the rank was idle, by the benchmark's own timing")  # fmt: skip
             self.report.add("at_fence_percent", (100 * max(self.at_fence), 0.0), unit="%", goal=0.0, better="lower",
-                            how="bytes that a fence had to wait for, sleeping runs")  # fmt: skip
+                            how="bytes that the staging barrier had to wait for; sleeping jobs")  # fmt: skip
         elif self.at_fence:
-            self.report.note("inside_window_percent: the daemon's trace has no copies of the sleeping runs")
+            self.report.note("inside_window_percent: the daemon's trace has no copies from the sleeping jobs")
 
     # -------------------------------------------------------------------------------- gaps
 
@@ -191,30 +197,34 @@ class Bench:
         if self.quick:
             base |= {"forward": 0.004, "backward": 0.008, "width": 128, "layers": 1}
         times: dict[tuple[bool, float], StageTimes] = {}
-        taken = [[1.0, 1.5], [1.5, 1.0], [0.75, 1.0]] if kind == "sleep" else [[1.0, 1.5], [1.5, 1.0]]
-        for uneven in taken[:2] if self.quick else taken:
+        profiles = [[1.0, 1.5], [1.5, 1.0], [0.75, 1.0]] if kind == "sleep" else [[1.0, 1.5], [1.5, 1.0]]
+        for uneven in profiles[:2] if self.quick else profiles:
             record = self._gap_job(f"times-{kind}-{uneven[0]:g}", base, 2, 4, uneven)
             for rank, factor in enumerate(uneven):
                 times[rank == 0, factor] = _stage_times(record.ranks[rank]["operations"], skip=4 * 8)
         errors: list[float] = []
         for ranks, uneven in self._gap_cases(kind)[: 1 if self.quick else None]:
             record = self._gap_job(f"gaps-{kind}-{uneven[0]:g}-{ranks}", base, ranks, 8, uneven)
-            # The first stage has no gradient of its input to compute, so that it is its own kind of stage.
-            places = [(place == 0, factor) for place, factor in enumerate(uneven)]
-            stages = [times.get((first, factor)) or times[not first, factor] for first, factor in places]
+            # The first stage computes no input gradient, so it is timed separately.
+            kinds = [(place == 0, factor) for place, factor in enumerate(uneven)]
+            stages = [times.get((first, factor)) or times[not first, factor] for first, factor in kinds]
             timeline = simulate(build("Schedule1F1B", ranks, 8), Times(tuple(stages)))
             predicted = []
             for rank in range(ranks):
-                # The record has no reductions: there is nothing to reduce in these jobs.
+                # The records contain no reductions, since these jobs have nothing to reduce.
                 seen = [one for one in timeline.operations[rank] if one.operation.kind is not EventKind.REDUCE]
                 edges = [0.0, *(t for one in seen for t in (one.begin, one.end)), timeline.period]
                 predicted.append([float(edges[i + 1]) - float(edges[i]) for i in range(0, len(edges), 2)])
-            found = gap_errors(predicted, measured_gaps(record.ranks, 3), least=float(times[True, 1.0].forward) / 4)
-            middle = statistics.median(found)
-            self.report.note(f"gaps, {kind}, {ranks} stages {uneven}: {len(found)} gaps, median error {middle:.1f} %")
-            errors += found
+            case_errors = gap_errors(
+                predicted, measured_gaps(record.ranks, 3), least=float(times[True, 1.0].forward) / 4
+            )
+            middle = statistics.median(case_errors)
+            self.report.note(
+                f"gaps, {kind}, {ranks} stages {uneven}: {len(case_errors)} gaps, median error {middle:.1f} %"
+            )
+            errors += case_errors
         self.report.add(f"gap_error_{kind}_percent", median(errors), unit="%", goal=goal, better="lower",
-                        how="gaps predicted from operation times at p=2 m=4, against measured")  # fmt: skip
+                        how="error of gaps predicted from a 2-stage, 4-micro-batch profile")  # fmt: skip
 
     def _gap_cases(self, kind: str) -> list[tuple[int, list[float]]]:
         if kind == "sleep":
@@ -229,13 +239,13 @@ class Bench:
 
 
 def _stage_times(operations: list[list[Any]], skip: int) -> StageTimes:
-    """Median seconds of a stage's operations, the first `skip` left out."""
+    """Return the median seconds of a stage's operations, ignoring the first `skip`."""
     by_kind = {kind: [e - b for what, _, _, b, e in operations[skip:] if what == kind] for kind in ("F", "B")}
     return StageTimes(forward=statistics.median(by_kind["F"]), backward=statistics.median(by_kind["B"]))
 
 
 def _at_fence(record: Record) -> float:
-    """Part of all bytes that the last look at the daemon says were copied at the fence."""
+    """Return the fraction of bytes copied at the staging barrier, according to the last status poll."""
     if not record.pacing or not record.pacing[-1].ranks:
         return 0.0
     ranks = record.pacing[-1].ranks
@@ -243,11 +253,11 @@ def _at_fence(record: Record) -> float:
 
 
 def main() -> None:
-    """Measure, print, exit 0: a goal not met is printed as not met. Exit 1 where a job failed."""
-    parser = arguments(__doc__ or "")
-    parser.add_argument("--disk", type=Path, default=Path("/var/tmp"), help="directory for durable writes and peers")
+    """Run the benchmark and print the report. Exit with 1 if a job failed, but not for a missed goal."""
+    parser = make_parser(__doc__ or "")
+    parser.add_argument("--disk", type=Path, default=Path("/var/tmp"), help="directory for checkpoint files")
     parser.add_argument("--minutes", type=float, default=35.0, help="time of a full run [35]")
-    parser.add_argument("--only", default="", help="figures to take, by parts of their names, with commas")
+    parser.add_argument("--only", default="", help="comma-separated substrings of the parts to run")
     options = parser.parse_args()
     report = Report("overhead")
     bench = Bench(report, seconds=20.0 if options.quick else options.minutes * 60 - 240, disk=options.disk,
@@ -259,7 +269,7 @@ def main() -> None:
 
     failed = 0
     parts = [(case.figure, partial(bench.case, case)) for case in CASES]
-    parts += [(f"peers_{case.label}", partial(bench.peers, case)) for case in CASES if case.peers]
+    parts += [(f"peers_{case.label}", partial(bench.other_methods, case)) for case in CASES if case.other_methods]
     parts += [(f"gap_error_{kind}_percent", partial(bench.gaps, kind)) for kind in ("sleep", "matmul")]
     for name, take in parts:
         if not chosen(name):
@@ -267,7 +277,7 @@ def main() -> None:
         known = len(report.figures)
         try:
             take()
-        except RuntimeError as error:  # half an hour of figures is not thrown away for one
+        except RuntimeError as error:  # keep the other jobs' results
             failed += 1
             report.note(f"FAILED: {name}: {error}")
             progress(f"{name} failed: {error}")
@@ -275,7 +285,7 @@ def main() -> None:
             progress(f"  {made.name} {made.value:.3f} +- {made.se:.3f} {made.unit}")
     bench.windows()
     if options.quick:
-        report.note("--quick: sizes and times are too small for the figures to mean anything")
+        report.note("--quick is a smoke test; these results are not meaningful")
     report.print(as_json=options.json)
     if failed:
         raise SystemExit(1)

@@ -1,7 +1,7 @@
-"""What a job of many nodes costs its coordinator: a step reported by all ranks to a real Redis, and a restore planned.
+"""Benchmark the coordinator at scale: committing a step from all ranks through a real Redis, and planning a restore.
 
-The nodes are simulated: one process speaks for all of them, over some connections, as their daemons would. So the time
-of a commit holds the work of all daemons on one core; the server's own share of it is given beside it.
+One process simulates all daemons over a few connections. The commit time therefore includes the work of all daemons on
+one core, so the server's share is reported separately.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import time
 from collections.abc import Awaitable, Iterable
 from pathlib import Path
 
-from _report import Report, arguments, median
+from _report import Report, make_parser, median
 
 sys.path.append(str(Path(__file__).resolve().parents[2]))
 
@@ -21,7 +21,7 @@ from baftd.checkpoint.commit.machine import Policy
 from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.ids import CheckpointId, Token
 from baftd.checkpoint.model.metadata import Held, Inventory, ShardFacts, Source, next_incarnation
-from baftd.checkpoint.model.metadata import Report as Said
+from baftd.checkpoint.model.metadata import Report as ShardReport
 from baftd.checkpoint.recovery.planner import plan_restore
 from baftd.coordination import redis_wire as wire
 from baftd.coordination.redis_jobs import RedisJobs
@@ -31,18 +31,18 @@ from scripts.harness.redis_server import RedisServer
 RANKS = 8
 CONNECTIONS = 16
 TOKEN = Token(1, "a" * 32)
-LIFE = next_incarnation(None, 1)
+NODE_INSTANCE = next_incarnation(None, 1)
 
 
 def shard(rank: int, step: int, world: int) -> ShardFacts:
-    """Of a job whose ranks all hold one set of equal ranges, and one of their own."""
+    """Return shard metadata for a rank with one replicated and one private set of ranges."""
     own = rank.to_bytes(8, "big") + step.to_bytes(8, "big")
     replicas = ((b"replicated".ljust(16), step.to_bytes(16, "big")), (own, own))
     return ShardFacts(TOKEN, rank, world, step, step, b"t" * 16, own, 1 << 30, replicas=replicas)
 
 
 class SimNode:
-    """One daemon with eight ranks."""
+    """A simulated daemon with eight ranks."""
 
     def __init__(self, number: int, link: RedisLink) -> None:
         self.name = f"node-{number:05}"
@@ -50,50 +50,53 @@ class SimNode:
         self.jobs = RedisJobs(link, Policy(), random_bits=lambda: 1, time=None)
 
     async def join(self) -> None:
-        """Take part in the job."""
-        await self.jobs.ask("scale", "join", {"node": self.name, "incarnation": LIFE})
+        """Join the job."""
+        await self.jobs.ask("scale", "join", {"node": self.name, "incarnation": NODE_INSTANCE})
 
     async def report(self, step: int, world: int) -> bool:
-        """All ranks hold a step. Whether it is committed by that."""
+        """Report a step for all local ranks, and return True if that committed it."""
         store, held = self.jobs.known("scale").store, tuple(range(max(step - 1, 1), step + 1))
-        said = [Said(store, self.name, LIFE, shard(rank, step, world), "memory", step, held) for rank in self.ranks]
-        ((_, group),) = wire.said(said)
+        reports = [
+            ShardReport(store, self.name, NODE_INSTANCE, shard(rank, step, world), "memory", step, held)
+            for rank in self.ranks
+        ]
+        ((_, group),) = wire.said(reports)
         verdicts = (await self.jobs.ask("scale", "report", group)).result
         assert {verdict for verdict, _ in verdicts} <= {b"pending", b"committed"}, verdicts
         return bool(verdicts[-1][0] == b"committed")
 
 
-async def all_of(work: Iterable[Awaitable[object]]) -> list[object]:
-    """Let everybody speak at once."""
+async def gather(work: Iterable[Awaitable[object]]) -> list[object]:
+    """Await all operations concurrently."""
     return list(await asyncio.gather(*work))
 
 
-async def commits(server: RedisServer, nodes: int, steps: int) -> tuple[list[float], list[float], int]:
-    """Milliseconds from the first report of a step to its commit; the server's share; bytes that a step takes."""
+async def time_commits(server: RedisServer, nodes: int, steps: int) -> tuple[list[float], list[float], int]:
+    """Return each step's commit time and server time in milliseconds, and the Redis memory per step in bytes."""
     server.empty()
     links = [RedisLink(Address(server.url), clock=time.monotonic, timeout=60.0) for _ in range(CONNECTIONS)]
-    everybody = [SimNode(number, link) for number, link in zip(range(nodes), itertools.cycle(links))]
+    sim_nodes = [SimNode(number, link) for number, link in zip(range(nodes), itertools.cycle(links))]
     world, history = nodes * RANKS, History()
-    first = everybody[0]
+    first = sim_nodes[0]
     await first.join()
     records = history.open_epoch(TOKEN, world=world, parent=None, expected=0)
     written = {"lineage": 0, "records": wire.packed_records(records), "highest": 0, "unbegun": False, "news": []}
     await first.jobs.ask(
         "scale", "write", {**written, "head": wire.head_of(history), "limits": wire.limits_of(history)}
     )
-    await all_of(node.join() for node in everybody)
+    await gather(node.join() for node in sim_nodes)
     before = _info(server, "memory")["used_memory"]
-    elapsed, spent, taken = [], [], 0.0
+    elapsed, server_ms, memory = [], [], 0.0
     for step in range(1, steps + 1):
-        busy, began = _busy(server), time.perf_counter()
-        committed = await all_of(node.report(step, world) for node in everybody)
-        elapsed.append(1e3 * (time.perf_counter() - began))
-        spent.append((_busy(server) - busy) / 1e3)
+        busy, start = _script_time(server), time.perf_counter()
+        committed = await gather(node.report(step, world) for node in sim_nodes)
+        elapsed.append(1e3 * (time.perf_counter() - start))
+        server_ms.append((_script_time(server) - busy) / 1e3)
         assert committed.count(True) == 1
-        taken = taken or _info(server, "memory")["used_memory"] - before
+        memory = memory or _info(server, "memory")["used_memory"] - before
     for link in links:
         await link.close()
-    return elapsed, spent, int(taken)
+    return elapsed, server_ms, int(memory)
 
 
 def _info(server: RedisServer, section: str) -> dict[str, float]:
@@ -101,15 +104,15 @@ def _info(server: RedisServer, section: str) -> dict[str, float]:
         return client.info(section)  # type: ignore[return-value]
 
 
-def _busy(server: RedisServer) -> float:
-    """Microseconds that scripts have taken so far."""
+def _script_time(server: RedisServer) -> float:
+    """Return the microseconds that the server has spent in Lua scripts."""
     with server.client() as client:
         found = client.info("commandstats")
     return sum(float(one["usec"]) for name, one in found.items() if name in ("cmdstat_evalsha", "cmdstat_eval"))  # type: ignore[union-attr]
 
 
-def plans(nodes: int, rounds: int) -> list[float]:
-    """Seconds to plan a start from what all nodes hold: two steps of each rank, the newer one with a rank missing."""
+def time_restore_planning(nodes: int, rounds: int) -> list[float]:
+    """Time restore planning from all nodes' inventories: two steps per rank, with one rank missing from the newer."""
     world, history = nodes * RANKS, History()
     history.open_epoch(TOKEN, world=world, parent=None, expected=0)
     inventories = []
@@ -118,7 +121,7 @@ def plans(nodes: int, rounds: int) -> list[float]:
         ranks = range(number * RANKS, (number + 1) * RANKS)
         source = Source("memory", name, {"slot": 0})
         held = tuple(Held(shard(r, step, world), source) for r in ranks for step in (1, 2) if (r, step) != (3, 2))
-        inventories.append(Inventory(name, LIFE, held, history.epochs(), 2))
+        inventories.append(Inventory(name, NODE_INSTANCE, held, history.epochs(), 2))
     seconds = []
     for _ in range(rounds):
         began = time.perf_counter()
@@ -128,8 +131,8 @@ def plans(nodes: int, rounds: int) -> list[float]:
 
 
 def main() -> None:
-    """Measure, print, exit 0: a goal not met is printed as not met."""
-    options = arguments(__doc__ or "").parse_args()
+    """Run the benchmark and print the report. A missed goal does not change the exit code."""
+    options = make_parser(__doc__ or "").parse_args()
     quick: bool = options.quick
     report = Report("scale")
     sizes = (4, 8, 16) if quick else (64, 512, 4096)
@@ -137,22 +140,22 @@ def main() -> None:
     with RedisServer(append_only=False) as server:
         for nodes in sizes:
             steps = 2 if quick else 9 if nodes < 4096 else 3
-            elapsed, spent, taken = asyncio.run(commits(server, nodes, steps))
+            elapsed, spent, taken = asyncio.run(time_commits(server, nodes, steps))
             how = f"{nodes} nodes report {RANKS} ranks each; {steps} steps, all daemons in one process"
             name = f"{nodes}x{RANKS}"
             report.add(f"commit_ms_{name}", median(elapsed), unit="ms", goal=goals.get(nodes), better="lower", how=how)
-            share = "of that, time in the server's scripts"
+            share = "share of the commit time spent in Redis scripts"
             report.add(f"server_ms_{name}", median(spent), unit="ms", goal=None, better="lower", how=share)
-    memory = "used_memory of the server after a commit, less that before the first report"
+    memory = "growth of Redis used_memory from before the first report until the commit"
     goal = None if quick else 10.0
     report.add(
         f"redis_mb_per_checkpoint_{sizes[-1]}", (taken / 1e6, 0.0), unit="MB", goal=goal, better="lower", how=memory
     )
-    found = median(plans(sizes[-1], 2 if quick else 5))
-    planned = f"{sizes[-1] * RANKS} ranks, two steps of each, the newer one not whole"
+    found = median(time_restore_planning(sizes[-1], 2 if quick else 5))
+    planned = f"{sizes[-1] * RANKS} ranks with two steps each, of which the newer is incomplete"
     report.add(f"restore_plan_s_{sizes[-1]}", found, unit="s", goal=goal, better="lower", how=planned)
     if quick:
-        report.note("--quick: too few nodes for the figures to mean anything")
+        report.note("--quick is a smoke test; these results are not meaningful")
     report.print(as_json=options.json)
 
 

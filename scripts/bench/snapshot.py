@@ -1,22 +1,22 @@
-"""What a snapshot costs: copying, the time training is held, the durable write, the restore, the daemon's own needs."""
+"""Benchmark single-node snapshots: copy speed, training stall, durable write, restore and the daemon's footprint."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
 from _baseline import compare_stall
-from _copying import copying
-from _report import Report, arguments
-from _training import training
+from _copy_engine import bench_copy_engine
+from _report import Report, make_parser
+from _training import bench_training
 
 MIB = 1 << 20
 
 
 def main() -> None:
-    """Measure, print, exit 0: a goal not met is printed as not met."""
-    parser = arguments(__doc__ or "")
+    """Run the benchmark and print the report. A missed goal does not change the exit code."""
+    parser = make_parser(__doc__ or "")
     parser.add_argument("--disk", type=Path, default=Path("/var/tmp"), help="directory on the disk to measure")
-    parser.add_argument("--only", choices=["copying", "training"], help="one half of the figures")
+    parser.add_argument("--only", choices=["copying", "training"], help="run only this part")
     parser.add_argument("--baseline", type=Path, help="only compare the stall with this other, built checkout")
     options = parser.parse_args()
     quick: bool = options.quick
@@ -27,9 +27,9 @@ def main() -> None:
             parser.error(f"--baseline: {options.baseline} is not a checkout of baftd")
         compare_stall(report, options.baseline, nbytes=nbytes, rounds=3 if quick else 100, work=work, disk=options.disk)
     elif options.only != "training":
-        copying(report, nbytes=(32 if quick else 1024) * MIB, rounds=3 if quick else 15)
+        bench_copy_engine(report, nbytes=(32 if quick else 1024) * MIB, rounds=3 if quick else 15)
     if options.baseline is None and options.only != "copying":
-        training(
+        bench_training(
             report,
             nbytes=nbytes,
             rounds=3 if quick else 12,
@@ -39,7 +39,7 @@ def main() -> None:
             disk=options.disk,
         )
     if quick:
-        report.note("--quick: sizes and rounds are too small for the figures to mean anything")
+        report.note("--quick is a smoke test; these results are not meaningful")
     report.print(as_json=options.json)
 
 

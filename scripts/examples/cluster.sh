@@ -1,12 +1,12 @@
 #!/usr/bin/env bash
-# See a cluster at work: four nodes on this machine, eight ranks, Redis; kill a rank, a daemon, Redis, all ranks; compare
-# every loss value with a run that nothing happened to.
+# Cluster demo: run eight ranks on four simulated nodes with Redis, kill a rank, a daemon, Redis and then all ranks, and
+# compare every loss with an uninterrupted run.
 #
 #   scripts/examples/cluster.sh
 #
-# Makes the virtual environment .venv, installs the project and a Redis server (as root; no service is started), and runs
-# scripts/examples/cluster.py. Root gets a network for each node, others the loopback address. Uses directories of its
-# own (.quickstart/, one below /dev/shm, one below /tmp), and ends everything it started.
+# Creates .venv, installs the project and a Redis server (needs root; starts no service), and runs
+# scripts/examples/cluster.py. As root, each node gets a network namespace; otherwise all nodes share the loopback
+# address. Writes to .quickstart/ and to private directories in /dev/shm and /tmp, and stops every process it starts.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 # shellcheck source=scripts/prepare.sh

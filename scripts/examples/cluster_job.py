@@ -1,5 +1,6 @@
-"""Data-parallel training in plain numpy over any number of machines: every rank has all weights and a part of the
-optimizer's state, and all wait for one another at every step. Checkpointed at every step; any launcher starts it.
+"""Multi-node data-parallel training in plain NumPy, with a snapshot at every step.
+
+Weights are replicated, the optimizer state is sharded, and the ranks synchronize at every step. Any launcher works:
 
     torchrun --nnodes=4 --nproc-per-node=2 ... scripts/examples/cluster_job.py --steps 200
 """
@@ -15,13 +16,13 @@ import baft_client
 from baft_client import Part
 
 SIZE = 2048
-"""Weights."""
+"""Number of weights."""
 BATCH = 16
-"""Samples of each rank in a step."""
+"""Samples per rank and step."""
 
 
-class Ranks:
-    """All ranks of this start, joined by TCP connections to rank 0. One that ends takes the others with it."""
+class ProcessGroup:
+    """A minimal process group: TCP connections to rank 0. If one rank exits, the others exit too."""
 
     def __init__(self, rank: int, world: int) -> None:
         address = os.environ.get("MASTER_ADDR", "127.0.0.1"), int(os.environ.get("MASTER_PORT", "29400"))
@@ -44,41 +45,41 @@ class Ranks:
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.rank, self.world = rank, world
 
-    def gather(self, mine: np.ndarray) -> np.ndarray:
-        """What each rank brings, in the order of ranks: as many rows."""
-        every = np.empty((self.world, *mine.shape))
-        every[self.rank] = mine
+    def all_gather(self, local: np.ndarray) -> np.ndarray:
+        """All-gather an array, returning one row per rank in rank order."""
+        gathered = np.empty((self.world, *local.shape))
+        gathered[self.rank] = local
         if self.rank > 0:
-            self.connections[0].sendall(mine)
-            receive(self.connections[0], every)
+            self.connections[0].sendall(local)
+            receive(self.connections[0], gathered)
         else:
             for row, connection in enumerate(self.connections, start=1):
-                receive(connection, every[row])
+                receive(connection, gathered[row])
             for connection in self.connections:
-                connection.sendall(every)
-        return every
+                connection.sendall(gathered)
+        return gathered
 
 
 def receive(connection: socket.socket, array: np.ndarray) -> None:
-    """Fill it."""
-    left = memoryview(array).cast("B")
-    while left:
-        count = connection.recv_into(left)
+    """Fill `array` with bytes from the connection."""
+    remaining = memoryview(array).cast("B")
+    while remaining:
+        count = connection.recv_into(remaining)
         if not count:
-            raise SystemExit("another rank has ended, and so does this one")
-        left = left[count:]
+            raise SystemExit("exiting because another rank closed its connection")
+        remaining = remaining[count:]
 
 
 parser = argparse.ArgumentParser()
 parser.add_argument("--steps", type=int, default=200)
 parser.add_argument("--job", default="cluster")
-parser.add_argument("--log", help="file that gets a line for each step: number, loss, seconds")
+parser.add_argument("--log", help="write one line per step to this file: step, loss, seconds")
 args = parser.parse_args()
 rank, world = int(os.environ.get("RANK", "0")), int(os.environ.get("WORLD_SIZE", "1"))
 
 rng = np.random.default_rng(rank)
 truth = np.sin(np.arange(SIZE))
-mine = slice(SIZE * rank // world, SIZE * (rank + 1) // world)
+shard = slice(SIZE * rank // world, SIZE * (rank + 1) // world)
 weights, momentum = np.zeros(SIZE), np.zeros(SIZE // world)
 
 
@@ -89,28 +90,28 @@ def load(extra: dict) -> None:
 checkpointer = baft_client.attach_arrays(
     args.job,
     {"weights": weights, "momentum": momentum},
-    parts={"weights": Part((SIZE,), ((0, SIZE),)), "momentum": Part((SIZE,), ((mine.start, mine.stop),))},
+    parts={"weights": Part((SIZE,), ((0, SIZE),)), "momentum": Part((SIZE,), ((shard.start, shard.stop),))},
     extra=lambda: {"rng": rng.bit_generator.state},
     load_extra=load,
 )
 with checkpointer as ckpt:
-    began = time.perf_counter()
+    start = time.perf_counter()
     first = ckpt.resume()
-    print(f"resumed step={first} seconds={time.perf_counter() - began:.3f}", flush=True)
-    ranks = Ranks(rank, world)
+    print(f"resumed step={first} seconds={time.perf_counter() - start:.3f}", flush=True)
+    ranks = ProcessGroup(rank, world)
     with open(args.log or os.devnull, "w", buffering=1) as log:
         for step in range(first, args.steps):
-            began = time.perf_counter()
+            start = time.perf_counter()
             x = rng.normal(size=(BATCH, SIZE))
             error = x @ (weights - truth)
-            time.sleep(0.02)  # an accelerator would compute, and the processor would have nothing to do
+            time.sleep(0.02)  # stands in for accelerator compute, during which the CPU is idle
             with ckpt.window():  # snapshots are copied while this rank waits for the others
-                gradient = ranks.gather(x.T @ error / (BATCH * world)).sum(axis=0)
-                moved = 0.5 * momentum + gradient[mine]
-                update = 0.004 * ranks.gather(moved).reshape(-1)
-                loss = ranks.gather(np.array([error @ error / (BATCH * world)])).sum()
-            with ckpt.update():  # weights and momentum change in here and nowhere else
-                momentum[:] = moved
+                gradient = ranks.all_gather(x.T @ error / (BATCH * world)).sum(axis=0)
+                new_momentum = 0.5 * momentum + gradient[shard]
+                update = 0.004 * ranks.all_gather(new_momentum).reshape(-1)
+                loss = ranks.all_gather(np.array([error @ error / (BATCH * world)])).sum()
+            with ckpt.update():  # weights and momentum may change only inside this block
+                momentum[:] = new_momentum
                 weights -= update
             ckpt.step()
-            log.write(f"{step} {float(loss).hex()} {time.perf_counter() - began:.6f}\n")
+            log.write(f"{step} {float(loss).hex()} {time.perf_counter() - start:.6f}\n")

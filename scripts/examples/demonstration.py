@@ -1,7 +1,7 @@
-"""What demonstrations share: a daemon of their own, starts of a training run and their logs, a kill, a comparison.
+"""Shared code for the demos: a private daemon, training runs and their logs, fault injection and loss comparison.
 
-A demonstration trains once without interruption and once with a crash, and shows that all losses are equal. Everything
-that it starts it ends by PID; its logs stay in .quickstart/ of the checkout.
+A demo trains once without interruption and once with a crash, and checks that all losses are equal. It stops every
+process that it started, by PID. Logs remain in .quickstart/ in the checkout.
 """
 
 from __future__ import annotations
@@ -25,8 +25,23 @@ from pathlib import Path
 from typing import TypeVar
 
 __all__ = [
-    "HOME", "LOGS", "Directories", "Failed", "Line", "Place", "Run", "baftd", "compare", "daemon", "directories",
-    "end_daemon", "environment", "kill", "resumed", "say", "tell",
+    "HOME",
+    "LOGS",
+    "DemoError",
+    "Directories",
+    "Host",
+    "Run",
+    "StepRecord",
+    "baftd",
+    "compare",
+    "daemon",
+    "directories",
+    "echo",
+    "environment",
+    "kill",
+    "resume_result",
+    "run_demo",
+    "stop_daemon",
 ]  # fmt: skip
 
 T = TypeVar("T")
@@ -37,77 +52,78 @@ LOGS = HOME / "logs"
 BAFTD = str(Path(sys.executable).parent / "baftd")
 
 
-class Failed(Exception):
-    """The demonstration did not show what it promises; the message says why."""
+class DemoError(Exception):
+    """A demo check failed."""
 
 
-def say(text: str = "") -> None:
-    """A line for the person who watches."""
+def echo(text: str = "") -> None:
+    """Print a line and flush it."""
     print(text, flush=True)
 
 
 @dataclass(frozen=True)
-class Place:
-    """Where ranks and commands run."""
+class Host:
+    """A simulated node on which ranks and commands run."""
 
     env: dict[str, str]
-    """By which they find their daemon."""
+    """Environment variables that point to this node's daemon."""
     address: str = "127.0.0.1"
-    enter: tuple[str, ...] = ()
-    """A command that goes before theirs, such as one that enters a network."""
+    prefix: tuple[str, ...] = ()
+    """Command prefix, for example to enter a network namespace."""
 
 
-DEGRADED = 5
-"""Exit code of `baftd status` while Redis does not answer."""
+EXIT_DEGRADED = 5
+"""Exit code of `baftd status` while Redis is unreachable."""
 
 
-def baftd(*arguments: str, env: dict[str, str], enter: tuple[str, ...] = (), timeout: float = 60.0) -> str:
-    """Run the command line as a user would; its output. Raises Failed with what it said."""
-    command = [*enter, BAFTD, *arguments]
-    done = subprocess.run(command, env=env, capture_output=True, text=True, timeout=timeout, check=False)
-    if done.returncode not in (0, DEGRADED):
-        raise Failed(f"`baftd {' '.join(arguments)}` exited with {done.returncode}:\n{done.stdout}{done.stderr}")
-    return done.stdout
+def baftd(*arguments: str, env: dict[str, str], prefix: tuple[str, ...] = (), timeout: float = 60.0) -> str:
+    """Run the baftd command and return its stdout, raising DemoError with its output if it fails."""
+    command = [*prefix, BAFTD, *arguments]
+    result = subprocess.run(command, env=env, capture_output=True, text=True, timeout=timeout, check=False)
+    if result.returncode not in (0, EXIT_DEGRADED):
+        raise DemoError(
+            f"`baftd {' '.join(arguments)}` exited with {result.returncode}:\n{result.stdout}{result.stderr}"
+        )
+    return result.stdout
 
 
 @dataclass(frozen=True)
-class Line:
-    """One step as a rank logged it."""
+class StepRecord:
+    """One step from a rank's log."""
 
     step: int
     loss: str
-    """Hexadecimal: equal means equal in every bit."""
+    """The loss in hexadecimal, so that equal strings mean bit-identical values."""
     seconds: float
 
 
 class Run:
-    """One start of the training: a process for each rank, their logs."""
+    """One launch of the training job: a process and a log for each rank."""
 
-    def __init__(self, title: str, trainer: Sequence[str], places: Sequence[Place]) -> None:
-        """`trainer`: script and arguments; it is told by --log where to write a line for each step. `places`: one for
-        each rank."""
+    def __init__(self, title: str, trainer: Sequence[str], hosts: Sequence[Host]) -> None:
+        """Start `trainer` (a script and its arguments) once per entry of `hosts`, adding --log for the step log."""
         self.title = title
-        self.ranks = ranks = len(places)
+        self.ranks = ranks = len(hosts)
         self.processes: list[subprocess.Popen[bytes]] = []
         with socket.socket() as probe:
             probe.bind(("127.0.0.1", 0))
             port = probe.getsockname()[1]
-        for rank, place in enumerate(places):
+        for rank, host in enumerate(hosts):
             self._path(rank, "steps").unlink(missing_ok=True)
-            own = {
-                **place.env,
+            env = {
+                **host.env,
                 "RANK": str(rank),
                 "WORLD_SIZE": str(ranks),
                 "LOCAL_RANK": str(rank),
-                "MASTER_ADDR": places[0].address,
+                "MASTER_ADDR": hosts[0].address,
                 "MASTER_PORT": str(port),
                 "OMP_NUM_THREADS": "1",
             }
             with self._path(rank, "log").open("wb") as log:
                 self.processes.append(
                     subprocess.Popen(
-                        [*place.enter, sys.executable, *trainer, "--log", str(self._path(rank, "steps"))],
-                        env=own,
+                        [*host.prefix, sys.executable, *trainer, "--log", str(self._path(rank, "steps"))],
+                        env=env,
                         stdin=subprocess.DEVNULL,
                         stdout=log,
                         stderr=log,
@@ -117,31 +133,31 @@ class Run:
     def _path(self, rank: int, kind: str) -> Path:
         return LOGS / f"{self.title.replace(' ', '-')}-rank{rank}.{kind}"
 
-    def lines(self, rank: int) -> list[Line]:
-        """What a rank has logged so far, whole lines only."""
+    def records(self, rank: int) -> list[StepRecord]:
+        """Return the steps that a rank has logged so far, ignoring a partial last line."""
         path = self._path(rank, "steps")
         text = path.read_text() if path.exists() else ""
         rows = [row.split() for row in text[: text.rfind("\n") + 1].splitlines()]
-        return [Line(int(step), loss, float(seconds)) for step, loss, seconds in rows]
+        return [StepRecord(int(step), loss, float(seconds)) for step, loss, seconds in rows]
 
     def losses(self) -> dict[int, str]:
-        """By step; the last stage knows them."""
-        return {line.step: line.loss for line in self.lines(self.ranks - 1)}
+        """Return the losses by step, as logged by the last stage."""
+        return {line.step: line.loss for line in self.records(self.ranks - 1)}
 
     def output(self, rank: int) -> str:
-        """Everything a rank has printed."""
+        """Return everything that a rank has printed."""
         return self._path(rank, "log").read_text(errors="replace")
 
     def wait_for_step(self, step: int, timeout: float) -> None:
-        """Until every rank has logged `step`, showing a loss now and then."""
-        self._watch(lambda: all(self._reached(rank) >= step for rank in range(self.ranks)), timeout)
+        """Wait until every rank has logged `step`, printing the loss periodically."""
+        self._watch(lambda: all(self._last_step(rank) >= step for rank in range(self.ranks)), timeout)
 
     def wait(self, timeout: float) -> None:
-        """Until every rank has ended well."""
+        """Wait until every rank has exited successfully."""
         self._watch(lambda: all(process.poll() is not None for process in self.processes), timeout)
 
-    def _reached(self, rank: int) -> int:
-        lines = self.lines(rank)
+    def _last_step(self, rank: int) -> int:
+        lines = self.records(rank)
         return lines[-1].step if lines else -1
 
     def _watch(self, done: Callable[[], bool], timeout: float) -> None:
@@ -150,111 +166,115 @@ class Run:
         while not done():
             for rank, process in enumerate(self.processes):
                 if process.poll() not in (None, 0):
-                    raise Failed(f"rank {rank} ended with {process.returncode}:\n{self.output(rank)[-3000:]}")
+                    raise DemoError(f"rank {rank} exited with {process.returncode}:\n{self.output(rank)[-3000:]}")
             if time.monotonic() > deadline:
-                raise Failed(f"the run {self.title!r} took more than {timeout:g} s; see {LOGS}")
-            lines = self.lines(self.ranks - 1)
+                raise DemoError(f"run {self.title!r} timed out after {timeout:g} s; see {LOGS}")
+            lines = self.records(self.ranks - 1)
             if lines and lines[-1].step // 40 > shown:
                 shown = lines[-1].step // 40
-                say(f"      step {lines[-1].step + 1:4}   loss {float.fromhex(lines[-1].loss):.4f}")
+                echo(f"      step {lines[-1].step + 1:4}   loss {float.fromhex(lines[-1].loss):.4f}")
             time.sleep(0.05)
 
-    def end(self) -> None:
-        """End what still runs, by PID."""
+    def stop(self) -> None:
+        """Kill the ranks that are still running."""
         for process in self.processes:
             if process.poll() is None:
                 process.kill()
             process.wait()
 
 
-def resumed(run: Run) -> tuple[int, float]:
-    """(step, seconds) that `resume()` reported; the slowest rank's time."""
+def resume_result(run: Run) -> tuple[int, float]:
+    """Return the step that the ranks resumed from and the longest `resume()` time, in seconds."""
     found = []
     for rank in range(run.ranks):
         line = next(line for line in run.output(rank).splitlines() if line.startswith("resumed "))
         fields = dict(part.split("=") for part in line.split()[1:])
         found.append((int(fields["step"]), float(fields["seconds"])))
     if len({step for step, _ in found}) != 1:
-        raise Failed(f"the ranks resumed at different steps: {found}")
+        raise DemoError(f"the ranks resumed at different steps: {found}")
     return found[0][0], max(seconds for _, seconds in found)
 
 
 def kill(run: Run, rank: int, step: int, grace: float) -> int:
-    """SIGKILL one rank somewhere in the step that follows `step`. The others get `grace` seconds to notice and are
-    ended then. Returns how many steps all ranks had completed."""
+    """Send SIGKILL to one rank at a random time after `step`, and return the number of steps all ranks completed.
+
+    The other ranks get `grace` seconds to exit by themselves and are then killed.
+    """
     run.wait_for_step(step, 300.0)
-    time.sleep(random.SystemRandom().uniform(0.0, 1.5) * run.lines(rank)[-1].seconds)
+    time.sleep(random.SystemRandom().uniform(0.0, 1.5) * run.records(rank)[-1].seconds)
     victim = run.processes[rank]
     os.kill(victim.pid, signal.SIGKILL)
     victim.wait()
-    complete = min(run.lines(each)[-1].step for each in range(run.ranks)) + 1
-    say(f"      kill -9 {victim.pid} (rank {rank}) in step {complete + 1}")
-    until = time.monotonic() + grace
-    noticed, ended = list[str](), list[str]()
-    for each, process in enumerate(run.processes):
-        if each == rank:
+    complete = min(run.records(other)[-1].step for other in range(run.ranks)) + 1
+    echo(f"      kill -9 {victim.pid} (rank {rank}) in step {complete + 1}")
+    deadline = time.monotonic() + grace
+    exited, killed = list[str](), list[str]()
+    for other, process in enumerate(run.processes):
+        if other == rank:
             continue
         try:
-            process.wait(max(0.0, until - time.monotonic()))
+            process.wait(max(0.0, deadline - time.monotonic()))
         except subprocess.TimeoutExpired:
-            ended.append(str(each))
+            killed.append(str(other))
             process.kill()
             process.wait()
         else:
-            noticed.append(str(each))
-    if noticed:
-        say(f"      rank {', '.join(noticed)} noticed and ended")
-    if ended:
-        say(f"      rank {', '.join(ended)} waited for it: ended now, as a launcher would")
+            exited.append(str(other))
+    if exited:
+        echo(f"      rank {', '.join(exited)} detected the failure and exited")
+    if killed:
+        echo(f"      rank {', '.join(killed)} kept waiting and was killed, as a launcher would")
     return complete
 
 
-def compare(steps: int, first: int, whole: Run, crashed: Run, again: Run) -> None:
-    """Every loss of the second start, and of the first, with those of the uninterrupted run."""
-    expected, before, after = whole.losses(), crashed.losses(), again.losses()
+def compare(steps: int, first: int, reference: Run, crashed: Run, restarted: Run) -> None:
+    """Check that the losses before and after the crash equal those of the reference run."""
+    expected, before, after = reference.losses(), crashed.losses(), restarted.losses()
     if sorted(expected) != list(range(steps)):
-        raise Failed(f"the uninterrupted run has {len(expected)} losses, not {steps}")
+        raise DemoError(f"the uninterrupted run has {len(expected)} losses, not {steps}")
     if sorted(after) != list(range(first, steps)) or not 0 < first < steps:
-        raise Failed(f"the second start resumed at step {first} and has losses of {len(after)} steps")
-    say("\n      step   uninterrupted      after the restart")
+        raise DemoError(f"the restarted run resumed at step {first} and has losses of {len(after)} steps")
+    echo("\n      step   uninterrupted      after the restart")
     for step in sorted({first, first + 1, (first + steps) // 2, steps - 1}):
         mark = "=" if after[step] == expected[step] else "DIFFERENT"
-        say(f"      {step + 1:4}   {float.fromhex(expected[step]):.12f}     {float.fromhex(after[step]):.12f}  {mark}")
+        echo(f"      {step + 1:4}   {float.fromhex(expected[step]):.12f}     {float.fromhex(after[step]):.12f}  {mark}")
     different = [step for run in (before, after) for step in run if run[step] != expected[step]]
     if different:
-        raise Failed(f"{len(different)} losses differ from those of the uninterrupted run, at steps {different[:10]}")
+        raise DemoError(
+            f"{len(different)} losses differ from those of the uninterrupted run, at steps {different[:10]}"
+        )
 
 
 @contextlib.contextmanager
-def alone() -> Iterator[None]:
-    """One demonstration at a time in a checkout: they would share .quickstart/. Raises Failed where one runs."""
-    place = os.open(ROOT, os.O_RDONLY | os.O_CLOEXEC)
+def demo_lock() -> Iterator[None]:
+    """Lock the checkout, since concurrent demos would share .quickstart/. Raise DemoError if it is already locked."""
+    fd = os.open(ROOT, os.O_RDONLY | os.O_CLOEXEC)
     try:
         try:
-            fcntl.flock(place, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            raise Failed(f"another quickstart or demonstration runs in {ROOT}. Wait until it has ended.") from None
+            raise DemoError(f"another quickstart or demo is running in {ROOT}. Wait for it to finish.") from None
         yield
     finally:
-        os.close(place)
+        os.close(fd)
 
 
 @dataclass(frozen=True)
 class Directories:
-    """Of one demonstration; removed at its end, but for what lies in HOME."""
+    """Temporary directories of one demo, removed when it ends. HOME is kept."""
 
     run: Path
-    """Short: a socket's path has 107 bytes at most."""
+    """Kept short, because a socket path is limited to 107 bytes."""
     shm: Path
     """On tmpfs."""
 
 
 @contextlib.contextmanager
 def directories() -> Iterator[Directories]:
-    """Empty ones, after what an earlier demonstration left that was killed itself."""
+    """Create empty directories for a demo, first removing anything that a killed demo left behind."""
     checkout = hashlib.blake2b(str(ROOT).encode(), digest_size=4).hexdigest()
     shm = Path(f"/dev/shm/baftd-quickstart-{os.getuid()}-{checkout}")
-    clean_up_after_a_killed_one(shm)
+    remove_leftovers(shm)
     for path in (HOME, LOGS):
         path.mkdir(parents=True)
     run_dir = Path(tempfile.mkdtemp(prefix="baftd-qs-", dir="/tmp"))
@@ -268,13 +288,13 @@ def directories() -> Iterator[Directories]:
         shutil.rmtree(shm, ignore_errors=True)
 
 
-def clean_up_after_a_killed_one(shm: Path) -> None:
-    """End the daemons of an earlier demonstration that was killed itself, and remove what it left."""
-    with contextlib.suppress(OSError, Failed, subprocess.TimeoutExpired):
+def remove_leftovers(shm: Path) -> None:
+    """Stop the daemons and remove the files of an earlier demo that was killed."""
+    with contextlib.suppress(OSError, DemoError, subprocess.TimeoutExpired):
         run_dir = Path((HOME / "run-dir").read_text().strip())
         if run_dir.name.startswith("baftd-qs-") and run_dir.exists():
             for found in run_dir.rglob("baftd.sock"):
-                with contextlib.suppress(Failed):
+                with contextlib.suppress(DemoError):
                     baftd("stop", "--force", "--run-dir", str(found.parent), env=dict(os.environ))
             shutil.rmtree(run_dir, ignore_errors=True)
     shutil.rmtree(shm, ignore_errors=True)
@@ -282,8 +302,7 @@ def clean_up_after_a_killed_one(shm: Path) -> None:
 
 
 def environment(run: Path, shm: Path, home: Path, steps: int) -> dict[str, str]:
-    """By which a daemon, and those who look for it, know their directories; a checkpoint is made durable four times in
-    `steps`."""
+    """Return the environment for a daemon and its clients, with four durable checkpoints in `steps` steps."""
     env = {key: value for key, value in os.environ.items() if not key.startswith("BAFTD_")}
     return env | {
         "BAFTD_RUN_DIR": str(run),
@@ -292,14 +311,14 @@ def environment(run: Path, shm: Path, home: Path, steps: int) -> dict[str, str]:
         "BAFTD_DURABLE_DIR": str(home / "durable"),
         "BAFTD_DURABLE_EVERY": f"{steps // 4} steps",
         "BAFTD_MEMORY_RESERVE": "4 MiB",
-        "BAFTD_INTERVAL": "1 step",  # these steps are too short for what a snapshot costs to be 1 % of them
+        "BAFTD_INTERVAL": "1 step",  # these steps are too short for a snapshot to fit the 1% overhead budget
         "GLOO_SOCKET_IFNAME": "lo",
     }
 
 
 @contextlib.contextmanager
 def daemon(steps: int) -> Iterator[dict[str, str]]:
-    """A daemon in directories of its own; the environment of processes that shall find it."""
+    """Start a private daemon and yield the environment that its clients need."""
     with directories() as here:
         env = environment(here.run, here.shm, HOME, steps)
         (HOME / "durable").mkdir()
@@ -307,34 +326,36 @@ def daemon(steps: int) -> Iterator[dict[str, str]]:
             baftd("start", env=env)
             yield env
         finally:
-            end_daemon(Place(env), "daemon")
+            stop_daemon(Host(env), "daemon")
 
 
-def end_daemon(place: Place, title: str) -> None:
-    """If it still runs; its log is kept."""
-    with contextlib.suppress(Failed, subprocess.TimeoutExpired):
-        baftd("stop", "--force", env=place.env, enter=place.enter)
-    log = Path(place.env["BAFTD_RUN_DIR"], "baftd.log")
+def stop_daemon(host: Host, title: str) -> None:
+    """Stop the daemon if it is running, and keep its log."""
+    with contextlib.suppress(DemoError, subprocess.TimeoutExpired):
+        baftd("stop", "--force", env=host.env, prefix=host.prefix)
+    log = Path(host.env["BAFTD_RUN_DIR"], "baftd.log")
     if log.exists():
         shutil.copy(log, LOGS / f"{title}.log")
 
 
-def tell(story: Callable[[T, list[Run]], None], setting: AbstractContextManager[T]) -> int:
-    """Run a story in its setting, such as `daemon(steps)`; the exit status. `story` gets what the setting gives, and a
-    list for its runs, which are ended whatever happens."""
+def run_demo(demo: Callable[[T, list[Run]], None], setup: AbstractContextManager[T]) -> int:
+    """Run a demo inside the `setup` context, such as `daemon(steps)`, and return the exit code.
+
+    `demo` receives the context's value and a list to append its runs to. Those runs are always stopped.
+    """
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     runs: list[Run] = []
     try:
-        with alone(), setting as given:
+        with demo_lock(), setup as context:
             try:
-                story(given, runs)
+                demo(context, runs)
             finally:
                 for run in runs:
-                    run.end()
-    except Failed as problem:
-        say(f"\nFAILED: {problem}")
+                    run.stop()
+    except DemoError as error:
+        echo(f"\nFAILED: {error}")
         return 1
     except KeyboardInterrupt:
-        say("\ninterrupted; everything is ended")
+        echo("\ninterrupted; all processes were stopped")
         return 130
     return 0

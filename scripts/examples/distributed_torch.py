@@ -1,10 +1,10 @@
-"""DDP or FSDP2 with a snapshot at every step: the same three lines as in a single process.
+"""DDP or FSDP2 with a snapshot at every step: the same three lines as for a single process.
 
     baftd start
     torchrun --nproc-per-node 2 scripts/examples/distributed_torch.py --kind ddp
     torchrun --nproc-per-node 2 scripts/examples/distributed_torch.py --kind fsdp2
 
-Kill any process and start again. Every rank saves what it holds; the daemon commits a step when all ranks have it.
+Kill any process and rerun the command. Each rank saves its own state; a step commits once all ranks have saved it.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ import baft_torch  # baftd
 
 
 def main() -> None:
-    """Train on random numbers, different ones on each rank."""
-    parser = argparse.ArgumentParser(description="A data-parallel training with a snapshot at every step.")
+    """Train on random data that differs between ranks."""
+    parser = argparse.ArgumentParser(description="Data-parallel training with a snapshot at every step.")
     parser.add_argument("--kind", choices=("ddp", "fsdp2"), default="ddp")
     parser.add_argument("--steps", type=int, default=200)
     args = parser.parse_args()

@@ -1,6 +1,6 @@
-"""Four nodes and a Redis server on one machine, for the story in cluster.py.
+"""Four simulated nodes and a Redis server on one machine, for the demo in cluster.py.
 
-Root gets a network for each node, joined by a switch; others get nodes that share the loopback address.
+As root, each node gets a network namespace, and a bridge connects them. Otherwise the nodes share the loopback address.
 """
 
 from __future__ import annotations
@@ -17,120 +17,120 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 
-from demonstration import HOME, LOGS, Failed, Place, baftd, directories, end_daemon, environment
+from demonstration import HOME, LOGS, DemoError, Host, baftd, directories, environment, stop_daemon
 
 __all__ = ["Nodes", "Redis", "four_nodes"]
 
 NAMES = ("node-a", "node-b", "node-c", "node-d")
 SUBNET = "10.78.0"
-"""Of the networks that are made here; nothing else sees it."""
+"""Subnet of the network namespaces; not visible outside them."""
 
 
 class Redis:
-    """A server of our own."""
+    """A private Redis server."""
 
-    def __init__(self, enter: tuple[str, ...], address: str, port: int, data: Path) -> None:
+    def __init__(self, prefix: tuple[str, ...], address: str, port: int, data: Path) -> None:
         path = os.pathsep.join([str(Path(sys.executable).parent), os.environ.get("PATH", os.defpath)])
         program = shutil.which("redis-server", path=path) or shutil.which("valkey-server", path=path)
         if program is None:
-            raise Failed("there is no redis-server. As root: apt-get install redis-server")
+            raise DemoError("redis-server was not found. As root: apt-get install redis-server")
         self.address, self.data = f"{address}:{port}", data
         self._socket = data.parent / "redis.sock"
-        # The first part ends the server when this process ends, however it does.
-        self._command = [*enter, "setpriv", "--pdeathsig", "KILL", program, "--bind", address, "--port", str(port)]
+        # setpriv kills the server when this process exits, even on SIGKILL.
+        self._command = [*prefix, "setpriv", "--pdeathsig", "KILL", program, "--bind", address, "--port", str(port)]
         self._command += ["--unixsocket", str(self._socket), "--dir", str(data), "--appendonly", "yes", "--save", ""]
-        self._command += ["--protected-mode", "no"]  # its network is closed to others
+        self._command += ["--protected-mode", "no"]  # not reachable from other machines
         self.start()
 
     def start(self) -> None:
-        """And wait until it answers."""
+        """Start the server and wait until it responds."""
         self.data.mkdir(exist_ok=True)
         with (LOGS / "redis.log").open("ab") as log:
             self.process = subprocess.Popen(self._command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
         deadline = time.monotonic() + 20
-        while not self._answers():
+        while not self._ping():
             if self.process.poll() is not None or time.monotonic() > deadline:
-                raise Failed(f"Redis does not answer: see {LOGS / 'redis.log'}")
+                raise DemoError(f"Redis did not start: see {LOGS / 'redis.log'}")
             time.sleep(0.02)
 
-    def _answers(self) -> bool:
+    def _ping(self) -> bool:
         with socket.socket(socket.AF_UNIX) as client, contextlib.suppress(OSError):
             client.connect(str(self._socket))
             client.sendall(b"PING\r\n")
             return client.recv(64).startswith(b"+PONG")
         return False
 
-    def lose_everything(self) -> int:
-        """kill -9, and its data is gone; the PID it had."""
+    def kill_and_wipe(self) -> int:
+        """Kill the server, delete its data and return its PID."""
         self.process.kill()
         self.process.wait()
         shutil.rmtree(self.data)
         return self.process.pid
 
-    def end(self) -> None:
-        """By its PID."""
+    def stop(self) -> None:
+        """Kill the server."""
         self.process.kill()
         self.process.wait()
 
 
 @dataclass(frozen=True)
 class Nodes:
-    """What the story gets."""
+    """The simulated cluster."""
 
-    places: dict[str, Place]
-    """By the names of nodes."""
+    hosts: dict[str, Host]
+    """Hosts by node name."""
     redis: Redis
 
     def baftd(self, node: str, *arguments: str) -> str:
-        """Run the command line there."""
-        return baftd(*arguments, env=self.places[node].env, enter=self.places[node].enter)
+        """Run the baftd command on a node and return its stdout."""
+        return baftd(*arguments, env=self.hosts[node].env, prefix=self.hosts[node].prefix)
 
-    def ranks(self, *nodes: str) -> list[Place]:
-        """Two on each of these."""
-        return [self.places[node] for node in nodes for _ in range(2)]
+    def ranks(self, *nodes: str) -> list[Host]:
+        """Return a rank-to-host assignment with two ranks on each of the given nodes."""
+        return [self.hosts[node] for node in nodes for _ in range(2)]
 
 
 @contextlib.contextmanager
 def four_nodes() -> Iterator[Nodes]:
-    """Each with directories and a daemon of its own."""
+    """Start Redis and four nodes, each with its own directories and daemon."""
     with contextlib.ExitStack() as stack:
-        here = stack.enter_context(directories())
-        apart = os.geteuid() == 0 and all(shutil.which(tool) for tool in ("ip", "nsenter"))
-        hosts = ("redis", *NAMES)
-        enter = stack.enter_context(networks(hosts, here.run.name)) if apart else dict.fromkeys(hosts, ())
-        address = {host: f"{SUBNET}.{number}" if apart else "127.0.0.1" for number, host in enumerate(hosts, 1)}
-        redis = Redis(enter["redis"], address["redis"], 6379 if apart else free_port(), here.run / "redis-data")
-        stack.callback(redis.end)
-        places = {}
+        dirs = stack.enter_context(directories())
+        isolated = os.geteuid() == 0 and all(shutil.which(tool) for tool in ("ip", "nsenter"))
+        names = ("redis", *NAMES)
+        prefixes = stack.enter_context(networks(names, dirs.run.name)) if isolated else dict.fromkeys(names, ())
+        address = {host: f"{SUBNET}.{number}" if isolated else "127.0.0.1" for number, host in enumerate(names, 1)}
+        redis = Redis(prefixes["redis"], address["redis"], 6379 if isolated else free_port(), dirs.run / "redis-data")
+        stack.callback(redis.stop)
+        hosts = {}
         for name in NAMES:
-            for path in (here.shm / name, HOME / name / "durable"):
+            for path in (dirs.shm / name, HOME / name / "durable"):
                 path.mkdir(parents=True)
-            env = environment(here.run / name, here.shm / name, HOME / name, 200)
+            env = environment(dirs.run / name, dirs.shm / name, HOME / name, 200)
             env |= {"BAFTD_NODE": name, "BAFTD_REDIS": f"redis://{redis.address}", "BAFTD_INTERVAL": "4 steps"}
-            places[name] = Place(env, address[name], enter[name])
-        if apart:
-            exchange_keys(places)
-        for name, place in places.items():
-            stack.callback(end_daemon, place, name)
-        on_all(places, "start")
-        yield Nodes(places, redis)
+            hosts[name] = Host(env, address[name], prefixes[name])
+        if isolated:
+            exchange_keys(hosts)
+        for name, place in hosts.items():
+            stack.callback(stop_daemon, place, name)
+        run_on_all(hosts, "start")
+        yield Nodes(hosts, redis)
 
 
-def exchange_keys(places: dict[str, Place]) -> None:
-    """A key for each node, and the list of all on each: over a network daemons speak encrypted, and with none else."""
-    lines = on_all(places, "keygen")
-    for place in places.values():
-        Path(place.env["BAFTD_STATE_DIR"], ".keys", "allowed").write_text("".join(lines))
+def exchange_keys(hosts: dict[str, Host]) -> None:
+    """Generate a key on each node and allow all keys everywhere. Daemons need keys to connect over a network."""
+    lines = run_on_all(hosts, "keygen")
+    for host in hosts.values():
+        Path(host.env["BAFTD_STATE_DIR"], ".keys", "allowed").write_text("".join(lines))
 
 
-def on_all(places: dict[str, Place], *arguments: str) -> list[str]:
-    """Run a command of baftd on each node, at the same time; what they print."""
+def run_on_all(hosts: dict[str, Host], *arguments: str) -> list[str]:
+    """Run a baftd command on all nodes concurrently and return their outputs."""
     with ThreadPoolExecutor() as pool:
-        return list(pool.map(lambda place: baftd(*arguments, env=place.env, enter=place.enter), places.values()))
+        return list(pool.map(lambda host: baftd(*arguments, env=host.env, prefix=host.enter), hosts.values()))
 
 
 def free_port() -> int:
-    """Of the loopback address."""
+    """Return a free loopback port."""
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         return int(probe.getsockname()[1])
@@ -138,24 +138,27 @@ def free_port() -> int:
 
 @contextlib.contextmanager
 def networks(hosts: Sequence[str], name: str) -> Iterator[dict[str, tuple[str, ...]]]:
-    """A network namespace for each host and one for the switch that joins them; the commands that enter them."""
-    switch, *own = made = [f"{name}-{host}" for host in ("switch", *hosts)]
-    commands = [f"netns add {one}" for one in made]
+    """Create a network namespace per host and one for their bridge. Yield the command prefix that enters each."""
+    switch, *host_namespaces = namespaces = [f"{name}-{host}" for host in ("switch", *hosts)]
+    commands = [f"netns add {namespace}" for namespace in namespaces]
     commands += [f"-n {switch} link add switch type bridge forward_delay 0", f"-n {switch} link set switch up"]
-    for number, one in enumerate(own, 1):
+    for number, namespace in enumerate(host_namespaces, 1):
         commands += [
-            f"-n {switch} link add port{number} type veth peer name eth0 netns {one}",
+            f"-n {switch} link add port{number} type veth peer name eth0 netns {namespace}",
             f"-n {switch} link set port{number} master switch up",
-            f"-n {one} address add {SUBNET}.{number}/24 dev eth0",
-            f"-n {one} link set eth0 up",
-            f"-n {one} link set lo up",
+            f"-n {namespace} address add {SUBNET}.{number}/24 dev eth0",
+            f"-n {namespace} link set eth0 up",
+            f"-n {namespace} link set lo up",
         ]
     try:
         for command in commands:
-            done = subprocess.run(["ip", *command.split()], capture_output=True, text=True, timeout=30, check=False)
-            if done.returncode != 0:
-                raise Failed(f"`ip {command}`: {done.stderr.strip()}")
-        yield {host: ("nsenter", f"--net=/run/netns/{one}") for host, one in zip(hosts, own, strict=True)}
+            result = subprocess.run(["ip", *command.split()], capture_output=True, text=True, timeout=30, check=False)
+            if result.returncode != 0:
+                raise DemoError(f"`ip {command}`: {result.stderr.strip()}")
+        yield {
+            host: ("nsenter", f"--net=/run/netns/{namespace}")
+            for host, namespace in zip(hosts, host_namespaces, strict=True)
+        }
     finally:
-        for one in made:
-            subprocess.run(["ip", "netns", "delete", one], capture_output=True, timeout=30, check=False)
+        for namespace in namespaces:
+            subprocess.run(["ip", "netns", "delete", namespace], capture_output=True, timeout=30, check=False)

@@ -1,6 +1,8 @@
 """Linear regression with momentum in plain numpy, checkpointed at every step.
 
-baftd start && python scripts/examples/numpy_job.py     kill it at any moment and start it again
+    baftd start && python scripts/examples/numpy_job.py
+
+Kill it at any time and rerun it to resume.
 """
 
 import sys
@@ -25,7 +27,7 @@ with baft_client.attach_arrays(
     for step in range(ckpt.resume(), steps):
         rows = order.integers(0, len(x), 256)
         error = x[rows] @ (w - target)
-        with ckpt.update():  # w and m change in here and nowhere else
+        with ckpt.update():  # w and m may change only inside this block
             m[:] = 0.9 * m + x[rows].T @ error / len(rows)
             w -= 0.05 * m
         ckpt.step()

@@ -1,14 +1,14 @@
-"""The same small PanGu as MindSpore runs it on Ascend: semi-automatic parallel, pipeline, `Model.train`.
+"""A small PanGu on Ascend with MindSpore: semi-automatic parallelism, pipeline stages and `Model.train`.
 
-    baftd start                                        on each node
+    baftd start    # on each node
     msrun --worker_num=8 --local_worker_num=8 --join=True --log_dir=logs scripts/examples/pangu_ascend.py
 
-Eight devices are two stages of two replicas, whose layers are cut in two. Kill the job at any moment and start it
-again: it goes on. Snapshots take one line, marked so; the script has no other part in them. `sink_size=1` is what makes
-every step a boundary: with a larger one MindSpore comes back to the host only after so many.
+The eight devices form 2 pipeline stages x 2 data-parallel replicas x 2 tensor-parallel shards. Kill the job at any
+time and rerun it to resume. Only the lines marked `# baftd` are specific to baftd. `sink_size=1` allows a snapshot at
+every step; with a larger value, MindSpore returns to the host only once per `sink_size` steps.
 
-This script has not been run on Ascend: none was at hand. Its network is trained for some steps in the tests, on one
-CPU. Stages, cuts and loss scaling were compiled for eight devices without having them.
+This script has not been run on Ascend hardware. The tests train its network for a few steps on one CPU. The pipeline,
+sharding and loss scaling were compiled for eight devices, but not executed.
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ from pangu_model import Config, Head, WarmUpCosine, decay_groups, layers, text
 
 from baft_mindspore import BaftCallback  # baftd
 
-STAGES, REPLICAS, CUTS = 2, 2, 2
+STAGES, REPLICAS, TENSOR_PARALLEL = 2, 2, 2
 MICRO_BATCHES, MICRO_BATCH = 4, 8
 
 
 class PanGu(nn.Cell):  # type: ignore[misc]
-    """All layers and the loss."""
+    """The full model, including the loss."""
 
     def __init__(self, config: Config) -> None:
         super().__init__()
@@ -39,26 +39,26 @@ class PanGu(nn.Cell):  # type: ignore[misc]
         self.head = Head(config)
 
     def construct(self, rows: Any) -> Any:
-        """(batch, length + 1) words to the loss of predicting each from those before it."""
+        """Return the next-token loss for tokens of shape (batch, length + 1)."""
         h = rows[:, :-1]
         for layer in self.layers:
             h = layer(h)
         return self.head(h, rows[:, 1:])
 
 
-def place(net: PanGu, stages: int, replicas: int, cuts: int) -> None:
-    """Say which stage each layer belongs to, and how its matrices are cut."""
+def parallelize(net: PanGu, stages: int, replicas: int, shards: int) -> None:
+    """Assign each layer to a pipeline stage and set the sharding strategy of its matrices."""
     blocks = list(net.layers)[1:]
     net.layers[0].pipeline_stage = 0
     net.head.pipeline_stage = stages - 1
     for number, block in enumerate(blocks):
         block.pipeline_stage = number * stages // len(blocks)
         attention = block.attention
-        for dense in (attention.query, attention.key, attention.value, block.wide):  # along what comes out
-            dense.matmul.shard(((replicas, 1), (cuts, 1)))
-            dense.bias_add.shard(((replicas, cuts), (cuts,)))
-        for dense in (attention.out, block.narrow):  # along what goes in
-            dense.matmul.shard(((replicas, cuts), (1, cuts)))
+        for dense in (attention.query, attention.key, attention.value, block.wide):  # column parallel
+            dense.matmul.shard(((replicas, 1), (shards, 1)))
+            dense.bias_add.shard(((replicas, shards), (shards,)))
+        for dense in (attention.out, block.narrow):  # row parallel
+            dense.matmul.shard(((replicas, shards), (1, shards)))
             dense.bias_add.shard(((replicas, 1), (1,)))
 
 
@@ -76,7 +76,7 @@ def main() -> None:
 
     config = Config(width=1024, layers=8, heads=16, length=1024)
     net = PanGu(config)
-    place(net, STAGES, REPLICAS, CUTS)
+    parallelize(net, STAGES, REPLICAS, TENSOR_PARALLEL)
     data = text(config.length, REPLICAS * MICRO_BATCHES * MICRO_BATCH)
     steps = args.epochs * data.get_dataset_size()
     optimizer = nn.AdamWeightDecay(decay_groups(net.trainable_params(), 0.1), WarmUpCosine(3e-4, 200, steps))

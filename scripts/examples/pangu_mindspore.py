@@ -1,14 +1,17 @@
 """A small PanGu-style GPT, trained by MindSpore as a pipeline over processes, with a snapshot at every step.
 
-    python scripts/examples/pangu_mindspore.py          shows it: train, kill a stage, restore, compare every loss
+Run the demo, which trains, kills a stage, restores and compares every loss:
 
-    baftd start                                         the same by hand: one process for each stage
+    python scripts/examples/pangu_mindspore.py
+
+Or start one process per stage yourself:
+
+    baftd start
     export WORLD_SIZE=2 MASTER_PORT=29500
     for RANK in 0 1; do RANK=$RANK python scripts/examples/pangu_mindspore.py --steps 100 & done; wait
 
-Runs on CPUs in PYNATIVE mode; the schedule (one forward, one backward) is written out below. Kill any process at any
-moment and start all of them again: the run goes on with the losses that it would have had. What is baftd's are the
-lines marked so.
+Runs on CPUs in PyNative mode, with a handwritten 1F1B schedule. Kill any process at any time and restart all of them:
+the job resumes with the same losses as an uninterrupted run. Only the lines marked `# baftd` are specific to baftd.
 """
 
 from __future__ import annotations
@@ -37,26 +40,28 @@ WORLD = "mccl_world_group"
 
 
 class Stage(nn.Cell):  # type: ignore[misc]
-    """The layers of one stage; the last one also has the loss."""
+    """The layers of one pipeline stage. The last stage also computes the loss."""
 
     def __init__(self, config: Config, stage: int, stages: int) -> None:
         super().__init__()
-        first, behind = (1 + config.layers * at // stages for at in (stage, stage + 1))
-        self.layers = nn.SequentialCell(layers(config, first if stage else 0, behind))  # 0 embeds
+        first, end = (1 + config.layers * index // stages for index in (stage, stage + 1))
+        self.layers = nn.SequentialCell(layers(config, first if stage else 0, end))  # layer 0 is the embedding
         self.head = Head(config) if stage == stages - 1 else None
 
     def construct(self, x: Any, target: Any = None) -> Any:
-        """Tokens, or what the stage before has made of them, to hidden states; on the last stage to the loss."""
+        """Map tokens or the previous stage's output to hidden states, or to the loss on the last stage."""
         h = self.layers(x)
         return h if self.head is None else self.head(h, target)
 
 
 class Pipeline:
-    """This process's part of a step: 1F1B. A backward pass computes its forward pass again, so that a stage keeps the
-    inputs of micro-batches under way and nothing else."""
+    """The 1F1B schedule of one rank.
+
+    The backward pass recomputes the forward pass, so a stage stores only the inputs of in-flight micro-batches.
+    """
 
     def __init__(self, net: Stage, rank: int, stages: int, shape: tuple[int, ...], ckpt: Any) -> None:
-        """`shape`: of the hidden states of a micro-batch."""
+        """Create the schedule. `shape` is the shape of one micro-batch's hidden states."""
         self.net, self.rank, self.stages, self.shape, self.ckpt = net, rank, stages, shape, ckpt
         self.first, self.last = rank == 0, rank == stages - 1
         gradients = ops.GradOperation(get_all=not self.first, get_by_list=True, sens_param=True)
@@ -64,7 +69,7 @@ class Pipeline:
         self.sent: list[Any] = []
 
     def step(self, batch: Any, scale: Any) -> tuple[float, list[Any]]:
-        """The mean loss of the micro-batches (last stage; else 0.0) and the sums of the gradients, times `scale`."""
+        """Return the mean loss (0.0 except on the last stage) and the summed gradients, multiplied by `scale`."""
         inputs: dict[int, tuple[Any, ...]] = {}
         loss, total = 0.0, []
         for kind, micro in self.order():
@@ -79,51 +84,51 @@ class Pipeline:
                 else:
                     self.send(out, self.rank + 1)
             else:
-                above = scale / MICRO_BATCHES if self.last else self.receive(self.rank + 1)
+                output_grad = scale / MICRO_BATCHES if self.last else self.receive(self.rank + 1)
                 with self.ckpt.operation(kind, self.rank, micro):  # baftd
-                    found = self.gradients(*inputs.pop(micro), above)
-                    below, own = (None, found) if self.first else found
-                    total = [a + b for a, b in zip(total, own, strict=True)] if total else list(own)
-                if below is not None:
-                    self.send(below[0], self.rank - 1)
+                    grads = self.gradients(*inputs.pop(micro), output_grad)
+                    input_grads, param_grads = (None, grads) if self.first else grads
+                    total = [a + b for a, b in zip(total, param_grads, strict=True)] if total else list(param_grads)
+                if input_grads is not None:
+                    self.send(input_grads[0], self.rank - 1)
         with self.ckpt.window(EventKind.WAIT_SEND):  # baftd
-            for _, sending in self.sent:
-                sending.wait()
+            for _, request in self.sent:
+                request.wait()
         self.sent.clear()
         return loss, total
 
     def order(self) -> Iterator[tuple[EventKind, int]]:
-        """What this stage does, one behind the other: forwards ahead, then one forward, one backward."""
-        ahead = min(MICRO_BATCHES, self.stages - 1 - self.rank)
-        for micro in range(ahead):
+        """Yield this stage's operations in order: warm-up forwards, then alternating forward and backward."""
+        warmup = min(MICRO_BATCHES, self.stages - 1 - self.rank)
+        for micro in range(warmup):
             yield EventKind.FORWARD, micro
         for micro in range(MICRO_BATCHES):
-            if micro + ahead < MICRO_BATCHES:
-                yield EventKind.FORWARD, micro + ahead
+            if micro + warmup < MICRO_BATCHES:
+                yield EventKind.FORWARD, micro + warmup
             yield EventKind.BACKWARD, micro
 
     def receive(self, source: int) -> Any:
-        """Hidden states, or their gradient, from a neighbour."""
-        arrived = Tensor(np.empty(self.shape, np.float16))
+        """Receive hidden states or their gradient from a neighboring stage."""
+        buffer = Tensor(np.empty(self.shape, np.float16))
         with self.ckpt.window():  # baftd
-            dist.recv(arrived, source, group=WORLD)
-        return arrived.astype(ms.float32)
+            dist.recv(buffer, source, group=WORLD)
+        return buffer.astype(ms.float32)
 
     def send(self, tensor: Any, to: int) -> None:
-        """Without waiting, in half precision: a gradient may overflow, which the loss scale is for."""
+        """Send asynchronously in half precision. Gradients may overflow; loss scaling handles that."""
         half = tensor.astype(ms.float16)
-        self.sent.append((half, dist.isend(half, to, group=WORLD)))  # kept until it has gone
+        self.sent.append((half, dist.isend(half, to, group=WORLD)))  # keep the tensor alive until it is sent
 
     def norm(self, gradients: Sequence[Any]) -> float:
-        """Of the gradients of all stages together; not finite on all where it is not on one."""
+        """Return the global gradient norm. It is non-finite on all stages if it is on any."""
         squares = Tensor(np.float32([sum(float(each.square().sum()) for each in gradients)]))
         with self.ckpt.window(EventKind.WAIT_COLLECTIVE):  # baftd
             dist.all_reduce(squares, group=WORLD)
         return math.sqrt(float(squares[0]))
 
 
-def join(rank: int, stages: int) -> None:
-    """Set MindSpore up, and meet the other processes: through a store of rank 0, without a scheduler process."""
+def init_process_group(rank: int, stages: int) -> None:
+    """Configure MindSpore and create the process group through a TCP store on rank 0, without a scheduler process."""
     from mindspore.communication.management import _init_with_store
     from mindspore.mint.distributed import distributed
 
@@ -135,15 +140,17 @@ def join(rank: int, stages: int) -> None:
     _init_with_store(
         backend="mccl", timeout=datetime.timedelta(seconds=60), world_size=stages, rank=rank, store=store
     )  # fmt: skip
-    # MindSpore 2.10 looks the ranks of point-to-point calls up under the name that the group has on Ascend.
+    # MindSpore 2.10 looks up point-to-point ranks under the Ascend name of the group.
     distributed._GROUP_RANK_CACHE["hccl_world_group"] = rank
     distributed._GROUP_SIZE_CACHE["hccl_world_group"] = stages
     dist.barrier(WORLD)
 
 
-def train(pipeline: Pipeline, optimizer: Any, scaler: Any, batch: Any) -> tuple[float, float]:
-    """One step; loss (last stage) and norm of the gradients. Where they overflow there is no update: the next step has
-    a smaller scale."""
+def train_step(pipeline: Pipeline, optimizer: Any, scaler: Any, batch: Any) -> tuple[float, float]:
+    """Run one step and return the loss (last stage only) and the gradient norm.
+
+    If the gradients overflow, skip the update and lower the loss scale.
+    """
     loss, scaled = pipeline.step(batch, scaler.scale_value)
     gradients = scaler.unscale(tuple(scaled))
     norm = pipeline.norm(gradients)
@@ -160,11 +167,11 @@ def main() -> None:
     parser.add_argument("--steps", type=int, default=100)
     parser.add_argument("--width", type=int, default=64)
     parser.add_argument("--layers", type=int, default=4)
-    parser.add_argument("--log", type=Path, help="write a line for each step: step, loss (hexadecimal), seconds")
+    parser.add_argument("--log", type=Path, help="write one line per step: step, loss (hexadecimal), seconds")
     args = parser.parse_args()
     rank, stages = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
 
-    join(rank, stages)
+    init_process_group(rank, stages)
     config = Config(width=args.width, layers=args.layers)
     net = Stage(config, rank, stages)
     dataset.config.set_seed(7)  # the same order on all stages; ms.set_seed() would change it
@@ -174,21 +181,21 @@ def main() -> None:
 
     with baft_mindspore.attach(net, optimizer, job=args.job, extra={"scaler": scaler}) as ckpt:  # baftd
         ckpt.pipeline(rank, stages, MICRO_BATCHES)  # baftd
-        began = time.perf_counter()
+        start = time.perf_counter()
         first = ckpt.resume()  # baftd
-        print(f"resumed step={first} seconds={time.perf_counter() - began:.3f}", flush=True)
+        print(f"resumed step={first} seconds={time.perf_counter() - start:.3f}", flush=True)
         pipeline = Pipeline(net, rank, stages, (MICRO_BATCH, config.length, config.width), ckpt)
-        began = time.perf_counter()
+        start = time.perf_counter()
         for step, batch in enumerate(batches(config, first, args.steps), first):
-            loss, norm = train(pipeline, optimizer, scaler, batch)
+            loss, norm = train_step(pipeline, optimizer, scaler, batch)
             now = time.perf_counter()
-            report(args.log, step, loss, norm, now - began)
-            began = now
+            report(args.log, step, loss, norm, now - start)
+            start = now
             ckpt.step()  # baftd
 
 
 def batches(config: Config, first: int, steps: int) -> Iterator[Any]:
-    """Those of steps `first` to `steps`, each (MICRO_BATCHES * MICRO_BATCH, length + 1) letters."""
+    """Yield the batches of steps `first` to `steps`, each of shape (MICRO_BATCHES * MICRO_BATCH, length + 1)."""
     data = text(config.length, MICRO_BATCHES * MICRO_BATCH)
     data.set_init_step(first)
     epochs = -(-steps // data.get_dataset_size())
@@ -201,12 +208,12 @@ def batches(config: Config, first: int, steps: int) -> Iterator[Any]:
 
 
 def report(log: Path | None, step: int, loss: float, norm: float, seconds: float) -> None:
-    """Say how far training is; the last stage knows the loss."""
+    """Log the step, or print progress on the last stage, which has the loss."""
     if log is not None:
         with log.open("a") as out:
             out.write(f"{step} {loss.hex()} {seconds:.6f}\n")
     elif loss and (step + 1) % 10 == 0:
-        print(f"step {step + 1:4}  loss {loss:.4f}  norm of gradients {norm:.3f}", flush=True)
+        print(f"step {step + 1:4}  loss {loss:.4f}  gradient norm {norm:.3f}", flush=True)
 
 
 if __name__ == "__main__":

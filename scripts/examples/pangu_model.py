@@ -1,7 +1,7 @@
-"""A small GPT in the manner of PanGu-alpha: transformer layers, and a query layer on top that asks by position.
+"""A small GPT in the style of PanGu-alpha: transformer layers topped by a query layer with positional queries.
 
-Shared by pangu_mindspore.py, which runs it as a pipeline over processes, and pangu_ascend.py, which leaves that to
-MindSpore. Nothing in here knows of baftd.
+Used by pangu_mindspore.py, which implements its own pipeline, and pangu_ascend.py, which uses MindSpore's. This module
+does not depend on baftd.
 """
 
 from __future__ import annotations
@@ -21,20 +21,20 @@ __all__ = ["Block", "Config", "Embedding", "Head", "QueryLayer", "WarmUpCosine",
 
 @dataclass(frozen=True)
 class Config:
-    """Sizes of the model."""
+    """Model dimensions."""
 
     width: int = 64
     layers: int = 4
-    """The query layer is the last of them."""
+    """Number of layers, including the final query layer."""
     heads: int = 4
     length: int = 32
-    """Tokens of a sequence."""
-    words: int = 128
-    """Tokens that there are: the letters of ASCII."""
+    """Sequence length, in tokens."""
+    vocab_size: int = 128
+    """Vocabulary size (ASCII characters)."""
 
 
-def _dense(into: int, out: int) -> Any:
-    return nn.Dense(into, out, weight_init=Normal(0.02))
+def _dense(in_features: int, out_features: int) -> Any:
+    return nn.Dense(in_features, out_features, weight_init=Normal(0.02))
 
 
 def _norm(config: Config) -> Any:
@@ -42,44 +42,48 @@ def _norm(config: Config) -> Any:
 
 
 class Embedding(nn.Cell):  # type: ignore[misc]
-    """Words and their positions."""
+    """Token and position embeddings."""
 
     def __init__(self, config: Config) -> None:
         super().__init__()
-        self.words = Parameter(initializer(Normal(0.02), (config.words, config.width)), name="words")
+        self.words = Parameter(initializer(Normal(0.02), (config.vocab_size, config.width)), name="words")
         self.positions = Parameter(initializer(Normal(0.02), (config.length, config.width)), name="positions")
 
     def construct(self, tokens: Any) -> Any:
-        """Tokens (batch, length) to hidden states (batch, length, width)."""
+        """Map tokens (batch, length) to hidden states (batch, length, width)."""
         return ops.gather(self.words, tokens, 0) + self.positions
 
 
 class Attention(nn.Cell):  # type: ignore[misc]
-    """Causal attention; what asks may be something else than what is looked at."""
+    """Causal attention whose queries may come from a different input than its keys and values."""
 
     def __init__(self, config: Config) -> None:
         super().__init__()
         width = config.width
-        self.heads, self.length, self.size = config.heads, config.length, width // config.heads
+        self.heads, self.length, self.head_size = config.heads, config.length, width // config.heads
         self.query, self.key, self.value = _dense(width, width), _dense(width, width), _dense(width, width)
         self.out = _dense(width, width)
-        self.compare, self.collect = ops.BatchMatMul(transpose_b=True), ops.BatchMatMul()
-        self.future = Tensor(np.triu(np.full((config.length, config.length), -1e4, np.float32), 1))
+        self.score_matmul, self.value_matmul = ops.BatchMatMul(transpose_b=True), ops.BatchMatMul()
+        self.mask = Tensor(np.triu(np.full((config.length, config.length), -1e4, np.float32), 1))
 
-    def construct(self, asks: Any, h: Any) -> Any:
-        """Both (batch, length, width), as the result."""
-        query, key, value = self.split(self.query(asks)), self.split(self.key(h)), self.split(self.value(h))
-        scores = self.compare(query, key) * self.size**-0.5 + self.future
-        found = self.collect(ops.softmax(scores, -1), value)
-        return self.out(found.transpose(0, 2, 1, 3).reshape(-1, self.length, self.heads * self.size))
+    def construct(self, queries: Any, h: Any) -> Any:
+        """Attend from `queries` to `h`. Both inputs and the result have shape (batch, length, width)."""
+        query, key, value = (
+            self.split_heads(self.query(queries)),
+            self.split_heads(self.key(h)),
+            self.split_heads(self.value(h)),
+        )
+        scores = self.score_matmul(query, key) * self.head_size**-0.5 + self.mask
+        context = self.value_matmul(ops.softmax(scores, -1), value)
+        return self.out(context.transpose(0, 2, 1, 3).reshape(-1, self.length, self.heads * self.head_size))
 
-    def split(self, x: Any) -> Any:
-        """(batch, length, width) to (batch, heads, length, size of a head)."""
-        return x.reshape(-1, self.length, self.heads, self.size).transpose(0, 2, 1, 3)
+    def split_heads(self, x: Any) -> Any:
+        """Reshape (batch, length, width) to (batch, heads, length, head size)."""
+        return x.reshape(-1, self.length, self.heads, self.head_size).transpose(0, 2, 1, 3)
 
 
 class Block(nn.Cell):  # type: ignore[misc]
-    """Attention and a two-layer network, each behind a layer norm."""
+    """A pre-norm transformer block: attention followed by a two-layer MLP."""
 
     def __init__(self, config: Config) -> None:
         super().__init__()
@@ -88,78 +92,80 @@ class Block(nn.Cell):  # type: ignore[misc]
         self.wide, self.narrow = _dense(config.width, 4 * config.width), _dense(4 * config.width, config.width)
 
     def construct(self, h: Any) -> Any:
-        """(batch, length, width) to the same."""
+        """Transform hidden states of shape (batch, length, width)."""
         x = self.norm1(h)
-        return self.rest(h, self.attention(x, x))
+        return self.feed_forward(h, self.attention(x, x))
 
-    def rest(self, h: Any, attended: Any) -> Any:
-        """What follows the attention."""
+    def feed_forward(self, h: Any, attended: Any) -> Any:
+        """Apply the attention residual and the MLP."""
         h = h + attended
         return h + self.narrow(ops.gelu(self.wide(self.norm2(h))))
 
 
 class QueryLayer(Block):
-    """The top layer: each position asks, with a vector of its own, for the word that comes next."""
+    """The top layer, in which each position uses a learned query vector to predict the next token."""
 
     def __init__(self, config: Config) -> None:
         super().__init__(config)
         self.asks = Parameter(initializer(Normal(0.02), (config.length, config.width)), name="asks")
 
     def construct(self, h: Any) -> Any:
-        """(batch, length, width) to the same."""
+        """Transform hidden states of shape (batch, length, width)."""
         x = self.norm1(h)
-        return self.rest(h, self.attention(ops.zeros_like(x) + self.asks, x))
+        return self.feed_forward(h, self.attention(ops.zeros_like(x) + self.asks, x))
 
 
 class Head(nn.Cell):  # type: ignore[misc]
-    """Predicts the next word of each position; the loss."""
+    """The next-token prediction head and the loss."""
 
     def __init__(self, config: Config) -> None:
         super().__init__()
         self.norm = _norm(config)
-        self.words = _dense(config.width, config.words)
-        self.count = config.words
+        self.words = _dense(config.width, config.vocab_size)
+        self.count = config.vocab_size
         self.loss = nn.SoftmaxCrossEntropyWithLogits(sparse=True, reduction="mean")
 
     def construct(self, h: Any, target: Any) -> Any:
-        """Hidden states and the words that come next (batch, length) to their mean cross entropy."""
+        """Return the mean cross entropy for target tokens of shape (batch, length)."""
         return self.loss(self.words(self.norm(h)).reshape(-1, self.count), target.reshape(-1))
 
 
-def layers(config: Config, first: int = 0, behind: int | None = None) -> list[Any]:
-    """The model from bottom to top, without its head, or some of its layers. What each begins with depends on its
-    number alone, not on who has the others."""
+def layers(config: Config, first: int = 0, end: int | None = None) -> list[Any]:
+    """Build layers `first` to `end` of the model, without the head.
+
+    Each layer is seeded by its index, so its initial weights do not depend on how the model is partitioned.
+    """
     kinds = [Embedding, *[Block] * (config.layers - 1), QueryLayer]
-    made = []
-    for number, kind in list(enumerate(kinds))[first:behind]:
+    result = []
+    for number, kind in list(enumerate(kinds))[first:end]:
         ms.set_seed(number + 1)
-        made.append(kind(config))
-    return made
+        result.append(kind(config))
+    return result
 
 
 class WarmUpCosine(LearningRateSchedule):  # type: ignore[misc]
-    """Up to `most` in `warm_up` updates, then down to a tenth of it along a cosine."""
+    """Linear warm-up to `max_lr` over `warm_up` updates, then cosine decay to a tenth of it."""
 
-    def __init__(self, most: float, warm_up: int, steps: int) -> None:
+    def __init__(self, max_lr: float, warm_up: int, steps: int) -> None:
         super().__init__()
         self.warm_up = warm_up
-        self.cosine = nn.CosineDecayLR(most / 10, most, steps)
+        self.cosine = nn.CosineDecayLR(max_lr / 10, max_lr, steps)
 
     def construct(self, step: Any) -> Any:
-        """The rate of an update, counted from 0."""
+        """Return the learning rate for a zero-based update index."""
         return self.cosine(step) * ops.minimum(1.0, (step + 1).astype(ms.float32) / self.warm_up)
 
 
 def decay_groups(parameters: list[Any], decay: float) -> list[dict[str, Any]]:
-    """Groups for the optimizer: weights of norms, and biases, do not decay."""
-    still = [one for one in parameters if one.name.endswith((".gamma", ".beta", ".bias"))]
-    weights = [one for one in parameters if not one.name.endswith((".gamma", ".beta", ".bias"))]
-    groups = [{"params": weights, "weight_decay": decay}, {"params": still, "weight_decay": 0.0}]
+    """Return optimizer parameter groups that exempt norm weights and biases from weight decay."""
+    no_decay = [param for param in parameters if param.name.endswith((".gamma", ".beta", ".bias"))]
+    weights = [param for param in parameters if not param.name.endswith((".gamma", ".beta", ".bias"))]
+    groups = [{"params": weights, "weight_decay": decay}, {"params": no_decay, "weight_decay": 0.0}]
     return [*(group for group in groups if group["params"]), {"order_params": parameters}]
 
 
 def text(length: int, batch: int) -> Any:
-    """Python's own manual in sequences of `length` + 1 letters, shuffled, in batches."""
+    """Return Python's built-in documentation as shuffled batches of sequences of `length` + 1 characters."""
     manual = "\n".join(body for _, body in sorted(pydoc_data.topics.topics.items()))
     letters = np.frombuffer(manual.encode("ascii", "replace"), np.uint8)
     rows = letters[: len(letters) // (length + 1) * (length + 1)].reshape(-1, length + 1).astype(np.int32)

@@ -1,10 +1,10 @@
-"""A small PyTorch training with a snapshot at every step.
+"""Single-process PyTorch training with a snapshot at every step.
 
     baftd start
     python scripts/examples/plain_torch.py
 
-Kill it at any moment (Ctrl-C, kill -9) and start it again: it goes on at the step after the last snapshot, and its
-losses are those it would have had. `--steps N` ends it elsewhere, `--fresh` begins anew.
+Kill it at any time (Ctrl-C, kill -9) and rerun it: it resumes after the last snapshot, with the same losses as an
+uninterrupted run. `--steps N` sets the last step; `--fresh` ignores existing checkpoints.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ import baft_torch
 
 def main() -> None:
     """Train a two-layer network on random numbers."""
-    parser = argparse.ArgumentParser(description="A small training with a snapshot at every step.")
+    parser = argparse.ArgumentParser(description="Train a small model with a snapshot at every step.")
     parser.add_argument("--steps", type=int, default=200)
     parser.add_argument("--fresh", action="store_true")
     args = parser.parse_args()

@@ -1,12 +1,12 @@
-"""Clusters on one machine: nodes with directories and a daemon each, one Redis, ranks placed on them, and their faults.
+"""Simulated clusters on one machine: a daemon per node, one Redis server, trainer ranks and fault injection.
 
     with Cluster(2, zygote=zygote) as cluster:
-        start = cluster.launch(["node-a", "node-a", "node-b", "node-b"], steps=1000)
-        start.wait_committed(5)
-        start.kill()
+        attempt = cluster.launch(["node-a", "node-a", "node-b", "node-b"], steps=1000)
+        attempt.wait_committed(5)
+        attempt.kill()
         assert cluster.launch(["node-b", "node-a", "node-b", "node-a"], steps=20).finish() >= 5
 
-Nodes share the loopback network, or with `network=True` (root only) have one each, whose links can be cut.
+Nodes share the loopback network. With `network=True` (root only), each gets a network namespace whose links can be cut.
 """
 
 from __future__ import annotations
@@ -34,22 +34,22 @@ from scripts.harness.zygote import Zygote
 __all__ = ["PATIENCE", "Answer", "Cluster", "Node", "Start"]
 
 PATIENCE = 60.0
-"""Seconds for what takes one on a quiet machine."""
+"""Timeout in seconds for operations that take about one second on an idle machine."""
 
 REDIS_PORT = 6379
-"""Where each host has all ports for itself."""
+"""Port of Redis when it has its own network namespace."""
 
 
 @dataclass(frozen=True)
 class Answer:
-    """What a command of `baftd` said, and how it ended."""
+    """The exit code and combined output of a `baftd` command."""
 
     code: int
     output: str
 
 
 class Node:
-    """One machine: its directories, its daemon, the ranks that were placed on it."""
+    """A simulated machine with its directories, daemon and ranks."""
 
     def __init__(self, name: str, dirs: RunDirs, zygote: Zygote) -> None:
         self.name = name
@@ -59,7 +59,7 @@ class Node:
         self.ranks: list[TrainerProcess] = []
 
     def baftd(self, *arguments: str, timeout: float = PATIENCE) -> Answer:
-        """Run the command line there."""
+        """Run the baftd command on this node."""
         with tempfile.TemporaryFile() as output:
             process = self.zygote.start(
                 "baftd.cli.main", arguments, env=self.dirs.environ(), cwd=self.dirs.base, stdout=output, stderr=output,
@@ -74,7 +74,7 @@ class Node:
             return Answer(code, output.read().decode(errors="replace"))
 
     def die(self) -> None:
-        """Power off: every process ends at once, what was in memory is gone. `daemon.start()` is its next boot."""
+        """Simulate a power loss: kill every process and erase shared memory. `daemon.start()` boots the node again."""
         for rank in self.ranks:
             rank.process.kill()
         if self.daemon.running:
@@ -86,11 +86,11 @@ class Node:
         self.dirs.shm.mkdir(mode=0o700)
 
     def freeze(self) -> None:
-        """SIGSTOP to every process; `daemon.freeze` for the daemon alone."""
+        """Send SIGSTOP to every process. Use `daemon.freeze` to stop only the daemon."""
         self._signal(signal.SIGSTOP)
 
     def thaw(self) -> None:
-        """SIGCONT to every process."""
+        """Send SIGCONT to every process."""
         self._signal(signal.SIGCONT)
 
     def _signal(self, number: signal.Signals) -> None:
@@ -100,10 +100,10 @@ class Node:
 
 
 class Start:
-    """One start of a job: a process for each rank, on its node."""
+    """One attempt of a job: a process for each rank, on its node."""
 
     def __init__(self, ranks: list[TrainerProcess], steps: int, replicas: bool = False) -> None:
-        """`replicas`: all ranks hold the same."""
+        """Track the ranks. With `replicas`, all of them hold identical state."""
         self.ranks = ranks
         self.steps = steps
         self._replicas = replicas
@@ -113,55 +113,57 @@ class Start:
 
     @property
     def committed(self) -> int:
-        """The newest step that any rank has seen committed in memory."""
+        """Return the newest step that any rank has seen committed to memory."""
         for rank in self.ranks:
             rank.listen()
         return max(rank.committed for rank in self.ranks)
 
     @property
     def reached(self) -> int:
-        """The newest step that all ranks have completed, if they were started with `tell`."""
+        """Return the newest step that all ranks have completed. Needs the trainer option `tell`."""
         for rank in self.ranks:
             rank.listen()
         return min(int((rank.last("stepped") or {"step": 0})["step"]) for rank in self.ranks)
 
     def wait_committed(self, step: int, *, timeout: float = PATIENCE) -> int:
-        """Until that step, or a later one, is committed in memory; which one."""
+        """Wait until `step` or a later step is committed to memory, and return the committed step."""
         wait_until(
             lambda: self.committed >= step,
-            lambda: f"step {step} committed; the ranks said: {[rank.events[-2:] for rank in self.ranks]}",
+            lambda: f"step {step} committed; last rank events: {[rank.events[-2:] for rank in self.ranks]}",
             timeout=timeout,
         )
         return self.committed
 
     def resumed(self, *, timeout: float = PATIENCE) -> int:
-        """Wait until all have resumed, compare each with an uninterrupted run; the step at which they go on."""
-        found = [rank.last("resumed") or rank.wait_for("resumed", timeout) for rank in self.ranks]
-        steps = {event["step"] for event in found}
-        assert len(steps) == 1, f"the ranks go on at different steps: {found}"
+        """Wait until all ranks have resumed, check their state against an uninterrupted run, and return the step."""
+        events = [rank.last("resumed") or rank.wait_for("resumed", timeout) for rank in self.ranks]
+        steps = {event["step"] for event in events}
+        assert len(steps) == 1, f"the ranks resumed from different steps: {events}"
         (step,) = steps
-        for rank, event in zip(self.ranks, found, strict=True):
-            assert event["digest"] == self._digest(step, rank.rank), f"rank {rank.rank} is not what it was at {step}"
+        for rank, event in zip(self.ranks, events, strict=True):
+            assert event["digest"] == self._digest(step, rank.rank), f"rank {rank.rank} has wrong state at step {step}"
         return int(step)
 
     @property
     def source(self) -> str:
-        """The farthest tier from which a rank's state has come: `memory`, `peer` or `durable`; "": all begin anew."""
+        """Return the slowest tier that any rank restored from (`memory`, `peer` or `durable`), or "" for a fresh
+        start.
+        """
         found = {(rank.last("resumed") or {}).get("tier") for rank in self.ranks}
         return next((tier for tier in ("durable", "peer", "memory") if tier in found), "")
 
     def finish(self, *, timeout: float = PATIENCE) -> int:
-        """Wait for the end of all, compare each with an uninterrupted run; the step at which they had begun."""
+        """Wait for all ranks to exit, check their state against an uninterrupted run, and return the resumed step."""
         first = self.resumed(timeout=timeout)
         for rank in self.ranks:
             assert rank.wait(timeout) == 0, f"rank {rank.rank}: {rank.events[-3:]}"
             last = rank.last("finished")
-            assert last is not None, f"rank {rank.rank} did not say that it finished: {rank.events[-3:]}"
-            assert last["digest"] == self._digest(self.steps, rank.rank), f"rank {rank.rank} ended with another state"
+            assert last is not None, f"rank {rank.rank} did not report finishing: {rank.events[-3:]}"
+            assert last["digest"] == self._digest(self.steps, rank.rank), f"rank {rank.rank} has wrong final state"
         return first
 
     def kill(self) -> None:
-        """SIGKILL to all ranks that still run, as nearly at once as can be; wait for their end."""
+        """Send SIGKILL to all running ranks in quick succession, then wait for them."""
         for rank in self.ranks:
             rank.process.kill()
         for rank in self.ranks:
@@ -169,7 +171,7 @@ class Start:
 
 
 class Cluster:
-    """Nodes `node-a`, `node-b` ..., and a Redis server of their own."""
+    """Nodes named `node-a`, `node-b` and so on, with a private Redis server."""
 
     def __init__(
         self,
@@ -181,11 +183,15 @@ class Cluster:
         shared: bool = True,
         **settings: str,
     ) -> None:
-        """Not started yet: use a with statement, which starts Redis and all daemons.
+        """Create the cluster. Use it in a `with` statement to start Redis and the daemons.
 
-        network: each node, and `redis`, is a host of `self.network`. keys: daemons speak encrypted; None: with
-        `network`, where they must. shared: one durable directory for all, else one each. settings: of all daemons,
-        ranks and commands; with `redis=""` the nodes do not know one another.
+        Args:
+            nodes: Number of nodes.
+            zygote: Forks the daemons, ranks and commands.
+            network: Make each node, and `redis`, a separate host of `self.network`.
+            keys: Encrypt traffic between daemons. Defaults to `network`, where encryption is required.
+            shared: Use one durable directory for all nodes instead of one per node.
+            **settings: Settings for all daemons, ranks and commands. With `redis=""`, the nodes are standalone.
         """
         self.nodes: dict[str, Node] = {}
         self._zygote = zygote
@@ -208,7 +214,7 @@ class Cluster:
         self.base = Path(tempfile.mkdtemp(prefix="baftd-t", dir="/tmp"))
         self._stack.callback(shutil.rmtree, self.base)
         self.durable = self.base / "durable" if shared else None
-        """The directory that all nodes share."""
+        """The shared durable directory, or None if each node has its own."""
         if self.durable is not None:
             self.durable.mkdir()
         for _ in range(nodes):
@@ -219,18 +225,20 @@ class Cluster:
 
     @property
     def network(self) -> Network:
-        """Whose links can be cut."""
+        """Return the simulated network, whose links can be cut."""
         assert self._network is not None, "these nodes share one network: Cluster(network=True)"
         return self._network
 
     def committed(self, node: str, job: str = "job", *, tier: str = "memory") -> int:
-        """The newest step committed in memory, or in the `durable` tier, as this node's daemon knows it."""
+        """Return the newest step that this node's daemon knows to be committed to `tier`."""
         jobs = self.nodes[node].daemon.status().jobs
         return max((one.committed.get(tier, 0) for one in jobs if one.job == job), default=0)
 
     def last_copied(self, at: int) -> int:
-        """The newest step that other nodes have copies of, where all ranks were killed as they waited behind step `at`.
-        That one is completed, unless a rank had copied nothing of it yet."""
+        """Wait for and return the newest replicated step, after all ranks were killed while waiting after step `at`.
+
+        The daemons salvage step `at`, unless a rank had not copied any of it yet.
+        """
 
         def found() -> int:
             return at - any("event=step_not_rescued" in node.daemon.log for node in self.nodes.values())
@@ -239,8 +247,7 @@ class Cluster:
         return found()
 
     def add(self, *, ahead: int = 0) -> Node:
-        """One more node, with directories of its own; its daemon is not started. All its clocks are `ahead` seconds
-        ahead (root only)."""
+        """Add a node without starting its daemon. Its clocks run `ahead` seconds ahead (root only)."""
         name = next(self._names)
         dirs = RunDirs(**{"node": name, "redis": self.redis.url, "copies_every": "0 s", **self._settings})
         if "durable_url" not in self._settings:
@@ -259,14 +266,14 @@ class Cluster:
         return node
 
     def _make_key(self, name: str, directory: Path) -> None:
-        """One list of allowed keys for all nodes, which grows with them."""
+        """Generate a node's key and append it to the allow list that all nodes share."""
         allowed = self.base / "allowed"
         with allowed.open("a") as lines:
             lines.write(f"{name} {make_keys(directory).public}\n")
         (directory / "allowed").symlink_to(allowed)
 
     def replace(self, name: str) -> Node:
-        """That machine is gone for good; a new one with empty memory and disks takes its place, and runs."""
+        """Remove a node permanently, and start a new one with empty memory and disks."""
         gone = self.nodes.pop(name)
         gone.die()
         gone.dirs.close()
@@ -283,12 +290,14 @@ class Cluster:
         each: Sequence[Mapping[str, Any]] = (),
         **options: Any,
     ) -> Start:
-        """Start a job with a rank on each of these nodes, in the order of ranks. options: as for `TrainerProcess`.
-        each: more of them, for each rank."""
+        """Launch a job with one rank per entry of `places`, a list of node names in rank order.
+
+        `options` go to every `TrainerProcess`; `each` holds additional options per rank.
+        """
         incarnation = f"{next(self._incarnations):032x}"
         ranks: list[TrainerProcess] = []
-        start = Start(ranks, steps, options.get("replicas", False))
-        self._starts.append(start)
+        attempt = Start(ranks, steps, options.get("replicas", False))
+        self._starts.append(attempt)
         for rank, name in enumerate(places):
             node = self.nodes[name]
             ranks.append(
@@ -298,10 +307,10 @@ class Cluster:
                 )
             )  # fmt: skip
             node.ranks.append(ranks[-1])
-        return start
+        return attempt
 
     def logs(self) -> Iterator[tuple[str, str]]:
-        """(title, end of the text) of every log of every node, and of Redis."""
+        """Yield (title, tail) for the logs of all nodes and of Redis."""
         for node in self.nodes.values():
             for title, text in node.dirs.logs():
                 yield f"{node.name} {title}", text
@@ -309,7 +318,7 @@ class Cluster:
             yield "redis", self.redis.log.read_text(errors="replace")[-5000:]
 
     def start(self) -> Cluster:
-        """Redis, then all daemons."""
+        """Start Redis and then all daemons."""
         self.redis.start()
         for node in self.nodes.values():
             node.daemon.spawn()
@@ -318,15 +327,15 @@ class Cluster:
         return self
 
     def close(self) -> list[str]:
-        """End everything and remove all directories; names what was found running that nobody here had started."""
-        for start in self._starts:
-            for rank in start.ranks:
+        """Stop everything and remove all directories. Return descriptions of any leaked processes."""
+        for attempt in self._starts:
+            for rank in attempt.ranks:
                 rank.close()
-        left = [line for node in self.nodes.values() for line in node.dirs.close()]
+        leaked = [line for node in self.nodes.values() for line in node.dirs.close()]
         for clocks in self._clocks:
             clocks.close()
         self._stack.close()
-        return left
+        return leaked
 
     def __enter__(self) -> Cluster:
         try:
@@ -339,9 +348,9 @@ class Cluster:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         try:
-            if kind is not None:  # with the directories the logs go: the test's report keeps them
+            if kind is not None:  # print the logs before their directories are removed
                 for title, text in self.logs():
                     print(f"--- {title}\n{text}")
-        finally:  # also where nobody reads the output any more
+        finally:  # clean up even if stdout is closed
             left = self.close()
         assert kind is not None or not left, f"still running: {left}"

@@ -1,4 +1,4 @@
-"""Real daemons for tests: directories of their own, started as a user would, ended by their own PID."""
+"""Real daemons for tests and benchmarks, run in private directories and stopped by PID."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from scripts.harness.zygote import Forked, Zygote
 
 ROOT = Path(__file__).resolve().parents[2]
-"""Of the repository."""
+"""The repository root."""
 
 _serial = itertools.count(1)
 
@@ -32,19 +32,26 @@ _serial = itertools.count(1)
 def wait_until(
     ready: Callable[[], bool], what: str | Callable[[], str], *, timeout: float = 20.0, pause: float = 0.002
 ) -> None:
-    """Poll `ready` until it is true; fail naming `what` after `timeout` seconds. `pause`: seconds after the first look,
-    then growing to 0.05."""
+    """Poll `ready` until it returns True, or fail with the description `what` after `timeout` seconds.
+
+    The poll interval starts at `pause` seconds and grows to 0.05.
+    """
     deadline = time.monotonic() + timeout
     while not ready():
         if time.monotonic() > deadline:
-            raise AssertionError(f"not within {timeout:g} s: {what if isinstance(what, str) else what()}")
+            raise AssertionError(
+                f"timed out after {timeout:g} s waiting for: {what if isinstance(what, str) else what()}"
+            )
         time.sleep(pause)
         pause = max(pause, min(0.05, pause * 1.5))
 
 
 def look_for(base: Path, pattern: str) -> list[Path]:
-    """What `Path.rglob` finds below `base`, sorted, where a daemon is at work: what vanishes meanwhile counts as gone.
-    That one raises FileNotFoundError for a directory that goes while it looks."""
+    """Return the sorted paths under `base` that match `pattern`.
+
+    Unlike `Path.rglob`, this does not raise FileNotFoundError when a running daemon removes a directory during the
+    scan.
+    """
     return sorted(
         path
         for folder, folders, files in os.walk(base)
@@ -54,7 +61,7 @@ def look_for(base: Path, pattern: str) -> list[Path]:
 
 
 def processes_with(variable: str, value: str) -> list[int]:
-    """Live processes of this user whose environment holds `variable=value`, this one left out."""
+    """Return the PIDs of this user's other processes whose environment contains `variable=value`."""
     wanted = f"{variable}={value}".encode()
     found = []
     for entry in os.scandir("/proc"):
@@ -62,7 +69,7 @@ def processes_with(variable: str, value: str) -> list[int]:
             continue
         try:
             environ = Path(entry.path, "environ").read_bytes().split(b"\0")
-        except OSError:  # another user's, or gone
+        except OSError:  # owned by another user, or already exited
             continue
         if wanted in environ:
             found.append(int(entry.name))
@@ -70,11 +77,14 @@ def processes_with(variable: str, value: str) -> list[int]:
 
 
 class RunDirs:
-    """Directories of one test: run and state (short paths: the socket's must stay under 107 bytes), durable on the disk
-    that holds the temporary directory, shm on tmpfs. `close` removes them all."""
+    """The directories of one test, which `close` removes.
+
+    `run` and `state` have short paths, because a socket path is limited to 107 bytes. `durable` is under /tmp, and
+    `shm` is on tmpfs.
+    """
 
     def __init__(self, **settings: str) -> None:
-        """`settings`: more settings by name, as text, for every process started with `environ`."""
+        """Create the directories. `settings` apply to every process started with `environ`."""
         self.base = Path(tempfile.mkdtemp(prefix="baftd-t", dir="/tmp"))
         self.run = self.base / "run"
         self.state = self.base / "state"
@@ -84,16 +94,16 @@ class RunDirs:
         self.durable.mkdir()
         self.more = dict(settings)
         self.place: Place | None = None
-        """Where the zygote's processes of these directories run; None: where it runs itself."""
+        """Namespaces for processes that a zygote forks for these directories; None keeps the zygote's own."""
         self.daemons: list[Daemon] = []
 
     @property
     def socket(self) -> Path:
-        """The control socket of a daemon that runs here."""
+        """Return the path of the daemon's control socket."""
         return self.run / "baftd.sock"
 
     def environ(self, **settings: str) -> dict[str, str]:
-        """This process's environment, without BAFTD_* variables of the caller's, with those of these directories."""
+        """Return this process's environment with its BAFTD_* variables replaced by those for these directories."""
         environ = {key: value for key, value in os.environ.items() if not key.startswith("BAFTD_")}
         paths = [str(ROOT), str(ROOT / "clients"), str(ROOT / "adapters"), os.environ.get("PYTHONPATH", "")]
         environ["PYTHONPATH"] = os.pathsep.join(path for path in paths if path)
@@ -104,7 +114,7 @@ class RunDirs:
             "shm_dir": str(self.shm),
             "node": "node-a",
             "memory_reserve": "1 MiB",
-            "interval": "1 step",  # what a test counts must not depend on how fast the machine is
+            "interval": "1 step",  # keep snapshot counts independent of machine speed
             **self.more,
             **settings,
         }
@@ -112,51 +122,54 @@ class RunDirs:
         return environ
 
     def settings(self, **settings: str) -> Settings:
-        """The same as a `Settings` value, for code that runs inside the test."""
+        """Return the same configuration as a `Settings` object, for in-process use."""
         from baftd.settings import load_settings
 
         variables = {k: v for k, v in self.environ(**settings).items() if k.startswith("BAFTD_")}
         return load_settings(environ=variables, files=())
 
     def logs(self) -> Iterator[tuple[str, str]]:
-        """(title, end of the text) of every log below `base`."""
+        """Yield (title, tail) for every log under `base`."""
         for path in look_for(self.base, "*.log"):
             with contextlib.suppress(OSError):
                 yield str(path.relative_to(self.base)), path.read_text(errors="replace")[-20_000:]
 
     def close(self) -> list[str]:
-        """End what still runs here, by PID, remove the directories; names what was still running."""
+        """Kill the remaining processes and remove the directories. Return descriptions of any leaked processes."""
         known = {daemon.pid for daemon in self.daemons if daemon.process is not None}
         for daemon in self.daemons:
             daemon.close()
-        left = []
+        leaked = []
         for pid in processes_with("BAFTD_RUN_DIR", str(self.run)):
             if pid in known:
                 continue
             with contextlib.suppress(OSError):
                 command = Path(f"/proc/{pid}/cmdline").read_bytes().replace(b"\0", b" ").decode(errors="replace")
-                if not command:  # a zombie of somebody else
+                if not command:  # a zombie of another parent
                     continue
-                left.append(f"pid {pid}: {command.strip()}")
+                leaked.append(f"pid {pid}: {command.strip()}")
                 os.kill(pid, signal.SIGKILL)
         shutil.rmtree(self.shm, ignore_errors=True)
         shutil.rmtree(self.base, ignore_errors=True)
-        return left
+        return leaked
 
 
 class Daemon:
-    """One `baftd start --foreground` in the directories of `dirs`; may be killed and started again."""
+    """A `baftd start --foreground` process in `dirs`, which can be killed and restarted."""
 
     def __init__(self, dirs: RunDirs, *, zygote: Zygote | None = None, **settings: str) -> None:
-        """`settings`: settings of this daemon by name, as text, for example `durable_dir=str(dirs.durable)`.
-        With `zygote` its processes are forked there, which takes milliseconds."""
+        """Create the daemon without starting it.
+
+        `settings` are strings by setting name, for example `durable_dir=str(dirs.durable)`. With `zygote`, the process
+        is forked, which takes milliseconds.
+        """
         self.dirs = dirs
         self.zygote = zygote
         self.more = dict(settings)
         self.process: subprocess.Popen[bytes] | Forked | None = None
         self.starts = 0
         self.command = ["baftd.cli.main", "start", "--foreground"]
-        """The module that is run, and its arguments."""
+        """The module to run and its arguments."""
         dirs.daemons.append(self)
 
     def __enter__(self) -> Daemon:
@@ -171,27 +184,27 @@ class Daemon:
 
     @property
     def pid(self) -> int:
-        """Of the daemon's process."""
+        """Return the daemon's PID."""
         assert self.process is not None, "the daemon was not started"
         return self.process.pid
 
     @property
     def running(self) -> bool:
-        """Whether the process is there."""
+        """Return True if the process is running."""
         return self.process is not None and self.process.poll() is None
 
     @property
     def log(self) -> str:
-        """All that was written by this and earlier starts."""
+        """Return the output of the current and all earlier daemon processes."""
         return "".join(text for title, text in self.dirs.logs() if title.startswith("daemon-"))
 
     def environ(self, **settings: str) -> dict[str, str]:
-        """Environment for processes that talk to this daemon."""
+        """Return the environment for this daemon's clients."""
         return self.dirs.environ(**{**self.more, **settings})
 
     def spawn(self, *, env: Mapping[str, str] | None = None) -> Daemon:
-        """Start the process and do not wait for it to answer."""
-        assert not self.running, "the daemon runs already"
+        """Start the process without waiting for it to respond."""
+        assert not self.running, "the daemon is already running"
         self.starts += 1
         environ, cwd = {**self.environ(), **(env or {})}, self.dirs.base
         command = self.command
@@ -212,26 +225,26 @@ class Daemon:
         return self
 
     def log_file(self) -> IO[bytes]:
-        """Of the present start, to be written to."""
+        """Open the current process's log file for appending."""
         return (self.dirs.base / f"daemon-{id(self):x}-{self.starts}.log").open("ab")
 
     def start(self, *, timeout: float = 30.0, env: Mapping[str, str] | None = None) -> Daemon:
-        """Start the process and wait until it answers."""
+        """Start the process and wait until it responds."""
         self.spawn(env=env)
         self.wait_ready(timeout=timeout)
         return self
 
     def wait_ready(self, *, timeout: float = 30.0) -> None:
-        """Wait until the daemon answers; fail with its log when it ends or does not."""
+        """Wait until the daemon responds. Fail with its log if it exits or times out."""
         deadline = time.monotonic() + timeout
         while True:
             if not self.running:
                 assert self.process is not None
-                raise AssertionError(f"the daemon ended with {self.process.returncode}:\n{self.log[-4000:]}")
+                raise AssertionError(f"the daemon exited with {self.process.returncode}:\n{self.log[-4000:]}")
             if self.dirs.socket.exists() and self._answers():
                 return
             if time.monotonic() > deadline:
-                raise AssertionError(f"the daemon does not answer within {timeout:g} s:\n{self.log[-4000:]}")
+                raise AssertionError(f"the daemon did not respond within {timeout:g} s:\n{self.log[-4000:]}")
             time.sleep(0.02)
 
     def _answers(self) -> bool:
@@ -245,18 +258,18 @@ class Daemon:
         return True
 
     def connection(self, timeout: float = 10.0) -> Connection:
-        """A blocking connection; close it, or use it in a with statement."""
+        """Open a blocking connection, which the caller must close."""
         from baftd.wire.client import Connection
 
         return Connection(self.dirs.socket, connect_timeout=timeout)
 
     def request(self, message: Request, timeout: float = 20.0) -> Reply:
-        """One request, one reply, one connection."""
+        """Send one request on a new connection and return the reply."""
         with self.connection(timeout) as connection:
             return connection.request(message, timeout)
 
     def status(self) -> StatusReply:
-        """What `baftd status` reads."""
+        """Return the reply that `baftd status` displays."""
         from baftd.wire.messages import StatusReply, StatusRequest
 
         reply = self.request(StatusRequest())
@@ -264,29 +277,29 @@ class Daemon:
         return reply
 
     def terminate(self, *, timeout: float = 30.0) -> int:
-        """SIGTERM, wait, return the exit status."""
+        """Send SIGTERM, wait, and return the exit code."""
         assert self.process is not None
         self.process.terminate()
         return self._wait(timeout)
 
     def kill(self, *, timeout: float = 10.0) -> None:
-        """SIGKILL and wait."""
+        """Send SIGKILL and wait."""
         assert self.process is not None
         self.process.kill()
         self._wait(timeout)
 
     def freeze(self) -> None:
-        """SIGSTOP: its connections stay, nothing is answered."""
+        """Send SIGSTOP. Connections stay open, but get no replies."""
         assert self.process is not None
         self.process.send_signal(signal.SIGSTOP)
 
     def thaw(self) -> None:
-        """SIGCONT."""
+        """Send SIGCONT."""
         assert self.process is not None
         self.process.send_signal(signal.SIGCONT)
 
     def restart(self, *, timeout: float = 30.0, env: Mapping[str, str] | None = None) -> Daemon:
-        """SIGKILL and start again."""
+        """Kill the daemon and start it again."""
         if self.running:
             self.kill()
         return self.start(timeout=timeout, env=env)
@@ -298,10 +311,10 @@ class Daemon:
         except subprocess.TimeoutExpired:
             self.process.kill()
             self.process.wait(10)
-            raise AssertionError(f"the daemon did not end within {timeout:g} s:\n{self.log[-4000:]}") from None
+            raise AssertionError(f"the daemon did not exit within {timeout:g} s:\n{self.log[-4000:]}") from None
 
     def close(self) -> None:
-        """End the process if it still runs. It may have been stopped on purpose (SIGSTOP)."""
+        """Stop the process if it is still running, even if it is frozen."""
         if self.running:
             assert self.process is not None
             self.process.send_signal(signal.SIGCONT)

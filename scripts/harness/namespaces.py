@@ -1,7 +1,7 @@
-"""Networks and clocks of their own for the processes of one machine (root only), as descriptors of Linux' namespaces.
+"""Linux network and time namespaces for simulated hosts (root only).
 
-They have no names, so they are gone with the last process that is in them and the last descriptor: a test that is
-killed leaves nothing behind.
+The namespaces are anonymous and held by file descriptors. They disappear with their last process and descriptor, so a
+killed test leaves nothing behind.
 """
 
 from __future__ import annotations
@@ -21,19 +21,19 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 @dataclass(frozen=True)
 class Place:
-    """What a process enters before it runs. A path names a namespace; empty: that of the one who starts it."""
+    """The namespaces that a process enters before it runs, by path. An empty path keeps the parent's namespace."""
 
     network: str = ""
     clocks: str = ""
     wall: float = 0.0
-    """Seconds that `time.time()` is ahead. The kernel has one such clock, so Python's is moved: C does not see it."""
+    """Offset of `time.time()` in seconds. The kernel has one wall clock, so Python is patched; C code is unaffected."""
 
     def launcher(self) -> list[str]:
-        """A command that enters the network, and becomes the program that follows."""
+        """Return a command prefix that enters the network namespace and executes the rest of the command."""
         return ["nsenter", f"--net={self.network}"] if self.network else []
 
     def enter(self) -> None:
-        """Of the whole process, which must have one thread."""
+        """Move this process, which must be single-threaded, into the namespaces."""
         for path, kind in ((self.network, _NETWORK), (self.clocks, _CLOCKS)):
             if path:
                 descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
@@ -47,22 +47,22 @@ class Place:
 
 @dataclass
 class Namespace:
-    """Held open until `close`, or until this process ends."""
+    """A namespace that stays open until `close` or until this process exits."""
 
     descriptor: int
     path: str = field(init=False)
-    """For processes of this user, as long as this one lives."""
+    """Path for other processes of this user, valid while this process lives."""
 
     def __post_init__(self) -> None:
         self.path = f"/proc/{os.getpid()}/fd/{self.descriptor}"
 
     def close(self) -> None:
-        """Processes that are in it stay there."""
+        """Close the descriptor. Processes inside the namespace stay there."""
         os.close(self.descriptor)
 
 
 def new_network() -> Namespace:
-    """An empty network: not even its loopback is up."""
+    """Create an empty network namespace, with loopback down."""
 
     def make() -> int:
         _check(_libc.unshare(_NETWORK))
@@ -72,7 +72,7 @@ def new_network() -> Namespace:
 
 
 def new_clocks(ahead: int) -> Namespace:
-    """Where the clocks that count from the machine's start (monotonic, boot) are `ahead` seconds ahead."""
+    """Create a time namespace whose monotonic and boot clocks run `ahead` seconds ahead."""
 
     def make() -> int:
         _check(_libc.unshare(_CLOCKS))
@@ -85,7 +85,7 @@ def new_clocks(ahead: int) -> Namespace:
 
 
 def _in_a_thread(make: Callable[[], int]) -> int:
-    """Only the thread that asks for a new namespace is moved there; it ends at once."""
+    """Call `make` in a short-lived thread, since unshare() moves only the calling thread."""
     made: list[int] = []
     failed: list[OSError] = []
 

@@ -1,4 +1,6 @@
-"""Hosts on one machine (root only): each has a network of its own, a switch joins them, any link can be cut or slow."""
+"""A simulated network (root only): a namespace per host, joined by a bridge, with links that can be cut or
+throttled.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +15,7 @@ import pytest
 from scripts.harness.namespaces import Namespace, new_network
 
 SUBNET = "10.77.0"
-"""Exists in the networks made here alone."""
+"""Used only inside the simulated network."""
 
 _FAULTS = """
 table inet faults {
@@ -25,18 +27,18 @@ table inet faults {
 
 
 def needs_namespaces() -> None:
-    """Skip the test where namespaces cannot be made, with the reason."""
+    """Skip the test, with the reason, if namespaces cannot be created."""
     if os.geteuid() != 0:
-        pytest.skip("needs root: hosts with networks or clocks of their own")
+        pytest.skip("needs root to create network or time namespaces")
     if missing := [name for name in ("ip", "nft", "nsenter") if shutil.which(name) is None]:
         pytest.skip(f"{', '.join(missing)} not found: install iproute2, nftables and util-linux")
 
 
 class Network:
-    """Hosts by name. Nothing of it is seen outside, and outside cannot be reached from it."""
+    """Named hosts on a network that is isolated from the outside in both directions."""
 
     def __init__(self, hosts: Iterable[str] = ()) -> None:
-        """Skips the test where namespaces cannot be made."""
+        """Create the hosts, or skip the test if namespaces cannot be created."""
         needs_namespaces()
         self._hosts: dict[str, tuple[int, Namespace]] = {}
         self._cuts: set[tuple[str, str]] = set()
@@ -46,57 +48,57 @@ class Network:
             self.add(host)
 
     def add(self, host: str) -> None:
-        """One more host, at the next address."""
-        assert host not in self._hosts, f"there is a host {host} already"
+        """Add a host at the next address."""
+        assert host not in self._hosts, f"host {host} already exists"
         number = len(self._hosts) + 1
-        own = new_network()
-        self._hosts[host] = number, own
+        namespace = new_network()
+        self._hosts[host] = number, namespace
         _ip(
             self._switch,
-            f"link add port{number} type veth peer name eth0 netns {own.path}",
+            f"link add port{number} type veth peer name eth0 netns {namespace.path}",
             f"link set port{number} master switch up",
         )
-        _ip(own, "link set lo up", f"address add {self.address(host)}/24 dev eth0", "link set eth0 up")
-        _run(own, ["nft", "-f", "-"], _FAULTS)
+        _ip(namespace, "link set lo up", f"address add {self.address(host)}/24 dev eth0", "link set eth0 up")
+        _run(namespace, ["nft", "-f", "-"], _FAULTS)
 
     def address(self, host: str) -> str:
-        """IPv4."""
+        """Return the host's IPv4 address."""
         return f"{SUBNET}.{self._hosts[host][0]}"
 
     def path(self, host: str) -> str:
-        """Of its network, for `Place`."""
+        """Return the path of the host's network namespace, for `HostNamespaces`."""
         return self._hosts[host][1].path
 
     def cut(self, host: str, other: str, *, one_way: bool = False) -> None:
-        """Packets between the two are lost without a word, in both directions or only those from `host` to `other`."""
+        """Silently drop packets between two hosts, or with `one_way` only those from `host` to `other`."""
         for sender, receiver in [(host, other)] if one_way else [(host, other), (other, host)]:
             if (sender, receiver) not in self._cuts:
                 self._cuts.add((sender, receiver))
                 self._nft(receiver, f"add element inet faults cut {{ {self.address(sender)} }}")
 
     def isolate(self, host: str) -> None:
-        """Cut it from all others."""
+        """Cut a host's links to all other hosts."""
         for other in self._hosts:
             if other != host:
                 self.cut(host, other)
 
     def heal(self) -> None:
-        """Undo every cut."""
+        """Restore all cut links."""
         for receiver in {receiver for _, receiver in self._cuts}:
             self._nft(receiver, "flush set inet faults cut")
         self._cuts.clear()
 
     def throttle(self, host: str, megabits: float | None) -> None:
-        """So many megabits a second at most, in each direction; None: as fast as it goes."""
+        """Limit a host to `megabits` per second in each direction. None removes the limit."""
         number, own = self._hosts[host]
         for where, device in ((own, "eth0"), (self._switch, f"port{number}")):
-            _run(where, ["tc", "qdisc", "del", "dev", device, "root"], check=False)  # an error where there is none
+            _run(where, ["tc", "qdisc", "del", "dev", device, "root"], check=False)  # fails if there was no limit
             if megabits is not None:
                 limit = f"rate {megabits}mbit burst 64kb latency 100ms".split()
                 _run(where, ["tc", "qdisc", "add", "dev", device, "root", "tbf", *limit])
 
     def close(self) -> None:
-        """Let go of it. It is gone when the last process in it has ended."""
+        """Release the namespaces. Each disappears when its last process exits."""
         for _, own in self._hosts.values():
             own.close()
         self._hosts.clear()

@@ -1,7 +1,7 @@
-"""A deterministic training process of plain arrays, run as a script; and the handle by which a test drives it.
+"""A deterministic NumPy trainer script, and `TrainerProcess`, through which tests control it.
 
-State after step k can be computed here without training (`state_digest`), so that every restore can be compared with
-what the uninterrupted run had. The script writes one JSON line for each event.
+`state_digest` computes the state after any step without running the trainer, so every restore can be compared with an
+uninterrupted run. The script writes one JSON line per event.
 """
 
 from __future__ import annotations
@@ -36,19 +36,19 @@ ELEMENTS = 6000
 
 
 def fresh_state(arrays: int = ARRAYS, elements: int = ELEMENTS) -> dict[str, npt.NDArray[np.float64]]:
-    """What training begins with."""
+    """Return the initial state."""
     return {f"layer{i}.weight": np.arange(elements, dtype=np.float64) * (i + 1) / 7 for i in range(arrays)}
 
 
 def update(state: dict[str, npt.NDArray[np.float64]], step: int, rank: int) -> None:
-    """One training step, in place."""
+    """Apply one training step in place."""
     for number, array in enumerate(state.values()):
         array *= 0.999
         array += (step + 1) * 0.01 + number + rank * 0.5
 
 
 def digest(state: dict[str, npt.NDArray[np.float64]]) -> str:
-    """Of all bytes."""
+    """Return a digest of the whole state."""
     found = hashlib.sha256()
     for name in sorted(state):
         found.update(state[name].tobytes())
@@ -56,18 +56,18 @@ def digest(state: dict[str, npt.NDArray[np.float64]]) -> str:
 
 
 def state_digest(step: int, rank: int = 0, arrays: int = ARRAYS, elements: int = ELEMENTS) -> str:
-    """What an uninterrupted run has after `step` steps."""
+    """Return the digest of an uninterrupted run's state after `step` steps."""
     state = fresh_state(arrays, elements)
     for number in range(step):
         update(state, number, rank)
     return digest(state)
 
 
-# ---------------------------------------------------------------------------------------------- the process
+# ---------------------------------------------------------------------------------------------- the trainer
 
 
 def main() -> None:
-    """The script. Options come as JSON in the first argument; see `TrainerProcess`."""
+    """Run the trainer with the JSON options in argv[1]; see `TrainerProcess`."""
     from baft_client.arrays import Part, attach_arrays
     from baft_client.engine.base import EngineHooks
 
@@ -92,17 +92,17 @@ def main() -> None:
     if stage is not None:
         stand_in(checkpointer.session, stage)
 
-    def wait_for_word(name: str) -> None:
+    def wait_for_parent(name: str) -> None:
         say("waiting", at=name, step=at)
         while not select.select([0], [], [], 0.1)[0]:
-            pass  # a signal that comes just before a call that blocks has its handler run after that call only
-        if not os.read(0, 1):  # a byte is a word
+            pass  # poll: a signal that arrives just before a blocking call is handled only after that call returns
+        if not os.read(0, 1):  # any byte means continue
             os._exit(3)
 
     try:
         with checkpointer as ck:
-            how = {name: bool(options.get(name)) for name in ("fresh", "takeover", "reshard")}
-            first = ck.resume(**how)
+            resume_options = {name: bool(options.get(name)) for name in ("fresh", "takeover", "reshard")}
+            first = ck.resume(**resume_options)
             token, plan = ck.session._standing.token, ck.session._joining.plan
             say(
                 "resumed", step=first, digest=digest(state), extra=ck.extra_restored.get("step"),
@@ -111,7 +111,7 @@ def main() -> None:
             if options.get("fork_worker"):
                 fork_worker()
             if options.get("wait_at") == "resumed":
-                wait_for_word("resumed")
+                wait_for_parent("resumed")
             for step in range(first, options["steps"]):
                 time.sleep(options.get("pause", 0.0))
                 if stage is not None:
@@ -150,9 +150,9 @@ def main() -> None:
                 if kill.get("step") == at:
                     os.kill(os.getpid(), signal.SIGKILL)
                 if options.get("wait_at") == at:
-                    wait_for_word("step")
+                    wait_for_parent("step")
             if options.get("wait_at") == "end":
-                wait_for_word("end")
+                wait_for_parent("end")
         say("finished", step=at, digest=digest(state), counters=ck.counters.__dict__)
     except Exception as error:  # noqa: BLE001 - the test reads what it was
         say("failed", error=type(error).__name__, text=str(error), exit_code=getattr(error, "exit_code", 1))
@@ -160,11 +160,11 @@ def main() -> None:
 
 
 HANDLERS = {"exit": lambda: sys.exit(7), "go_on": lambda: say("signalled")}
-"""What a program may do at SIGTERM."""
+"""SIGTERM handlers that a user program might install."""
 
 
 def wait_for_ever() -> None:
-    """As in a collective whose other ranks are gone: no signal handler of Python's runs any more."""
+    """Block in C, like a collective whose peers have died, so that Python signal handlers no longer run."""
     mutex = ctypes.create_string_buffer(64)
     lock = ctypes.CDLL(None).pthread_mutex_lock
     lock(mutex)
@@ -172,30 +172,30 @@ def wait_for_ever() -> None:
 
 
 def wait_for_durable(session: Any, every: int) -> None:
-    """Train no further before what is committed in memory of each `every` steps has become durable."""
-    standing = session._standing
+    """Wait until the durable tier has caught up with the memory tier, to a multiple of `every` steps."""
+    state = session._standing
 
     def written() -> bool:
-        committed = standing.committed
+        committed = state.committed
         return bool(committed.get("durable", 0) // every >= committed.get("memory", 0) // every)
 
-    with standing.changed:
-        if not standing.changed.wait_for(written, 30.0):
-            raise AssertionError(f"{standing.committed} are committed")
+    with state.changed:
+        if not state.changed.wait_for(written, 30.0):
+            raise AssertionError(f"timed out waiting for a durable checkpoint; committed steps: {state.committed}")
 
 
 def stand_in(session: Any, stage: dict[str, Any]) -> None:
-    """Say which stage of a pipeline this rank is, and that its waits are windows."""
+    """Register this rank as a pipeline stage whose waits are copy windows."""
     from baftd.wire.messages import ScheduleSaid
 
-    said = dict(stage["said"])
-    session.schedule = ScheduleSaid(order=pack_order(tuple(one) for one in said.pop("order")), **said)
-    session.stages = tuple(said["own"])
+    schedule = dict(stage["said"])
+    session.schedule = ScheduleSaid(order=pack_order(tuple(one) for one in schedule.pop("order")), **schedule)
+    session.stages = tuple(schedule["own"])
     session.windows.register("stage")
 
 
 def run_stage(session: Any, stage: dict[str, Any], step: int) -> None:
-    """The operations and waits of one step, by the clock: they occupy nothing. A barrier of all ranks ends it."""
+    """Simulate one step's operations and waits by sleeping, and end with a barrier across all ranks."""
     begun = time.monotonic()
     for kind, number, micro, begin, end in stage["operations"]:
         if begun + begin - time.monotonic() > 2e-4:
@@ -211,7 +211,7 @@ def run_stage(session: Any, stage: dict[str, Any], step: int) -> None:
 
 @contextmanager
 def waited(session: Any, kind: EventKind) -> Iterator[None]:
-    """A wait: put down, and a window."""
+    """Open a copy window and record the wait."""
     began = time.monotonic_ns()
     with session.windows.waiting(kind):
         yield
@@ -219,33 +219,34 @@ def waited(session: Any, kind: EventKind) -> Iterator[None]:
 
 
 def meet(path: str, rank: int, step: int) -> None:
-    """Wait until every rank has come to `step`: one counter a rank in a file of shared memory."""
+    """Wait until every rank has reached `step`, using one counter per rank in a shared memory file."""
     counters = np.memmap(path, dtype=np.int64, mode="r+")
     counters[rank] = step
     deadline = time.monotonic() + 60
     while counters.min() < step:
         if time.monotonic() > deadline:
-            raise AssertionError(f"rank {rank}: ranks {counters.tolist()} did not come to step {step}")
+            raise AssertionError(f"rank {rank}: ranks {counters.tolist()} did not reach step {step}")
         time.sleep(1e-4)
 
 
 def sleep_until(moment: float) -> None:
-    """Of `time.monotonic`."""
+    """Sleep until the given `time.monotonic` value."""
     time.sleep(max(0.0, moment - time.monotonic()))
 
 
 def die_in_boundary() -> None:
-    """Die within the next one, before all is written that this rank alone has: nobody can complete that snapshot."""
+    """Die inside the next step(), before this rank's own data is fully written, so the snapshot cannot be salvaged."""
     from baft_client.snapshot.shard_writer import ShardWriter
 
     ShardWriter._mark_boundary = lambda *_: os.kill(os.getpid(), signal.SIGKILL)  # type: ignore[method-assign]
 
 
 def hold_then_die(checkpointer: Any, chunk: int) -> None:
-    """Begin a snapshot that stops before chunk number `chunk`, and die there."""
+    """Start a snapshot that pauses before chunk number `chunk`, and die there."""
     page = checkpointer.session._layout._control
     page.set("hold_at", chunk)
-    checkpointer.session._snapshots._pace = lambda: None  # by a plan that came just now it might copy at the fence only
+    # a newly received plan could defer the copy to the staging barrier
+    checkpointer.session._snapshots._pace = lambda: None
     copies = page.get("copies")
     checkpointer.step()
     deadline = time.monotonic() + 60
@@ -258,7 +259,7 @@ def hold_then_die(checkpointer: Any, chunk: int) -> None:
 
 
 def fork_worker() -> None:
-    """A loader worker that outlives its trainer."""
+    """Fork a data loader worker that outlives its trainer."""
     pid = os.fork()
     if pid == 0:
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
@@ -268,7 +269,7 @@ def fork_worker() -> None:
 
 
 def say(event: str, **fields: Any) -> None:
-    """One line of the script's output."""
+    """Write one event as a JSON line."""
     sys.stdout.write(json.dumps({"event": event, **fields}, default=str) + "\n")
     sys.stdout.flush()
 
@@ -277,7 +278,7 @@ def say(event: str, **fields: Any) -> None:
 
 
 class TrainerProcess:
-    """One rank, started as a script of its own."""
+    """Controls one rank that runs as a separate process."""
 
     def __init__(
         self,
@@ -294,9 +295,12 @@ class TrainerProcess:
         zygote: Zygote | None = None,
         **options: Any,
     ) -> None:
-        """`options`: kill={"step": k, "chunk": c}, settle, pause, wait_at, fork_worker, engine, strict, fresh,
-        takeover, reshard, stage, durable_every, tell, replicas, stuck_at, handler: see `main`. With `zygote` the
-        process is forked there."""
+        """Start the rank, forking it from `zygote` if given.
+
+        `main` interprets the `options`: kill={"step": k, "chunk": c}, settle, pause, wait_at, fork_worker, engine,
+        strict, fresh, takeover, reshard, stage, durable_every, tell (emit an event per step), replicas, stuck_at and
+        handler.
+        """
         self.job, self.rank = job, rank
         self.events: list[dict[str, Any]] = []
         self._waits = False
@@ -338,7 +342,7 @@ class TrainerProcess:
         self._queue.put(None)
 
     def wait_for(self, event: str, timeout: float = 30.0) -> dict[str, Any]:
-        """The next event of that kind; those before it are kept in `events`. Fails at the end of the output."""
+        """Return the next event of this kind, keeping earlier ones in `events`. Fail on timeout or end of output."""
         if event == "waiting" and self._waits:
             self._waits = False
             return self.events[-1]
@@ -356,25 +360,25 @@ class TrainerProcess:
                 return found
 
     def go_on(self) -> None:
-        """Answer `waiting`."""
+        """Let the trainer continue after a `waiting` event."""
         assert self.process.stdin is not None
         self.process.stdin.write(b"\n")
         self.process.stdin.flush()
 
     def wait(self, timeout: float = 30.0) -> int:
-        """Wait for the end; all events are in `events` then. Negative: the signal that killed it."""
+        """Wait for the exit, collect all events, and return the exit code (negative for a signal)."""
         status = self.process.wait(timeout)
         self._drain()
         return status
 
     def kill(self) -> None:
-        """SIGKILL and wait."""
+        """Send SIGKILL and wait."""
         self.process.kill()
         self.wait(10)
 
     def _drain(self) -> None:
         workers = [event["pid"] for event in self.events if event["event"] == "worker"]
-        if not workers:  # else the forked worker holds the pipe
+        if not workers:  # a forked worker would keep the pipe open
             self._reader.join(10)
         while not self._queue.empty():
             found = self._queue.get_nowait()
@@ -384,11 +388,11 @@ class TrainerProcess:
 
     @property
     def finished_waiting(self) -> bool:
-        """Whether it waits for a word, or has ended."""
+        """Return True if the trainer is waiting for `proceed` or has exited."""
         return self.listen() or self._waits
 
     def listen(self) -> bool:
-        """Take what it has said so far into `events`; whether that was all it will ever say."""
+        """Move pending events into `events`, and return True if the output has ended."""
         while not self._queue.empty():
             found = self._queue.get_nowait()
             if found is None:
@@ -400,22 +404,22 @@ class TrainerProcess:
         return False
 
     def greeted(self, dirs: RunDirs) -> bool:
-        """Whether a daemon there has heard this process."""
+        """Return True if a daemon in `dirs` has logged this process's connection."""
         return any(
             f"event=hello job={self.job} rank={self.rank} pid={self.process.pid}" in log for _, log in dirs.logs()
         )
 
     def last(self, event: str) -> dict[str, Any] | None:
-        """The newest event of a kind."""
+        """Return the newest event of this kind, if any."""
         return next((found for found in reversed(self.events) if found["event"] == event), None)
 
     @property
     def committed(self) -> int:
-        """The newest step that this rank has seen committed in memory."""
+        """Return the newest step that this rank has seen committed to memory."""
         return max((e["committed"] or 0 for e in self.events if e["event"] == "settled"), default=0)
 
     def close(self) -> None:
-        """Kill what still runs, close pipes."""
+        """Kill the trainer and its workers, and close the pipes."""
         if self.process.poll() is None:
             self.process.kill()
         self.process.wait(10)

@@ -1,7 +1,7 @@
-"""A process that has imported everything and forks the daemons and trainers of a test: a start costs milliseconds.
+"""A fork server that preloads modules, so that daemons and trainers start in milliseconds.
 
-What it starts are real processes with an environment, standard streams and a PID of their own, that die by SIGKILL like
-any other. Their `/proc/PID/environ` is the zygote's: `Zygote.close` names those that still live.
+Its children are real processes with their own environment, standard streams and PID. Their `/proc/PID/environ` still
+shows the zygote's environment, so `Zygote.close` is what reports leaked children.
 """
 
 from __future__ import annotations
@@ -38,8 +38,10 @@ MESSAGE = 1 << 20
 
 
 def serve() -> None:
-    """Fork what the socket on descriptor 0 asks for, until it is closed. One request at a time: JSON and the
-    descriptors of stdin, stdout, stderr and a pipe for the exit status; the answer is the PID."""
+    """Fork one child per request on the socket at descriptor 0, until it is closed.
+
+    A request is JSON plus descriptors for stdin, stdout, stderr and an exit code pipe. The reply is the child's PID.
+    """
     for name in sys.argv[1:] or PRELOAD:
         importlib.import_module(name)
     wake, woken = os.pipe()
@@ -58,7 +60,7 @@ def serve() -> None:
                 reap(statuses)
             if commands in ready:
                 data, fds, _, _ = socket.recv_fds(commands, MESSAGE, 4)
-                if not data:  # closed, or the test run was killed: then its processes are still there
+                if not data:  # the owner closed the socket or was killed; kill the remaining children
                     for pid in statuses:
                         os.kill(pid, signal.SIGKILL)
                     return
@@ -72,7 +74,7 @@ def serve() -> None:
 
 
 def reap(statuses: dict[int, int]) -> None:
-    """Tell how those ended that have ended."""
+    """Reap exited children and write their exit codes to their pipes."""
     while statuses:
         pid, status = os.waitpid(-1, os.WNOHANG)
         if pid == 0:
@@ -83,7 +85,7 @@ def reap(statuses: dict[int, int]) -> None:
 
 
 def become(command: dict[str, Any], fds: list[int], inherited: list[int]) -> None:
-    """Be the process that was asked for; does not return."""
+    """Run the requested module in the forked child. Does not return."""
     code = 1
     try:
         signal.set_wakeup_fd(-1)
@@ -100,7 +102,7 @@ def become(command: dict[str, Any], fds: list[int], inherited: list[int]) -> Non
         code = int(importlib.import_module(command["module"]).main() or 0)
     except SystemExit as end:
         code = end.code if isinstance(end.code, int) else int(end.code is not None)
-    except BaseException:  # noqa: BLE001 - whatever it is, it belongs into the log
+    except BaseException:  # noqa: BLE001  # log every failure
         traceback.print_exc()
     finally:
         with contextlib.suppress(OSError, ValueError):
@@ -113,8 +115,10 @@ def become(command: dict[str, Any], fds: list[int], inherited: list[int]) -> Non
 
 
 def as_subprocess(zygote: Zygote) -> SimpleNamespace:
-    """What the module `subprocess` is for a script that starts `[python, SCRIPT, arguments]`: SCRIPT's `main` runs in a
-    process that the zygote forks. Everything else is as ever."""
+    """Return a stand-in for the `subprocess` module whose Popen forks from the zygote.
+
+    A command `[python, SCRIPT, *arguments]` runs SCRIPT's `main`. All other attributes are unchanged.
+    """
 
     def popen(command: Sequence[str], *, env: Mapping[str, str], **streams: Any) -> Forked:
         return zygote.start(Path(command[1]).stem, command[2:], env=env, cwd=ROOT, **streams)
@@ -123,7 +127,7 @@ def as_subprocess(zygote: Zygote) -> SimpleNamespace:
 
 
 class Forked:
-    """What `subprocess.Popen` is for a process that the zygote has forked, as far as tests use it."""
+    """The subset of `subprocess.Popen` that tests use, for a child of the zygote."""
 
     def __init__(self, pid: int, status: int, stdin: IO[bytes] | None, stdout: IO[bytes] | None) -> None:
         self.pid = pid
@@ -133,11 +137,11 @@ class Forked:
         self._lock = threading.Lock()
 
     def poll(self) -> int | None:
-        """The exit status; None while it runs."""
+        """Return the exit code, or None if the process is running."""
         return self._look(0.0)
 
     def wait(self, timeout: float | None = None) -> int:
-        """Wait for the end. Raises `subprocess.TimeoutExpired`."""
+        """Wait for the exit and return the exit code, or raise `subprocess.TimeoutExpired`."""
         deadline = None if timeout is None else time.monotonic() + timeout
         while True:
             left = 0.05 if deadline is None else min(0.05, max(0.0, deadline - time.monotonic()))
@@ -148,17 +152,17 @@ class Forked:
                 raise subprocess.TimeoutExpired(f"pid {self.pid}", timeout or 0.0)
 
     def send_signal(self, number: int) -> None:
-        """A signal, unless the process is over."""
+        """Send a signal unless the process has exited."""
         if self.poll() is None:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(self.pid, number)
 
     def terminate(self) -> None:
-        """SIGTERM."""
+        """Send SIGTERM."""
         self.send_signal(signal.SIGTERM)
 
     def kill(self) -> None:
-        """SIGKILL."""
+        """Send SIGKILL."""
         self.send_signal(signal.SIGKILL)
 
     def _look(self, timeout: float) -> int | None:
@@ -171,10 +175,10 @@ class Forked:
 
 
 class Zygote:
-    """The process that forks, and the place where it is asked to. May be used by several threads."""
+    """Starts the fork server and sends it requests. Thread-safe."""
 
     def __init__(self, *preload: str, path: Sequence[str | Path] = ()) -> None:
-        """`preload`: modules to import instead of `PRELOAD`. `path`: more directories to find modules in."""
+        """Start the server. `preload` replaces `PRELOAD`; `path` adds module search directories."""
         environ = {key: value for key, value in os.environ.items() if not key.startswith("BAFTD_")}
         paths = [*map(str, (ROOT, ROOT / "clients", ROOT / "adapters", *path)), environ.get("PYTHONPATH", "")]
         environ.update(
@@ -193,7 +197,7 @@ class Zygote:
             )
         self._socket.settimeout(60.0)
         if self._socket.recv(64) != b"ready":
-            raise AssertionError("the process that forks did not start")
+            raise AssertionError("the fork server did not start")
 
     def start(
         self,
@@ -207,44 +211,44 @@ class Zygote:
         stderr: int | IO[bytes] = subprocess.DEVNULL,
         place: Place | None = None,
     ) -> Forked:
-        """Run `module.main()` in a process of its own, at a place. Streams are as for `subprocess.Popen`."""
+        """Run `module.main()` in a child, in the namespaces `place`. Streams work as in `subprocess.Popen`."""
         command = {
             "module": module, "arguments": list(arguments), "env": dict(env), "cwd": str(cwd),
             "place": dataclasses.asdict(place or Place()),
         }  # fmt: skip
-        theirs: list[int] = []
-        ours: list[IO[bytes] | None] = []
+        child_fds: list[int] = []
+        parent_streams: list[IO[bytes] | None] = []
         for stream, mode in ((stdin, os.O_RDONLY), (stdout, os.O_WRONLY), (stderr, os.O_WRONLY)):
-            mine = None
+            parent_end = None
             if stream == subprocess.PIPE:
                 reading, writing = os.pipe()
-                theirs.append(reading if mode == os.O_RDONLY else writing)
-                mine = os.fdopen(writing, "wb") if mode == os.O_RDONLY else os.fdopen(reading, "rb")
+                child_fds.append(reading if mode == os.O_RDONLY else writing)
+                parent_end = os.fdopen(writing, "wb") if mode == os.O_RDONLY else os.fdopen(reading, "rb")
             elif stream == subprocess.DEVNULL:
-                theirs.append(os.open(os.devnull, mode))
+                child_fds.append(os.open(os.devnull, mode))
             else:
-                theirs.append(os.dup(stream if isinstance(stream, int) else stream.fileno()))
-            ours.append(mine)
-        status, telling = os.pipe()
-        theirs.append(telling)
+                child_fds.append(os.dup(stream if isinstance(stream, int) else stream.fileno()))
+            parent_streams.append(parent_end)
+        status, status_writer = os.pipe()
+        child_fds.append(status_writer)
         with self._lock:
-            socket.send_fds(self._socket, [json.dumps(command).encode()], array.array("i", theirs).tolist())
+            socket.send_fds(self._socket, [json.dumps(command).encode()], array.array("i", child_fds).tolist())
             pid = int(self._socket.recv(64))
-            for fd in theirs:
+            for fd in child_fds:
                 os.close(fd)
-            started = Forked(pid, status, ours[0], ours[1])
+            started = Forked(pid, status, parent_streams[0], parent_streams[1])
             self._started = [process for process in self._started if process.poll() is None] + [started]
         return started
 
     def close(self) -> list[str]:
-        """End the zygote, and kill what it has started and still lives; names that."""
-        left = [f"pid {process.pid}" for process in self._started if process.poll() is None]
+        """Kill the remaining children and stop the server. Return descriptions of the children that were alive."""
+        leaked = [f"pid {process.pid}" for process in self._started if process.poll() is None]
         for process in self._started:
             process.kill()
             process.wait(10)
         self._socket.close()
         self._process.wait(10)
-        return left
+        return leaked
 
     def __enter__(self) -> Zygote:
         return self

@@ -1,5 +1,4 @@
-"""scripts/bench/cluster.py --quick moves a shard between processes, restores jobs on a cluster, and prints what DESIGN
-asks of every benchmark."""
+"""scripts/bench/cluster.py --quick transfers a shard, restores jobs on a cluster and prints a valid report."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""scripts/bench/layout.py --quick plans for thousands of ranks and prints what DESIGN asks of every benchmark."""
+"""scripts/bench/layout.py --quick plans for thousands of ranks and prints a valid report."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""scripts/bench/mindspore.py --quick runs against real processes and prints what DESIGN asks of every benchmark."""
+"""scripts/bench/mindspore.py --quick runs against real processes and prints a valid report."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""scripts/bench/observer.py --quick counts on real ranks, measures, and prints what DESIGN asks of every benchmark."""
+"""scripts/bench/observer.py --quick counts on real ranks, measures, and prints a valid report."""
 
 from __future__ import annotations
 

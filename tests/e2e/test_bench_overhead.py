@@ -40,13 +40,13 @@ def series(costs: dict[str, float], after: float, *, interval: int = 1, steps: i
                  "cpu": seconds / 2, "busy": seconds + (0.5 * seconds if disturbed else 0.0), "boundary": number}
             )  # fmt: skip
         before, at = mode, at + seconds
-    return analysis.Series.of(ranks, 10)
+    return analysis.Series.from_ranks(ranks, 10)
 
 
 def test_the_overhead_of_a_known_series_is_found() -> None:
     """Drift, scatter and disturbed steps do not move it; what the daemon does in the step after is not forgotten."""
     found = series({"none": 0.0, "ours": 0.03, "copy": 0.2}, after=0.01)
-    ours, copy = found.ours(1), found.peer("copy")
+    ours, copy = found.baftd_overhead(1), found.method_overhead("copy")
     assert ours is not None
     assert copy is not None
     assert abs(ours.value - 4.0) < 3 * ours.error < 1.0
@@ -55,13 +55,13 @@ def test_the_overhead_of_a_known_series_is_found() -> None:
 
 
 def test_an_interval_divides_the_cost_of_a_snapshot_and_of_the_step_after_it() -> None:
-    found = series({"none": 0.0, "ours": 0.05}, after=0.01, interval=3).ours(3)
+    found = series({"none": 0.0, "ours": 0.05}, after=0.01, interval=3).baftd_overhead(3)
     assert found is not None
     assert abs(found.value - 2.0) < 3 * found.error < 1.0
 
 
 def test_nothing_is_said_of_too_few_steps() -> None:
-    assert series({"none": 0.0, "ours": 0.03}, after=0.0, steps=14).ours(1) is None
+    assert series({"none": 0.0, "ours": 0.03}, after=0.0, steps=14).baftd_overhead(1) is None
 
 
 def test_bytes_are_inside_only_while_nothing_is_computed_before_the_fence() -> None:
@@ -90,6 +90,6 @@ def test_quick_measures_everything(
     assert set(by_name) >= {"held_ms", "inside_window_percent", "gap_error_sleep_percent"}, said["notes"]
     notes = "\n".join(said["notes"])
     assert "overhead_sleep_200mb_percent: step " in notes
-    assert "rung" in notes
+    assert "strategy" in notes
     assert by_name["inside_window_percent"]["value"] > 50
     assert not list(tmp_path.iterdir()), "left on the disk"

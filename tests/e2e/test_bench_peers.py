@@ -1,5 +1,4 @@
-"""scripts/bench/peers.py --quick copies and folds real shards, trains with copies, and prints what DESIGN asks of every
-benchmark."""
+"""scripts/bench/peers.py --quick copies and folds real shards, trains with copies, and prints a valid report."""
 
 from __future__ import annotations
 

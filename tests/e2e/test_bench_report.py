@@ -49,7 +49,7 @@ def test_ratio_and_its_error(bench: ModuleType) -> None:
     assert value == 1.0
     assert 0.005 < se < 0.05
     assert bench.ratio([1.0, 1.1, 0.9, 1.05, 0.95] * 4, [1.0] * 20) == (value, se), "the same data, the same error"
-    with pytest.raises(ValueError, match="no pairs"):
+    with pytest.raises(ValueError, match="equal length, got 1 and 0"):
         bench.ratio([1.0], [])
 
 
@@ -90,9 +90,9 @@ def test_json_and_table(bench: ModuleType, capsys: pytest.CaptureFixture[str]) -
 
 def test_a_wild_baseline_is_said_to_prove_nothing(bench: ModuleType) -> None:
     report = bench.Report("t")
-    report.steady("calm", [1.0, 1.01, 0.99, 1.02, 1.0])
-    report.steady("few", [1.0, 9.0])
+    report.warn_if_noisy("calm", [1.0, 1.01, 0.99, 1.02, 1.0])
+    report.warn_if_noisy("few", [1.0, 9.0])
     assert not report.notes
-    report.steady("wild", [1.0, 2.0, 0.5, 3.0, 1.0])
+    report.warn_if_noisy("wild", [1.0, 2.0, 0.5, 3.0, 1.0])
     assert report.notes
-    assert report.notes[0].startswith("wild is not discriminating here")
+    assert report.notes[0].startswith("wild is inconclusive")

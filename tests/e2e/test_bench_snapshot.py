@@ -1,4 +1,4 @@
-"""scripts/bench/snapshot.py --quick runs against real processes and prints what DESIGN asks of every benchmark."""
+"""scripts/bench/snapshot.py --quick runs against real processes and prints a valid report."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The examples, as a user starts them: they run, and a second start goes on after the last step of the first."""
+"""Run the examples as a user would, and check that a second run resumes after the last step of the first."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ EXAMPLES = ROOT / "scripts" / "examples"
 
 
 def run(daemon: Daemon, *command: str) -> str:
-    """Run a command to its end; what it printed."""
+    """Run a command to completion and return its stdout."""
     done = subprocess.run(
         [sys.executable, *command],
         env={**daemon.environ(), "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"},
@@ -29,7 +29,7 @@ def run(daemon: Daemon, *command: str) -> str:
 
 
 def own_packages() -> dict[str, str]:
-    """This process's environment, with this checkout's packages."""
+    """Return this process's environment with this checkout on PYTHONPATH."""
     paths = [str(ROOT), str(ROOT / "clients"), str(ROOT / "adapters"), os.environ.get("PYTHONPATH", "")]
     return {**os.environ, "PYTHONPATH": os.pathsep.join(path for path in paths if path)}
 
@@ -64,6 +64,6 @@ def test_a_cluster_survives_what_its_story_tells() -> None:
         check=False,
     )
     assert done.returncode == 0, done.stdout + done.stderr
-    assert done.stdout.count("all equal, in every bit") == 4, done.stdout
+    assert done.stdout.count("bit-identical") == 4, done.stdout
     for name in ("shm-dir", "run-dir"):
         assert not Path((ROOT / ".quickstart" / name).read_text().strip()).exists()

@@ -29,14 +29,14 @@ def zygote() -> Iterator[Zygote]:
 
 
 def run_here(zygote: Zygote, monkeypatch: pytest.MonkeyPatch, *arguments: str) -> int:
-    """Tell the example's story in this process, with ranks that are forked; its exit status."""
+    """Run the demo in this process with forked ranks, and return its exit code."""
     monkeypatch.syspath_prepend(str(EXAMPLES))
-    story = importlib.import_module("pangu_demonstration")
+    demo = importlib.import_module("pangu_demonstration")
     monkeypatch.setattr(importlib.import_module("demonstration"), "subprocess", as_subprocess(zygote))
     monkeypatch.setattr(sys, "argv", ["pangu_demonstration.py", *arguments])
     before = signal.getsignal(signal.SIGTERM)
     try:
-        status: int = story.main()
+        status: int = demo.main()
     finally:
         signal.signal(signal.SIGTERM, before)
     return status
@@ -71,12 +71,12 @@ def test_a_killed_stage_costs_a_step_or_two_and_no_loss_differs(
 ASCEND = """
 import mindspore as ms
 from mindspore import nn
-from pangu_ascend import PanGu, place
+from pangu_ascend import PanGu, parallelize
 from pangu_model import Config, WarmUpCosine, decay_groups, text
 
 ms.set_context(mode=ms.GRAPH_MODE, device_target="CPU")
 net = PanGu(Config(width=32, layers=2, length=16))
-place(net, 2, 2, 2)
+parallelize(net, 2, 2, 2)
 step = nn.TrainOneStepCell(net, nn.AdamWeightDecay(decay_groups(net.trainable_params(), 0.1), WarmUpCosine(1e-2, 2, 9)))
 (batch,) = next(text(16, 8).create_tuple_iterator(num_epochs=1))
 losses = [float(step(batch)) for _ in range(9)]

@@ -1,4 +1,4 @@
-"""The quickstart: its story, told with trainers that are forked; with --full as scripts/quickstart.sh tells it."""
+"""Run the quickstart demo with forked trainers and, with --full, as scripts/quickstart.sh runs it."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from scripts.harness.zygote import Zygote, as_subprocess
 
 
 def run(*arguments: str) -> subprocess.CompletedProcess[str]:
-    """Run it to its end."""
+    """Run the demo in a subprocess."""
     paths = [str(ROOT), str(ROOT / "clients"), str(ROOT / "adapters"), os.environ.get("PYTHONPATH", "")]
     return subprocess.run(
         [sys.executable, str(ROOT / "scripts" / "examples" / "quickstart.py"), *arguments],
@@ -31,7 +31,7 @@ def run(*arguments: str) -> subprocess.CompletedProcess[str]:
 
 
 def run_here(zygote: Zygote, monkeypatch: pytest.MonkeyPatch, *arguments: str) -> int:
-    """The same in this process, so that its trainers can be forked: six of them would import torch."""
+    """Run the demo in this process and fork its trainers, which saves six imports of torch."""
     monkeypatch.syspath_prepend(str(ROOT / "scripts" / "examples"))
     quickstart = importlib.import_module("quickstart")
     monkeypatch.setattr(importlib.import_module("demonstration"), "subprocess", as_subprocess(zygote))
@@ -49,18 +49,18 @@ def test_the_quickstart_shows_what_it_promises_and_leaves_nothing(
     zygote: Zygote, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     code = run_here(zygote, monkeypatch, "--steps", "40")
-    told(code, capsys.readouterr().out)
+    check_output(code, capsys.readouterr().out)
 
 
 @pytest.mark.full
 @pytest.mark.timeout(300)
 def test_it_does_so_as_a_user_starts_it() -> None:
     done = run("--steps", "48")
-    told(done.returncode, done.stdout + done.stderr)
+    check_output(done.returncode, done.stdout + done.stderr)
 
 
-def told(code: int, output: str) -> None:
-    """The story went well, in all its parts."""
+def check_output(code: int, output: str) -> None:
+    """Check that every part of the demo succeeded and that it cleaned up."""
     assert code == 0, output
     for promised in (
         r"kill -9 \d+ \(rank 1\) in step \d+",
@@ -83,7 +83,7 @@ def test_a_second_one_in_the_same_checkout_is_refused() -> None:
     finally:
         os.close(place)
     assert done.returncode == 1
-    assert "another quickstart or demonstration runs" in done.stdout
+    assert "another quickstart or demo is running" in done.stdout
 
 
 def test_a_step_count_that_makes_no_sense_is_refused() -> None:

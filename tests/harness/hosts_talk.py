@@ -1,4 +1,4 @@
-"""What a host of `Network` runs in these tests: it answers at a TCP port, or asks there; or it tells its clocks."""
+"""The program that simulated hosts run in the network tests: a TCP server, a TCP client or a clock reporter."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ PORT = 9000
 
 
 def main() -> int:
-    """`serve ADDRESS`, `ask ADDRESS SECONDS` (exit code 1: no answer), `clocks`, `fetch ADDRESS BYTES`."""
+    """Run `serve ADDRESS`, `ask ADDRESS SECONDS BYTES` (exit code 1 on timeout) or `clocks`."""
     what, *arguments = sys.argv[1:]
     if what == "clocks":
         print(time.time(), time.monotonic(), flush=True)

@@ -1,4 +1,4 @@
-"""Benchmarks for tests: their quick form."""
+"""Run benchmarks with --quick and validate their reports."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ __all__ = ["checked", "quick"]
 
 
 def quick(name: str, *more: str, timeout: float) -> dict[str, Any]:
-    """What `scripts/bench/<name>.py --quick --json` prints, with what DESIGN asks of every benchmark checked."""
+    """Run `scripts/bench/<name>.py --quick --json` and return its validated report."""
     done = subprocess.run(
         [sys.executable, str(ROOT / "scripts" / "bench" / f"{name}.py"), "--quick", "--json", *more],
         capture_output=True, text=True, timeout=timeout, check=False,
@@ -23,8 +23,8 @@ def quick(name: str, *more: str, timeout: float) -> dict[str, Any]:
 
 
 def checked(name: str, output: str) -> dict[str, Any]:
-    """What a benchmark has printed, with what DESIGN asks of every benchmark checked."""
-    said: dict[str, Any] = json.loads(output)
-    assert set(said) == {"bench", "machine", "figures", "notes"}
-    assert said["bench"] == name
-    return said
+    """Parse a benchmark's JSON report and check the keys that all reports share."""
+    report: dict[str, Any] = json.loads(output)
+    assert set(report) == {"bench", "machine", "figures", "notes"}
+    assert report["bench"] == name
+    return report

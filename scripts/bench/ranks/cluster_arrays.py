@@ -1,6 +1,6 @@
-"""A training process of bench/cluster.py: arrays that are restored, and the same bytes copied by hand for comparison.
+"""A trainer for cluster.py that restores its arrays and, as a baseline, reads the same bytes from a file.
 
-Run as `cluster_arrays.py JOB BYTES`. It does what the lines of its stdin say, and writes one JSON line after each.
+Run as `cluster_arrays.py JOB BYTES`. It executes one command per line of stdin and replies with one JSON line each.
 """
 
 from __future__ import annotations
@@ -15,38 +15,38 @@ import numpy.typing as npt
 
 from baft_client.arrays import ArrayCheckpointer, attach_arrays
 
-PARTS = 8
-"""Arrays a rank has."""
-PIECE = 8 << 20
-"""Bytes that a copy by hand reads at once."""
+NUM_ARRAYS = 8
+"""Arrays per rank."""
+READ_BYTES = 8 << 20
+"""Read size of the baseline copy, in bytes."""
 
 Arrays = dict[str, npt.NDArray[np.float64]]
 
 
 def main() -> None:
-    """Resume, then do as told until the end of the input. The slots stay."""
+    """Resume, then execute commands until the end of input. The slots are kept on exit."""
     job, nbytes, rank = sys.argv[1], int(sys.argv[2]), int(os.environ["RANK"])
-    arrays = {f"layer{part}.weight": np.full(nbytes // PARTS // 8, float(rank)) for part in range(PARTS)}
+    arrays = {f"layer{part}.weight": np.full(nbytes // NUM_ARRAYS // 8, float(rank)) for part in range(NUM_ARRAYS)}
     began = time.monotonic()
     ckpt = attach_arrays(job, arrays)
     asked = time.monotonic()
     step = ckpt.resume()
-    say(began=began, asked=asked, resumed=time.monotonic(), step=step)
+    emit(began=began, asked=asked, resumed=time.monotonic(), step=step)
     wrong = [name for name, array in arrays.items() if not (array == rank + step).all()]
     if wrong:
-        sys.exit(f"rank {rank} has resumed at step {step} with other bytes than it saved: {wrong}")
+        sys.exit(f"rank {rank} resumed from step {step} with wrong values in {wrong}")
     for line in sys.stdin:
-        word, _, path = line.strip().partition(" ")
-        if word == "copy":
-            say(seconds=copy(path, arrays))
+        command, _, path = line.strip().partition(" ")
+        if command == "copy":
+            emit(seconds=copy(path, arrays))
         else:
-            train(ckpt, arrays, durable=word == "save")
-            say()
+            train(ckpt, arrays, durable=command == "save")
+            emit()
     ckpt.close()
 
 
 def train(ckpt: ArrayCheckpointer, arrays: Arrays, *, durable: bool) -> None:
-    """One step, until it is committed."""
+    """Run one step and wait for its commit."""
     with ckpt.update():
         for array in arrays.values():
             array += 1
@@ -55,20 +55,20 @@ def train(ckpt: ArrayCheckpointer, arrays: Arrays, *, durable: bool) -> None:
 
 
 def copy(path: str, arrays: Arrays) -> float:
-    """Seconds to read a file into the arrays, as the simplest program does; nothing is checked."""
+    """Time a plain, unverified read of a file into the arrays."""
     began = time.monotonic()
     with open(path, "rb", buffering=0) as file:
         for array in arrays.values():
             with memoryview(array).cast("B") as window:
                 done = 0
                 while done < len(window):
-                    with window[done : done + PIECE] as piece:
+                    with window[done : done + READ_BYTES] as piece:
                         done += file.readinto(piece) or sys.exit(f"{path} is shorter than the arrays")
     return time.monotonic() - began
 
 
-def say(**fields: float) -> None:
-    """One line of output."""
+def emit(**fields: float) -> None:
+    """Print one JSON line."""
     print(json.dumps(fields), flush=True)
 
 

@@ -1,7 +1,7 @@
-"""One stage of the pipeline of bench/mindspore.py: the PanGu example at a larger size.
+"""One pipeline stage for mindspore.py: a larger version of the PanGu example.
 
-Run with one JSON argument; writes its record as JSON where that says, as `_overhead_rank.py` does. Which steps have a
-snapshot the daemon decides, which leaves every second one free on purpose.
+Like `_overhead_rank.py`, it takes a JSON spec and writes a JSON record. The daemon chooses the snapshot steps and
+leaves one in two free as a probe.
 """
 
 from __future__ import annotations
@@ -20,24 +20,24 @@ sys.path += [str(Path(__file__).parents[1]), str(Path(__file__).parents[2] / "ex
 import mindspore.mint.distributed as dist
 import numpy as np
 import pangu_mindspore as pangu
-from _cpu import busy, cpu_of
+from _cpu import machine_cpu_seconds, process_cpu_seconds
 from mindspore import Tensor, amp, nn
 from pangu_model import Config, decay_groups, text
 
 import baft_mindspore
 
-FIRST = 3
-"""Steps before anything is measured."""
+WARMUP_STEPS = 3
+"""Unmeasured initial steps."""
 
 
-class Elsewhere:
-    """A computation whose greater part a device does: the process waits for it, and no core is busy meanwhile."""
+class SimulatedDevice:
+    """Wraps a computation and adds simulated accelerator time, during which the CPU is idle."""
 
     def __init__(self, compute: Callable[..., Any], seconds: float) -> None:
         self.compute, self.seconds = compute, seconds
 
     def __call__(self, *inputs: Any) -> Any:
-        """What `compute` returns, later."""
+        """Run the computation, sleep, and return its result."""
         out = self.compute(*inputs)
         time.sleep(self.seconds)
         return out
@@ -58,39 +58,39 @@ class Rank:
         shape = (pangu.MICRO_BATCH, config.length, config.width)
         self.pipeline = pangu.Pipeline(net, rank, stages, shape, self.ckpt)
         if spec["device"]:
-            self.pipeline.net = Elsewhere(net, spec["device"])
-            self.pipeline.gradients = Elsewhere(self.pipeline.gradients, 2 * spec["device"])
+            self.pipeline.net = SimulatedDevice(net, spec["device"])
+            self.pipeline.gradients = SimulatedDevice(self.pipeline.gradients, 2 * spec["device"])
         rows = pangu.MICRO_BATCHES * pangu.MICRO_BATCH
         (self.batch,) = next(text(config.length, rows).create_tuple_iterator(num_epochs=1))
         self.state = sum(int(each.nbytes) for each in self.optimizer.get_parameters())
         self.steps: list[dict[str, Any]] = []
 
     def run(self) -> None:
-        """Until the time is over."""
+        """Warm up, then measure until the time or step limit is reached."""
         until = time.monotonic() + self.spec["seconds"]
-        for _ in range(FIRST):
+        for _ in range(WARMUP_STEPS):
             self.train()
             self.ckpt.step()
             self.ckpt._session.settle(60.0)
         number = 0
-        while number % 10 or not self.over(time.monotonic() > until or number >= self.spec["steps"]):
+        while number % 10 or not self.should_stop(time.monotonic() > until or number >= self.spec["steps"]):
             self.steps.append(self.step(number))
             number += 1
 
-    def over(self, mine: bool) -> bool:
-        """Rank 0 has the clock."""
-        said = Tensor(np.float32([mine and self.rank == 0]))
-        dist.all_reduce(said, group=pangu.WORLD)
-        return bool(said.asnumpy()[0])
+    def should_stop(self, stop: bool) -> bool:
+        """Return rank 0's decision on whether to stop."""
+        flag = Tensor(np.float32([stop and self.rank == 0]))
+        dist.all_reduce(flag, group=pangu.WORLD)
+        return bool(flag.asnumpy()[0])
 
     def train(self) -> None:
-        """Forward, backward, update."""
-        pangu.train(self.pipeline, self.optimizer, self.scaler, self.batch)
+        """Run forward, backward and the update."""
+        pangu.train_step(self.pipeline, self.optimizer, self.scaler, self.batch)
 
     def step(self, number: int) -> dict[str, Any]:
-        """From one boundary to the next."""
-        cpu, machine = time.process_time(), busy()
-        daemon = cpu_of(self.spec["daemon"]) if self.rank == 0 else 0.0
+        """Run one step and return its measurements."""
+        cpu, machine = time.process_time(), machine_cpu_seconds()
+        daemon = process_cpu_seconds(self.spec["daemon"]) if self.rank == 0 else 0.0
         counters = self.ckpt.counters
         began, skipped = counters.began, sum(counters.skipped.values())
         begin = time.perf_counter()
@@ -102,22 +102,22 @@ class Rank:
         record: dict[str, Any] = {
             "number": number, "begin": begin, "end": end, "boundary": self.ckpt.steps,
             "mode": "ours" if ours else "skipped" if sum(counters.skipped.values()) > skipped else "none",
-            "cpu": time.process_time() - cpu, "busy": busy() - machine,
+            "cpu": time.process_time() - cpu, "busy": machine_cpu_seconds() - machine,
         }  # fmt: skip
         if self.rank == 0:
-            record["daemon"] = cpu_of(self.spec["daemon"]) - daemon
+            record["daemon"] = process_cpu_seconds(self.spec["daemon"]) - daemon
         if ours:
             record["held_ms"] = counters.last_held_ms
         return record
 
 
 def main() -> None:
-    """Train as the JSON argument says."""
-    os.setpgid(0, 0)  # so that the parent can end it
+    """Train according to the JSON spec in argv[1]."""
+    os.setpgid(0, 0)  # new process group, so that the parent can kill it
     spec = json.loads(sys.argv[1])
     signal.alarm(int(spec["seconds"]) + 300)
     number, stages = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
-    pangu.join(number, stages)
+    pangu.init_process_group(number, stages)
     rank = Rank(spec, number, stages)
     rank.run()
     rank.ckpt.close()

@@ -1,4 +1,4 @@
-"""Figures of the copy engine alone: speed into a slot, digests, the gate, the canary."""
+"""Microbenchmarks of the copy engine: copy and digest throughput, window latency and the mutation check."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from baft_client.engine.base import CopyEngine, EngineState, Segment
 from baft_client.engine.factory import load_engine
 from baftd.pipeline.events import EventKind, unpack_events
 
-__all__ = ["copying", "pattern", "shared_memory"]
+__all__ = ["bench_copy_engine", "pattern", "shared_memory"]
 
 Bytes = npt.NDArray[np.uint8]
 
 
 def pattern(nbytes: int) -> Bytes:
-    """Bytes that no part of the machine can take a short cut for."""
+    """Return non-repeating bytes, so that no layer can compress or deduplicate them."""
     words = np.arange(-(-nbytes // 8), dtype=np.uint64)
     words *= np.uint64(0x9E3779B97F4A7C15)
     return words.view(np.uint8)[:nbytes]
@@ -31,7 +31,7 @@ def pattern(nbytes: int) -> Bytes:
 
 @contextmanager
 def shared_memory(nbytes: int, directory: str = "/dev/shm") -> Iterator[Bytes]:
-    """A prefaulted, nameless file on tmpfs, mapped: what a slot is."""
+    """Map a prefaulted, unlinked tmpfs file, equivalent to a slot."""
     fd, name = tempfile.mkstemp(prefix=f"baftd-bench-{os.getpid()}-", dir=directory)
     os.unlink(name)
     try:
@@ -40,15 +40,15 @@ def shared_memory(nbytes: int, directory: str = "/dev/shm") -> Iterator[Bytes]:
     finally:
         os.close(fd)
     view = np.frombuffer(mapped, dtype=np.uint8)
-    del mapped  # goes with the last view of it
+    del mapped  # unmapped when the last view is released
     view[:] = 1
     yield view
 
 
-def copying(report: Report, *, nbytes: int, rounds: int) -> None:
-    """Add copy_ratio, digest_gbps, restore_copy_ratio and what the gate and the canary cost."""
+def bench_copy_engine(report: Report, *, nbytes: int, rounds: int) -> None:
+    """Report copy and digest throughput, window latency and the cost of the mutation check."""
     engine = load_engine(None)
-    report.note(f"copy engine: {engine.name}, digests: {'its own' if engine.digests else 'the daemon'}")
+    report.note(f"copy engine: {engine.name}, digests computed by the {'engine' if engine.digests else 'daemon'}")
     try:
         with shared_memory(nbytes) as slot:
             _speeds(report, engine, slot, rounds)
@@ -61,23 +61,25 @@ def copying(report: Report, *, nbytes: int, rounds: int) -> None:
 
 def _speeds(report: Report, engine: CopyEngine, slot: Bytes, rounds: int) -> None:
     state = pattern(slot.nbytes)
-    source, place, size = state.ctypes.data, slot.ctypes.data, slot.nbytes
-    share = max(1, size // 100 // 4096 * 4096)  # a hundred tensors
-    table = engine.prepare([Segment(source + at, at, min(share, size - at)) for at in range(0, size, share)])
+    source, target, size = state.ctypes.data, slot.ctypes.data, slot.nbytes
+    tensor_size = max(1, size // 100 // 4096 * 4096)  # a hundred tensors
+    table = engine.prepare(
+        [Segment(source + at, at, min(tensor_size, size - at)) for at in range(0, size, tensor_size)]
+    )
 
     def in_window() -> float:
-        """Through an open gate, by the engine's thread alone."""
-        engine.start(place, size, table)
-        began = time.perf_counter()
+        """Time a copy by the engine thread alone, with the window open."""
+        engine.start(target, size, table)
+        start = time.perf_counter()
         engine.open()
         while engine.state != EngineState.DONE:
-            time.sleep(0.0005)  # half a percent of the copy; asking more often takes CPU from it on a busy machine
-        took = time.perf_counter() - began
+            time.sleep(0.0005)  # 0.5% of the copy time; faster polling steals CPU from the copy on a busy machine
+        elapsed = time.perf_counter() - start
         engine.close_window()
-        return took
+        return elapsed
 
     def flushed() -> float:
-        engine.start(place, size, table)
+        engine.start(target, size, table)
         return timed(lambda: engine.flush(60.0))
 
     times = interleave(
@@ -85,17 +87,17 @@ def _speeds(report: Report, engine: CopyEngine, slot: Bytes, rounds: int) -> Non
             "numpy": lambda: timed(lambda: np.copyto(slot, state)),
             "window": in_window,
             "flush": flushed,
-            "digest": lambda: timed(lambda: engine.digest(place, size)),
+            "digest": lambda: timed(lambda: engine.digest(target, size)),
         },
         rounds,
     )
-    report.steady("copy_ratio", times["numpy"])
+    report.warn_if_noisy("copy_ratio", times["numpy"])
     report.add("copy_ratio", ratio(times["numpy"], times["window"]), unit="", goal=0.9, better="higher",
-               how="the engine's thread into a prefaulted slot, digest included, against numpy.copyto")  # fmt: skip
+               how="copy and digest into a prefaulted slot; throughput relative to numpy.copyto")  # fmt: skip
     report.add("flush_ratio", ratio(times["numpy"], times["flush"]), unit="", goal=None, better="higher",
-               how="the same with everything left to the fence, where the training thread helps")  # fmt: skip
+               how="like copy_ratio, but at the staging barrier, where the training thread helps")  # fmt: skip
     report.add("copy_gbps", median([size / t / 1e9 for t in times["window"]]), unit="GB/s", goal=None, better="higher",
-               how="the engine's copy with digest")  # fmt: skip
+               how="engine throughput, including the digest")  # fmt: skip
     report.add("digest_gbps", median([size / t / 1e9 for t in times["digest"]]), unit="GB/s", goal=None,
                better="higher", how="xxh3-128 of the slot, one thread")  # fmt: skip
 
@@ -103,22 +105,22 @@ def _speeds(report: Report, engine: CopyEngine, slot: Bytes, rounds: int) -> Non
 def _gate(report: Report, engine: CopyEngine, nbytes: int, rounds: int) -> None:
     source, target = pattern(nbytes), np.ones(nbytes, dtype=np.uint8)
     table = engine.prepare([Segment(source.ctypes.data, 0, nbytes)])
-    late: list[float] = []
+    latencies: list[float] = []
     for _ in range(20 * rounds):
         if engine.state in (EngineState.DONE, EngineState.IDLE):
             engine.start(target.ctypes.data, nbytes, table)
         engine.open_window()
-        until = time.perf_counter() + 0.0003
-        while time.perf_counter() < until:
+        deadline = time.perf_counter() + 0.0003
+        while time.perf_counter() < deadline:
             time.sleep(0)
-        began = time.perf_counter()
+        start = time.perf_counter()
         engine.close_window()
         while engine.state == EngineState.COPYING:
             time.sleep(0)
-        late.append((time.perf_counter() - began) * 1e6)
+        latencies.append((time.perf_counter() - start) * 1e6)
     engine.cancel()
-    report.add("gate_close_us", median(late), unit="us", goal=200.0, better="lower",
-               how="from closing the gate in mid-copy until the engine's thread has stopped")  # fmt: skip
+    report.add("gate_close_us", median(latencies), unit="us", goal=200.0, better="lower",
+               how="time from closing a window mid-copy until the engine thread stops")  # fmt: skip
 
 
 def _windows(report: Report, engine: CopyEngine, nbytes: int, rounds: int) -> None:
@@ -127,7 +129,7 @@ def _windows(report: Report, engine: CopyEngine, nbytes: int, rounds: int) -> No
     engine.start(target.ctypes.data, nbytes, table)
 
     def pairs() -> None:
-        """With a copy armed that has no share in these windows, as in most of a step."""
+        """Open and close windows with no byte quota while a copy is pending, as in most of a step."""
         for _ in range(500):
             engine.open_window(0)
             engine.close_window()
@@ -139,25 +141,27 @@ def _windows(report: Report, engine: CopyEngine, nbytes: int, rounds: int) -> No
     for _ in range(20 * rounds):
         engine.start(target.ctypes.data, nbytes, table)
         engine.spans()
-        until = time.perf_counter() + 0.001
-        while time.perf_counter() < until:
-            pass  # the training thread computes
-        began = time.monotonic_ns()
+        deadline = time.perf_counter() + 0.001
+        while time.perf_counter() < deadline:
+            pass  # simulate compute on the training thread
+        start = time.monotonic_ns()
         engine.open_window()
-        opening.append((time.monotonic_ns() - began) / 1e3)
-        time.sleep(0.002)  # it waits
+        opening.append((time.monotonic_ns() - start) / 1e3)
+        time.sleep(0.002)  # simulate a wait
         engine.close_window()
         engine.flush(60.0)
-        told = next((event for event in unpack_events(engine.spans()) if event.kind == EventKind.COPY_INSIDE), None)
-        if told is not None:
-            first.append((told.begin - began) / 1e3)
+        copy_event = next(
+            (event for event in unpack_events(engine.spans()) if event.kind == EventKind.COPY_INSIDE), None
+        )
+        if copy_event is not None:
+            first.append((copy_event.begin - start) / 1e3)
     report.add("window_pair_us", median(pair), unit="us", goal=1.5, better="lower",
-               how="opening and closing a window that has nothing to copy")  # fmt: skip
+               how="opening and closing a window with nothing to copy")  # fmt: skip
     report.add("window_open_us", median(opening), unit="us", goal=None, better="lower",
-               how="opening one that wakes the engine's thread")  # fmt: skip
+               how="opening a window that wakes the engine thread")  # fmt: skip
     if first:
         report.add("window_first_byte_us", median(first), unit="us", goal=200.0, better="lower",
-                   how="from opening until the engine begins; windows in which it did not are left out: "
+                   how="time from opening a window until copying starts; excludes windows with no copy: "
                        f"{20 * rounds - len(first)} of {20 * rounds}")  # fmt: skip
 
 
@@ -167,8 +171,8 @@ def _canary(report: Report, engine: CopyEngine, tensors: int, rounds: int) -> No
     other = np.ones(64 << 20, dtype=np.uint8)
 
     def cold() -> float:
-        other[:] += np.uint8(1)  # larger than the caches: the samples have to come from memory, as at a boundary
+        other[:] += np.uint8(1)  # evict the caches, so that samples come from DRAM as in a real step
         return timed(lambda: engine.canary(table)) * 1e3
 
     report.add("canary_ms", median([cold() for _ in range(3 * rounds)]), unit="ms", goal=None, better="lower",
-               how=f"16 elements of each of {tensors} tensors, caches cold; at begin and at the fence")  # fmt: skip
+               how=f"mutation check (two per snapshot): 16 elements of {tensors} tensors, cold caches")  # fmt: skip

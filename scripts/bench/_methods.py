@@ -1,8 +1,4 @@
-"""Ways to checkpoint a rank's state in a step: what baftd is compared with.
-
-Each has `begin(step)` after an update, `fence()` before the next one, and `settle()` outside of what is timed, which
-waits for what it left running, so that no contestant pays for another.
-"""
+"""Checkpointing methods that the overhead benchmark compares baftd with."""
 
 from __future__ import annotations
 
@@ -22,57 +18,59 @@ import torch.distributed as dist
 from baft_client.engine.base import Segment
 from baft_client.engine.factory import load_engine
 
-__all__ = ["Contestant", "make_contestants", "same_on_all"]
+__all__ = ["Method", "common_to_all_ranks", "make_methods"]
 
 State = Mapping[str, torch.Tensor]
 
 
-class Contestant(Protocol):
-    """See the module's docstring."""
+class Method(Protocol):
+    """A way to checkpoint one rank's state during a training step."""
 
     def begin(self, step: int) -> None:
-        """The update of `step` is done."""
+        """Start a checkpoint after the optimizer update of `step`."""
 
     def fence(self) -> None:
-        """The next update begins."""
+        """Block until the state may change; called before the next update."""
 
     def settle(self) -> None:
-        """Outside of the timing."""
+        """Wait for background work, outside the timed region, so that it is not charged to another method."""
 
     def close(self) -> None:
-        """Give back what it took."""
+        """Release resources."""
 
 
-class _Nothing:
+class _NoCheckpoint:
+    """The control, which saves nothing."""
+
     def begin(self, step: int) -> None:
-        """Nothing."""
+        """Do nothing."""
 
     def fence(self) -> None:
-        """Nothing."""
+        """Do nothing."""
 
     def settle(self) -> None:
-        """Nothing."""
+        """Do nothing."""
 
     def close(self) -> None:
-        """Nothing."""
+        """Do nothing."""
 
 
-class _Clone(_Nothing):
-    """A fresh copy of everything, in the training thread."""
+class _Clone(_NoCheckpoint):
+    """Clones all tensors on the training thread."""
 
     def __init__(self, state: State) -> None:
         self._state = state
-        self._kept: list[torch.Tensor] = []
+        self._clones: list[torch.Tensor] = []
 
     def begin(self, step: int) -> None:
-        self._kept = [tensor.clone() for tensor in self._state.values()]
+        self._clones = [tensor.clone() for tensor in self._state.values()]
 
     def settle(self) -> None:
-        self._kept = []
+        self._clones = []
 
 
-class _Memory:
-    """Prefaulted shared memory for a whole state."""
+class _SharedBuffer:
+    """Prefaulted shared memory, large enough for the whole state."""
 
     def __init__(self, state: State) -> None:
         total = sum((t.nbytes + 63) // 64 * 64 for t in state.values())
@@ -90,12 +88,12 @@ class _Memory:
             at += (tensor.nbytes + 63) // 64 * 64
 
 
-class _Copy(_Nothing):
-    """A copy into prefaulted shared memory, in the training thread."""
+class _Copy(_NoCheckpoint):
+    """Copies into prefaulted shared memory on the training thread."""
 
     def __init__(self, state: State) -> None:
         self._state = state
-        self._memory = _Memory(state)
+        self._memory = _SharedBuffer(state)
         self._views = [
             torch.from_numpy(self._memory.bytes[at : at + t.nbytes]).view(t.dtype)
             for at, t in zip(self._memory.offsets, state.values(), strict=True)
@@ -106,11 +104,11 @@ class _Copy(_Nothing):
             view.copy_(tensor)
 
 
-class _Ungated(_Nothing):
-    """The same by a background thread of our own engine, from update to update, without any windows."""
+class _Ungated(_NoCheckpoint):
+    """Copies with baftd's engine in the background, at any time between updates rather than only in bubbles."""
 
     def __init__(self, state: State) -> None:
-        self._memory = _Memory(state)
+        self._memory = _SharedBuffer(state)
         self._engine = load_engine(None, prefer="native")
         self._table = self._engine.prepare(
             [
@@ -125,7 +123,7 @@ class _Ungated(_Nothing):
 
     def fence(self) -> None:
         if not self._engine.flush(60.0):
-            raise RuntimeError("the ungated copy did not end within a minute")
+            raise RuntimeError("the ungated copy timed out after 60 s")
 
     def settle(self) -> None:
         self._engine.cancel()
@@ -134,8 +132,8 @@ class _Ungated(_Nothing):
         self._engine.stop()
 
 
-class _Save(_Nothing):
-    """torch.save into the page cache of the disk."""
+class _TorchSave(_NoCheckpoint):
+    """Calls torch.save, which writes to the page cache."""
 
     def __init__(self, state: State, directory: Path) -> None:
         self._state, self._path = dict(state), directory / "state.pt"
@@ -147,41 +145,43 @@ class _Save(_Nothing):
         self._path.unlink(missing_ok=True)
 
 
-class _AsyncSave(_Nothing):
-    """torch.distributed.checkpoint.async_save of this rank's own state (no_dist), by default or with a stager."""
+class _AsyncSave(_NoCheckpoint):
+    """Calls DCP async_save on this rank's state (no_dist), with the default settings or with a stager."""
 
-    def __init__(self, state: State, directory: Path, how: str) -> None:
+    def __init__(self, state: State, directory: Path, mode: str) -> None:
         from torch.distributed.checkpoint.staging import DefaultStager, StagingOptions
         from torch.distributed.checkpoint.state_dict_saver import AsyncCheckpointerType, async_save
 
-        self._state, self._path = dict(state), directory / how
+        self._state, self._path = dict(state), directory / mode
         self._options: dict[str, Any] = {"no_dist": True}
         plain = {"use_pinned_memory": False, "use_shared_memory": False, "use_non_blocking_copy": False}
-        if how == "thread":
+        if mode == "thread":
             self._options["async_stager"] = DefaultStager(StagingOptions(use_async_staging=True, **plain))
-        elif how == "process":
+        elif mode == "process":
             self._options["async_checkpointer_type"] = AsyncCheckpointerType.PROCESS
             shared = {**plain, "use_shared_memory": True}
             self._options["async_stager"] = DefaultStager(StagingOptions(use_async_staging=False, **shared))
         self._save: Any = async_save
-        self._answer: Any = None
+        self._response: Any = None
 
     def begin(self, step: int) -> None:
-        self._answer = self._save(self._state, checkpoint_id=self._path, **self._options)
+        self._response = self._save(self._state, checkpoint_id=self._path, **self._options)
 
     def fence(self) -> None:
-        if hasattr(self._answer, "staging_completion"):
-            self._answer.staging_completion.result(60)
+        if hasattr(self._response, "staging_completion"):
+            self._response.staging_completion.result(60)
 
     def settle(self) -> None:
-        if self._answer is not None:
-            (self._answer.upload_completion if hasattr(self._answer, "upload_completion") else self._answer).result(120)
-        self._answer = None
+        if self._response is not None:
+            (
+                self._response.upload_completion if hasattr(self._response, "upload_completion") else self._response
+            ).result(120)
+        self._response = None
         shutil.rmtree(self._path, ignore_errors=True)
 
 
-class _Dlrover(_Nothing):
-    """dlrover's flash checkpoint of every rank into its shared memory, in the training thread; nothing is persisted."""
+class _Dlrover(_NoCheckpoint):
+    """Saves each rank to shared memory with DLRover Flash Checkpoint, on the training thread. Nothing is persisted."""
 
     def __init__(self, state: State, directory: Path) -> None:
         from dlrover.python.common.storage import PosixDiskStorage
@@ -189,17 +189,17 @@ class _Dlrover(_Nothing):
         from dlrover.trainer.torch.flash_checkpoint.full_ckpt_engine import FullCheckpointEngine
 
         class Engine(FullCheckpointEngine):  # type: ignore[misc]
-            """Its engine for replicas lets one rank save; here each rank has a state of its own."""
+            """Saves on every rank. The base class assumes replicated state and saves on one rank only."""
 
             def get_saving_ranks(self) -> None:
-                """All."""
+                """Return None, which selects all ranks."""
 
             def get_local_shard_num(self) -> int:
-                """One a rank."""
+                """Return one shard per rank."""
                 return dist.get_world_size()
 
             def get_global_shard_num(self) -> int:
-                """One a rank."""
+                """Return one shard per rank."""
                 return dist.get_world_size()
 
         self._state, self._path, self._config = dict(state), directory / "dlrover", CheckpointConfig
@@ -211,15 +211,15 @@ class _Dlrover(_Nothing):
             raise RuntimeError("dlrover did not save")
 
 
-def make_contestants(names: list[str], state: State, directory: Path) -> tuple[dict[str, Contestant], dict[str, str]]:
-    """(contestants by name, those that cannot run here -> why). "none" is always there."""
-    made: dict[str, Contestant] = {"none": _Nothing()}
+def make_methods(names: list[str], state: State, directory: Path) -> tuple[dict[str, Method], dict[str, str]]:
+    """Return the available methods by name, always including "none", and why each other one is unavailable."""
+    methods: dict[str, Method] = {"none": _NoCheckpoint()}
     absent: dict[str, str] = {}
-    makers: dict[str, Any] = {
+    factories: dict[str, Any] = {
         "clone": lambda: _Clone(state),
         "copy": lambda: _Copy(state),
         "ungated": lambda: _Ungated(state),
-        "torch_save": lambda: _Save(state, directory),
+        "torch_save": lambda: _TorchSave(state, directory),
         "dcp_default": lambda: _AsyncSave(state, directory, "default"),
         "dcp_thread": lambda: _AsyncSave(state, directory, "thread"),
         "dcp_process": lambda: _AsyncSave(state, directory, "process"),
@@ -230,14 +230,14 @@ def make_contestants(names: list[str], state: State, directory: Path) -> tuple[d
             absent[name] = "not installed (pip install dlrover==0.6.1 grpcio tornado psutil)"
             continue
         try:
-            made[name] = makers[name]()
-        except Exception as error:  # noqa: BLE001 - a peer that cannot start here is reported as absent
+            methods[name] = factories[name]()
+        except Exception as error:  # noqa: BLE001  # report a method that fails to start as unavailable
             absent[name] = f"{type(error).__name__}: {error}"
-    return made, absent
+    return methods, absent
 
 
-def same_on_all(found: set[str]) -> set[str]:
-    """Names that every rank has: a step is one contestant's on all of them."""
-    everywhere: list[Any] = [None] * dist.get_world_size()
-    dist.all_gather_object(everywhere, sorted(found))
-    return set.intersection(*map(set, everywhere))
+def common_to_all_ranks(names: set[str]) -> set[str]:
+    """Return the names that every rank has, since all ranks must use the same method in a step."""
+    gathered: list[Any] = [None] * dist.get_world_size()
+    dist.all_gather_object(gathered, sorted(names))
+    return set.intersection(*map(set, gathered))

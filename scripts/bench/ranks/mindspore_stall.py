@@ -1,7 +1,7 @@
-"""The training process of bench/mindspore.py: real steps of a network, with several ways to checkpoint in turn.
+"""The trainer of mindspore.py: runs real steps and alternates between checkpoint methods.
 
-Run with one JSON argument; speaks JSON lines on stdout. It lies in a directory of its own because a script finds its
-neighbours first, and one of the benchmark's is called mindspore.py.
+Takes a JSON spec as its argument and writes JSON lines to stdout. It is in a separate directory because the benchmark's
+mindspore.py would otherwise shadow the framework.
 """
 
 from __future__ import annotations
@@ -28,26 +28,26 @@ from mindspore.train import CheckpointConfig, ModelCheckpoint, RunContext
 import baft_mindspore
 
 SAVER = "asyn_save_ckpt"
-"""Name that MindSpore gives to its threads and processes that save."""
+"""Name of MindSpore's background save threads and processes."""
 
 _parent = os.fdopen(os.dup(1), "w")
-os.dup2(2, 1)  # what libraries print goes with the errors
+os.dup2(2, 1)  # redirect library output to stderr
 
 
 class Params(dict):  # type: ignore[type-arg]
-    """What `Model.train` hands to its callbacks: a dict whose items are attributes."""
+    """The parameters that `Model.train` passes to callbacks: a dict with attribute access."""
 
     __getattr__ = dict.__getitem__
     __setattr__ = dict.__setitem__  # type: ignore[assignment]
 
 
 class Training:
-    """A network, its optimizer, and one way to checkpoint a step."""
+    """A network and its optimizer, with one step function per checkpoint method."""
 
     def __init__(self, width: int, layers: int, work: float, scratch: Path) -> None:
         net = nn.SequentialCell([nn.Dense(width, width, activation="relu") for _ in range(layers)])
         self.optimizer = nn.Adam(net.trainable_params(), 1e-4)
-        self.whole = nn.TrainOneStepCell(net, self.optimizer)  # holds the optimizer's state, too
+        self.train_cell = nn.TrainOneStepCell(net, self.optimizer)  # includes the optimizer state
         self.gradients = ms.value_and_grad(lambda x: net(x).square().mean(), None, self.optimizer.parameters)
         self.batch = Tensor(np.random.default_rng(0).random((16, width), np.float32))
         self.work = work
@@ -58,23 +58,23 @@ class Training:
         config = CheckpointConfig(keep_checkpoint_max=1, integrated_save=False, format="safetensors")
         self.callback = ModelCheckpoint("callback", str(scratch), config)
         self.params = Params(
-            train_network=self.whole, network=self.whole, cur_epoch_num=1, cur_step_num=0, batch_num=1 << 30,
+            train_network=self.train_cell, network=self.train_cell, cur_epoch_num=1, cur_step_num=0, batch_num=1 << 30,
             last_save_ckpt_step=None, latest_ckpt_file=None, epoch_num=1, mode="train", dataset_sink_mode=False,
         )  # fmt: skip
 
     @property
     def nbytes(self) -> int:
-        """Of parameters and optimizer state."""
-        return sum(int(parameter.nbytes) for parameter in self.whole.get_parameters())
+        """Return the size of the parameters and optimizer state."""
+        return sum(int(parameter.nbytes) for parameter in self.train_cell.get_parameters())
 
-    def turn(self, begin: Callable[[], object], fence: Callable[[], object] = lambda: None) -> float:
-        """One step; the seconds for which saving held it up. What goes on behind it is waited for afterwards."""
-        held = timed(begin)
-        until = time.monotonic() + self.work
+    def timed_step(self, begin: Callable[[], object], fence: Callable[[], object] = lambda: None) -> float:
+        """Run one step and return the checkpoint stall in seconds. Background saves are awaited outside the timing."""
+        stall = timed(begin)
+        deadline = time.monotonic() + self.work
         _, gradients = self.gradients(self.batch)
-        while time.monotonic() < until:
+        while time.monotonic() < deadline:
             _, gradients = self.gradients(self.batch)
-        held += timed(fence)
+        stall += timed(fence)
         self.optimizer(gradients)
         for thread in threading.enumerate():
             if thread.name == SAVER:
@@ -82,33 +82,33 @@ class Training:
         for process in active_children():
             if process.name == SAVER:
                 process.join()
-        return held
+        return stall
 
     def baftd(self) -> float:
-        """Ours: boundary and fence."""
+        """Return the stall of baftd's step() and fence()."""
         sealed = self.ckpt.counters.sealed
-        held = self.turn(self.ckpt.step, self.ckpt.fence)
+        stall = self.timed_step(self.ckpt.step, self.ckpt.fence)
         if self.ckpt.counters.sealed == sealed:
-            raise RuntimeError(f"no snapshot: {self.ckpt.counters}")
+            raise RuntimeError(f"expected a sealed snapshot, got counters {self.ckpt.counters}")
         self.ckpt._session.settle(60.0)
-        return held
+        return stall
 
     def save(self, **options: Any) -> float:
-        """`save_checkpoint`."""
+        """Return the stall of `save_checkpoint`."""
         path = self.scratch / "state.ckpt"
-        seconds = self.turn(lambda: ms.save_checkpoint(self.whole, str(path), **options))
+        seconds = self.timed_step(lambda: ms.save_checkpoint(self.train_cell, str(path), **options))
         path.unlink()
         return seconds
 
     def model_checkpoint(self) -> float:
-        """The callback of `Model.train`, safetensors."""
+        """Return the stall of the `ModelCheckpoint` callback with safetensors."""
         self.params.cur_step_num += 1
-        return self.turn(lambda: self.callback.step_end(RunContext(self.params)))
+        return self.timed_step(lambda: self.callback.step_end(RunContext(self.params)))
 
 
 def main() -> None:
-    """Measure as the JSON argument says."""
-    os.setpgid(0, 0)  # with all that MindSpore starts, so that the parent can end them
+    """Measure according to the JSON spec in argv[1]."""
+    os.setpgid(0, 0)  # new process group, so that the parent can also kill MindSpore's helpers
     spec = json.loads(sys.argv[1])
     ms.set_device("CPU")
     ms.set_context(mode=ms.PYNATIVE_MODE)
@@ -116,9 +116,9 @@ def main() -> None:
     scratch = Path(spec["scratch"]) / "peers"
     scratch.mkdir()
     training = Training(spec["width"], spec["layers"], spec["work"], scratch)
-    for _ in range(spec["settle"]):  # every slot once, and until the daemon has made up its mind
+    for _ in range(spec["settle"]):  # use every slot and let the daemon's planner converge
         training.baftd()
-    held = interleave(
+    stalls = interleave(
         {
             "baftd": training.baftd,
             "save_checkpoint": training.save,
@@ -128,7 +128,7 @@ def main() -> None:
         },
         spec["rounds"],
     )
-    _parent.write(json.dumps({"held": held, "nbytes": training.nbytes}) + "\n")
+    _parent.write(json.dumps({"held": stalls, "nbytes": training.nbytes}) + "\n")
     _parent.flush()
     training.ckpt.close()
     shutil.rmtree(scratch, ignore_errors=True)
