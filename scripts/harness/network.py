@@ -7,10 +7,9 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
+import unittest
 from collections.abc import Iterable
 from types import TracebackType
-
-import pytest
 
 from scripts.harness.namespaces import Namespace, new_network
 
@@ -29,9 +28,9 @@ table inet faults {
 def needs_namespaces() -> None:
     """Skip the test, with the reason, if namespaces cannot be created."""
     if os.geteuid() != 0:
-        pytest.skip("needs root to create network or time namespaces")
+        raise unittest.SkipTest("needs root to create network or time namespaces")
     if missing := [name for name in ("ip", "nft", "nsenter") if shutil.which(name) is None]:
-        pytest.skip(f"{', '.join(missing)} not found: install iproute2, nftables and util-linux")
+        raise unittest.SkipTest(f"{', '.join(missing)} not found: install iproute2, nftables and util-linux")
 
 
 class Network:

@@ -29,9 +29,14 @@ from scripts.harness.daemon import ROOT
 from scripts.harness.namespaces import Place
 
 PRELOAD = (
-    "baftd.cli.main", "baftd.cli.commands.start", "baftd.daemon.service", "baft_client.arrays", "baft_client.engine.base",
-    "tests.support.fakes.faulty_daemon", "tests.support.fakes.lying_daemon", "scripts.harness.numpy_trainer",
-)  # fmt: skip
+    "baftd.cli.main",
+    "baftd.cli.commands.start",
+    "baftd.daemon.service",
+    "baft_client.arrays",
+    "baft_client.engine.base",
+    "scripts.harness.numpy_trainer",
+)
+"""Imported before forking. A child imports any other module itself."""
 MESSAGE = 1 << 20
 
 # ---------------------------------------------------------------------------------------------- the zygote
