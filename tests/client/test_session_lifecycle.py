@@ -300,7 +300,7 @@ def test_a_flipped_bit_is_found_whatever_it_hit(where: Places, daemon: ScriptedD
         with RestoredImage(source, engine, job="job", rank=0) as image:
             places_of = {name: image.placement(name).offset for name in image.stored_names}
             small, end = image.parsed.small_offset, source.length
-        for what, offset in [*places_of.items(), ("small state", small), ("small state", end - 1)]:
+        for what, offset in [*places_of.items(), ("auxiliary state", small), ("small state", end - 1)]:
             damage(source, offset)
             with pytest.raises(VerificationFailed) as caught, RestoredImage(source, engine, job="job", rank=0) as image:
                 image.verify_rest()
@@ -441,7 +441,7 @@ def test_finish_seals_and_waits_for_the_daemon(where: Places, daemon: ScriptedDa
     assert trainer.session.finish() is None
     trainer.session.close()
     for call in (trainer.boundary, trainer.session.resume, trainer.session.save):
-        with pytest.raises(UsageError, match="over"):
+        with pytest.raises(UsageError, match="has ended"):
             call()
     assert trainer.fence().kind is OutcomeKind.NOTHING
 

@@ -386,8 +386,8 @@ def test_a_slot_too_small_is_refused(rig: Rig) -> None:
     ("segments", "message"),
     [
         ([Segment(4096, 0, 10), Segment(8192, 9, 10)], "overlapping"),
-        ([Segment(4096, 0, 10, 4)], "whole number"),
-        ([Segment(4096, 0, 10, 0)], "whole number"),
+        ([Segment(4096, 0, 10, 4)], "not a multiple of the element size"),
+        ([Segment(4096, 0, 10, 0)], "not a multiple of the element size"),
         ([Segment(0, 0, 10)], "address 0"),
         ([Segment(4096, (1 << 64) - 5, 10)], "overlapping"),
     ],

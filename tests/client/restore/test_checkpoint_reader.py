@@ -129,7 +129,9 @@ def test_only_what_is_read_is_verified(large: Tensor, halves: list[SavedSlot], e
         for fill in plan_reads(shards.saved(), [want(large, *box) for box in free + few]):
             assert contents(shards, fill) == large.cut(fill.wanted.box).tobytes()
         for fill in plan_reads(shards.saved(), [want(large, *box) for box in hurt]):
-            with pytest.raises(VerificationFailed, match=r"tensor 'big', saved by rank 0: .* is not what its digest"):
+            with pytest.raises(
+                VerificationFailed, match=r"tensor 'big', saved by rank 0: .* does not match its digest"
+            ):
                 contents(shards, fill)
     with opened(halves, engine) as shards:
         # Two rows, and the damage in a chunk between them.
@@ -227,5 +229,5 @@ def test_images_that_are_not_those_of_the_plan_are_refused(tmp_path: Path, pytho
     with slots[1].path.open("r+b") as file:
         file.seek(IMAGE_OFFSET + slots[1].plan.small_offset + 8)
         file.write(b"\xff")
-    with pytest.raises(VerificationFailed, match="the small state"):
+    with pytest.raises(VerificationFailed, match="the auxiliary state"):
         opened(slots, python_engine)

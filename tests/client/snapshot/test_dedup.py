@@ -140,7 +140,7 @@ def test_images_of_two_plans_are_refused(tmp_path: Any, engine: CopyEngine, repl
     (tmp_path / "other").mkdir()
     entry, data = entry_of(replicated, Held(whole(replicated.shape), False))
     slots[1] = write_slot(tmp_path / "other", 1, 2, [(entry, data)], plan=PLAN, held=[entry])
-    with pytest.raises(FormatError, match="another plan"):
+    with pytest.raises(FormatError, match="different deduplication plan"):
         opened(slots, engine)
 
 
@@ -173,7 +173,7 @@ def test_sources_are_cut_where_they_lie_now() -> None:
     assert missing is not None
     assert missing() == [], "another number of tensors is no longer this state"
     assert cutting.recheck(None) is None
-    with pytest.raises(ProtocolError, match="tensor 9 of 4"):
+    with pytest.raises(ProtocolError, match="tensor index 9, but this rank has only 4"):
         Cutting([one.entry for one in sources], [Share(9)])
 
 
