@@ -1,8 +1,8 @@
-"""Whole tensors out of the parts that ranks saved: which piece goes where. Pure.
+"""Plan how to assemble global tensors from the parts that ranks saved. Does no I/O.
 
-A tensor saved with ranges is put together from them; equal ranges saved by several ranks are replicas and taken once
-if their digests agree. Nothing else is assumed: a tensor without ranges is its rank's own, and where several ranks
-have one of that name, each is kept as `rank<r>.<name>`. So are parts that do not fit together, with a note.
+A tensor saved with ranges is assembled from them. Equal ranges from several ranks are replicas, and are used once if
+their digests match. A tensor without ranges is rank-local: if several ranks have one with the same name, each is
+exported as `rank<r>.<name>`. Parts that do not form a global tensor are exported the same way, with a note.
 """
 
 from __future__ import annotations
@@ -32,11 +32,11 @@ __all__ = ["Merged", "Merger", "Piece", "alone"]
 
 @dataclass(frozen=True)
 class Piece:
-    """A saved tensor (or range of one), and the part of the whole that it is."""
+    """A saved tensor, or part of one, and its position in the global tensor."""
 
     rank: int
     offset: int
-    """Of its bytes in the image of `rank`."""
+    """Byte offset of `entry` in the shard of `rank`."""
     entry: TensorEntry
     box: Box
     """Position in the global tensor."""
@@ -46,18 +46,18 @@ class Piece:
 
 @dataclass(frozen=True)
 class Merged:
-    """A tensor of the merged set."""
+    """A tensor to export, and the saved pieces that it consists of."""
 
     name: str
     dtype: str
-    """Logical: a tag of safetensors, or a foreign name."""
+    """A safetensors dtype tag, or the name of a dtype that safetensors lacks."""
     shape: tuple[int, ...]
     itemsize: int
     pieces: tuple[Piece, ...]
 
     @property
     def nbytes(self) -> int:
-        """Of the whole tensor."""
+        """Size of the tensor in bytes."""
         return prod(self.shape) * self.itemsize
 
     @property
@@ -67,23 +67,26 @@ class Merged:
 
     @property
     def native(self) -> bool:
-        """Whether every safetensors reader knows the type; others are written as flat U8."""
+        """Whether safetensors supports the dtype. Other dtypes are written as flat U8."""
         return self.dtype in NATIVE_DTYPES
 
 
 @dataclass
 class Merger:
-    """Merges the images of one checkpoint. `digests_of(rank, placement)`: those of its chunks, joined."""
+    """Consolidates the shards of one checkpoint.
+
+    `digests_of(rank, placement)` returns the concatenated chunk digests of a saved tensor.
+    """
 
     images: Mapping[int, ParsedImage]
     digests_of: Callable[[int, Placement], bytes]
     notes: list[str] = field(default_factory=list)
-    """What a person should know about the result, one sentence each."""
+    """Remarks about the result for the user, one sentence each."""
     aliases: dict[str, str] = field(default_factory=dict)
-    """Other names of tied tensors, and the name that each is stored under."""
+    """Maps each alias of a tied tensor to the name that it is stored under."""
 
     def merge(self) -> list[Merged]:
-        """All tensors by name. Raises `UsageError` when two would have one name."""
+        """Return all tensors, ordered by saved name. Raise `UsageError` if two would get the same name."""
         found: list[Merged] = []
         for name, saved in sorted(self.saved.items()):
             found += self._one(name, saved)
@@ -92,7 +95,7 @@ class Merger:
 
     @cached_property
     def saved(self) -> Mapping[str, list[tuple[int, Placement]]]:
-        """What ranks have saved under each name, by rank."""
+        """The (rank, placement) pairs saved under each name, ordered by rank."""
         by_name: dict[str, list[tuple[int, Placement]]] = defaultdict(list)
         for rank in sorted(self.images):
             for placement in self.images[rank].placements:
@@ -100,14 +103,14 @@ class Merger:
         return by_name
 
     def whole(self, name: str) -> Merged | str:
-        """The one tensor of a name, its pieces as boxes of its shape; or why there is none, in words.
+        """Return the global tensor for `name`, or the reason why it cannot be assembled.
 
-        What ranks have saved as their own is one tensor if all have the same bytes.
+        Rank-local tensors count as one tensor if all ranks saved the same bytes.
         """
         return self._whole(name, self.saved.get(name, []))
 
     def own(self, rank: int, entry: TensorEntry) -> Merged | None:
-        """What a rank has saved as `entry`, by itself; None where it has not: replicas saved it."""
+        """Return `entry` as `rank` saved it, or None if it was deduplicated to other ranks."""
         for owner, placement in self.saved.get(entry.name, []):
             if owner == rank and placement.entry.ranges == entry.ranges:
                 return alone(entry.name, rank, placement)
@@ -115,26 +118,26 @@ class Merger:
 
     def _one(self, name: str, saved: list[tuple[int, Placement]]) -> list[Merged]:
         ranged = [one for one in saved if one[1].entry.ranges is not None]
-        own = [one for one in saved if one[1].entry.ranges is None]
+        local = [one for one in saved if one[1].entry.ranges is None]
         found: list[Merged] = []
         if ranged:
-            whole = self._whole(name, ranged)
-            if isinstance(whole, Merged):
-                found.append(whole)
-                self._alias(whole.name, (placement.entry for _, placement in ranged))
+            assembled = self._whole(name, ranged)
+            if isinstance(assembled, Merged):
+                found.append(assembled)
+                self._alias(assembled.name, (placement.entry for _, placement in ranged))
             else:
-                self.notes.append(f"{name}: {whole}; each rank's part is kept under its own name.")
+                self.notes.append(f"{name}: {assembled}; each rank's part is exported under its own name.")
                 found += self._apart(name, ranged)
-        if len(own) == 1 and not ranged:
-            rank, placement = own[0]
+        if len(local) == 1 and not ranged:
+            rank, placement = local[0]
             found.append(alone(name, rank, placement))
             self._alias(name, [placement.entry])
-        elif own:
-            found += self._apart(name, own)
+        elif local:
+            found += self._apart(name, local)
         return found
 
     def _whole(self, name: str, saved: Sequence[tuple[int, Placement]]) -> Merged | str:
-        """The tensor that the parts make, or why they make none."""
+        """Assemble a tensor from its saved parts, or return the reason why that is impossible."""
         placements = {(rank, placement.stored_name): placement for rank, placement in saved}
         found = self._look_up(name, placements)
         if isinstance(found, Problem):
@@ -143,9 +146,9 @@ class Merger:
         if not ranges:
             return alone(name, *saved[0])
         if found.parts and not found.itemsize:
-            return f"elements of type {found.dtype} are not whole bytes"
+            return f"the element size of dtype {found.dtype} is not a whole number of bytes"
         if len({is_flat(found.shape, one) for one in ranges}) > 1:
-            return "some ranks saved ranges of it, others of its flattened form"
+            return "some ranks saved per-dimension ranges and others saved flattened ranges"
         problem = tiling_problem([part.box for part in found.parts], found.shape)
         if problem:
             return problem
@@ -188,17 +191,17 @@ class Merger:
         seen: set[str] = set()
         for one in found:
             if one.name in seen:
-                raise UsageError(f"two tensors would be called {one.name!r} in the merged files")
+                raise UsageError(f"name collision: two exported tensors would be named {one.name!r}")
             seen.add(one.name)
         for alias in seen & self.aliases.keys():
             del self.aliases[alias]
 
 
 def alone(name: str, rank: int, placement: Placement) -> Merged:
-    """What one rank has saved, as a tensor called `name`."""
+    """Wrap one rank's saved entry as a standalone tensor called `name`."""
     entry = placement.entry
     itemsize = element_size([entry])
-    if not itemsize and 0 not in entry.shape:  # bytes without elements
+    if not itemsize and 0 not in entry.shape:  # no whole element size: export raw bytes
         entry = TensorEntry(entry.name, entry.dtype, (placement.nbytes,), placement.nbytes, entry.kind)
     piece = Piece(rank, placement.offset, entry, whole(entry.shape))
     return Merged(name, entry.dtype, entry.shape, itemsize or 1, (piece,))

@@ -1,7 +1,8 @@
-"""State that another program has saved, as a checkpoint of the durable tier.
+"""Import state that another program saved as a durable checkpoint.
 
-The image of each rank is put together in a file without a name beside the checkpoint, then made durable as a slot would
-be: digested again on its way, synced, named, its manifest after it, and the checkpoint's manifest last.
+Each rank's shard is serialized into an unnamed temporary file in the durable directory and then persisted like a slot:
+it is verified while it is written, synced and renamed, and followed by its manifest. The checkpoint manifest comes
+last.
 """
 
 from __future__ import annotations
@@ -25,8 +26,12 @@ __all__ = ["ForeignShard", "import_checkpoint"]
 
 @dataclass(frozen=True)
 class ForeignShard:
-    """What a rank shall have. fill(number, offset, buffer): writes the bytes of `entries[number]` from `offset` on into
-    all of `buffer`. small: the small state."""
+    """The state to import for one rank.
+
+    Attributes:
+        fill: `fill(index, offset, buffer)` fills `buffer` with the bytes of `entries[index]`, starting at `offset`.
+        aux_state: The serialized auxiliary state.
+    """
 
     entries: Sequence[TensorEntry]
     fill: Callable[[int, int, memoryview], None]
@@ -45,27 +50,29 @@ def import_checkpoint(
     progress: Callable[[int], None],
     updates: int | None = None,
 ) -> DurableCheckpoint:
-    """Write the shards of ranks 0 to n - 1 as `checkpoint` of `job`, and commit it. After an error nothing of it stays.
+    """Write one shard per rank as `checkpoint` of `job` and commit it. On error, delete what was written.
 
-    root: directory of the tier; it must have room for the largest shard once more while that is written. parent: the
-    checkpoint that counts as the one before. progress: told the bytes of shards that are durable.
-    updates: number of optimizer updates; defaults to the step.
+    Errors from `fill`, `Tier.write_shard` and `Tier.commit` propagate.
 
-    Raises what `fill` raises, and as `Tier.write_shard` and `Tier.commit` do.
+    Args:
+        root: Directory of the tier. It needs free space for a temporary copy of the largest shard.
+        parent: The checkpoint to record as the predecessor.
+        progress: Called with the number of bytes written so far.
+        updates: Number of optimizer updates. Defaults to the step.
     """
-    where = os.fspath(root)
+    directory = os.fspath(root)
     step, world = checkpoint.step, len(shards)
     updates = step if updates is None else updates
     done = 0
     records: list[ShardRecord] = []
     try:
         for rank, shard in enumerate(shards):
-            image = plan_image(shard.entries, len(shard.small), job=job, rank=rank, world=world)
-            length = image.image_length(len(shard.small))
-            with explained(f"importing rank {rank}", where):
-                os.makedirs(where, exist_ok=True)
-                with tempfile.TemporaryFile(dir=where) as file:
-                    digests = _build(file.fileno(), image, shard, token, step, updates)
+            layout = plan_image(shard.entries, len(shard.small), job=job, rank=rank, world=world)
+            length = layout.image_length(len(shard.small))
+            with explained(f"importing rank {rank}", directory):
+                os.makedirs(directory, exist_ok=True)
+                with tempfile.TemporaryFile(dir=directory) as file:
+                    digests = _build(file.fileno(), layout, shard, token, step, updates)
                     request = ShardWrite(
                         job=job,
                         checkpoint=checkpoint,
@@ -74,10 +81,10 @@ def import_checkpoint(
                         fd=file.fileno(),
                         offset=0,
                         length=length,
-                        chunks=image.chunks(len(shard.small)),
+                        chunks=layout.chunks(len(shard.small)),
                         digests=digests,
                         token=token,
-                        tree_digest=image.tree_digest,
+                        tree_digest=layout.tree_digest,
                         updates=updates,
                         parent=parent,
                     )
@@ -94,31 +101,31 @@ def import_checkpoint(
     except BaseException as error:
         try:
             tier.delete(job, checkpoint, token=token)
-        except BaftError as second:
+        except BaftError as cleanup_error:
             if isinstance(error, BaftError):
-                error.message += f" What was written of it could not be removed: {second.message}"
+                error.message += f" The partial checkpoint could not be removed: {cleanup_error.message}"
         raise
 
 
 def _build(fd: int, image: ImageLayout, shard: ForeignShard, token: Token, step: int, updates: int) -> bytes:
-    """Write the image of a shard into an empty file. Returns the digests of its chunks."""
-    small = len(shard.small)
-    length = image.image_length(small)
-    os.ftruncate(fd, length)  # pads are zeros
+    """Serialize a shard into an empty file and return its chunk digests."""
+    aux_length = len(shard.small)
+    length = image.image_length(aux_length)
+    os.ftruncate(fd, length)  # padding stays zero
     sink = FileSink(fd, 0, length)
-    digests = image.digest_table(small)
+    digests = image.digest_table(aux_length)
 
     def put(number: int, offset: int, chunk: memoryview) -> None:
         digests[DIGEST_BYTES * number : DIGEST_BYTES * (number + 1)] = digest(chunk)
         sink.write(offset, chunk)
 
     buffer = memoryview(bytearray(CHUNK))
-    for place in image.placements:
-        for number, start in enumerate(range(0, place.nbytes, CHUNK), place.first_chunk):
-            chunk = buffer[: min(CHUNK, place.nbytes - start)]
-            shard.fill(place.index, start, chunk)
-            put(number, place.offset + start, chunk)
-    header = image.render_header(token, step=step, updates=updates, small_length=small, saved_at=int(time.time()))
+    for placement in image.placements:
+        for number, start in enumerate(range(0, placement.nbytes, CHUNK), placement.first_chunk):
+            chunk = buffer[: min(CHUNK, placement.nbytes - start)]
+            shard.fill(placement.index, start, chunk)
+            put(number, placement.offset + start, chunk)
+    header = image.render_header(token, step=step, updates=updates, small_length=aux_length, saved_at=int(time.time()))
     for first, offset, data in ((0, 0, header), (image.small_first_chunk, image.small_offset, shard.small)):
         for number, start in enumerate(range(0, len(data), CHUNK), first):
             put(number, offset + start, memoryview(data)[start : start + CHUNK])

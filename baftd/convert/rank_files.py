@@ -1,4 +1,4 @@
-"""A checkpoint as files of each rank, in a format that the caller knows: bytes of its own between those of tensors."""
+"""Write per-rank export files in a caller-defined format that interleaves literal bytes with tensor data."""
 
 from __future__ import annotations
 
@@ -23,13 +23,18 @@ class Part:
 
     @property
     def nbytes(self) -> int:
-        """Of the box."""
+        """Size of the box in bytes."""
         return volume(self.box) * self.tensor.itemsize
 
 
 @dataclass(frozen=True)
 class PlannedFile:
-    """A file to be. name: may have one directory before it. ending: what stands behind `content`, from its CRC-32."""
+    """A file to write.
+
+    Attributes:
+        name: Relative path, with at most one directory level.
+        ending: Computes the trailer to append from the CRC-32 of `content`.
+    """
 
     name: str
     content: Sequence[bytes | Part]
@@ -37,22 +42,22 @@ class PlannedFile:
 
     @property
     def nbytes(self) -> int:
-        """Of `content`."""
+        """Size of `content` in bytes."""
         return sum(one.nbytes if isinstance(one, Part) else len(one) for one in self.content)
 
 
 def write_files(export: Exporting, files: Sequence[PlannedFile]) -> None:
-    """Write all files into the directory of the export."""
+    """Write `files` into the export directory."""
     export.count.total += sum(file.nbytes for file in files)
     reader = TensorReader(export.images)
     for file in files:
-        with export.directory.file(file.name, file.nbytes) as written:
+        with export.directory.file(file.name, file.nbytes) as output:
             crc = 0
-            for one in file.content:
-                for block in reader.blocks(one.tensor, one.box) if isinstance(one, Part) else [memoryview(one)]:
+            for item in file.content:
+                for block in reader.blocks(item.tensor, item.box) if isinstance(item, Part) else [memoryview(item)]:
                     if file.ending is not None:
                         crc = zlib.crc32(block, crc)
-                    written.write(block)
+                    output.write(block)
                     export.count.add(len(block))
             if file.ending is not None:
-                written.write(memoryview(file.ending(crc)))
+                output.write(memoryview(file.ending(crc)))

@@ -1,4 +1,4 @@
-"""Shards that lie in an object store as files for as long as an export reads them."""
+"""Download shards from an object store to temporary files for the duration of an export."""
 
 from __future__ import annotations
 
@@ -27,10 +27,14 @@ def local_images(
     near: Path,
     progress: Callable[[int, int], None],
 ) -> Iterator[list[ImageSource]]:
-    """`images`, those whose path is an address in a store fetched into a directory that goes with the block.
+    """Yield `images` with every remote shard replaced by a local copy, which is deleted on exit.
 
-    `tier`: makes the tier that has them, if any has to be fetched. `near`: on the disk that the export is written to;
-    it needs room for them once more. `progress`: bytes fetched, and to be fetched. Raises as `Tier.fetch` does.
+    Errors from `Tier.fetch` propagate.
+
+    Args:
+        tier: Opens the tier. Called only if a shard has to be downloaded.
+        near: A path on the export's file system, which needs extra space for the downloaded shards.
+        progress: Called with the bytes downloaded and the total.
     """
     remote = [image for image in images if "://" in image.path]
     if not remote:
@@ -41,8 +45,8 @@ def local_images(
     with explained("fetching shards", str(near), export=True):
         directory = tempfile.TemporaryDirectory(prefix=".baftd-export-", dir=near)
     with directory:
-        there = _fetch(remote, tier(), job, checkpoint, Path(directory.name), progress)
-        yield [there.get(image.rank, image) for image in images]
+        downloaded = _fetch(remote, tier(), job, checkpoint, Path(directory.name), progress)
+        yield [downloaded.get(image.rank, image) for image in images]
 
 
 def _fetch(
@@ -53,17 +57,17 @@ def _fetch(
     directory: Path,
     progress: Callable[[int, int], None],
 ) -> dict[int, ImageSource]:
-    """By rank, where they are now."""
+    """Download the shards and return their local sources by rank."""
     total, done = sum(image.length for image in images), 0
-    there = {}
+    downloaded = {}
     for image in images:
         path = str(directory / shard_name(image.rank))
-        told = partial(_tell, progress, done, total)
+        on_progress = partial(_tell, progress, done, total)
         with explained(f"fetching the shard of rank {image.rank}", path, export=True), open(path, "xb") as file:
-            tier.fetch(job, checkpoint, image.rank, FileSink(file.fileno(), 0, image.length), progress=told)
+            tier.fetch(job, checkpoint, image.rank, FileSink(file.fileno(), 0, image.length), progress=on_progress)
         done += image.length
-        there[image.rank] = replace(image, path=path)
-    return there
+        downloaded[image.rank] = replace(image, path=path)
+    return downloaded
 
 
 def _tell(progress: Callable[[int, int], None], before: int, total: int, done: int) -> None:

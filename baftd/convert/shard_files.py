@@ -1,5 +1,7 @@
-"""The images of a checkpoint as files that are read for an export: opened together, verified before and after, and read
-in pieces in between."""
+"""Open and verify the shard files that an export reads.
+
+All shards are verified before the export. Shards in slots, which can change, are verified again afterwards.
+"""
 
 from __future__ import annotations
 
@@ -24,12 +26,12 @@ from baftd.storage.io.file_ops import FileOps, OsFiles
 __all__ = ["Count", "Exporting", "ImageFile", "ImageSource", "Progress", "durable_images", "exporting"]
 
 Progress = Callable[[int, int], None]
-"""(bytes done, bytes in all)"""
+"""Called with (bytes done, total bytes)."""
 
 
 @dataclass(frozen=True)
 class ImageSource:
-    """Where the image of a rank lies: a shard file (offset 0) or a slot (offset 4096)."""
+    """The location of a rank's serialized shard: a shard file (offset 0) or a slot (offset 4096)."""
 
     rank: int
     path: str
@@ -37,11 +39,15 @@ class ImageSource:
     length: int
     root_digest: bytes
     changing: bool = True
-    """Somebody may write to it meanwhile (a slot): it is verified again after it was copied."""
+    """Whether the file can be overwritten during the export, as a slot can. It is then verified again at the end."""
 
 
 def durable_images(tier: Tier, job: str, checkpoint: CheckpointId) -> list[ImageSource]:
-    """The shards of a durable checkpoint. Raises `UsageError` if it is not there, `VerificationFailed` if not whole."""
+    """Return the shard locations of a durable checkpoint.
+
+    Raises `UsageError` if it does not exist or has shards on other nodes, and `VerificationFailed` if it is incomplete
+    or damaged.
+    """
     found = tier.describe(job, checkpoint)
     if found is None:
         raise UsageError(f"job {job} has no durable checkpoint {checkpoint}", hint=f"See `baftd list --job {job}`.")
@@ -50,14 +56,15 @@ def durable_images(tier: Tier, job: str, checkpoint: CheckpointId) -> list[Image
     if found.elsewhere:
         rank, node = found.elsewhere[0]
         raise UsageError(
-            f"{found.path} has {len(found.parts)} of {found.world} shards: that of rank {rank} lies on node {node}.",
-            hint="Copy the directories of that name from all nodes into one.",
+            f"{found.path} has {len(found.parts)} of {found.world} shards: the shard of rank {rank} is stored on "
+            f"node {node}.",
+            hint="Copy this checkpoint's directories from all nodes into one.",
         )
     return [ImageSource(part.rank, part.path, 0, part.nbytes, part.root_digest, changing=False) for part in found.parts]
 
 
 class ImageFile:
-    """An open image."""
+    """An open serialized shard."""
 
     def __init__(self, where: ImageSource, fd: int) -> None:
         self.where = where
@@ -65,7 +72,7 @@ class ImageFile:
         first = self.read(0, 8)
         self.image: ParsedImage = parse_image_header(self.read(0, header_length(bytes(first))))
         if self.image.length != where.length:
-            raise FormatError(f"{self}: the image has {self.image.length} bytes, not {where.length}.")
+            raise FormatError(f"{self}: shard size mismatch: expected {where.length} bytes, got {self.image.length}.")
         self._chunks = self.image.chunks(self.image.small_length)
         self._digests = b""
 
@@ -73,22 +80,24 @@ class ImageFile:
         return f"rank {self.where.rank}: {self.where.path}"
 
     def read(self, offset: int, length: int) -> bytearray:
-        """`length` bytes of the image."""
+        """Read `length` bytes at `offset` of the shard."""
         buffer = bytearray(length)
         self.read_into(memoryview(buffer), offset)
         return buffer
 
     def read_into(self, buffer: memoryview, offset: int) -> None:
-        """Fill `buffer`; raises `VerificationFailed` when the file ends before."""
+        """Fill `buffer` from `offset`. Raise `VerificationFailed` if the file is truncated."""
         done = 0
         while done < len(buffer):
             got = os.preadv(self._fd, [buffer[done:]], self.where.offset + offset + done)
             if got == 0:
-                raise VerificationFailed(f"{self} ends after {offset + done} bytes of {self.where.length}.")
+                raise VerificationFailed(
+                    f"{self} is truncated: expected {self.where.length} bytes, got {offset + done}."
+                )
             done += got
 
     def verify(self, count: Count) -> None:
-        """Digest all chunks and compare their root."""
+        """Hash all chunks and check the root digest."""
         buffer = memoryview(bytearray(min(CHUNK, self.where.length)))
         digests = bytearray()
         for offset, length in self._chunks:
@@ -97,27 +106,27 @@ class ImageFile:
             count.add(length)
         if root_digest(bytes(digests), self.where.length) != self.where.root_digest:
             raise VerificationFailed(
-                f"{self} is not what its digest says.",
-                hint="Export another step; `baftd verify` names the damaged part of a durable one.",
+                f"{self} does not match its digest.",
+                hint="Export another step. For a durable checkpoint, `baftd verify` locates the damage.",
             )
         self._digests = bytes(digests)
 
     def digests_of(self, placement: Placement) -> bytes:
-        """Those of its chunks, joined, as they were read by `verify`."""
+        """Return the concatenated chunk digests of a tensor, as computed by `verify`."""
         start = placement.first_chunk * DIGEST_BYTES
         return self._digests[start : start + placement.chunk_count * DIGEST_BYTES]
 
 
 @dataclass
 class Count:
-    """Adds up what was done."""
+    """Counts processed bytes and reports them to a callback."""
 
     progress: Progress | None
     total: int
     done: int = 0
 
     def add(self, nbytes: int) -> None:
-        """So many more bytes are done."""
+        """Count `nbytes` more bytes as done."""
         self.done += nbytes
         self.total = max(self.total, self.done)
         if self.progress is not None:
@@ -126,8 +135,7 @@ class Count:
 
 @dataclass(frozen=True)
 class Exporting:
-    """An export under way: verified images by rank, the directory that they are written into, what
-    counts the bytes, and how the images make whole tensors."""
+    """An export in progress: the verified shards by rank, the output directory, progress and the consolidator."""
 
     images: list[ImageFile]
     directory: NewDirectory
@@ -143,25 +151,33 @@ def exporting(
     progress: Progress | None = None,
     file_ops: FileOps | None = None,
 ) -> Iterator[Exporting]:
-    """Verify the images of one checkpoint, let the block write files, and give their directory its name, `out_dir`.
+    """Verify the shards of one checkpoint and yield an export whose directory is renamed to `out_dir` on success.
 
-    `out_dir`: new, or empty; a link to an empty one is followed, and stays. `progress`: bytes verified and written.
-    Raises `VerificationFailed` (rank named; also when a slot changed meanwhile), `UsageError` (`out_dir` is in use;
-    images that do not belong together), `NoRoom` and `Degraded`. After an error `out_dir` is as it was.
+    On error, `out_dir` is left unchanged.
+
+    Args:
+        out_dir: A new or empty directory. A symlink to an empty directory is followed and kept.
+        progress: Receives the bytes verified and written.
+
+    Raises:
+        VerificationFailed: A shard is damaged, or a slot changed during the export.
+        UsageError: `out_dir` is in use, or the shards do not form one checkpoint.
+        NoRoom: The file system is full.
+        Degraded: Another I/O error occurred.
     """
     ops = file_ops if file_ops is not None else OsFiles()
-    named = os.path.abspath(out_dir)
-    with explained(f"exporting to {named}", named, export=True):
-        target = free_target(ops, named)
+    out_path = os.path.abspath(out_dir)
+    with explained(f"exporting to {out_path}", out_path, export=True):
+        target = free_target(ops, out_path)
         with _opened(images) as files:
             count = Count(progress, sum(file.where.length for file in files))
             for file in files:
                 file.verify(count)
-            merger = Merger(
+            consolidator = Merger(
                 {file.where.rank: file.image for file in files}, lambda rank, one: files[rank].digests_of(one)
             )
             with new_directory(ops, target) as directory:
-                yield Exporting(files, directory, count, merger)
+                yield Exporting(files, directory, count, consolidator)
                 for file in files:
                     if file.where.changing:
                         file.verify(count)
@@ -184,14 +200,14 @@ def _opened(images: Sequence[ImageSource]) -> Iterator[list[ImageFile]]:
 
 def _check_together(sources: Sequence[ImageFile]) -> None:
     if not sources:
-        raise UsageError("there is no image to export")
+        raise UsageError("there are no shards to export")
     first = sources[0].image
     identity = (first.job, first.token, first.step, first.world)
     for number, source in enumerate(sources):
         image = source.image
         if (image.job, image.token, image.step, image.world) != identity:
-            raise UsageError(f"{source} is of another checkpoint than {sources[0]}")
+            raise UsageError(f"{source} and {sources[0]} belong to different checkpoints")
         if (image.rank, source.where.rank) != (number, number):
-            raise UsageError(f"{source} is the image of rank {image.rank}; rank {number} of {first.world} was expected")
+            raise UsageError(f"{source}: expected the shard of rank {number} of {first.world}, got rank {image.rank}")
     if len(sources) != first.world:
-        raise UsageError(f"there are images of {len(sources)} of {first.world} ranks")
+        raise UsageError(f"expected shards of {first.world} ranks, got {len(sources)}")

@@ -1,4 +1,4 @@
-"""The bytes of a tensor, or of a box of one, out of the images that hold its pieces, block by block."""
+"""Stream a tensor, or a box of it, block by block from the shards that contain its pieces."""
 
 from __future__ import annotations
 
@@ -17,28 +17,30 @@ if TYPE_CHECKING:
 __all__ = ["TensorReader"]
 
 _BLOCK = 16 << 20
-"""Bytes of the images that are looked at for one block."""
+"""Maximum number of source bytes spanned by one gathered block."""
 _READ = 1 << 20
-"""Bytes read at once where they are passed on as they are: they stay in the processor's cache."""
+"""Read size for contiguous data, small enough to stay in the CPU cache."""
 
 
 class TensorReader:
-    """Reads tensors out of the images of a checkpoint, given by rank."""
+    """Reads tensors from the shards of a checkpoint, which are indexed by rank."""
 
     def __init__(self, images: Sequence[ImageFile]) -> None:
         self._images = images
         self._buffer = memoryview(bytearray(_READ))
 
     def blocks(self, tensor: Merged, box: Box | None = None) -> Iterator[memoryview]:
-        """The elements of `box` (in the coordinates of `tensor.shape`; None: all), row-major. A block is valid until the
-        next one is asked for."""
+        """Yield the elements of `box` (default: the entire tensor) in row-major order.
+
+        Each block is valid only until the next one is requested.
+        """
         box = whole(tensor.shape) if box is None else box
         if not volume(box) or not tensor.itemsize:
             return
         for piece in tensor.pieces:
             if piece.entry.strides is None and contains(piece.box, box):
                 first, last = _span(piece.box, box)
-                if last - first == volume(box):  # in one run
+                if last - first == volume(box):  # contiguous
                     yield from self._run(piece, (piece.start + first) * tensor.itemsize, volume(box) * tensor.itemsize)
                     return
         yield from self._gathered(tensor, box)
@@ -51,7 +53,7 @@ class TensorReader:
             yield block
 
     def _gathered(self, tensor: Merged, box: Box) -> Iterator[memoryview]:
-        # From here on elements move: numpy, imported here because the daemon never comes this way.
+        # Only gathering needs numpy.
         import numpy as np
 
         size = tensor.itemsize
@@ -61,26 +63,26 @@ class TensorReader:
             for piece in tensor.pieces
             if piece.entry.strides is not None
         }
-        # What is read for a block goes from its first element to its last, so blocks of a narrow box are smaller.
+        # A read spans from a block's first element to its last, so a narrow box needs smaller blocks.
         inner = prod(stop - start for start, stop in box[1:])
-        most = max(1, _BLOCK // size * inner // max(1, prod(tensor.shape[1:])))
-        for place in row_major_parts(box, most):
-            block = np.empty([stop - start for start, stop in place], dtype=element)
+        max_elements = max(1, _BLOCK // size * inner // max(1, prod(tensor.shape[1:])))
+        for block_box in row_major_parts(box, max_elements):
+            block = np.empty([stop - start for start, stop in block_box], dtype=element)
             for piece in tensor.pieces:
-                common = tuple((max(a, c), min(b, d)) for (a, b), (c, d) in zip(place, piece.box, strict=True))
-                if any(start >= stop for start, stop in common):
+                overlap = tuple((max(a, c), min(b, d)) for (a, b), (c, d) in zip(block_box, piece.box, strict=True))
+                if any(start >= stop for start, stop in overlap):
                     continue
-                inside = tuple(slice(a - c, b - c) for (a, b), (c, _) in zip(common, place, strict=True))
+                inside = tuple(slice(a - c, b - c) for (a, b), (c, _) in zip(overlap, block_box, strict=True))
                 if piece.box in strided:
-                    part = tuple(slice(a - c, b - c) for (a, b), (c, _) in zip(common, piece.box, strict=True))
+                    part = tuple(slice(a - c, b - c) for (a, b), (c, _) in zip(overlap, piece.box, strict=True))
                     block[inside] = strided[piece.box][part]
                 else:
-                    block[inside] = _cut(piece, common, self._images[piece.rank], element)
+                    block[inside] = _cut(piece, overlap, self._images[piece.rank], element)
             yield block.reshape(-1).view(np.uint8).data
 
 
 def _span(outer: Box, inner: Box) -> tuple[int, int]:
-    """Where the first element of `inner` lies in row-major `outer`, and where the one after its last does."""
+    """Return the row-major indices in `outer` of the first element of `inner` and one past its last."""
     strides = row_major([stop - start for start, stop in outer])
     first = sum((a - c) * step for (a, _), (c, _), step in zip(inner, outer, strides, strict=True))
     last = sum((b - 1 - c) * step for (_, b), (c, _), step in zip(inner, outer, strides, strict=True))
@@ -88,7 +90,7 @@ def _span(outer: Box, inner: Box) -> tuple[int, int]:
 
 
 def _cut(piece: Piece, common: Box, image: ImageFile, element: np.dtype[Any]) -> npt.NDArray[Any]:
-    """The elements of a box within a row-major piece."""
+    """Read a box from a row-major piece."""
     import numpy as np
 
     first, last = _span(piece.box, common)
@@ -100,7 +102,7 @@ def _cut(piece: Piece, common: Box, image: ImageFile, element: np.dtype[Any]) ->
 
 
 def _reordered(piece: Piece, image: ImageFile, element: np.dtype[Any]) -> npt.NDArray[Any]:
-    """A piece whose elements lie in another order, as an array of its shape. Held in memory as a whole."""
+    """Read a piece that is not stored in row-major order. Its entire entry is loaded into memory."""
     import numpy as np
 
     entry = piece.entry

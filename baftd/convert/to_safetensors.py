@@ -1,8 +1,8 @@
-"""A checkpoint as ordinary safetensors files with whole tensors: `model-00001-of-0000N.safetensors` and an index.
+"""Export a checkpoint as standard safetensors files: `model-00001-of-0000N.safetensors` and an index.
 
-The images are verified first, then their tensors are streamed into a temporary directory beside the wanted one, 16 MiB
-at a time; everything is synced before the directory gets its name. Small state (random generators, schedulers, data
-position) belongs to ranks and is not part of it.
+The shards are verified first. Their tensors are then consolidated and streamed, 16 MiB at a time, into a temporary
+directory next to the target, which is synced and renamed. Auxiliary state (RNGs, schedulers, data position) is per rank
+and is not exported.
 """
 
 from __future__ import annotations
@@ -22,21 +22,21 @@ from baftd.storage.io.file_ops import FileOps
 __all__ = ["FILE_LIMIT", "ExportResult", "export_images"]
 
 FILE_LIMIT = 5_000_000_000
-"""Bytes of tensors in one file, where no single tensor is larger."""
+"""Maximum tensor bytes per file, unless a single tensor is larger."""
 INDEX = "model.safetensors.index.json"
 
 
 @dataclass(frozen=True)
 class ExportResult:
-    """What was written."""
+    """Summary of a finished export."""
 
     files: tuple[Path, ...]
     """The safetensors files, then the index."""
     tensors: int
     nbytes: int
-    """Of the tensors."""
+    """Total size of the tensors."""
     notes: tuple[str, ...]
-    """What a person should know, one sentence each."""
+    """Remarks for the user, one sentence each."""
 
 
 def export_images(
@@ -47,21 +47,21 @@ def export_images(
     file_limit: int = FILE_LIMIT,
     file_ops: FileOps | None = None,
 ) -> ExportResult:
-    """Write the tensors of one checkpoint's images, each once and whole. Arguments and errors as of `exporting`."""
+    """Export the consolidated tensors of one checkpoint. See `open_export` for the arguments and errors."""
     with exporting(images, out_dir, progress=progress, file_ops=file_ops) as export:
-        merger = export.merger
-        tensors = merger.merge()
+        consolidator = export.merger
+        tensors = consolidator.merge()
         export.count.total += sum(tensor.nbytes for tensor in tensors)
         files = _split(tensors, file_limit)
         for name, part in files.items():
-            _write_file(export, name, part, merger.aliases)
+            _write_file(export, name, part, consolidator.aliases)
         _write_index(export, files)
-    notes = [*merger.notes, "Small state (random generators, schedulers, data position) is not part of it."]
+    notes = [*consolidator.notes, "Auxiliary state (RNGs, schedulers, data position) is not exported."]
     foreign = sorted(tensor.name for tensor in tensors if not tensor.native)
     if foreign:
         notes.append(
-            f"{len(foreign)} tensors of types that safetensors does not have are stored as bytes "
-            f"(`baft.foreign` in the metadata): {', '.join(foreign[:5])}."
+            f"{len(foreign)} tensors have dtypes that safetensors does not support and are stored as bytes (see "
+            f"`baft.foreign` in the metadata): {', '.join(foreign[:5])}."
         )
     paths = [Path(os.path.abspath(out_dir), name) for name in (*files, INDEX)]
     return ExportResult(tuple(paths), len(tensors), sum(tensor.nbytes for tensor in tensors), tuple(notes))
@@ -71,7 +71,7 @@ def export_images(
 
 
 def _split(tensors: Sequence[Merged], limit: int) -> dict[str, list[Merged]]:
-    """Tensors by file name, in the order of their names; each file in the order in which it is written."""
+    """Assign tensors to files in name order, and sort each file's tensors into write order."""
     groups: list[list[Merged]] = [[]]
     size = 0
     for tensor in tensors:
@@ -81,7 +81,7 @@ def _split(tensors: Sequence[Merged], limit: int) -> dict[str, list[Merged]]:
         groups[-1].append(tensor)
         size += tensor.nbytes
     for group in groups:
-        # Without holes and by falling size of an element everything is aligned.
+        # Packing by descending element size keeps every tensor aligned without padding.
         group.sort(key=lambda tensor: (-(tensor.itemsize if tensor.native else 1), tensor.name))
     if len(groups) == 1:
         return {"model.safetensors": groups[0]}
@@ -101,7 +101,7 @@ def _write_file(export: Exporting, name: str, tensors: Sequence[Merged], aliases
 
 def _header(tensors: Sequence[Merged], aliases: dict[str, str]) -> bytes:
     names = {tensor.name for tensor in tensors}
-    # As `safetensors.torch.save_model` does it: other names of a tied tensor are metadata.
+    # Store the aliases of tied tensors as metadata, like `safetensors.torch.save_model`.
     metadata = {alias: name for alias, name in sorted(aliases.items()) if name in names}
     metadata["format"] = "pt"
     foreign = {t.name: {"dtype": t.dtype, "shape": t.shape} for t in tensors if not t.native}

@@ -1,4 +1,4 @@
-"""The durable tier that the settings name."""
+"""Create the durable tier from the settings."""
 
 from __future__ import annotations
 
@@ -22,11 +22,16 @@ def open_tier(
     file_ops: FileOps | None = None,
     clock: Callable[[], float] = time.monotonic,
 ) -> Tier | None:
-    """A directory or an object store; None where the durable tier is off.
+    """Open the configured directory or object store, or return None if the durable tier is disabled.
 
-    `place`: a directory or an address, instead of that of the settings. `node`: instead of the one there. `cluster`:
-    daemons of other nodes write as well. `clock`: monotonic seconds. Raises `UsageError` where the library for object
-    stores is missing.
+    Args:
+        location: A directory or URL that overrides the settings.
+        node: A node name that overrides the settings.
+        cluster: Whether daemons on other nodes write to the tier too.
+        clock: Returns monotonic seconds.
+
+    Raises:
+        UsageError: The object store library is not installed.
     """
     node, place = node or settings.node, place or settings.durable_place
     if "://" in place:

@@ -1,7 +1,7 @@
-"""What ranks saved of each tensor, put together by name: which boxes of it there are, and in whose image. Pure.
+"""An index of saved tensors by name: which boxes of each tensor were saved, and by which ranks. Does no I/O.
 
-Who holds what is known from ranges alone: entries of one name and equal ranges are replicas, whoever saved them. A
-tensor saved without ranges is its rank's own; it can be read where one rank has it, or all have the same bytes.
+Entries with the same name and ranges are replicas, whichever rank saved them. A tensor saved without ranges is
+rank-local. It can be loaded only if a single rank saved it, or if all ranks saved the same bytes.
 """
 
 from __future__ import annotations
@@ -32,14 +32,14 @@ __all__ = [
 ]
 
 MAX_NAMED = 20
-"""Problems spelled out in one error; of the rest only the number is said."""
+"""Maximum number of problems listed in one error. The rest are only counted."""
 MANY = 16
-"""Parts of one tensor from which they are searched by numpy."""
+"""Number of parts from which overlap queries use numpy."""
 
 
 @dataclass(frozen=True)
 class SavedTensor:
-    """A tensor (or a range of one) in the image of the rank that saved it; `entry` as its header describes it."""
+    """A tensor, or a range of one, in the shard of the rank that saved it. `entry` comes from the shard header."""
 
     rank: int
     stored_name: str
@@ -47,12 +47,12 @@ class SavedTensor:
 
 
 SameBytes = Callable[[SavedTensor, SavedTensor, Box], bool]
-"""Whether two saved tensors hold the same bytes of a box (of the whole tensor) that both have."""
+"""Returns whether two saved tensors have identical bytes in a box, in global coordinates, that both contain."""
 
 
 @dataclass(frozen=True)
 class Problem:
-    """Why a wanted tensor cannot be read. `ranges` in words; empty where the whole tensor is meant."""
+    """The reason why a tensor cannot be loaded. `ranges` is formatted text, or empty for the entire tensor."""
 
     tensor: str
     rank: int | None
@@ -66,8 +66,8 @@ class Problem:
         return f"tensor {self.tensor!r}{where}{rank}: {self.why}"
 
 
-def error_of(problems: Sequence[Problem], what: str = "the saved state does not give this layout") -> LayoutError:
-    """One error that names all problems; for `raise`."""
+def error_of(problems: Sequence[Problem], what: str = "cannot load the checkpoint into this layout") -> LayoutError:
+    """Combine `problems` into one error for the caller to raise."""
     named = "; ".join(map(str, problems[:MAX_NAMED]))
     more = f"; and {len(problems) - MAX_NAMED} more" if len(problems) > MAX_NAMED else ""
     first = problems[0]
@@ -77,7 +77,7 @@ def error_of(problems: Sequence[Problem], what: str = "the saved state does not 
 
 @dataclass(frozen=True)
 class SavedPart:
-    """A box of a tensor and the saved tensors that hold it, by rank."""
+    """A box of a tensor and the saved tensors that contain it, ordered by rank."""
 
     box: Box
     holders: tuple[SavedTensor, ...]
@@ -85,7 +85,10 @@ class SavedPart:
 
 @dataclass(frozen=True)
 class WholeTensor:
-    """All that was saved of one tensor. itemsize: bytes an element; 0: they are not whole bytes, or there are none."""
+    """All saved parts of one tensor.
+
+    `itemsize` is the number of bytes per element, or 0 if that is not a whole number or there are no elements.
+    """
 
     name: str
     dtype: str
@@ -95,7 +98,7 @@ class WholeTensor:
     _bounds: tuple[npt.NDArray[np.int64], npt.NDArray[np.int64]] | None = field(default=None, repr=False, compare=False)
 
     def near(self, box: Box) -> Sequence[SavedPart]:
-        """The parts that may have an element in common with `box`; of many only those that do."""
+        """Return the parts that may overlap `box`. The result is exact only for tensors with many parts."""
         if self._bounds is None:
             return self.parts
         low = np.array([start for start, _ in box], dtype=np.int64)
@@ -106,11 +109,13 @@ class WholeTensor:
 
 @dataclass
 class SavedSet:
-    """All tensors of a saved state, of all ranks, found by name.
+    """The tensors of all ranks of a checkpoint, indexed by name.
 
-    `base`: what makes names of both layouts comparable (an adapter takes the number of the pipeline stage out of them).
-    `exact`: where several saved names have one base, the equal name is meant: right only if the new layout has as many
-    pipeline stages as the saved one, and counts layers in each anew.
+    Attributes:
+        base: Normalizes names so that the saved and the new layout can be matched. An adapter uses it to strip the
+            pipeline stage number.
+        exact: Prefer the identical name when several saved names share a base name. This is correct only if the new
+            layout has as many pipeline stages as the saved one and numbers layers per stage.
     """
 
     same_bytes: SameBytes | None
@@ -131,9 +136,9 @@ class SavedSet:
         exact: bool = False,
         compare_stable: bool = False,
     ) -> SavedSet:
-        """From the (stored name, entry) pairs of each rank. Other names of an entry count like its own.
+        """Build the index from each rank's (stored name, entry) pairs. Aliases are indexed like primary names.
 
-        `same_bytes` None: unknown; then a rank's own tensor is readable only where no other rank has one of its name.
+        Without `same_bytes`, a rank-local tensor can be loaded only if no other rank saved one with the same name.
         """
         found = cls(same_bytes, base, exact, compare_stable)
         for rank in sorted(saved):
@@ -144,18 +149,18 @@ class SavedSet:
         return found
 
     def names(self) -> tuple[str, ...]:
-        """Base names of all tensors, sorted."""
+        """Return the sorted base names of all tensors."""
         return tuple(sorted(self._by_base))
 
     def holders(self, name: str) -> tuple[SavedTensor, ...]:
-        """All that was saved under a name, by rank; empty for an unknown one."""
+        """Return everything saved under `name`, ordered by rank. The result is empty for an unknown name."""
         return tuple(tensor for _, tensor in self._by_base.get(self.base(name), ()))
 
     def find(self, name: str, from_rank: int | None = None) -> WholeTensor:
-        """What was saved of a tensor. `from_rank`: by that rank alone.
+        """Return the saved parts of a tensor, optionally only those saved by `from_rank`.
 
         Raises:
-            LayoutError: nobody saved it, ranks disagree about it, or it differs among the ranks that own one each.
+            LayoutError: No rank saved the tensor, ranks disagree about it, or rank-local copies differ.
         """
         found = self.look_up(name, from_rank)
         if isinstance(found, Problem):
@@ -163,7 +168,7 @@ class SavedSet:
         return found
 
     def look_up(self, name: str, from_rank: int | None = None) -> WholeTensor | Problem:
-        """As `find`, without raising."""
+        """Look up a tensor like `find`, but return a `Problem` instead of raising."""
         base = self.base(name)
         saved = self._by_base.get(base, [])
         key = name if self.exact and any(exact == name for exact, _ in saved) else base
@@ -178,8 +183,8 @@ class SavedSet:
         self, name: str, saved: Sequence[tuple[str, SavedTensor]], from_rank: int | None
     ) -> WholeTensor | Problem:
         if not saved:
-            who = "nobody" if from_rank is None else f"rank {from_rank} has not"
-            return Problem(name, None, "", f"{who} saved it")
+            reason = "not found in the checkpoint" if from_rank is None else f"not saved by rank {from_rank}"
+            return Problem(name, None, "", reason)
         groups: dict[str, list[SavedTensor]] = {}
         for exact, tensor in saved:
             groups.setdefault(exact, []).append(tensor)
@@ -200,50 +205,50 @@ class SavedSet:
                     name,
                     None,
                     "",
-                    f"{', '.join(sorted(groups)[:4])} of {ranks} could all be meant, and they differ",
-                    "Tell tensors apart by names that do not repeat in each pipeline stage: attach(names=...).",
+                    f"the name is ambiguous: it matches {', '.join(sorted(groups)[:4])} of {ranks}, which differ",
+                    "Use tensor names that are unique across pipeline stages: attach(names=...).",
                 )
             found = both
         assert found is not None
         return found
 
     def _group(self, name: str, tensors: Sequence[SavedTensor]) -> WholeTensor | Problem:
-        """What the tensors of one exact name make together."""
+        """Combine the tensors that were saved under one exact name."""
         first = tensors[0].entry
-        declared = [tensor for tensor in tensors if tensor.entry.ranges is not None]
-        own = [tensor for tensor in tensors if tensor.entry.ranges is None]
-        if declared and own:
-            why = f"{_ranks(declared)} saved declared parts of it, {_ranks(own)} one without ranges"
-            return Problem(name, None, "", why)
-        shape = first.shape if own else first.global_shape or ()
+        sharded = [tensor for tensor in tensors if tensor.entry.ranges is not None]
+        local = [tensor for tensor in tensors if tensor.entry.ranges is None]
+        if sharded and local:
+            reason = f"saved with ranges by {_ranks(sharded)} but without ranges by {_ranks(local)}"
+            return Problem(name, None, "", reason)
+        shape = first.shape if local else first.global_shape or ()
         for tensor in tensors:
             entry = tensor.entry
-            its_shape = entry.shape if own else entry.global_shape
-            if (entry.dtype, its_shape) != (first.dtype, shape):
-                why = (
-                    f"rank {tensors[0].rank} saved {first.dtype} {list(shape)}, "
-                    f"rank {tensor.rank} {entry.dtype} {list(its_shape or ())}"
+            entry_shape = entry.shape if local else entry.global_shape
+            if (entry.dtype, entry_shape) != (first.dtype, shape):
+                reason = (
+                    f"dtype or shape mismatch: rank {tensors[0].rank} saved {first.dtype} {list(shape)}, rank "
+                    f"{tensor.rank} saved {entry.dtype} {list(entry_shape or ())}"
                 )
-                return Problem(name, None, "", why)
-            if own and tensor is not tensors[0] and not self._equal(tensors[0], tensor, whole(shape), unknown=False):
-                differ = "and they differ" if self.same_bytes is not None else "and nobody knows whether they are equal"
-                why = f"each of {_ranks(own)} saved one of its own, {differ}: it belongs to no other rank"
-                return Problem(name, None, "", why)
+                return Problem(name, None, "", reason)
+            if local and tensor is not tensors[0] and not self._equal(tensors[0], tensor, whole(shape), unknown=False):
+                differ = "differ" if self.same_bytes is not None else "could not be compared"
+                reason = f"the rank-local copies of {_ranks(local)} {differ}, so no other rank can load it"
+                return Problem(name, None, "", reason)
         parts: dict[Box, list[SavedTensor]] = {}
         for tensor in tensors:
             for box in _held(tensor.entry):
                 parts.setdefault(box, []).append(tensor)
         for box, holders in parts.items():
-            # Replicas of a stable range are replicas; what changes between updates may have changed on each rank alone.
+            # Stable replicas are normally trusted. Volatile tensors change between updates, so ranks may diverge.
             for other in holders[1:]:
                 must_compare = self.compare_stable or other.entry.kind == "volatile"
                 if must_compare and not self._equal(holders[0], other, box, unknown=True):
-                    why = f"ranks {holders[0].rank} and {other.rank} saved different bytes of it"
-                    return Problem(name, None, said(box), why)
+                    reason = f"the replicas of ranks {holders[0].rank} and {other.rank} differ"
+                    return Problem(name, None, said(box), reason)
         return _whole_tensor(name, first.dtype, shape, element_size([tensor.entry for tensor in tensors]), parts)
 
     def _united(self, a: WholeTensor, b: WholeTensor) -> WholeTensor | None:
-        """Two names of one base: one tensor if every part is there twice with the same bytes, else None."""
+        """Merge two tensors that share a base name, or return None unless all their parts are identical."""
         if (a.dtype, a.shape) != (b.dtype, b.shape) or {p.box for p in a.parts} != {p.box for p in b.parts}:
             return None
         others = {part.box: part.holders for part in b.parts}
@@ -286,8 +291,10 @@ def element_size(entries: Sequence[TensorEntry]) -> int:
 
 
 def boxes_of(shape: tuple[int, ...], ranges: Sequence[tuple[int, int]]) -> tuple[Box, ...]:
-    """Boxes of ranges as a `TensorEntry` has them, in storage order: one a dimension, or one over the flattened tensor.
-    Empty ones are left out."""
+    """Convert the ranges of a `TensorEntry` to non-empty boxes, in storage order.
+
+    `ranges` has either one range per dimension or a single range over the flattened tensor.
+    """
     if is_flat(shape, ranges):
         return flat_boxes(shape, *ranges[0])
     box = tuple(ranges)
@@ -295,7 +302,7 @@ def boxes_of(shape: tuple[int, ...], ranges: Sequence[tuple[int, int]]) -> tuple
 
 
 def is_flat(shape: Sequence[int], ranges: Sequence[tuple[int, int]]) -> bool:
-    """Whether ranges of a `TensorEntry` are one over the flattened tensor."""
+    """Return whether the ranges of a `TensorEntry` are a single range over the flattened tensor."""
     return len(ranges) != len(shape)
 
 

@@ -14,34 +14,37 @@ __all__ = ["check_holder", "is_open", "read_post"]
 
 
 def is_open(job: str, token: Token, names: Iterable[str], where: str) -> bool:
-    """Whether the fence of `token` is among the `names` in a job's place; raises `Fenced` where a newer epoch was."""
+    """Return whether `names`, a job directory's listing, contains the fence file of `token`'s epoch.
+
+    Raises `Fenced` if it contains a fence file or checkpoint of a newer epoch.
+    """
     names = list(names)
     epochs = [epoch for epoch in map(fence_epoch, names) if epoch is not None]
     used = [found.epoch for found in map(checkpoint_of, names) if found is not None]
     newest = max([*epochs, *used], default=0)
     if newest > token.epoch:
         raise Fenced(
-            f"job {job}: epoch {token.epoch} was overtaken by epoch {newest} in {where}; "
-            "it may write nothing there any more.",
-            hint="A newer start of the job is running: stop this one.",
+            f"job {job}: epoch {token.epoch} was superseded by epoch {newest} in {where} and can no longer write "
+            "there.",
+            hint="A newer run of the job is active: stop this one.",
         )
     return token.epoch in epochs
 
 
 def check_holder(job: str, token: Token, holder: str, where: str) -> None:
-    """Raise `Fenced` unless `holder`, the incarnation that has the epoch, is that of `token`."""
+    """Raise `Fenced` unless `holder`, the ID of the attempt that owns the epoch, matches `token`."""
     if holder != token.incarnation:
         raise Fenced(
             f"job {job}: epoch {token.epoch} in {where} belongs to {holder}, not to {token.incarnation}.",
-            hint="Start the job again: it will open the next epoch.",
+            hint="Restart the job to open the next epoch.",
         )
 
 
 def read_post(job: str, epoch: int, data: bytes, path: str) -> Token:
-    """The token in a fence's file. Raises `FormatError` when it is damaged."""
-    post = FencePost.decode(data, path)
-    if post.job != job:
-        raise JobNameMismatch.of(path, post.job)
-    if post.epoch != epoch:
-        raise FormatError(f"{path} is damaged: it is about epoch {post.epoch} of job {post.job}.")
-    return Token(post.epoch, post.incarnation)
+    """Return the token stored in a fence file. Raise `FormatError` if the file is damaged."""
+    record = FencePost.decode(data, path)
+    if record.job != job:
+        raise JobNameMismatch.of(path, record.job)
+    if record.epoch != epoch:
+        raise FormatError(f"{path} is damaged: expected epoch {epoch}, got epoch {record.epoch} of job {record.job}.")
+    return Token(record.epoch, record.incarnation)

@@ -1,9 +1,10 @@
-"""What a durable tier is: the values it deals in and the operations every implementation offers.
+"""The interface of the durable tier, and the values that it accepts and returns.
 
-A tier keeps checkpoints, each one made of shards (one a rank). Every node writes the shards of its own ranks;
-whoever commits writes the checkpoint's manifest, last. Without that manifest it is incomplete and never restored from.
-All operations block and are meant for a worker thread; they are safe to call from several threads as long as no two
-of them concern the same shard. Offsets, lengths and rates are in bytes, deadlines in seconds of the tier's clock.
+A checkpoint consists of one shard per rank. Each node writes the shards of its own ranks, and the committing node
+writes the checkpoint manifest last. A checkpoint without that manifest is incomplete and is never restored.
+
+All operations block and should run in a worker thread. They are thread-safe as long as no two calls concern the same
+shard. Offsets, lengths and rates are in bytes. Deadlines are in seconds on the tier's clock.
 """
 
 from __future__ import annotations
@@ -37,21 +38,21 @@ __all__ = [
 ]
 
 ChunkTable = Sequence[tuple[int, int]]
-"""(offset, length) of every chunk of an image, in order, covering [0, length) without gaps."""
+"""The (offset, length) of every chunk of a shard, in order, covering [0, length) without gaps."""
 
 Limiter = Callable[[int], float]
 """Called with the number of bytes about to be written; returns the seconds to wait before writing them."""
 
 
 class Cancel(Protocol):
-    """How a caller stops a long operation: `threading.Event` is one."""
+    """A cancellation signal for long operations, such as `threading.Event`."""
 
     def is_set(self) -> bool:
-        """True once the operation shall stop."""
+        """Return True once the operation should stop."""
         ...
 
     def wait(self, timeout: float | None = None) -> bool:
-        """Sleep until set or `timeout` seconds; True when set."""
+        """Wait until the signal is set or `timeout` seconds pass. Return True if it is set."""
         ...
 
 
@@ -84,26 +85,26 @@ class ShardWrite:
 
 @dataclass(frozen=True)
 class ShardRecord:
-    """A shard that is durable: verified, synced, named. What a node reports and what a commit is made of."""
+    """A shard that was verified and durably stored. Nodes report these records, and a commit consists of them."""
 
     rank: int
     node: str
     path: str
-    """Of the shard file, for people. A commit looks for its own tier's place of the shard, never here."""
+    """Path of the shard file, for display only. A commit derives the location from its own tier."""
     nbytes: int
     root_digest: bytes
     """16 bytes: `baftd.checkpoint.serialization.shard.root_digest` of the chunk digests and the length."""
     tree_digest: bytes
-    """16 bytes: identity of the image's layout."""
+    """16 bytes that identify the shard's tensor layout."""
     manifest_digest: bytes
-    """16 bytes: xxh3-128 of the shard's manifest, by which a commit names it."""
+    """16 bytes: xxh3-128 of the shard manifest, which the checkpoint manifest refers to."""
     plan: bytes = b""
-    """16 bytes: the plan under which replicated ranges were divided; empty: they were not."""
+    """16-byte digest of the deduplication plan, or empty if the shard is not deduplicated."""
     store: str = ""
-    """Identity of the directory that it lies in (`store_identity`); empty where there is only one."""
+    """ID of the durable directory that stores the shard (see `Tier.identity`), or empty if there is only one."""
 
     def to_fields(self) -> dict[str, Any]:
-        """Plain values for a journal or a message."""
+        """Convert to plain values for a journal record or a message."""
         fields: dict[str, Any] = {
             "rank": self.rank,
             "node": self.node,
@@ -118,7 +119,7 @@ class ShardRecord:
 
     @classmethod
     def from_fields(cls, fields: Mapping[str, Any]) -> ShardRecord:
-        """The inverse of `to_fields`; raises `FormatError` naming a field that is missing or of another type."""
+        """Parse the output of `to_fields`. Raise `FormatError` if a field is missing or invalid."""
         kinds: dict[str, type] = {
             "rank": int,
             "node": str,
@@ -145,28 +146,28 @@ class ShardRecord:
 
 @dataclass(frozen=True)
 class DurableCheckpoint:
-    """What a tier holds under one (epoch, step). Only `complete` ones may be restored from."""
+    """A description of one checkpoint in a tier. Only checkpoints in state "complete" can be restored."""
 
     job: str
     checkpoint: CheckpointId
     state: Literal["complete", "incomplete", "damaged"]
     path: str
     reason: str = ""
-    """Why it is not complete: what is missing or damaged."""
+    """What is missing or damaged, if the checkpoint is not complete."""
     token: Token | None = None
     parent: CheckpointId | None = None
-    """Where its epoch branched off; None: the job's first epoch, or unknown."""
+    """The checkpoint that this epoch resumed from. None for the job's first epoch, or if unknown."""
     updates: int = 0
     world: int = 0
     nbytes: int = 0
-    """Of all shards of a complete one; of the files that are there for others."""
+    """Total size of all shards if complete, otherwise of the files that exist."""
     plan_digest: bytes = b""
     parts: tuple[ShardRecord, ...] = ()
-    """By rank, those that lie here. Of an incomplete one: the shards that are there whole."""
+    """The fully written shards in this tier, ordered by rank."""
     elsewhere: tuple[tuple[int, str], ...] = ()
-    """(rank, node) of shards that lie in the durable directories of other nodes. A complete one lacks nothing else."""
+    """(rank, node) of shards in other nodes' durable directories. Their absence does not make it incomplete."""
     in_use: bool = False
-    """Somebody writes to it, or reads from it: a live process of this node, or one of another node that may live."""
+    """Whether a live local process, or a process of another node that may be alive, is reading or writing it."""
     deleting: bool = False
     """Retention has started to delete it, so a pin written now may come too late."""
     saved_as: str = ""
@@ -175,7 +176,7 @@ class DurableCheckpoint:
 
 @dataclass(frozen=True)
 class VerifyLine:
-    """One finding of `verify`: a shard (or, with rank None, the checkpoint's manifest)."""
+    """One result of `Tier.verify`, for a shard or, if `rank` is None, for the checkpoint as a whole."""
 
     ok: bool
     text: str
@@ -187,31 +188,31 @@ class VerifyLine:
 
 @dataclass(frozen=True)
 class FetchedShard:
-    """A shard that was read, verified and handed over."""
+    """A shard that was read, verified and written to a sink."""
 
     record: ShardRecord
     updates: int
     world: int
     chunks: tuple[tuple[int, int], ...]
     digests: bytes
-    """16 bytes a chunk, recomputed from the bytes handed over."""
+    """16 bytes per chunk, checked against the bytes written to the sink."""
 
 
 @dataclass(frozen=True)
 class LentShard:
-    """A shard that is open, to be read and verified by somebody else."""
+    """An open shard file. The reader is responsible for verifying it."""
 
     record: ShardRecord
     fd: int
-    """The image begins at 0. Closed by the tier: who needs it longer duplicates it."""
+    """The shard starts at offset 0. The tier closes the descriptor, so duplicate it to keep it longer."""
     lengths: tuple[int, ...]
-    """Of its chunks, in order."""
+    """Chunk lengths, in order."""
     digests: bytes
 
 
 @dataclass(frozen=True)
 class Sweep:
-    """What a sweep removed (or would remove): one line a file, and the bytes."""
+    """What a sweep removed, or would remove: one line per file, and the total size."""
 
     lines: tuple[str, ...] = ()
     nbytes: int = 0
@@ -220,47 +221,47 @@ class Sweep:
 
 
 class Sink(Protocol):
-    """Where the bytes of a fetched shard go. Written in any order, by several threads at once, never overlapping."""
+    """The destination of a fetched shard. Several threads write disjoint ranges concurrently, in any order."""
 
     @property
     def room(self) -> int:
-        """Bytes that fit."""
+        """Maximum number of bytes that the sink accepts."""
         ...
 
     def write(self, offset: int, data: memoryview) -> None:
-        """Take `data` to `offset` of the image. `data` is reused after the call."""
+        """Write `data` at `offset` of the shard. The caller reuses `data` after the call."""
         ...
 
 
 class FileSink:
-    """A sink that is part of an open file, such as the image of a slot."""
+    """A sink that writes to a region of an open file, such as a slot."""
 
     def __init__(self, fd: int, offset: int, room: int) -> None:
-        """`fd` stays the caller's. The image begins at `offset`; at most `room` bytes are written."""
+        """Write the shard at `offset` of `fd`, with room for `capacity` bytes. The caller keeps ownership of `fd`."""
         self._fd = fd
         self._offset = offset
         self.room = room
 
     def write(self, offset: int, data: memoryview) -> None:
-        """Write all of `data`; raises `OSError` (ENOSPC and others) as the file system does."""
+        """Write all of `data`. File system errors such as ENOSPC propagate as `OSError`."""
         done = 0
         while done < len(data):
             done += os.pwrite(self._fd, data[done:], self._offset + offset + done)
 
 
 class BufferSink:
-    """A sink that is memory of this process: a writable buffer or an address."""
+    """A sink that writes to process memory, given as a buffer or an address."""
 
     def __init__(self, memory: memoryview) -> None:
-        """`memory`: writable, contiguous, one byte an item."""
+        """Wrap `memory`, which must be a writable, contiguous byte buffer."""
         if memory.readonly or memory.format not in ("B", "<B") or not memory.contiguous:
-            raise UsageError("a fetch needs writable contiguous memory of unsigned bytes")
+            raise UsageError("the fetch destination must be a writable, contiguous buffer of unsigned bytes")
         self._memory = memory
         self.room = len(memory)
 
     @classmethod
     def at(cls, address: int, room: int) -> BufferSink:
-        """Memory at `address`; the caller keeps it mapped until the fetch has returned."""
+        """Wrap the memory at `address`. The caller must keep it mapped until the fetch returns."""
         return cls(memoryview((ctypes.c_ubyte * room).from_address(address)).cast("B"))
 
     def write(self, offset: int, data: memoryview) -> None:
@@ -273,24 +274,24 @@ class BufferSink:
 
 
 class Tier(Protocol):
-    """A durable tier. Implementations: `baftd.storage.filesystem.tier.DirectoryTier`."""
+    """Durable checkpoint storage, implemented by `DirectoryTier` and `ObjectTier`."""
 
     def identity(self) -> str:
-        """Which directory this is, for a tier that several nodes write to (`baftd.storage.filesystem.store_id`); else empty.
+        """Return the ID of the underlying store if several nodes write to the tier, otherwise "".
 
-        Raises `Degraded` when it is not there, or is another one than before.
+        Raises `Degraded` if the directory is missing or has been replaced.
         """
         ...
 
     def open_epoch(self, job: str, token: Token) -> None:
-        """Fence every older token of `job`: after the return (durable) they can name nothing more.
+        """Durably fence all older tokens of `job`, so that they can no longer publish files.
 
-        Raises `Fenced` when a newer token, or another incarnation of the same epoch, is there already.
+        Raises `Fenced` if a newer epoch exists, or if another attempt owns this epoch.
         """
         ...
 
     def newest_token(self, job: str) -> Token | None:
-        """The token of the fence; None when no epoch was opened here."""
+        """Return the token of the newest epoch, or None if no epoch was opened."""
         ...
 
     def write_shard(
@@ -306,13 +307,19 @@ class Tier(Protocol):
         """Write a shard and its manifest durably, and return its record.
 
         Every chunk is hashed again as it is written and compared with `shard.digests`. If an identical shard is already
-        stored, its record is returned. `by` is the writer's fencing token if that differs from `shard.token`: a later
-        attempt may persist the checkpoint that it resumed from.
-        `progress` is told the bytes written so far, by worker threads, not always in order.
+        stored, its record is returned. A failed write leaves nothing behind.
 
-        Raises `VerificationFailed` (rank, file and chunk named; nothing is named in the tier), `Fenced`, `NoRoom`,
-        `Degraded` (read-only, not permitted, input/output error, cancelled, past the deadline), `UsageError`.
-        After an error no part of this attempt is left behind.
+        Args:
+            by: The writer's fencing token, if it differs from `shard.token`. A later attempt may persist the checkpoint
+                that it resumed from.
+            progress: Called from worker threads with the bytes written so far, possibly out of order.
+
+        Raises:
+            VerificationFailed: A chunk does not match its digest.
+            Fenced: A newer attempt has taken over the job.
+            NoRoom: The storage is full.
+            Degraded: The storage is read-only, denies access or fails, or the write was canceled or timed out.
+            UsageError: The request is inconsistent, or conflicts with a committed checkpoint.
         """
         ...
 
@@ -329,27 +336,27 @@ class Tier(Protocol):
         parent: CheckpointId | None = None,
         by: Token | None = None,
     ) -> DurableCheckpoint:
-        """Name the checkpoint complete: write its manifest, last. Repeating it is harmless. `token`, `by`: as in
-        `write_shard`.
+        """Finalize a checkpoint by writing its manifest. Idempotent.
 
-        Where nodes have directories of their own each of these gets a manifest of the whole checkpoint, and only shards
-        that lie here are looked at.
+        `token` identifies the attempt that took the snapshot, and `by` is as in `write_shard`. If nodes have separate
+        directories, each directory gets a manifest of the entire checkpoint and only the local shards are checked.
+        Shards written by other nodes may become visible late, so the call waits for them.
 
-        Shards of other nodes may appear late: they are waited for.
-        Raises `VerificationFailed` when a shard is missing or not the one in `records`; `Fenced`, `NoRoom`, `Degraded`.
+        Raises `VerificationFailed` if a shard is missing or differs from its record, and `Fenced`, `NoRoom` or
+        `Degraded` like `write_shard`.
         """
         ...
 
     def jobs(self) -> Sequence[str]:
-        """Names of the jobs that have something here, sorted."""
+        """Return the sorted names of the jobs that have data in this tier."""
         ...
 
     def list(self, job: str) -> Sequence[DurableCheckpoint]:
-        """What is there, newest (epoch, step) first. Reads manifests and sizes, not the shards' bytes."""
+        """Describe the job's checkpoints, newest (epoch, step) first. Reads only manifests and file sizes."""
         ...
 
     def describe(self, job: str, checkpoint: CheckpointId, *, saved_as: str = "") -> DurableCheckpoint | None:
-        """The same for one checkpoint; None when there is no trace of it. `saved_as`: as in `fetch`."""
+        """Describe one checkpoint, or return None if it does not exist. `saved_as` is as in `fetch`."""
         ...
 
     def verify(
@@ -362,9 +369,10 @@ class Tier(Protocol):
         cancel: Cancel | None = None,
         progress: Callable[[int], None] | None = None,
     ) -> Sequence[VerifyLine]:
-        """Read every byte again and compare. Damage is a line in the answer, not an exception.
+        """Read every shard and check its digests. Damage is reported in the results and not raised.
 
-        Raises `VerificationFailed` for a checkpoint that another job saved."""
+        Raises `VerificationFailed` if another job saved the checkpoint.
+        """
         ...
 
     def fetch(
@@ -379,31 +387,35 @@ class Tier(Protocol):
         deadline: float | None = None,
         progress: Callable[[int], None] | None = None,
     ) -> FetchedShard:
-        """Bring a shard of a complete checkpoint into `sink`, each chunk verified before the next block is taken.
+        """Read a shard of a complete checkpoint into `sink`, verifying every chunk.
 
-        Raises `VerificationFailed` (file, rank and chunk named) or `NoRoom` (it does not fit the sink). The sink's
-        content counts for nothing until the call has returned.
+        The sink's contents are valid only after the call returns. `saved_as` is the job name to expect in the manifests
+        of a renamed or copied directory.
 
-        `saved_as`: the job name to expect in the manifests of a renamed or copied directory.
+        Raises `VerificationFailed` if the shard is missing or damaged, and `NoRoom` if it does not fit in the sink.
         """
         ...
 
     def lend(self, job: str, checkpoint: CheckpointId, rank: int) -> AbstractContextManager[LentShard]:
-        """A shard of a complete checkpoint for another node, which verifies what it reads.
+        """Open a shard of a complete checkpoint to serve it to another node, which verifies the data.
 
-        Raises `VerificationFailed` where it is not here."""
+        Raises `VerificationFailed` if the shard is not stored here.
+        """
         ...
 
     def delete(self, job: str, checkpoint: CheckpointId, *, token: Token | None = None) -> int:
-        """Remove a checkpoint so that no interruption leaves a manifest of missing bytes. Returns the bytes freed
-        (0 when it was not there, or another node is deleting it).
+        """Delete a checkpoint and its tags. An interruption never leaves a manifest that refers to missing data.
 
-        Raises `TryAgain` while somebody fetches from it, on any node; with a `token`, `Fenced` when that is not the
-        newest.
+        With a `token` (retention), a pinned checkpoint is kept and `TryAgain` is raised. This holds for a concurrent
+        pin too, provided that `describe` shows the checkpoint complete and not `deleting` after `put_tag` has returned.
+        A checkpoint saved by another job is kept likewise.
 
-        The checkpoint's tags are removed with it. With a `token` (retention), a pinned checkpoint is kept and
-        `TryAgain` is raised. This holds for a concurrent pin too, provided that `describe` shows the checkpoint
-        complete and not `deleting` after `put_tag` has returned. A checkpoint saved by another job is kept likewise.
+        Returns:
+            The bytes freed, or 0 if the checkpoint does not exist or another node is deleting it.
+
+        Raises:
+            TryAgain: A process on any node is reading the checkpoint.
+            Fenced: `token` is given and has been superseded.
         """
         ...
 
@@ -428,8 +440,9 @@ class Tier(Protocol):
         ...
 
     def sweep(self, job: str, *, dry_run: bool = False) -> Sweep:
-        """Remove what dead writers of any node and interrupted deletions left behind.
+        """Remove files left by dead writers on any node and by interrupted deletions.
 
-        A daemon calls it before it takes its inventory: afterwards no power cut can take away what `list` shows.
+        The daemon calls this before it lists checkpoints. Afterwards, everything that `list` shows survives a power
+        loss.
         """
         ...

@@ -35,7 +35,7 @@ def decode_checkpoint_manifest(data: bytes, path: str, job: str, checkpoint: Che
     if manifest.job != job:
         raise JobNameMismatch.of(path, manifest.job)
     if manifest.checkpoint != checkpoint:
-        raise FormatError(f"{path} is about {manifest.checkpoint} of job {manifest.job}, not this checkpoint.")
+        raise FormatError(f"{path} belongs to {manifest.checkpoint} of job {manifest.job}, not to this checkpoint.")
     return manifest
 
 
@@ -44,7 +44,7 @@ def decode_shard_manifest(data: bytes, path: str, job: str, checkpoint: Checkpoi
     manifest = ShardManifest.decode(data, path)
     if (manifest.job, manifest.checkpoint, manifest.rank) != (job, checkpoint, rank):
         raise FormatError(
-            f"{path} is about rank {manifest.rank} of {manifest.checkpoint} of job {manifest.job}, not this shard."
+            f"{path} belongs to rank {manifest.rank} of {manifest.checkpoint} of job {manifest.job}, not to this shard."
         )
     return manifest
 
@@ -72,7 +72,7 @@ def describe_uncommitted(
 ) -> DurableCheckpoint:
     """Fill in `found`, which has no `MANIFEST`, from the shards that were fully written."""
     world = max((manifest.world for manifest, _ in shards), default=0)
-    missing = f"no {CHECKPOINT_MANIFEST}: {len(shards)} of {world or 'an unknown number of'} shards are there"
+    missing = f"no {CHECKPOINT_MANIFEST}: {len(shards)} of {world or 'an unknown number of'} shards are present"
     first = shards[0][0] if shards else None
     return replace(
         found,
@@ -94,14 +94,14 @@ def check_stored_shard(
     """
     if (manifest.token, manifest.world) != (token, world):
         raise VerificationFailed(
-            f"{refusal}: the shard of rank {record.rank} was written by epoch {manifest.epoch}, "
-            f"incarnation {manifest.incarnation}, with {manifest.world} ranks."
+            f"{refusal}: the shard of rank {record.rank} was written by epoch {manifest.epoch}, attempt "
+            f"{manifest.incarnation}, with {manifest.world} ranks."
         )
     if replace(record, path=stored.path, store=stored.store) != stored:
-        raise VerificationFailed(f"{refusal}: the shard of rank {record.rank} is another one.")
+        raise VerificationFailed(f"{refusal}: the stored shard of rank {record.rank} differs from the reported one.")
 
 
 def check_same_commit(stored: CheckpointManifest, new: CheckpointManifest, path: str) -> None:
     """Raise `UsageError` unless committing `new` repeats the commit that is already stored at `path`."""
     if (stored.incarnation, stored.plan_digest, stored.parts) != (new.incarnation, new.plan_digest, new.parts):
-        raise UsageError(f"{path} is committed already, with other shards or under another plan")
+        raise UsageError(f"{path} is already committed with different shards or a different plan")

@@ -1,4 +1,4 @@
-"""A limit on bytes a second, shared by all writes of a node."""
+"""A rate limiter shared by all durable writes of a node."""
 
 from __future__ import annotations
 
@@ -11,16 +11,22 @@ __all__ = ["TokenBucket"]
 
 
 class TokenBucket:
-    """A `Limiter`: called with a number of bytes, it books them and returns the seconds to wait before writing them.
+    """A `Limiter` that reserves bytes and returns the number of seconds to wait before writing them.
 
-    Bytes are booked in the order of the calls, so several writers share the rate fairly; a request larger than the
-    burst is allowed and paid for by the next one. `rate`: bytes a second. `burst`: bytes that an idle bucket lets
-    through at once. `clock`: monotonic seconds.
+    Bytes are reserved in call order, so concurrent writers share the rate fairly. A request may exceed the burst size,
+    and the debt delays later requests.
+
+    Args:
+        rate: Bytes per second.
+        burst: Bytes that an idle bucket admits without delay.
+        clock: Returns monotonic seconds.
     """
 
     def __init__(self, rate: float, burst: float, clock: Callable[[], float]) -> None:
         if rate <= 0 or burst < 0:
-            raise UsageError(f"a rate of {rate} bytes a second with a burst of {burst} lets nothing through")
+            raise UsageError(
+                f"invalid rate limit: expected rate > 0 and burst >= 0, got {rate} bytes per second and {burst}"
+            )
         self._rate = rate
         self._burst = burst
         self._clock = clock
@@ -29,7 +35,7 @@ class TokenBucket:
         self._at = clock()
 
     def __call__(self, nbytes: int) -> float:
-        """Book `nbytes`; seconds to wait before writing them, 0 when they may go at once."""
+        """Reserve `nbytes` and return the number of seconds to wait before writing them."""
         with self._lock:
             now = self._clock()
             self._level = min(self._burst, self._level + max(0.0, now - self._at) * self._rate)

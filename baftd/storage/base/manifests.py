@@ -1,7 +1,7 @@
-"""The manifests of the durable tier: values, their bytes, and the checks that make damage an error. Pure.
+"""Encode, decode and validate the metadata files of the durable tier. Does no I/O.
 
-Both are CRC-framed MessagePack (`baftd.checkpoint.serialization.framing`). Fields unknown to this version are ignored; another
-format version is refused by name.
+All of them are CRC-framed MessagePack (see `baftd.checkpoint.serialization.framing`). Unknown fields are ignored, and
+other format versions are rejected. In every record, `incarnation` is the attempt ID.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ __all__ = [
 
 VERSION = 1
 _BATCH = 4096
-"""Parts in one record of a checkpoint's manifest."""
+"""Number of shard entries per record of a checkpoint manifest."""
 
 Count = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
 Epoch = Annotated[int, Meta(ge=1, le=LARGEST)]
@@ -51,41 +51,41 @@ T = TypeVar("T", bound=Struct)
 
 
 class FencePost(Struct, frozen=True, kw_only=True):
-    """Content of an `EPOCH-<n>` file: whose epoch it is."""
+    """The contents of an `EPOCH-<n>` file, which records the attempt that owns the epoch."""
 
     job: Text
     epoch: Epoch
     incarnation: Incarnation
 
     def encode(self) -> bytes:
-        """The file's bytes."""
+        """Serialize the record."""
         return encode_record(_fields(self, "baftd.epoch"))
 
     @classmethod
     def decode(cls, data: bytes, where: str) -> FencePost:
-        """The inverse; raises `FormatError` naming `where`."""
+        """Parse the record. Raise `FormatError`, naming `where`, if it is invalid."""
         (record,) = read_manifest(data, where)
         return _typed(record, "baftd.epoch", cls, where)
 
 
 class StoreCard(Struct, frozen=True, kw_only=True):
-    """Content of the file at the root of a durable directory by which nodes know that they share it."""
+    """The contents of the ID file at the root of a durable directory, which tells nodes whether they share it."""
 
     store: Incarnation
 
     def encode(self) -> bytes:
-        """The file's bytes."""
+        """Serialize the record."""
         return encode_record(_fields(self, "baftd.store"))
 
     @classmethod
     def decode(cls, data: bytes, where: str) -> StoreCard:
-        """The inverse; raises `FormatError` naming `where`."""
+        """Parse the record. Raise `FormatError`, naming `where`, if it is invalid."""
         (record,) = read_manifest(data, where)
         return _typed(record, "baftd.store", cls, where)
 
 
 class ShardManifest(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """Content of `rank-<r>.manifest`: what the shard file beside it holds, and what its chunks must be."""
+    """The contents of `rank-<r>.manifest`: the metadata and chunk digests of one shard file."""
 
     job: Text
     epoch: Epoch
@@ -93,20 +93,20 @@ class ShardManifest(Struct, frozen=True, kw_only=True, omit_defaults=True):
     step: Count
     updates: Count
     parent: tuple[Epoch, Count] | None
-    """(epoch, step) where this epoch branched off."""
+    """The (epoch, step) that this epoch resumed from."""
     rank: Rank
     world: World
     node: Text
     nbytes: Count
-    """Of the shard file."""
+    """Size of the shard file."""
     root_digest: Digest
     tree_digest: Digest
     plan: Plan = b""
-    """Under which replicated ranges were divided; empty: they were not."""
+    """Digest of the deduplication plan, or empty if the shard is not deduplicated."""
     lengths: bytes
     """Lengths of the chunks in order, 4 bytes each, little-endian; their sum is `nbytes`."""
     digests: bytes
-    """16 bytes a chunk, xxh3-128 as `xxhash.xxh3_128_digest` gives it."""
+    """One 16-byte `xxhash.xxh3_128_digest` per chunk."""
 
     @classmethod
     def from_write(cls, shard: ShardWrite, node: str) -> ShardManifest:
@@ -116,7 +116,7 @@ class ShardManifest(Struct, frozen=True, kw_only=True, omit_defaults=True):
         if token.epoch != checkpoint.epoch:
             raise UsageError(f"a token of epoch {token.epoch} cannot write {checkpoint} of job {shard.job}")
         if not 0 <= shard.rank < shard.world:
-            raise UsageError(f"rank {shard.rank} is not one of a world of {shard.world}")
+            raise UsageError(f"rank {shard.rank} is out of range for world size {shard.world}")
         return cls(
             job=shard.job,
             epoch=checkpoint.epoch,
@@ -137,21 +137,21 @@ class ShardManifest(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     @property
     def checkpoint(self) -> CheckpointId:
-        """(epoch, step)."""
+        """The checkpoint that the shard belongs to."""
         return CheckpointId(self.epoch, self.step)
 
     @property
     def token(self) -> Token:
-        """The token it was written under."""
+        """The fencing token of the attempt that took the snapshot."""
         return Token(self.epoch, self.incarnation)
 
     @property
     def parent_checkpoint(self) -> CheckpointId | None:
-        """Where the epoch branched off."""
+        """The checkpoint that this epoch resumed from."""
         return CheckpointId(*self.parent) if self.parent else None
 
     def chunks(self) -> list[tuple[int, int]]:
-        """(offset, length) of every chunk."""
+        """Return the (offset, length) of every chunk."""
         table = []
         offset = 0
         for (length,) in struct.iter_unpack("<I", self.lengths):
@@ -160,12 +160,12 @@ class ShardManifest(Struct, frozen=True, kw_only=True, omit_defaults=True):
         return table
 
     def encode(self) -> bytes:
-        """The file's bytes."""
+        """Serialize the manifest."""
         return encode_record(_fields(self, "baftd.shard"))
 
     @classmethod
     def decode(cls, data: bytes, where: str) -> ShardManifest:
-        """The inverse; raises `FormatError` naming `where` when anything in it contradicts the rest."""
+        """Parse the manifest. Raise `FormatError`, naming `where`, if it is invalid or inconsistent."""
         (record,) = read_manifest(data, where)
         found = _typed(record, "baftd.shard", cls, where)
         if len(found.lengths) % 4:
@@ -175,17 +175,17 @@ class ShardManifest(Struct, frozen=True, kw_only=True, omit_defaults=True):
         except UsageError as error:
             raise FormatError(f"{where} is damaged: {error.message}.") from error
         if root_digest(found.digests, found.nbytes) != found.root_digest:
-            raise FormatError(f"{where} is damaged: its chunk digests do not give its root digest.")
+            raise FormatError(f"{where} is damaged: its chunk digests do not match its root digest.")
         if found.rank >= found.world:
-            raise FormatError(f"{where} is damaged: rank {found.rank} of a world of {found.world}.")
+            raise FormatError(f"{where} is damaged: rank {found.rank} is out of range for world size {found.world}.")
         return found
 
     def written_on(self, node: str) -> ShardManifest:
-        """The same, as if written on `node`: after a restart another node may write a rank's shard again."""
+        """Return a copy with `node` replaced. After a restart, another node may write the same shard again."""
         return msgspec.structs.replace(self, node=node)
 
     def record(self, path: str, digest: bytes) -> ShardRecord:
-        """What a commit names. `path`: of the shard file; `digest`: of this manifest's bytes."""
+        """Build the commit record from the shard file's `path` and the `digest` of this manifest."""
         return ShardRecord(
             rank=self.rank,
             node=self.node,
@@ -199,7 +199,7 @@ class ShardManifest(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class PartOfCheckpoint(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """One shard in a checkpoint's manifest; its files are named by its rank."""
+    """One shard's entry in a checkpoint manifest. Its file names are derived from the rank."""
 
     rank: Rank
     node: Text
@@ -209,11 +209,11 @@ class PartOfCheckpoint(Struct, frozen=True, kw_only=True, omit_defaults=True):
     manifest_digest: Digest
     plan: Plan = b""
     store: Text = ""
-    """Identity of the directory that it was written to; empty: this one, as all others."""
+    """ID of the directory that the shard was written to, or empty if all shards are in the same one."""
 
 
 class CheckpointManifest(Struct, frozen=True, kw_only=True):
-    """Content of `MANIFEST`, the last file of a checkpoint: its presence says that every shard is there."""
+    """The contents of `MANIFEST`. It is written last, so its presence marks the checkpoint as complete."""
 
     job: Text
     epoch: Epoch
@@ -224,11 +224,11 @@ class CheckpointManifest(Struct, frozen=True, kw_only=True):
     world: World
     plan_digest: Digest
     nbytes: Count
-    """Of all shard files."""
+    """Total size of the shard files."""
     committed_by: Text
-    """Node that wrote it."""
+    """The node that wrote the manifest."""
     parts: list[PartOfCheckpoint] = []
-    """By rank, each rank once."""
+    """One entry per rank, in rank order."""
 
     @classmethod
     def from_records(
@@ -253,8 +253,7 @@ class CheckpointManifest(Struct, frozen=True, kw_only=True):
         ranks = [record.rank for record in ordered]
         if ranks != list(range(world)):
             raise VerificationFailed(
-                f"{where} cannot be committed: it takes one shard of each of {world} ranks, there are those of "
-                f"{ranks[:8]}."
+                f"{where} cannot be committed: expected one shard for each of {world} ranks, got ranks {ranks[:8]}."
             )
         spans_stores = len({record.store for record in records}) > 1
         return cls(
@@ -285,11 +284,11 @@ class CheckpointManifest(Struct, frozen=True, kw_only=True):
 
     @property
     def checkpoint(self) -> CheckpointId:
-        """(epoch, step)."""
+        """The checkpoint that this manifest describes."""
         return CheckpointId(self.epoch, self.step)
 
     def encode(self) -> bytes:
-        """The file's bytes: one record about the checkpoint, then records of 4,096 parts each."""
+        """Serialize the manifest as a header record followed by records of up to 4,096 shard entries."""
         head = _fields(self, "baftd.checkpoint")
         parts = head.pop("parts")
         head["part_count"] = len(parts)
@@ -298,18 +297,18 @@ class CheckpointManifest(Struct, frozen=True, kw_only=True):
 
     @classmethod
     def decode(cls, data: bytes, where: str) -> CheckpointManifest:
-        """The inverse; raises `FormatError` naming `where` when anything in it contradicts the rest."""
+        """Parse the manifest. Raise `FormatError`, naming `where`, if it is invalid or inconsistent."""
         head, *batches = read_manifest(data, where, records=None)
         if not all(isinstance(batch, list) for batch in batches):
-            raise FormatError(f"{where} is damaged: a list of parts is not a list.")
+            raise FormatError(f"{where} is damaged: a batch of shard entries is not a list.")
         parts = [part for batch in batches for part in batch]
         if not isinstance(head, dict) or head.get("part_count") != len(parts):
-            raise FormatError(f"{where} is damaged: it does not hold as many parts as it says.")
+            raise FormatError(f"{where} is damaged: the number of shard entries does not match its header.")
         found = _typed({**head, "parts": parts}, "baftd.checkpoint", cls, where)
         if [part.rank for part in found.parts] != list(range(found.world)):
-            raise FormatError(f"{where} is damaged: its parts are not those of ranks 0 to {found.world - 1}.")
+            raise FormatError(f"{where} is damaged: expected one shard entry for each of ranks 0 to {found.world - 1}.")
         if sum(part.nbytes for part in found.parts) != found.nbytes:
-            raise FormatError(f"{where} is damaged: its parts do not add up to {found.nbytes} bytes.")
+            raise FormatError(f"{where} is damaged: its shard sizes do not add up to {found.nbytes} bytes.")
         return found
 
 
@@ -337,25 +336,25 @@ def decode_tag(data: bytes, where: str) -> Tag:
 
 
 def manifest_digest(data: bytes) -> bytes:
-    """16 bytes that stand for a manifest's bytes."""
+    """Return the 16-byte digest of a serialized manifest."""
     return bytes(xxhash.xxh3_128_digest(data))
 
 
 def check_chunks(table: ChunkTable, length: int, digests: bytes) -> None:
     """Raise `UsageError` unless `table` covers [0, length) in order and has a digest for every chunk."""
     if len(digests) != 16 * len(table):
-        raise UsageError(f"{len(table)} chunks have {len(digests)} bytes of digests, not 16 each")
+        raise UsageError(f"expected 16 digest bytes for each of {len(table)} chunks, got {len(digests)} bytes")
     end = 0
     for number, (offset, size) in enumerate(table):
         if offset != end or not 0 < size <= CHUNK:
             raise UsageError(f"chunk {number} is {size} bytes at {offset}, expected 1 to {CHUNK} at {end}")
         end += size
     if end != length or length == 0:
-        raise UsageError(f"the chunks cover {end} bytes, the image has {length}")
+        raise UsageError(f"the chunks cover {end} bytes, but the shard has {length}")
 
 
 def pack_lengths(table: ChunkTable) -> bytes:
-    """The lengths of a chunk table as a manifest holds them."""
+    """Pack the chunk lengths in the manifest's format."""
     return struct.pack(f"<{len(table)}I", *(size for _, size in table))
 
 
@@ -370,7 +369,7 @@ def _typed(record: Any, kind: str, target: type[T], where: str) -> T:
     if record.get("version") != VERSION:
         raise FormatError(
             f"{where} has version {record.get('version')!r} of the format {kind}; this baftd reads {VERSION}.",
-            hint="Use a baftd of the version that wrote it, or a newer one.",
+            hint="Use the baftd version that wrote it, or a newer one.",
         )
     try:
         return msgspec.convert(record, target, strict=True)

@@ -1,5 +1,4 @@
-"""The kernel's errors about a durable directory, or one for an export, in our words: what failed, where, why, and what
-to do."""
+"""Translate an `OSError` from a durable or export directory into a baftd error with a path and a hint."""
 
 from __future__ import annotations
 
@@ -13,17 +12,17 @@ __all__ = ["explained", "translate"]
 
 _HINTS = {
     errno.EROFS: "The file system is read-only: mount it writable or {another}.",
-    errno.EACCES: "Give {user} the right to write there, or {another}.",
-    errno.EPERM: "Give {user} the right to write there, or {another}.",
-    errno.EIO: "The device or the file server reports an error: see the kernel's log (dmesg).",
-    errno.ESTALE: "The file server has lost the directory: check the mount.",
-    errno.ENOTCONN: "The file server does not answer: check the mount.",
-    errno.ETIMEDOUT: "The file server does not answer: check the mount.",
-    errno.ENOTDIR: "A file is in the way: remove it or {another}.",
+    errno.EACCES: "Give {user} write permission there, or {another}.",
+    errno.EPERM: "Give {user} write permission there, or {another}.",
+    errno.EIO: "The device or file server reported an error: see the kernel log (dmesg).",
+    errno.ESTALE: "The file server reported a stale file handle: check the mount.",
+    errno.ENOTCONN: "The file server is not responding: check the mount.",
+    errno.ETIMEDOUT: "The file server is not responding: check the mount.",
+    errno.ENOTDIR: "A file exists where a directory is expected: remove it or {another}.",
     errno.ENAMETOOLONG: "{shorter}.",
-    errno.EFBIG: "The file system does not hold files of that size: {another}.",
+    errno.EFBIG: "The file system does not support files of this size: {another}.",
     errno.EMFILE: "Raise the daemon's limit of open files (ulimit -n).",
-    errno.ELOOP: "A symbolic link is in the way of a checkpoint's file: remove it.",
+    errno.ELOOP: "A symbolic link exists where a checkpoint file is expected: remove it.",
 }
 
 
@@ -35,38 +34,42 @@ _DURABLE = {
     "else": "Check the directory, then try again with `baftd doctor`.",
 }
 _EXPORT = {
-    "another": "name another directory",
-    "shorter": "Name a directory with a shorter path",
+    "another": "choose another directory",
+    "shorter": "Choose a directory with a shorter path",
     "user": "this user",
-    "room": "Free space, or name another directory.",
-    "else": "Check the directory, or name another one.",
+    "room": "Free space, or choose another directory.",
+    "else": "Check the directory, or choose another one.",
 }
 
 
 def translate(
     error: OSError, what: str, path: str, *, need: int = 0, free: int | None = None, export: bool = False
 ) -> BaftError:
-    """Our error for the kernel's. `what` was being done, in words such as "writing the shard of rank 3".
+    """Convert an `OSError` to `NoRoom` or `Degraded`.
 
-    `need` and `free`: bytes, for a full file system. `export`: into a directory that was named for it, not durable_dir.
+    Args:
+        what: The operation that failed, such as "writing the shard of rank 3".
+        need: Bytes required, reported if the file system is full.
+        free: Bytes available, reported if the file system is full.
+        export: Word the hints for an export directory instead of `durable_dir`.
     """
-    words = _EXPORT if export else _DURABLE
+    phrases = _EXPORT if export else _DURABLE
     reason = error.strerror or str(error)
     if error.errno in (errno.ENOSPC, errno.EDQUOT):
-        sums = f", {need} bytes are needed" if need else ""
-        sums += f", {free} are free" if free is not None else ""
-        whose = "the quota is used up" if error.errno == errno.EDQUOT else "the file system is full"
+        sizes = f", {need} bytes are needed" if need else ""
+        sizes += f", {free} are free" if free is not None else ""
+        cause = "the disk quota is exceeded" if error.errno == errno.EDQUOT else "the file system is full"
         return NoRoom(
-            f"{what} failed: {path}: {whose}{sums}. Nothing that was there is lost.",
-            hint=words["room"],
+            f"{what} failed: {path}: {cause}{sizes}. Existing data is not affected.",
+            hint=phrases["room"],
         )
-    hint = _HINTS.get(error.errno or 0, words["else"]).format(**words)
+    hint = _HINTS.get(error.errno or 0, phrases["else"]).format(**phrases)
     return Degraded(f"{what} failed: {path}: {reason}.", hint=hint)
 
 
 @contextmanager
 def explained(what: str, path: str, *, export: bool = False) -> Iterator[None]:
-    """Turn an `OSError` of the block into ours. Arguments as of `translate`."""
+    """Translate any `OSError` raised in the block. The arguments are those of `translate_os_error`."""
     try:
         yield
     except OSError as error:

@@ -1,15 +1,15 @@
-"""Names of files in a durable directory, and of those on their way there.
+"""File names in a durable directory.
 
-    <root>/<job>/EPOCH-<n>                              the fence: token of the newest epoch
+    <root>/<job>/EPOCH-<n>                              fence file: the token of the newest epoch
     <root>/<job>/TAG-<kind>-<name>                      a tag, such as a pin
     <root>/<job>/step-<k>.e<epoch>/rank-00000.safetensors, rank-00000.manifest, MANIFEST
-                              ...BY-<n>                a later start, which began from this, writes it: that of epoch n
-    .tmp~<owner>~<machine>~<pid>~<start>~<n>~<name>     being written, by that process
-                              ...~READING, ...~DELETING  the checkpoint beside it is being read; is about to be deleted
-    .trash~<n>~<process>~<step directory>               being deleted, by anybody
+                              ...BY-<n>                 epoch n resumed from this checkpoint and is writing it
+    .tmp~<owner>~<machine>~<pid>~<start>~<n>~<name>     a file that this process is still writing
+                              ...~READING, ...~DELETING  the checkpoint is being read, or about to be deleted
+    .trash~<n>~<process>~<step directory>               a checkpoint being deleted; any node may finish the deletion
 
-`owner` is the node's name with a short hash (two names never become one), `machine` stands for one boot and one PID
-namespace: after a reboot, or in another container, the same PID means another process.
+`owner` is the node name plus a short hash, which keeps sanitized names distinct. `machine` identifies one boot and one
+PID namespace, because the same PID is a different process after a reboot or in another container.
 """
 
 from __future__ import annotations
@@ -47,11 +47,11 @@ __all__ = [
 
 CHECKPOINT_MANIFEST = "MANIFEST"
 READING = "READING"
-"""Temporary file of whoever reads a checkpoint: so long it is not deleted."""
+"""Target name of a reader's lease file, which prevents deletion of the checkpoint."""
 DELETING = "DELETING"
-"""A checkpoint's manifest while whoever wants to delete it looks for readers."""
+"""Target name that the checkpoint manifest is renamed to while a deletion checks for readers."""
 
-_numbers = itertools.count(1)  # one sequence for the whole process: no two writers in it share a temporary name
+_numbers = itertools.count(1)  # process-wide, so temporary names are unique across writers
 
 _FENCE = re.compile(r"EPOCH-([1-9][0-9]{0,15})")
 _WRITING = re.compile(r"BY-([1-9][0-9]{0,15})")
@@ -61,66 +61,66 @@ _TRASH = re.compile(r"\.trash~[0-9]+~[0-9]+~(.+)")
 
 
 def shard_name(rank: int) -> str:
-    """File of a rank's shard."""
+    """Return the file name of a rank's shard."""
     return f"rank-{rank:05d}.safetensors"
 
 
 def shard_manifest_name(rank: int) -> str:
-    """File that says what is in the shard."""
+    """Return the file name of a rank's shard manifest."""
     return f"rank-{rank:05d}.manifest"
 
 
 def rank_of_manifest(name: str) -> int | None:
-    """The rank whose manifest has this name; None for any other file."""
+    """Return the rank of a shard manifest's file name, or None for any other name."""
     match = _SHARD_MANIFEST.fullmatch(name)
     return int(match[1]) if match and shard_manifest_name(int(match[1])) == name else None
 
 
 def fence_name(epoch: int) -> str:
-    """File that fences epochs older than `epoch`."""
+    """Return the name of the file that fences all epochs before `epoch`."""
     return f"EPOCH-{epoch}"
 
 
 def fence_epoch(name: str) -> int | None:
-    """The epoch of a fence file; None for any other file."""
+    """Return the epoch of a fence file's name, or None for any other name."""
     match = _FENCE.fullmatch(name)
     return int(match[1]) if match else None
 
 
 def writing_name(epoch: int) -> str:
-    """File in a checkpoint that the start of a later epoch writes: what lies there is not left over."""
+    """Return the name of the marker that a later epoch puts in a checkpoint to protect its writes from a sweep."""
     return f"BY-{epoch}"
 
 
 def writing_epoch(checkpoint: CheckpointId, names: Iterable[str]) -> int:
-    """The newest epoch whose start has written to the checkpoint that holds these names."""
+    """Return the newest epoch that has written to the checkpoint, given its directory listing."""
     return max([checkpoint.epoch, *(int(found[1]) for found in map(_WRITING.fullmatch, names) if found)])
 
 
 def checkpoint_of(name: str) -> CheckpointId | None:
-    """The checkpoint that a directory stands for; None for any other name, such as one with padded numbers."""
+    """Parse a checkpoint directory name. Return None for any other name, including zero-padded variants."""
     found = parse_step_directory(name)
     return found if found is not None and found.epoch >= 1 and step_directory(found) == name else None
 
 
 def is_temporary(name: str) -> bool:
-    """A file that has not got its name yet."""
+    """Return whether `name` is a temporary file."""
     return name.startswith(".tmp~")
 
 
 def meant_for(name: str) -> str:
-    """The name that a temporary file is to get; empty for any other file."""
+    """Return the final name of a temporary file, or "" for any other name."""
     match = _TEMPORARY.fullmatch(name)
     return match[6] if match else ""
 
 
 def is_trash(name: str) -> bool:
-    """A directory that is being deleted."""
+    """Return whether `name` is a directory that is being deleted."""
     return name.startswith(".trash~")
 
 
 def trash_target(name: str) -> str:
-    """What a trash directory was called."""
+    """Return the original name of a trash directory."""
     match = _TRASH.fullmatch(name)
     return match[1] if match else name
 
@@ -142,9 +142,11 @@ def _machine() -> str:
 
 @dataclass(frozen=True)
 class Writer:
-    """The process that writes: makes names for its temporary files and knows those of others.
+    """The identity of a writing process, used to create temporary names and to attribute existing ones.
 
-    `alive` says whether a process (pid, start) still runs on this machine. `process`: instead of this one.
+    Attributes:
+        alive: Returns whether the process (pid, start time) is running on this machine.
+        process: Overrides the (pid, start time) of the current process.
     """
 
     owner: str
@@ -154,40 +156,40 @@ class Writer:
 
     @classmethod
     def of_node(cls, node: str, alive: Callable[[int, int], bool] | None = None) -> Writer:
-        """This process, on the node called `node`."""
+        """Return the identity of the current process on `node`."""
         readable = re.sub(r"[^A-Za-z0-9._-]", "_", node)[:48] or "node"
         owner = f"{readable}-{xxhash.xxh32_hexdigest(node.encode())}"
         return cls(owner, _machine(), alive or _runs)
 
     def temporary(self, final: str) -> str:
-        """A name that nobody else uses, for a file to be called `final`."""
+        """Return a unique temporary name for a file that will be renamed to `final`."""
         pid, start = self.process or _this_process(os.getpid())
         return f".tmp~{self.owner}~{self.machine}~{pid}~{start}~{next(_numbers)}~{final}"
 
     def trash(self, directory: str) -> str:
-        """A name for a directory to be deleted, which no other node gives it."""
+        """Return a trash name for `directory` that is unique across nodes."""
         process = xxhash.xxh64_intdigest(f"{self.owner} {self.machine} {os.getpid()}".encode())
         return f".trash~{next(_numbers)}~{process}~{directory}"
 
     def is_live(self, name: str) -> bool:
-        """A temporary name whose writer may still be at work: of this node and running, or of another node."""
+        """Return whether a temporary file's writer may be alive: it is running locally, or is on another node."""
         match = _TEMPORARY.fullmatch(name)
         if match is None:
             return False
         owner, machine, pid, start = match[1], match[2], int(match[3]), int(match[4])
         if owner != self.owner:
-            return True  # nobody here can know
+            return True  # cannot be checked from this node
         return machine == self.machine and self.alive(pid, start)
 
     def is_ours(self, name: str) -> bool:
-        """A temporary name made on this node, by this process or an earlier one."""
+        """Return whether any process on this node created the temporary name."""
         match = _TEMPORARY.fullmatch(name)
         return match is not None and match[1] == self.owner
 
     def whose(self, name: str) -> str:
-        """Who made a temporary name, for people."""
+        """Describe the creator of a temporary name, for messages."""
         match = _TEMPORARY.fullmatch(name)
-        return f"process {match[3]} of node {match[1].rpartition('-')[0]}" if match else "somebody"
+        return f"process {match[3]} of node {match[1].rpartition('-')[0]}" if match else "an unknown process"
 
 
 def _runs(pid: int, start: int) -> bool:

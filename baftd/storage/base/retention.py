@@ -1,4 +1,4 @@
-"""Which durable checkpoints may go. Pure: the decision only; deleting is the tier's."""
+"""The retention policy: select the durable checkpoints to delete. Does no I/O."""
 
 from __future__ import annotations
 
@@ -24,25 +24,30 @@ def to_delete(
     keep_before: Collection[CheckpointId] = (),
     current_epoch: int,
 ) -> list[CheckpointId]:
-    """Checkpoints of one job to delete now, oldest first.
+    """Return the checkpoints of one job that should be deleted now, oldest first.
 
-    `keep_last`: complete checkpoints to keep, at least 1. `keep_every`: also keep complete ones whose step is a
-    multiple of it (0: none). `pinned`: never deleted. `busy`: being written. `abandoned`: beyond the branching
-    point of a later epoch. `quarantined`: failed verification. `current_epoch`: of the running token.
+    Abandoned, quarantined, damaged and incomplete checkpoints do not count toward `keep_last`. Abandoned ones are
+    deleted once the current epoch has a finite checkpoint of its own, except for multiples of `keep_every` (the caller
+    pins them during their grace period). Quarantined and damaged ones are deleted once `keep_last` newer finite ones
+    exist, and incomplete ones once a newer complete one exists. Nothing is deleted unless the lineage has a complete
+    checkpoint.
 
-    `diverged` checkpoints do not count towards `keep_last`; one is kept only while it is the newest. `keep_before`:
-    keep the newest finite checkpoint before each of these.
-
-    Abandoned, quarantined, damaged and incomplete ones count for nothing. Abandoned ones go once the current epoch
-    has a finite checkpoint of its own, except for multiples of `keep_every` (the caller pins those in their grace
-    period); quarantined and damaged ones once `keep_last` newer finite ones are there; incomplete ones once a newer
-    complete one is. Without a complete checkpoint on the lineage nothing is deleted.
+    Args:
+        keep_last: Number of complete checkpoints to keep, at least 1.
+        keep_every: Also keep complete checkpoints whose step is a multiple of this. 0 disables it.
+        pinned: Checkpoints that are never deleted.
+        busy: Checkpoints that are being written.
+        abandoned: Returns whether a checkpoint is past the step that a later epoch resumed from.
+        quarantined: Checkpoints that failed verification.
+        diverged: These do not count toward `keep_last`, and one is kept only while it is the newest.
+        keep_before: Keep the newest finite checkpoint before each of these.
+        current_epoch: The epoch of the running attempt.
     """
     if keep_last < 1:
         raise UsageError(f"durable retention must keep at least 1 checkpoint, not {keep_last}")
     if keep_every < 0:
-        raise UsageError(f"durable retention by step multiple is {keep_every}; 0 turns it off")
-    untouchable = set(pinned) | set(busy) | {c.checkpoint for c in checkpoints if c.in_use}
+        raise UsageError(f"durable retention step multiple must not be negative, got {keep_every}; 0 disables it")
+    protected = set(pinned) | set(busy) | {c.checkpoint for c in checkpoints if c.in_use}
     bad = set(quarantined)
     complete = sorted(c.checkpoint for c in checkpoints if c.state == "complete" and c.checkpoint not in bad)
     lineage = [c for c in complete if not abandoned(c)]
@@ -55,11 +60,11 @@ def to_delete(
         kept.update([c for c in good if c < limit][-1:])
     if keep_every:
         kept.update(c for c in complete if c.step % keep_every == 0)
-    branched = any(c.epoch >= current_epoch for c in good)  # the running epoch has something of its own to go back to
-    gone: list[CheckpointId] = []
+    branched = any(c.epoch >= current_epoch for c in good)  # the current epoch has its own checkpoint to resume from
+    expired: list[CheckpointId] = []
     for found in checkpoints:
         checkpoint = found.checkpoint
-        if checkpoint in kept or checkpoint in untouchable:
+        if checkpoint in kept or checkpoint in protected:
             continue
         if abandoned(checkpoint):
             remove = branched
@@ -70,5 +75,5 @@ def to_delete(
         else:
             remove = True
         if remove:
-            gone.append(checkpoint)
-    return sorted(gone)
+            expired.append(checkpoint)
+    return sorted(expired)

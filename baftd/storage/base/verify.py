@@ -28,7 +28,7 @@ def verify_checkpoint(
     `progress` receives the number of bytes read across all shards.
     """
     if found is None:
-        return [VerifyLine(False, f"{path}: there is no such checkpoint.")]
+        return [VerifyLine(False, f"{path}: no such checkpoint.")]
     check_verifiable(found)
     lines = []
     if found.state != "complete":
@@ -46,16 +46,18 @@ def verify_checkpoint(
 def outcome(
     what: str, rank: int, nbytes: int, bad: Sequence[int], describe: Callable[[int], str], tensors: str
 ) -> VerifyLine:
-    """What has come of reading a shard whole. `bad`: numbers of damaged chunks, each of which `describe` puts in words;
-    `tensors`: those that lie there (`tensors_hit`)."""
+    """Build the verification result for one shard.
+
+    `bad` lists the damaged chunks, `describe` formats one of them, and `tensors` names the affected tensors.
+    """
     if not bad:
-        return VerifyLine(True, f"{what}: {nbytes} bytes are whole", rank, nbytes=nbytes)
+        return VerifyLine(True, f"{what}: {nbytes} bytes verified", rank, nbytes=nbytes)
     more = f" and {len(bad) - 1} more chunks" if len(bad) > 1 else ""
     return VerifyLine(False, f"{describe(bad[0])}{more}; {tensors}", rank, chunk=bad[0], nbytes=nbytes)
 
 
 def tensors_hit(header: Callable[[], bytes], manifest: ShardManifest, bad: Sequence[int]) -> str:
-    """Which tensors lie in the damaged chunks, in words. `header` reads that of the shard."""
+    """List the tensors that overlap the damaged chunks. `header` reads the shard's header."""
     if not bad:
         return ""
     try:
@@ -64,10 +66,10 @@ def tensors_hit(header: Callable[[], bytes], manifest: ShardManifest, bad: Seque
         return f"its header cannot be read either ({error.message})"
     chunks = manifest.chunks()
     spans = [(place.offset, place.offset + place.nbytes, place.stored_name) for place in image.placements]
-    spans += [(0, image.data_offset, "the header"), (image.small_offset, image.length, "the small state")]
-    hit = [
+    spans += [(0, image.data_offset, "the header"), (image.small_offset, image.length, "the auxiliary state")]
+    affected = [
         name
         for start, end, name in sorted(spans)
         if any(chunks[number][0] < end and sum(chunks[number]) > start for number in bad)
     ]
-    return "hit: " + ", ".join(hit[:5]) + (f" and {len(hit) - 5} more" if len(hit) > 5 else "")
+    return "affected: " + ", ".join(affected[:5]) + (f" and {len(affected) - 5} more" if len(affected) > 5 else "")

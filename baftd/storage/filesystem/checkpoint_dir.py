@@ -1,4 +1,4 @@
-"""Where a checkpoint lies in a durable directory, and the steps by which something gets its name there."""
+"""A checkpoint's directory, and the protocol for publishing files in it."""
 
 from __future__ import annotations
 
@@ -26,16 +26,16 @@ from baftd.storage.io.mkdir import make_directory, make_job
 __all__ = ["LATE", "Place", "Writing"]
 
 LATE = 60.0
-"""Seconds for which what another node has written may stay unseen: so long an NFS client believes what it knows."""
+"""Seconds to wait for another node's files to become visible. NFS clients cache metadata for this long."""
 _GIVES_WAY = 10.0
-"""Seconds that a deletion gets to notice that somebody reads the checkpoint."""
+"""Seconds that a reader waits for a concurrent deletion to notice it and restore the manifest."""
 _PAUSE = 0.02
-"""Seconds between two looks at what is to appear."""
+"""Seconds between checks for a file to appear."""
 
 
 @dataclass(frozen=True)
 class Place:
-    """A checkpoint's directory under `root`, and who looks after it."""
+    """The directory of one checkpoint under `root`."""
 
     ops: FileOps
     writer: Writer
@@ -62,41 +62,45 @@ class Place:
 
     @property
     def inventory(self) -> Inventory:
-        """What lies in the directory."""
+        """A reader for the directory's manifests."""
         return Inventory(self.ops, self.writer, self.saved_as or self.job, self.checkpoint, self.path)
 
     @contextmanager
     def reading(self, clock: Callable[[], float]) -> Iterator[tuple[CheckpointManifest, Reading]]:
-        """The manifest of a complete checkpoint, which no node deletes while the block runs and renews its `Reading`.
+        """Take a read lease and yield the checkpoint manifest with it.
 
-        Raises `VerificationFailed` where there is none, `FormatError` when it is damaged.
+        No node deletes the checkpoint while the lease is renewed. Raises `VerificationFailed` if the manifest is
+        missing, and `FormatError` if it is damaged.
         """
-        until = clock() + _GIVES_WAY
+        deadline = clock() + _GIVES_WAY
         with Reading(self.ops, self.writer, self.path, clock) as reading:
             while True:
                 try:
                     manifest = self.inventory.checkpoint_manifest()
                     break
                 except FileNotFoundError as error:
-                    if clock() >= until or not self._may_be_kept():
-                        text = f"{self.path} has no {CHECKPOINT_MANIFEST}: it is not complete."
+                    if clock() >= deadline or not self._may_be_kept():
+                        text = f"{self.path} is incomplete: it has no {CHECKPOINT_MANIFEST}."
                         raise VerificationFailed(text) from error
                 time.sleep(_PAUSE)
             yield manifest, reading
 
     def _may_be_kept(self) -> bool:
-        """Whether somebody who wants to delete the checkpoint may yet see that it is read."""
+        """Return whether a concurrent deletion may still notice the read lease and restore the manifest."""
         try:
             names = self.ops.listdir(self.path)
         except FileNotFoundError:
             return False
-        somebody = Presence(self.ops, self.writer, self.job_path).somebody(self.path, names, DELETING)
-        return bool(somebody) or CHECKPOINT_MANIFEST in names
+        deleter = Presence(self.ops, self.writer, self.job_path).somebody(self.path, names, DELETING)
+        return bool(deleter) or CHECKPOINT_MANIFEST in names
 
     @contextmanager
     def writing(self, token: Token, what: str, path: str, need: int) -> Iterator[Writing]:
-        """Write under `token`; errors of the file system become ours. One that comes from being fenced (the directory
-        is deleted under a stale writer) says so. `need`: bytes, for the message of a full file system."""
+        """Yield a write transaction under `token`, and translate file system errors.
+
+        If the directory was deleted under a stale writer, raise `Fenced` instead. `need` is the number of bytes to
+        report if the file system is full.
+        """
         writing = Writing(self, token)
         try:
             yield writing
@@ -120,56 +124,55 @@ class Place:
 
 @dataclass
 class Writing:
-    """One attempt to write something into `place` under `token`."""
+    """One write to a checkpoint directory under a fencing token."""
 
     place: Place
     token: Token
     left: list[str] = field(default_factory=list)
-    """A sentence for each temporary file that could not be removed."""
+    """A message for each temporary file that could not be removed."""
 
     def enter(self) -> None:
-        """Make the directory for good; raises `Fenced` unless `token` is the newest."""
-        ops, place = self.place.ops, self.place
-        make_job(ops, place.root, place.job)
-        place.fence.open(self.token)
-        make_directory(ops, place.path)
-        if self.token.epoch > place.checkpoint.epoch:  # else a sweep takes what is written for that of an overtaken one
-            ops.close(ops.open(f"{place.path}/{writing_name(self.token.epoch)}", os.O_WRONLY | os.O_CREAT))
-        ops.fsync_directory(place.job_path)
+        """Create the directory durably. Raise `Fenced` if the token has been superseded."""
+        ops, directory = self.place.ops, self.place
+        make_job(ops, directory.root, directory.job)
+        directory.fence.open(self.token)
+        make_directory(ops, directory.path)
+        if self.token.epoch > directory.checkpoint.epoch:  # keep a sweep from treating the files as stale
+            ops.close(ops.open(f"{directory.path}/{writing_name(self.token.epoch)}", os.O_WRONLY | os.O_CREAT))
+        ops.fsync_directory(directory.job_path)
 
     def existing(self, manifest: ShardManifest) -> ShardRecord | None:
-        """The record of the same shard when it is there already; makes room for `manifest` when another one is."""
-        ops, place = self.place.ops, self.place
-        names = ops.listdir(place.path)
+        """Return the record of an identical stored shard. Otherwise remove any other manifest of this rank."""
+        ops, directory = self.place.ops, self.place
+        names = ops.listdir(directory.path)
         if shard_manifest_name(manifest.rank) in names:
             try:
-                found, record = place.inventory.shard(manifest.rank)
+                found, record = directory.inventory.shard(manifest.rank)
                 same = found.written_on(manifest.node) == manifest
             except (FormatError, FileNotFoundError):
                 same = False
             if same:
-                ops.fsync_directory(place.path)  # its writer may have died before it did so
+                ops.fsync_directory(directory.path)  # its writer may have died before syncing
                 return record
         if CHECKPOINT_MANIFEST in names:
-            later = self.token.epoch > place.checkpoint.epoch
+            later = self.token.epoch > directory.checkpoint.epoch
             raise UsageError(
-                f"{place.path} is committed and cannot take another shard of rank {manifest.rank}.",
-                hint="It was saved with its ranks on other nodes, and is durable as it is."
+                f"{directory.path} is committed and cannot accept another shard of rank {manifest.rank}.",
+                hint="It was saved with a different rank placement and is already durable."
                 if later
                 else "Delete the checkpoint first, if it is damaged.",
             )
         if shard_manifest_name(manifest.rank) in names:
-            ops.unlink(f"{place.path}/{shard_manifest_name(manifest.rank)}")
-            ops.fsync_directory(place.path)
+            ops.unlink(f"{directory.path}/{shard_manifest_name(manifest.rank)}")
+            ops.fsync_directory(directory.path)
         return None
 
     def check_part(
         self, record: ShardRecord, token: Token, world: int, late: Callable[[ShardRecord], bool]
     ) -> ShardRecord:
-        """The shard that `record` is about, as it lies here; raises `VerificationFailed` if it is not that one, or not
-        of the start `token`.
+        """Return the stored shard for `record`, polling for it while `may_appear` returns True.
 
-        One that cannot be seen is waited for while `late` says so.
+        Raises `VerificationFailed` if the shard is missing, differs from `record`, or was not saved under `token`.
         """
         refusal = f"{self.place.path} cannot be committed"
         while True:
@@ -186,23 +189,23 @@ class Writing:
                         hint="All nodes of a job need the same durable_dir, on a file system that they share.",
                     ) from error
             time.sleep(_PAUSE)
-            with contextlib.suppress(FileNotFoundError):  # it is late itself
-                self.place.ops.listdir(self.place.path)  # opening it has an NFS client ask what is new in there
+            with contextlib.suppress(FileNotFoundError):  # the directory may not be visible yet either
+                self.place.ops.listdir(self.place.path)  # makes an NFS client revalidate its directory cache
         check_stored_shard(record, manifest, stored, token, world, refusal)
         return replace(stored, store=record.store)
 
     def is_committed(self, manifest: CheckpointManifest) -> bool:
-        """Whether `manifest` is there already; raises `UsageError` if another one is."""
+        """Return whether `manifest` is already stored. Raise `UsageError` if a different one is."""
         try:
             found = self.place.inventory.checkpoint_manifest()
         except (FileNotFoundError, FormatError):
-            return False  # a damaged one is replaced: all shards were just looked at
+            return False  # replace a damaged manifest: all shards were just checked
         check_same_commit(found, manifest, self.place.path)
         return True
 
     @contextmanager
     def temporary(self, final: str) -> Iterator[str]:
-        """A temporary path for a file to be called `final`, removed after an error."""
+        """Yield a temporary path for the file `final`, and remove the file on error."""
         path = f"{self.place.path}/{self.place.writer.temporary(final)}"
         try:
             yield path
@@ -210,19 +213,19 @@ class Writing:
             try:
                 self.place.ops.unlink(path)
             except FileNotFoundError:
-                pass  # not made, or named
-            except OSError as second:
-                self.left.append(f"{path} could not be removed ({second.strerror}): `baftd gc` will do it.")
+                pass  # never created, or already renamed
+            except OSError as cleanup_error:
+                self.left.append(f"{path} could not be removed ({cleanup_error.strerror}): `baftd gc` will remove it.")
             raise
 
     def name(self, temporary: str, final: str) -> None:
-        """Give a synced file its name, for good, unless the token was overtaken meanwhile."""
+        """Durably rename a synced file, unless the token has been superseded."""
         self.place.fence.check(self.token)
         self.place.ops.rename(temporary, final)
         self.place.ops.fsync_directory(self.place.path)
 
     def publish(self, name: str, data: bytes) -> None:
-        """A small file, whole or not at all."""
+        """Write a small file atomically."""
         with self.temporary(name) as temporary:
             write_small(self.place.ops, temporary, data)
             self.name(temporary, f"{self.place.path}/{name}")

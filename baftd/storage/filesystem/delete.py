@@ -1,17 +1,17 @@
-"""Deleting checkpoints, and what interrupted writers and deletions left behind.
+"""Delete checkpoints, and clean up after interrupted writes and deletions.
 
-Order of a deletion, each line on the device before the next begins:
+A deletion syncs each step before it starts the next:
 
-    1. MANIFEST loses its name: the checkpoint is incomplete, nobody restores from it
-    2. the directory is renamed to `.trash~...`: nobody looks at what is in it any more
-    3. the files go, then the directory
+    1. Rename MANIFEST away. The checkpoint is now incomplete and cannot be restored.
+    2. Rename the directory to `.trash~...`, which hides it from listings.
+    3. Remove the files, then the directory.
 
-so that no interruption leaves a manifest whose bytes are missing. (Where a rename is atomic, as POSIX has it, step 2
-alone would do; mounted object stores rename a directory file by file.) `sweep` finishes what stopped in between.
+An interruption therefore never leaves a manifest that refers to missing data, and `sweep` finishes the remaining steps.
+Step 2 alone would suffice with POSIX's atomic rename, but mounted object stores rename a directory file by file.
 
-A reader on any node first leaves a file in the directory, then looks for MANIFEST; a deletion first takes MANIFEST
-away, then looks for readers, and gives it back if there is one. So one of the two sees the other. Pins use the same
-protocol. If the deleting process dies before it gives MANIFEST back to a pinned checkpoint, `sweep` does.
+A reader on any node creates a lease file and then checks for MANIFEST. A deletion renames MANIFEST away, then checks
+for leases and restores it if it finds one. At least one side always sees the other. Pins use the same protocol. If the
+deleting process dies before it restores the MANIFEST of a pinned checkpoint, `sweep` restores it.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ __all__ = ["Removal"]
 
 @dataclass(frozen=True)
 class Removal:
-    """Removes things from one job's directory, `path`. Raises the `OSError`s of the file system."""
+    """Deletes checkpoints and stale files in the job directory `path`. File system errors propagate as `OSError`."""
 
     ops: FileOps
     writer: Writer
@@ -59,9 +59,9 @@ class Removal:
         return TagFiles(self.ops, self.writer, self.path)
 
     def delete(self, checkpoint: CheckpointId, *, keep_pinned: bool = False) -> int:
-        """Remove a checkpoint; bytes freed, 0 when there is no such directory, or another node is deleting it.
+        """Delete a checkpoint and return the bytes freed, or 0 if it is missing or another node is deleting it.
 
-        Raises `TryAgain` while somebody reads it, and with `keep_pinned` if it is pinned.
+        Raises `TryAgain` if it is being read, or if `keep_pinned` is set and it is pinned.
         """
         name = step_directory(checkpoint)
         directory = f"{self.path}/{name}"
@@ -72,13 +72,13 @@ class Removal:
                 self._delete_tags(checkpoint)
             return 0
         except NotADirectoryError:
-            names = []  # a file of that name goes too
-        presence = Presence(self.ops, self.writer, self.path)
-        if presence.somebody(directory, names, DELETING):
+            names = []  # also delete a regular file with this name
+        leases = Presence(self.ops, self.writer, self.path)
+        if leases.somebody(directory, names, DELETING):
             return 0
 
         def check_unused(names: list[str]) -> None:
-            self._refuse_readers(presence, directory, names)
+            self._refuse_readers(leases, directory, names)
             if keep_pinned:
                 check_not_pinned(self._tags.read(), checkpoint)
 
@@ -124,7 +124,7 @@ class Removal:
             self._tags.delete(tag.kind, tag.name)
 
     def _uncommit(self, directory: str, check_unused: Callable[[list[str]], None]) -> bool:
-        """Take the manifest away, for good; False where another node was faster."""
+        """Durably rename the manifest away. Return False if another node got there first."""
         manifest, aside = (f"{directory}/{name}" for name in (CHECKPOINT_MANIFEST, self.writer.temporary(DELETING)))
         try:
             self.ops.rename(manifest, aside)
@@ -144,11 +144,10 @@ class Removal:
     def _refuse_readers(self, presence: Presence, directory: str, names: list[str]) -> None:
         reader = presence.somebody(directory, names, READING)
         if reader:
-            raise TryAgain(f"{directory} is not deleted while {reader} reads it.")
+            raise TryAgain(f"{directory} is not deleted because {reader} is reading it.")
 
     def settle(self) -> None:
-        """Every name that is seen now is on the device afterwards: a process that died may have left names that a
-        power cut would still take away."""
+        """Sync all checkpoint directories. A crashed process may have left entries that a power loss would undo."""
         for name in self.ops.listdir(self.path):
             if checkpoint_of(name) is not None:
                 with contextlib.suppress(FileNotFoundError, NotADirectoryError):  # deleted meanwhile, or not ours
@@ -156,7 +155,7 @@ class Removal:
         self.ops.fsync_directory(self.path)
 
     def sweep(self, *, dry_run: bool) -> Sweep:
-        """Finish deletions, and remove temporary files of writers that are gone, on whatever node."""
+        """Finish interrupted deletions and remove the temporary files of dead writers on any node."""
         lines: list[str] = []
         problems: list[str] = []
         total = 0
@@ -176,14 +175,14 @@ class Removal:
                 problems.append(f"{path} could not be removed: {error.strerror}.")
                 continue
             total += size
-            why = "a deletion that was interrupted" if kind == "trash" else "its writer is gone"
+            why = "left by an interrupted deletion" if kind == "trash" else "left by a dead writer"
             lines.append(f"{path}: {size} bytes, {why}")
         if lines and not dry_run:
             self.ops.fsync_directory(self.path)
         return Sweep(tuple(lines), total, tuple(problems))
 
     def _leftovers(self) -> Iterator[tuple[str, str]]:
-        presence = Presence(self.ops, self.writer, self.path)
+        leases = Presence(self.ops, self.writer, self.path)
         names = sorted(self.ops.listdir(self.path))
         newest = max((epoch for epoch in map(fence_epoch, names) if epoch is not None), default=0)
         for name in names:
@@ -191,23 +190,23 @@ class Removal:
             checkpoint = checkpoint_of(name)
             if is_trash(name) and checkpoint_of(trash_target(name)) is not None:
                 yield "trash", path
-            elif is_temporary(name) and presence.is_dead(path):
+            elif is_temporary(name) and leases.is_dead(path):
                 yield "temporary", path
             elif checkpoint is not None:
                 with contextlib.suppress(FileNotFoundError, NotADirectoryError):  # deleted meanwhile, or not ours
-                    inners = sorted(self.ops.listdir(path))
-                    fenced = writing_epoch(checkpoint, inners) < newest
-                    for inner in inners:
-                        inside = f"{path}/{inner}"
-                        if is_temporary(inner) and presence.is_dead(inside, fenced=fenced):
-                            pinned = meant_for(inner) == DELETING and self._is_pinned(checkpoint)
-                            yield "pinned" if pinned else "temporary", inside
+                    entries = sorted(self.ops.listdir(path))
+                    fenced = writing_epoch(checkpoint, entries) < newest
+                    for entry in entries:
+                        entry_path = f"{path}/{entry}"
+                        if is_temporary(entry) and leases.is_dead(entry_path, fenced=fenced):
+                            pinned = meant_for(entry) == DELETING and self._is_pinned(checkpoint)
+                            yield "pinned" if pinned else "temporary", entry_path
 
     def _is_pinned(self, checkpoint: CheckpointId) -> bool:
         return any(tag.kind == PIN and tag.checkpoint == checkpoint for tag in self._tags.read())
 
     def _empty(self, directory: str) -> int:
-        """Remove a directory that has lost its name, and all in it; bytes freed."""
+        """Remove a trash directory with its contents and return the bytes freed."""
         try:
             names = self.ops.listdir(directory)
         except FileNotFoundError:
@@ -220,7 +219,7 @@ class Removal:
         except FileNotFoundError:
             pass  # another node was faster
         except OSError as error:
-            # NFS keeps what a process of this node has open under another name until that is closed. A sweep finishes.
+            # NFS keeps open files under another name until they are closed. A later sweep finishes the job.
             if error.errno not in (errno.ENOTEMPTY, errno.EEXIST):
                 raise
         return freed

@@ -1,12 +1,12 @@
-"""The fence of a job's directory: a file that names the newest token, so that older ones can name nothing more.
+"""Fencing in a job directory: a file records the newest token, so that older attempts cannot publish files.
 
-`EPOCH-<n>` is made with a hard link, which fails if the name exists: of two incarnations that claim one epoch the
-second is refused, on a shared file system too. Where there are no hard links the file is created exclusively and
-filled; a crash in between leaves an epoch that belongs to nobody, and the next start takes the one after it.
+`EPOCH-<n>` is created with a hard link, which fails if the name exists. If two attempts claim the same epoch, the
+second is rejected, even on a shared file system. Without hard links, the file is created exclusively and then written.
+A crash in between leaves an epoch without an owner, and the next attempt takes the following one.
 
-A writer looks at the fence before it begins and again right before it names anything. One that is stopped between the
-second look and the rename can still name a file, but only below `step-<k>.e<its own epoch>`: in a checkpoint that the
-newer epoch has either abandoned or branched from, and with bytes that are what they say.
+A writer checks the fence before it starts and again just before each rename. A writer that stalls between the second
+check and the rename can still publish a file, but only under `step-<k>.e<its own epoch>`. The newer epoch has either
+abandoned that checkpoint or resumed from it, and the file still matches its digests.
 """
 
 from __future__ import annotations
@@ -27,12 +27,12 @@ __all__ = ["Fence"]
 
 _LOOKS = 20
 _PAUSE = 0.05
-"""How often, and seconds between: where there are no hard links another node may still be filling the file."""
+"""Seconds between reads of the fence file. Without hard links, another node may still be writing it."""
 
 
 @dataclass(frozen=True)
 class Fence:
-    """The fence in one job's directory, `path`. Raises the `OSError`s of the file system."""
+    """The fence in the job directory `path`. File system errors propagate as `OSError`."""
 
     ops: FileOps
     writer: Writer
@@ -40,19 +40,19 @@ class Fence:
     path: str
 
     def newest(self) -> Token | None:
-        """The newest token; None where no epoch was opened. Raises `FormatError` when its file is damaged."""
+        """Return the newest token, or None if no epoch was opened. Raise `FormatError` if its file is damaged."""
         epochs = [epoch for epoch in map(fence_epoch, self._names()) if epoch is not None]
         return self._read(max(epochs)) if epochs else None
 
     def check(self, token: Token) -> bool:
-        """True when `token` is the newest, False when none as new as it was opened; raises `Fenced` if it is older."""
+        """Return True if `token` is current and False if its epoch is not open yet. Raise `Fenced` if superseded."""
         if not is_open(self.job, token, self._names(), self.path):
             return False
         check_holder(self.job, token, self._holder(token.epoch), self.path)
         return True
 
     def open(self, token: Token) -> None:
-        """Make `token` the newest, durably. Repeating it is harmless. Raises `Fenced` as `check` does."""
+        """Durably make `token` the current one. Idempotent. Raise `Fenced` like `check`."""
         if not self.check(token):
             self._make(token)
             self.check(token)
@@ -67,18 +67,18 @@ class Fence:
         claim_small(self.ops, self.writer, self.path, fence_name(token.epoch), data)
 
     def _holder(self, epoch: int) -> str:
-        """The incarnation that has the epoch, or why it cannot be told."""
-        why = ""
+        """Return the ID of the attempt that owns the epoch, or a description of why it is unknown."""
+        reason = ""
         for _ in range(_LOOKS):
             try:
                 return self._read(epoch).incarnation
             except FormatError as error:
-                why = error.message
+                reason = error.message
             time.sleep(_PAUSE)
-        return f"somebody unknown ({why})"
+        return f"an unknown attempt ({reason})"
 
     def _remove(self, path: str) -> None:
-        with contextlib.suppress(FileNotFoundError):  # never made, or another node was faster
+        with contextlib.suppress(FileNotFoundError):  # never created, or removed by another node
             self.ops.unlink(path)
 
     def _read(self, epoch: int) -> Token:

@@ -1,4 +1,4 @@
-"""What lies in a checkpoint's directory, told from its manifests and the sizes of its files. Trusts nothing."""
+"""Describe a checkpoint directory from its manifests and file sizes, validating everything that is read."""
 
 from __future__ import annotations
 
@@ -46,8 +46,11 @@ class Inventory:
     path: str
 
     def describe(self) -> DurableCheckpoint | None:
-        """What is there; None when there is no such directory. One that cannot be read is damaged, with the reason:
-        it must not hide the others."""
+        """Describe the checkpoint, or return None if its directory does not exist.
+
+        An unreadable checkpoint is reported as damaged and does not raise, so that it cannot hide the others in a
+        listing.
+        """
         found = DurableCheckpoint(job=self.job, checkpoint=self.checkpoint, state="incomplete", path=self.path)
         try:
             names = self.ops.listdir(self.path)
@@ -68,43 +71,46 @@ class Inventory:
             return replace(found, state="damaged", reason=f"{self.path}/{CHECKPOINT_MANIFEST}: {error.strerror}")
         try:
             return self._complete(found, manifest, set(names))
-        except (FormatError, OSError) as error:  # of the directory's card
+        except (FormatError, OSError) as error:  # the store ID file is unreadable
             return replace(found, state="damaged", reason=str(error))
 
     def checkpoint_manifest(self) -> CheckpointManifest:
-        """The decoded `MANIFEST`. Raises `FormatError` (damaged, or about another checkpoint) or `OSError`."""
+        """Read `MANIFEST`. Raise `FormatError` if it is damaged or belongs to another checkpoint, or `OSError`."""
         path = f"{self.path}/{CHECKPOINT_MANIFEST}"
         return decode_checkpoint_manifest(read_small(self.ops, path, CHECKPOINT_LIMIT), path, self.job, self.checkpoint)
 
     def shard(self, rank: int, expected_digest: bytes | None = None) -> tuple[ShardManifest, ShardRecord]:
-        """Manifest and record of a shard whose files are there at full length.
+        """Return the manifest and record of a shard, after checking the shard file's size.
 
-        `expected_digest`: of the manifest's bytes. Raises `FormatError` naming what is wrong, `OSError` else.
+        `expected_digest` is the expected digest of the manifest. Raises `FormatError` or `OSError`.
         """
         path = f"{self.path}/{shard_manifest_name(rank)}"
         data = read_small(self.ops, path, MANIFEST_LIMIT)
         digest = manifest_digest(data)
         manifest = decode_shard_manifest(data, path, self.job, self.checkpoint, rank)
         if expected_digest is not None and digest != expected_digest:
-            raise FormatError(f"{path} is not the one that the checkpoint was committed with.")
+            raise FormatError(f"{path} differs from the manifest that the checkpoint was committed with.")
         shard = f"{self.path}/{shard_name(rank)}"
         status = self.ops.stat(shard)
         if not stat.S_ISREG(status.st_mode):
-            raise FormatError(f"{shard} is not an ordinary file.")
+            raise FormatError(f"{shard} is not a regular file.")
         if status.st_size != manifest.nbytes:
             raise FormatError(f"{shard} has {status.st_size} bytes instead of {manifest.nbytes}.")
         return manifest, manifest.record(shard, digest)
 
     def part(self, committed: CheckpointManifest, rank: int) -> tuple[ShardManifest, ShardRecord]:
-        """The same for a shard of a checkpoint that is complete. Raises `VerificationFailed` where it is not here,
-        naming the node that has it; `UsageError` for a rank that saved nothing."""
+        """Return the manifest and record of a shard of a complete checkpoint.
+
+        Raises `VerificationFailed` if the shard is missing or on another node, and `UsageError` if `rank` is out of
+        range.
+        """
         if rank >= committed.world:
-            raise UsageError(f"{self.path} holds the shards of {committed.world} ranks, not one of rank {rank}")
+            raise UsageError(f"{self.path} has shards of {committed.world} ranks, so rank {rank} is out of range")
         try:
             return self.shard(rank, committed.parts[rank].manifest_digest)
         except FileNotFoundError as error:
             node = self.elsewhere(committed).get(rank)
-            where = "is missing" if node is None else f"lies on node {node}"
+            where = "is missing" if node is None else f"is stored on node {node}"
             raise VerificationFailed(f"rank {rank}: {error.filename} {where}.") from error
 
     def _complete(
@@ -129,8 +135,10 @@ class Inventory:
         return replace(describe_committed(found, manifest, records, problems), elsewhere=tuple(elsewhere))
 
     def elsewhere(self, manifest: CheckpointManifest) -> dict[int, str]:
-        """Ranks whose shards were written to directories of other nodes, and these nodes. They may have been copied
-        here since."""
+        """Map each rank whose shard was written to another node's directory to that node.
+
+        The shard may have been copied here since.
+        """
         if not any(part.store for part in manifest.parts):
             return {}
         own = read_store(self.ops, os.path.dirname(os.path.dirname(self.path)))

@@ -1,11 +1,12 @@
-"""Whether somebody is at work in a directory that several nodes share, told from files under temporary names.
+"""Liveness of readers and writers in a shared directory, derived from their temporary files.
 
-Of this node the process is looked for. Of another node only this can be known: who is at work changes a file now and
-then. One that nobody has changed for `QUIET` seconds is nobody's. Its age is the difference of two times that the file
-system has given, of that file and of one made right now, so clocks of nodes are never compared. (Where clients stamp
-their files themselves, as on Lustre, clocks may differ by `QUIET` less `RENEW` before somebody is taken for dead. That
-costs a step, or a source of a restore, never a wrong byte: what has no name yet is not believed, and what is read is
-verified.)
+For a file created on this node, the process is checked directly. A process on another node modifies its file
+periodically, and counts as dead after `LEASE_TIMEOUT` seconds without a change. The file's age is measured against a
+newly created file, so node clocks are never compared.
+
+On file systems where clients set timestamps, such as Lustre, clocks may differ by up to `LEASE_TIMEOUT` minus
+`RENEW_INTERVAL` before a live process is considered dead. That can cost a checkpoint or a restore source, but never
+corrupts data: temporary files are never restored, and all reads are verified.
 """
 
 from __future__ import annotations
@@ -21,16 +22,13 @@ from baftd.storage.io.file_ops import FileOps
 __all__ = ["QUIET", "RENEW", "Presence", "Reading"]
 
 QUIET = 1800.0
-"""Seconds. A durable write changes its file with every block, each at most a minute after the one before."""
+"""Seconds until an unmodified file expires. A durable write modifies its file at least once a minute."""
 RENEW = 60.0
-"""Seconds from one sign of a reader to the next."""
+"""Seconds between renewals of a read lease."""
 
 
 class Presence:
-    """Looks at temporary files in `directory`, which is writable, and in directories below it.
-
-    `fenced`: those of other nodes are of a start that was overtaken: it can give nothing its name any more.
-    """
+    """Checks whether temporary files in the writable `directory` and its subdirectories have a live owner."""
 
     def __init__(self, ops: FileOps, writer: Writer, directory: str) -> None:
         self._ops = ops
@@ -39,7 +37,11 @@ class Presence:
         self._now: float | None = None
 
     def is_dead(self, path: str, *, fenced: bool = False) -> bool:
-        """Whether `path` is a temporary file that nobody needs."""
+        """Return whether `path` is a temporary file whose owner is dead.
+
+        With `fenced`, files that other nodes were writing count as dead, because their attempt can no longer publish
+        them.
+        """
         name = os.path.basename(path)
         final = meant_for(name)
         if not final or (self._writer.is_ours(name) and self._writer.is_live(name)):
@@ -49,18 +51,18 @@ class Presence:
         try:
             changed = self._ops.stat(path).st_mtime
         except FileNotFoundError:
-            return False  # it has its name, or another node was faster
+            return False  # renamed, or removed by another node
         return self._time() - changed > QUIET
 
     def somebody(self, directory: str, names: Iterable[str], purpose: str) -> str:
-        """Who has a file meant for `purpose` among the `names` in `directory`, and lives; empty: nobody."""
+        """Describe the live owner of a temporary file for `purpose` among `names`, or return "" if there is none."""
         for name in names:
             if is_temporary(name) and meant_for(name) == purpose and not self.is_dead(f"{directory}/{name}"):
                 return self._writer.whose(name)
         return ""
 
     def _time(self) -> float:
-        """Of the file system, taken once."""
+        """Return the file system's current time, measured once and cached."""
         if self._now is None:
             path = f"{self._directory}/{self._writer.temporary('clock')}"
             self._ops.close(self._ops.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL))
@@ -72,33 +74,34 @@ class Presence:
 
 
 class Reading:
-    """While the block runs, and `renew` is called now and then, no node deletes the checkpoint in `directory`.
+    """A context manager that keeps all nodes from deleting the checkpoint in `directory`. Call `renew` periodically.
 
-    Who may not write there, or finds it full, reads all the same: every byte is verified, so a deletion is noticed.
+    If the directory is read-only or full, reading proceeds without a lease. All data is verified, so a concurrent
+    deletion is detected.
     """
 
     def __init__(self, ops: FileOps, writer: Writer, directory: str, clock: Callable[[], float]) -> None:
-        """`clock`: monotonic seconds."""
+        """Prepare the lease. `clock` returns monotonic seconds."""
         self._ops = ops
         self._path = f"{directory}/{writer.temporary(READING)}"
         self._clock = clock
         self._renewed = clock()
 
     def __enter__(self) -> Reading:
-        with contextlib.suppress(OSError):  # see above; where the directory is gone, reading says so
+        with contextlib.suppress(OSError):  # best effort; the read itself reports a missing directory
             self._ops.close(self._ops.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_EXCL))
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        with contextlib.suppress(OSError):  # never made; or it stays, and is old after `QUIET`
+        with contextlib.suppress(OSError):  # never created, or it expires after `LEASE_TIMEOUT`
             self._ops.unlink(self._path)
 
     def renew(self) -> None:
-        """Say that the reader lives. Cheap; called by any thread."""
+        """Renew the lease if it is due. Cheap, and safe to call from any thread."""
         now = self._clock()
         if now - self._renewed >= RENEW:
             self._renewed = now
-            with contextlib.suppress(OSError):  # as above
+            with contextlib.suppress(OSError):  # best effort
                 self._ops.touch(self._path)

@@ -1,8 +1,8 @@
-"""Which durable directory this is: nodes whose directories have the same identity share one.
+"""The ID of a durable directory, which tells nodes whether they share it.
 
-The path says nothing: /ckpt may be a mounted file system on all nodes, a disk of its own on each of them, or, on a node
-that has lost its mount, the empty directory below. The identity is a random number in a file at the root. A copy of the
-directory takes it along, which is right as long as only one of the two is in use.
+The path is not enough: /ckpt may be a shared mount, a local disk on each node, or the empty mount point on a node that
+lost its mount. The ID is a random number in a file at the root. A copy of the directory has the same ID, which is
+correct as long as only one of the two is in use.
 """
 
 from __future__ import annotations
@@ -24,18 +24,17 @@ __all__ = ["STORE_CARD", "read_store", "store_identity"]
 STORE_CARD = ".baftd-store"
 _LOOKS = 20
 _PAUSE = 0.05
-"""How often, and seconds between, a damaged card is read: another node may still be filling it."""
+"""Seconds between reads of a damaged ID file, which another node may still be writing."""
 
 
 def store_identity(directory: str | os.PathLike[str], *, node: str = "", file_ops: FileOps | None = None) -> str:
-    """32 hexadecimal digits, the same on every node that has this directory; made by the first that asks, as is the
-    directory.
+    """Return the directory's ID as 32 hex digits, creating the directory and the ID if needed.
 
-    `node`: who asks. Raises `NoRoom`, `Degraded` (not writable), `FormatError`.
+    `node` is the calling node. Raises `NoRoom`, `Degraded` (not writable) or `FormatError`.
     """
     ops = file_ops if file_ops is not None else OsFiles()
     root = os.path.abspath(directory)
-    with explained("looking which directory this is", root):
+    with explained("reading the durable directory's ID", root):
         found = read_store(ops, root)
         if not found:
             make_root(ops, root)
@@ -46,16 +45,16 @@ def store_identity(directory: str | os.PathLike[str], *, node: str = "", file_op
 
 
 def read_store(ops: FileOps, root: str) -> str:
-    """The identity of the directory `root`; empty when it has none. Raises `FormatError`, `OSError`."""
+    """Return the ID of the directory `root`, or "" if it has none. Raise `FormatError` or `OSError` on failure."""
     path = f"{root}/{STORE_CARD}"
-    for look in range(_LOOKS):
+    for attempt in range(_LOOKS):
         try:
             return StoreCard.decode(read_small(ops, path, 1 << 16), path).store
         except FileNotFoundError:
             return ""
         except FormatError as error:
-            if look == _LOOKS - 1:
-                error.hint = "Remove the file, then start the daemons of all nodes again."
+            if attempt == _LOOKS - 1:
+                error.hint = "Remove the file, then restart the daemons on all nodes."
                 raise
         time.sleep(_PAUSE)
     return ""

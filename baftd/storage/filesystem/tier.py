@@ -1,8 +1,8 @@
-"""The durable tier in a directory of a file system: local, or shared by all nodes.
+"""The durable tier in a local or shared directory.
 
-A shard is written under a temporary name, synced, renamed, and its directory synced; then its manifest the same way.
-So a manifest is never named before the bytes that it is about are on the device. `MANIFEST` of the checkpoint is
-written by whoever commits, once every shard's manifest is there.
+A shard is written under a temporary name, synced and renamed, and then its directory is synced. Its manifest follows in
+the same way, so a manifest never appears before its data is durable. The committing node writes the checkpoint's
+`MANIFEST` once all shard manifests exist.
 """
 
 from __future__ import annotations
@@ -50,13 +50,16 @@ __all__ = ["DirectoryTier"]
 
 
 class DirectoryTier:
-    """A `Tier` in the directory `root`, which is made when the first shard is written.
+    """A `Tier` in the directory `root`, which is created on the first write.
 
-    `node`: this node's name; it stands in manifests and in temporary names. `file_ops`: the file operations.
-    `readback`: read every shard again from the device before it is named. `clock`: monotonic seconds, of deadlines.
-    `alive`: whether a process (pid, start in ticks) runs on this machine. `late`: seconds for which a commit waits for
-    shards that other nodes have written. `cluster`: daemons of other nodes write as well, here or to directories of
-    their own: the directory must be there, and be the same one all the time.
+    Args:
+        node: This node's name, recorded in manifests and temporary names.
+        readback: Read each shard back from the device before publishing it.
+        clock: Returns monotonic seconds, for deadlines.
+        alive: Returns whether the process (pid, start time in ticks) is running on this machine.
+        visibility_timeout: Seconds that a commit waits for shards written by other nodes.
+        cluster: Whether other nodes write too, here or to their own directories. The directory must then stay mounted
+            and keep its ID.
     """
 
     def __init__(
@@ -94,12 +97,12 @@ class DirectoryTier:
         if not self._store:
             self._store = store_identity(self.root, node=self.node, file_ops=self._ops)
             return self._store
-        with explained("looking whether the directory is there", self.root):
+        with explained("checking that the durable directory is mounted", self.root):
             if read_store(self._ops, self.root) != self._store:
                 raise Degraded(
-                    f"{self.root} is not the directory that it was when the daemon started: it is not mounted, or its "
-                    f"{STORE_CARD} was removed.",
-                    hint="Mount it again, or start the daemon again if another directory is meant to be there.",
+                    f"{self.root} has changed since the daemon started: it is not mounted, or its {STORE_CARD} was "
+                    "removed.",
+                    hint="Mount it again, or restart the daemon if the directory was replaced on purpose.",
                 )
         return self._store
 
@@ -113,7 +116,7 @@ class DirectoryTier:
             self._fence(job).open(token)
 
     def newest_token(self, job: str) -> Token | None:
-        """See `Tier.newest_token`. Raises `FormatError` when the fence's file is damaged."""
+        """See `Tier.newest_token`. Raises `FormatError` if the fence file is damaged."""
         with explained(f"reading the newest epoch of job {job}", self._job_path(job)):
             try:
                 return self._fence(job).newest()
@@ -133,17 +136,17 @@ class DirectoryTier:
         progress: Callable[[int], None] | None = None,
     ) -> ShardRecord:
         """See `Tier.write_shard`."""
-        place = self._place(shard.job, shard.checkpoint)
+        directory = self._place(shard.job, shard.checkpoint)
         if shard.offset % PAGE:
-            raise UsageError(f"the image begins at {shard.offset} of its file, not at a multiple of {PAGE}")
+            raise UsageError(f"the shard starts at offset {shard.offset} of its file, not at a multiple of {PAGE}")
         manifest = ShardManifest.from_write(shard, self.node)
         encoded = manifest.encode()
         store = self.identity()
         bounds = Bounds(self._clock, limiter, cancel, deadline, progress)
         rank = shard.rank
-        path = f"{place.path}/{shard_name(rank)}"
-        what = f"rank {rank}: {path}"
-        with place.writing(by or shard.token, f"writing the shard of rank {rank}", path, shard.length) as writing:
+        path = f"{directory.path}/{shard_name(rank)}"
+        label = f"rank {rank}: {path}"
+        with directory.writing(by or shard.token, f"writing the shard of rank {rank}", path, shard.length) as writing:
             writing.enter()
             existing = writing.existing(manifest)
             if existing is not None:
@@ -157,7 +160,7 @@ class DirectoryTier:
                     shard.chunks,
                     shard.digests,
                     bounds,
-                    what,
+                    label,
                     self._block,
                     self._threads,
                 )
@@ -166,7 +169,7 @@ class DirectoryTier:
                     self._ops.fsync(fd)
                     if self._readback:
                         BulkReader(
-                            self._ops, shard.chunks, shard.digests, Bounds(self._clock), f"{what} read back"
+                            self._ops, shard.chunks, shard.digests, Bounds(self._clock), f"{label} read back"
                         ).read_open(fd)
                 finally:
                     self._ops.close(fd)
@@ -188,7 +191,7 @@ class DirectoryTier:
         by: Token | None = None,
     ) -> DurableCheckpoint:
         """See `Tier.commit`."""
-        place = self._place(job, checkpoint)
+        directory = self._place(job, checkpoint)
         manifest = CheckpointManifest.from_records(
             job,
             checkpoint,
@@ -199,27 +202,27 @@ class DirectoryTier:
             world=world,
             parent=parent,
             node=self.node,
-            where=place.path,
+            where=directory.path,
         )
         ordered = sorted(records, key=lambda record: record.rank)
         store = self.identity()
-        several = len({record.store for record in records}) > 1
-        with place.writing(by or token, "committing", f"{place.path}/{CHECKPOINT_MANIFEST}", 0) as writing:
-            place.fence.check(by or token)
-            until = self._clock() + self._late
-            here = [record for record in ordered if not several or record.store == store]
-            late = partial(self._may_come, until=until)
-            stored = [writing.check_part(record, token, world, late) for record in here]
+        spans_stores = len({record.store for record in records}) > 1
+        with directory.writing(by or token, "committing", f"{directory.path}/{CHECKPOINT_MANIFEST}", 0) as writing:
+            directory.fence.check(by or token)
+            deadline = self._clock() + self._late
+            local = [record for record in ordered if not spans_stores or record.store == store]
+            may_appear = partial(self._may_come, until=deadline)
+            stored = [writing.check_part(record, token, world, may_appear) for record in local]
             committed = writing.is_committed(manifest)
-            # Names may come from a process that died before it synced the directory.
-            self._ops.fsync_directory(place.path)
+            # The shards' writer may have died before it synced the directory.
+            self._ops.fsync_directory(directory.path)
             if not committed:
                 writing.publish(CHECKPOINT_MANIFEST, manifest.encode())
         return DurableCheckpoint(
             job=job,
             checkpoint=checkpoint,
             state="complete",
-            path=place.path,
+            path=directory.path,
             token=token,
             parent=parent,
             updates=updates,
@@ -227,7 +230,7 @@ class DirectoryTier:
             nbytes=manifest.nbytes,
             plan_digest=plan_digest,
             parts=tuple(stored),
-            elsewhere=tuple((record.rank, record.node) for record in ordered if several and record.store != store),
+            elsewhere=tuple((record.rank, record.node) for record in ordered if spans_stores and record.store != store),
         )
 
     # ------------------------------------------------------------------------------------------ reading
@@ -257,9 +260,9 @@ class DirectoryTier:
 
     def describe(self, job: str, checkpoint: CheckpointId, *, saved_as: str = "") -> DurableCheckpoint | None:
         """See `Tier.describe`."""
-        place = self._place(job, checkpoint, saved_as)
-        with explained(f"reading {checkpoint} of job {job}", place.path):
-            return place.inventory.describe()
+        directory = self._place(job, checkpoint, saved_as)
+        with explained(f"reading {checkpoint} of job {job}", directory.path):
+            return directory.inventory.describe()
 
     def verify(
         self,
@@ -271,16 +274,16 @@ class DirectoryTier:
         cancel: Cancel | None = None,
         progress: Callable[[int], None] | None = None,
     ) -> Sequence[VerifyLine]:
-        """See `Tier.verify`. `progress` is told the bytes read, of all shards together."""
-        place = self._place(job, checkpoint)
-        with explained(f"verifying {checkpoint} of job {job}", place.path):
-            found = place.inventory.describe()
+        """See `Tier.verify`. `progress` receives the bytes read across all shards."""
+        directory = self._place(job, checkpoint)
+        with explained(f"verifying {checkpoint} of job {job}", directory.path):
+            found = directory.inventory.describe()
 
         def verify_one(record: ShardRecord, on_progress: Callable[[int], None] | None) -> VerifyLine:
             bounds = Bounds(self._clock, limiter, cancel, None, on_progress)
-            return verify_shard(self._ops, place.inventory, record, bounds, self._threads)
+            return verify_shard(self._ops, directory.inventory, record, bounds, self._threads)
 
-        return verify_checkpoint(found, place.path, verify_one, ranks=ranks, progress=progress)
+        return verify_checkpoint(found, directory.path, verify_one, ranks=ranks, progress=progress)
 
     def fetch(
         self,
@@ -295,32 +298,37 @@ class DirectoryTier:
         progress: Callable[[int], None] | None = None,
     ) -> FetchedShard:
         """See `Tier.fetch`."""
-        place = self._place(job, checkpoint, saved_as)
-        shard = f"{place.path}/{shard_name(rank)}"
-        with explained(f"reading the shard of rank {rank}", shard), place.reading(self._clock) as (committed, reading):
-            manifest, record = place.inventory.part(committed, rank)
+        directory = self._place(job, checkpoint, saved_as)
+        shard = f"{directory.path}/{shard_name(rank)}"
+        with (
+            explained(f"reading the shard of rank {rank}", shard),
+            directory.reading(self._clock) as (committed, lease),
+        ):
+            manifest, record = directory.inventory.part(committed, rank)
             if manifest.nbytes > sink.room:
-                raise NoRoom(f"rank {rank}: {shard} has {manifest.nbytes} bytes, there is room for {sink.room}.")
+                raise NoRoom(
+                    f"rank {rank}: {shard} has {manifest.nbytes} bytes, but the destination holds only {sink.room}."
+                )
             table = manifest.chunks()
 
-            def told(done: int) -> None:
-                reading.renew()
+            def on_progress(done: int) -> None:
+                lease.renew()
                 if progress is not None:
                     progress(done)
 
-            bounds = Bounds(self._clock, None, cancel, deadline, told)
-            what = f"rank {rank}: {shard}"
-            BulkReader(self._ops, table, manifest.digests, bounds, what, sink, threads=self._threads).read(shard)
+            bounds = Bounds(self._clock, None, cancel, deadline, on_progress)
+            label = f"rank {rank}: {shard}"
+            BulkReader(self._ops, table, manifest.digests, bounds, label, sink, threads=self._threads).read(shard)
         return FetchedShard(record, manifest.updates, manifest.world, tuple(table), manifest.digests)
 
     @contextmanager
     def lend(self, job: str, checkpoint: CheckpointId, rank: int) -> Iterator[LentShard]:
-        """See `Tier.lend`. A checkpoint that is deleted meanwhile keeps its bytes for who has them open."""
-        place = self._place(job, checkpoint)
-        shard = f"{place.path}/{shard_name(rank)}"
+        """See `Tier.open_shard`. The open file stays readable even if the checkpoint is deleted."""
+        directory = self._place(job, checkpoint)
+        shard = f"{directory.path}/{shard_name(rank)}"
         with explained(f"reading the shard of rank {rank}", shard):
-            with place.reading(self._clock) as (committed, _):
-                manifest, record = place.inventory.part(committed, rank)
+            with directory.reading(self._clock) as (committed, _):
+                manifest, record = directory.inventory.part(committed, rank)
                 fd = self._ops.open(shard, os.O_RDONLY)
             try:
                 yield LentShard(record, fd, tuple(length for _, length in manifest.chunks()), manifest.digests)
@@ -358,14 +366,14 @@ class DirectoryTier:
 
     def delete(self, job: str, checkpoint: CheckpointId, *, token: Token | None = None) -> int:
         """See `Tier.delete`."""
-        place = self._place(job, checkpoint)
-        with explained(f"deleting {checkpoint} of job {job}", place.path):
+        directory = self._place(job, checkpoint)
+        with explained(f"deleting {checkpoint} of job {job}", directory.path):
             try:
                 if token is not None:
-                    place.fence.check(token)
-                    check_not_relocated(place.inventory.describe())
-                removal = Removal(self._ops, self._writer, place.job_path)
-                return removal.delete(checkpoint, keep_pinned=token is not None)
+                    directory.fence.check(token)
+                    check_not_relocated(directory.inventory.describe())
+                deleter = Removal(self._ops, self._writer, directory.job_path)
+                return deleter.delete(checkpoint, keep_pinned=token is not None)
             except FileNotFoundError:
                 return 0
 
@@ -381,18 +389,18 @@ class DirectoryTier:
         path = self._job_path(job)
         with explained(f"sweeping job {job}", path):
             try:
-                removal = Removal(self._ops, self._writer, path)
+                deleter = Removal(self._ops, self._writer, path)
                 if not dry_run:
-                    removal.settle()
+                    deleter.settle()
                     self._ops.fsync_directory(self.root)
-                return removal.sweep(dry_run=dry_run)
+                return deleter.sweep(dry_run=dry_run)
             except FileNotFoundError:
                 return Sweep()
 
     # ------------------------------------------------------------------------------------------ helpers
 
     def _may_come(self, record: ShardRecord, until: float) -> bool:
-        """Whether a shard that cannot be seen may only be late."""
+        """Return whether a missing shard may still become visible."""
         return record.node != self.node and self._clock() < until
 
     def _job_path(self, job: str) -> str:
@@ -405,7 +413,7 @@ class DirectoryTier:
         except (JobNameError, NotADirectoryError, FileNotFoundError):
             return False
         except OSError:
-            return True  # `list` of that job will say why; it must not hide the others
+            return True  # `list` reports the error for this job without hiding the others
         return any(checkpoint_of(inner) is not None or inner.startswith("EPOCH-") for inner in names)
 
     def _place(self, job: str, checkpoint: CheckpointId, saved_as: str = "") -> Place:

@@ -1,4 +1,4 @@
-"""Re-reading a shard: is every byte what it was when the shard was written, and which tensors are hit if not."""
+"""Verify a shard file against its digests and report which tensors any damage affects."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ __all__ = ["verify_shard"]
 
 
 def verify_shard(ops: FileOps, inventory: Inventory, record: ShardRecord, bounds: Bounds, threads: int) -> VerifyLine:
-    """Read one shard whole. Damage and read errors are the answer; `Degraded` (cancelled) is raised."""
+    """Verify one shard. Damage and read errors are returned in the result, and cancellation raises `Degraded`."""
     path = f"{inventory.path}/{shard_name(record.rank)}"
     what = f"rank {record.rank}: {path}"
     try:
@@ -42,7 +42,7 @@ def _header(ops: FileOps, path: str) -> bytes:
     try:
         first = bytearray(8)
         if ops.pread_into(fd, memoryview(first), 0) != 8:
-            raise FormatError(f"{path} ends inside its header")
+            raise FormatError(f"{path} is truncated inside its header")
         header = bytearray(min(header_length(bytes(first)), ops.size(fd)))
         view = memoryview(header)
         done = 0

@@ -1,4 +1,4 @@
-"""A directory that appears whole or not at all, and the files that are written into it."""
+"""Create a directory and its files atomically."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from baftd.storage.io.file_ops import FileOps
 __all__ = ["NewDirectory", "NewFile", "free_target", "new_directory"]
 
 _STARTED = 16 << 20
-"""Bytes from which on their write-back is started."""
+"""Number of pending bytes at which writeback is started."""
 
 
 class NewFile:
-    """A file written from its beginning to its end, its write-back started on the way."""
+    """A file that is written sequentially, with writeback started as it grows."""
 
     def __init__(self, ops: FileOps, fd: int) -> None:
         self._ops = ops
@@ -28,7 +28,7 @@ class NewFile:
         self._started = 0
 
     def write(self, data: memoryview) -> None:
-        """Add all of `data`."""
+        """Append all of `data`."""
         done = 0
         while done < len(data):
             done += self._ops.pwrite(self._fd, data[done:], self._at + done)
@@ -37,14 +37,14 @@ class NewFile:
             self.finish()
 
     def finish(self) -> None:
-        """Begin to write what was added since."""
+        """Start writeback of the data appended since the last call."""
         self._ops.start_writeback(self._fd, self._started, self._at - self._started)
         self._started = self._at
 
 
 @dataclass
 class NewDirectory:
-    """A directory under a temporary name, `path`."""
+    """A directory under construction at the temporary `path`."""
 
     ops: FileOps
     path: str
@@ -52,7 +52,7 @@ class NewDirectory:
 
     @contextmanager
     def file(self, name: str, nbytes: int) -> Iterator[NewFile]:
-        """A new file, synced when the block ends. name: may have one directory before it, which is made."""
+        """Create a file and sync it on exit. `name` may include one directory level, which is created."""
         inner, slash, _ = name.partition("/")
         if slash and inner not in self._inner:
             self.ops.mkdir(f"{self.path}/{inner}")
@@ -68,15 +68,17 @@ class NewDirectory:
             self.ops.close(fd)
 
     def sync(self) -> None:
-        """Make all names in it durable."""
+        """Sync the directory and its subdirectories."""
         for inner in self._inner:
             self.ops.fsync_directory(f"{self.path}/{inner}")
         self.ops.fsync_directory(self.path)
 
 
 def free_target(ops: FileOps, named: str) -> str:
-    """The directory that `new_directory` is to make for `named`: new or empty. A link to an empty one is followed, and
-    stays. Raises `UsageError` for anything else that is there."""
+    """Return the path for `new_directory`, which must not exist or be an empty directory.
+
+    A symlink to an empty directory is followed and kept. Raises `UsageError` if anything else is at the path.
+    """
     target = _resolve(named)
     _check_target(ops, target)
     return target
@@ -84,62 +86,62 @@ def free_target(ops: FileOps, named: str) -> str:
 
 @contextmanager
 def new_directory(ops: FileOps, target: str) -> Iterator[NewDirectory]:
-    """A directory that gets its name, `target`, when the block ends; after an error nothing of it is left.
+    """Yield a temporary directory that is renamed to `target` on success and removed on error.
 
-    What processes that died left of earlier ones is removed first.
+    Temporary directories that dead processes left for the same target are removed first.
     """
     parent, name = os.path.split(target)
     os.makedirs(parent, exist_ok=True)
     writer = Writer.of_node(os.uname().nodename)
-    for left in ops.listdir(parent):
-        if is_temporary(left) and left.endswith(f"~{name}") and writer.is_ours(left) and not writer.is_live(left):
-            _remove_directory(ops, f"{parent}/{left}")
-    made = NewDirectory(ops, f"{parent}/{writer.temporary(name)}")
-    ops.mkdir(made.path)
+    for entry in ops.listdir(parent):
+        if is_temporary(entry) and entry.endswith(f"~{name}") and writer.is_ours(entry) and not writer.is_live(entry):
+            _remove_directory(ops, f"{parent}/{entry}")
+    directory = NewDirectory(ops, f"{parent}/{writer.temporary(name)}")
+    ops.mkdir(directory.path)
     try:
-        yield made
-        made.sync()
-        ops.rename(made.path, target)
+        yield directory
+        directory.sync()
+        ops.rename(directory.path, target)
         ops.fsync_directory(parent)
     except BaseException as error:
         try:
-            _remove_directory(ops, made.path)
+            _remove_directory(ops, directory.path)
         except FileNotFoundError:
-            pass  # it has its name
-        except OSError as second:
+            pass  # already renamed
+        except OSError as cleanup_error:
             if isinstance(error, BaftError):
-                error.message += f" {made.path} could not be removed ({second.strerror})."
+                error.message += f" {directory.path} could not be removed ({cleanup_error.strerror})."
         raise
 
 
 def _resolve(named: str) -> str:
-    """What is to be replaced by the export. Of a link, the directory that it leads to: the new one gets its name by
-    renaming, which would replace the link."""
-    above = os.path.dirname(named)
-    while not os.path.lexists(above):
-        above = os.path.dirname(above)
-    if not os.path.isdir(above):
+    """Return the path that the export replaces. A symlink is resolved, since the final rename would replace it."""
+    ancestor = os.path.dirname(named)
+    while not os.path.lexists(ancestor):
+        ancestor = os.path.dirname(ancestor)
+    if not os.path.isdir(ancestor):
         raise UsageError(
-            f"{named} cannot be made, since {above} is {_kind(above)}.", hint="Name another directory, or remove that."
+            f"{named} cannot be created because {ancestor} is {_kind(ancestor)}.",
+            hint="Choose another directory, or remove that file.",
         )
     if not os.path.islink(named):
         return named
     if not os.path.isdir(named):
-        raise UsageError(f"{named} is {_kind(named)}.", hint="Make that directory, or name another one.")
+        raise UsageError(f"{named} is {_kind(named)}.", hint="Create that directory, or choose another one.")
     return os.path.realpath(named)
 
 
 def _kind(path: str) -> str:
-    """What lies there that is no directory, in words."""
+    """Describe what is at `path`, which is not a directory."""
     if not os.path.islink(path):
         return "a file"
     try:
         os.stat(path)
     except FileNotFoundError:
-        return f"a link to {os.path.realpath(path)}, which is not there"
+        return f"a link to {os.path.realpath(path)}, which does not exist"
     except OSError as error:
         return f"a link that cannot be followed ({error.strerror})"
-    return f"a link to {os.path.realpath(path)}, which is no directory"
+    return f"a link to {os.path.realpath(path)}, which is not a directory"
 
 
 def _check_target(ops: FileOps, target: str) -> None:
@@ -148,13 +150,13 @@ def _check_target(ops: FileOps, target: str) -> None:
     except FileNotFoundError:
         return
     except NotADirectoryError as error:
-        raise UsageError(f"{target} is a file.", hint="Name a new directory.") from error
+        raise UsageError(f"{target} is a file.", hint="Choose a new directory.") from error
     if names:
-        raise UsageError(f"{target} is not empty.", hint="Name a new directory, or empty this one first.")
+        raise UsageError(f"{target} is not empty.", hint="Choose a new directory, or empty this one first.")
     if os.path.ismount(target):
         raise UsageError(
-            f"{target} is where a file system is mounted, which no new directory can take the place of.",
-            hint=f"Name a new directory in it: {target.rstrip('/')}/export.",
+            f"{target} is a mount point, which cannot be replaced by a new directory.",
+            hint=f"Choose a new directory inside it: {target.rstrip('/')}/export.",
         )
 
 

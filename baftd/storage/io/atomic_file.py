@@ -1,4 +1,4 @@
-"""Small files of a durable directory: read whole, written whole under a temporary name, synced, named, synced again."""
+"""Read, write and exclusively create small files in a durable directory."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ _NO_LINKS = frozenset({errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS, errno.EMLINK
 
 
 def claim_small(ops: FileOps, writer: Writer, directory: str, name: str, data: bytes) -> None:
-    """Make a file that only one node can make, unless it is there; look whose it is afterwards. Raises `OSError`.
+    """Create a file unless it exists. Only one node succeeds, so read the file afterwards to learn which.
 
-    With a hard link it appears whole. Where there are none it is made exclusively, then filled: for a moment, and for
-    ever after a crash in between, it is damaged. Does not sync the directory.
+    With hard links, the file appears atomically. Without them, it is created exclusively and then written, so it is
+    briefly incomplete, and stays so after a crash. Does not sync the directory. Raises `OSError`.
     """
     final = f"{directory}/{name}"
     temporary = f"{directory}/{writer.temporary(name)}"
@@ -28,14 +28,14 @@ def claim_small(ops: FileOps, writer: Writer, directory: str, name: str, data: b
         try:
             ops.link(temporary, final)
         except FileExistsError:
-            return  # somebody was faster
+            return  # another process created it first
         except OSError as error:
             if error.errno not in _NO_LINKS:
                 raise
             with contextlib.suppress(FileExistsError):  # as above
                 write_small(ops, final, data)
     finally:
-        with contextlib.suppress(FileNotFoundError):  # never made
+        with contextlib.suppress(FileNotFoundError):  # never created
             ops.unlink(temporary)
 
 
@@ -53,12 +53,12 @@ def write_small(ops: FileOps, path: str, data: bytes) -> None:
 
 
 def read_small(ops: FileOps, path: str, limit: int) -> bytes:
-    """The whole content; raises `FormatError` when it is longer than `limit` bytes, `OSError` of the file system."""
+    """Read an entire file. Raise `FormatError` if it exceeds `limit` bytes, or `OSError`."""
     fd = ops.open(path, os.O_RDONLY)
     try:
         size = ops.size(fd)
         if size > limit:
-            raise FormatError(f"{path} is damaged: it has {size} bytes, more than the {limit} that it can have.")
+            raise FormatError(f"{path} is damaged: it has {size} bytes, more than the limit of {limit}.")
         buffer = bytearray(size)
         view = memoryview(buffer)
         done = 0

@@ -1,7 +1,7 @@
-"""The file operations of the durable tier, in one place, so that tests can record, fail or kill at any of them.
+"""The file operations of the durable tier, behind one interface so that tests can record them and inject faults.
 
-Everything that changes or reads the durable directory goes through `FileOps`; nothing else in this room calls `os`
-on it. Errors are the `OSError` of the kernel; `baftd.storage.base.os_errors` turns them into ours.
+All access to the durable directory goes through `FileOps`. Errors are plain `OSError`s, which
+`baftd.storage.base.os_errors` translates.
 """
 
 from __future__ import annotations
@@ -23,96 +23,98 @@ _SYNC_WAIT = 1 | 2 | 4
 
 
 class FileOps(Protocol):
-    """What a durable directory needs of a file system. Paths are absolute; descriptors are plain integers."""
+    """The file system operations that a durable directory needs. Paths are absolute, and descriptors are integers."""
 
     def open(self, path: str, flags: int, mode: int = 0o666) -> int:
-        """`os.open` with close-on-exec and without following a symbolic link."""
+        """Open a file with close-on-exec, without following a symlink."""
         ...
 
     def close(self, fd: int) -> None:
-        """Close. An error is raised: after a failed close the bytes count as lost."""
+        """Close a file. Errors propagate, because data may be lost after a failed close."""
         ...
 
     def set_direct(self, fd: int, on: bool) -> None:
-        """Turn O_DIRECT on or off; raises EINVAL where the file system refuses."""
+        """Turn O_DIRECT on or off. Fails with EINVAL if the file system does not support it."""
         ...
 
     def preallocate(self, fd: int, length: int) -> bool:
-        """Reserve blocks for [0, length) and extend the file. False where not supported (never emulated by writing)."""
+        """Allocate [0, length) and extend the file. Return False if unsupported; never emulate it by writing."""
         ...
 
     def pwrite(self, fd: int, data: memoryview, offset: int) -> int:
-        """One write; may be short."""
+        """Write once and return the byte count, which may be short."""
         ...
 
     def pread_into(self, fd: int, buffer: memoryview, offset: int) -> int:
-        """One read into `buffer`; 0 at the end of the file, may be short."""
+        """Read once into `buffer` and return the byte count, which may be short and is 0 at end of file."""
         ...
 
     def start_writeback(self, fd: int, offset: int, length: int) -> None:
-        """Begin writing a range to the device; nothing where not supported."""
+        """Start writeback of a range, if supported."""
         ...
 
     def finish_writeback(self, fd: int, offset: int, length: int) -> None:
-        """Wait for a range that was started, then drop it from the page cache. No substitute for `fsync`."""
+        """Wait for writeback of a range, then drop it from the page cache. This does not replace `fsync`."""
         ...
 
     def truncate(self, fd: int, length: int) -> None:
-        """`os.ftruncate`."""
+        """Set the file's length."""
         ...
 
     def fsync(self, fd: int) -> None:
-        """`os.fsync`: data, length and metadata of the file are on the device after it returned."""
+        """Flush the file's data and metadata to the device."""
         ...
 
     def fsync_directory(self, path: str) -> None:
-        """Names made, renamed and removed in the directory are on the device after it returned."""
+        """Flush the directory's entries to the device."""
         ...
 
     def rename(self, source: str, target: str) -> None:
-        """`os.rename`: replaces `target` atomically."""
+        """Rename a file, replacing `target` atomically."""
         ...
 
     def link(self, source: str, target: str) -> None:
-        """`os.link`: fails with EEXIST if `target` exists, atomically."""
+        """Create a hard link. Fails atomically with EEXIST if `target` exists."""
         ...
 
     def unlink(self, path: str) -> None:
-        """`os.unlink`."""
+        """Remove a file."""
         ...
 
     def mkdir(self, path: str) -> None:
-        """`os.mkdir`; the umask decides about the rights."""
+        """Create a directory, with permissions set by the umask."""
         ...
 
     def rmdir(self, path: str) -> None:
-        """`os.rmdir`."""
+        """Remove an empty directory."""
         ...
 
     def listdir(self, path: str) -> list[str]:
-        """Names, unsorted."""
+        """Return the directory's entries, unsorted."""
         ...
 
     def touch(self, path: str) -> None:
-        """Set the file's time of change to now, by the clock of whoever keeps the file system's times."""
+        """Set the file's modification time to now, by the file system's own clock."""
         ...
 
     def stat(self, path: str) -> os.stat_result:
-        """`os.lstat`."""
+        """Return the file's status without following a symlink."""
         ...
 
     def size(self, fd: int) -> int:
-        """Length of an open file."""
+        """Return the length of an open file."""
         ...
 
     def free_bytes(self, path: str) -> int:
-        """Room that this user can still fill in the file system of `path`."""
+        """Return the space available to this user on the file system of `path`."""
         ...
 
 
 def telling(ops: FileOps, answered: Callable[[], None]) -> FileOps:
-    """The same operations; `answered` is called after each, in its thread: a file system that is slow is none that
-    hangs."""
+    """Wrap `ops` to call `on_response` after each operation, in the same thread.
+
+    This lets the caller distinguish a slow file system from a hung one.
+    """
     return cast("FileOps", _Telling(ops, answered))
 
 
@@ -124,17 +126,17 @@ class _Telling:
     def __getattr__(self, name: str) -> Callable[..., object]:
         operation = getattr(self._ops, name)
 
-        def tell(*args: object, **named: object) -> object:
+        def call(*args: object, **kwargs: object) -> object:
             try:
-                return operation(*args, **named)
+                return operation(*args, **kwargs)
             finally:
                 self._answered()
 
-        return tell
+        return call
 
 
 class OsFiles:
-    """`FileOps` on the operating system."""
+    """`FileOps` implemented with system calls."""
 
     def __init__(self) -> None:
         self._libc = ctypes.CDLL(None, use_errno=True)
@@ -150,7 +152,7 @@ class OsFiles:
         fcntl.fcntl(fd, fcntl.F_SETFL, flags | DIRECT if on else flags & ~DIRECT)
 
     def preallocate(self, fd: int, length: int) -> bool:
-        # Not os.posix_fallocate: where the file system cannot, the C library writes a byte into every block.
+        # Avoid os.posix_fallocate: without file system support, the C library writes a byte to every block.
         size = ctypes.c_long(length)
         while self._libc.fallocate(fd, 0, ctypes.c_long(0), size) != 0:
             code = ctypes.get_errno()
@@ -206,7 +208,7 @@ class OsFiles:
         return os.listdir(path)
 
     def touch(self, path: str) -> None:
-        os.utime(path, follow_symlinks=False)  # without a time: a file server takes its own
+        os.utime(path, follow_symlinks=False)  # no explicit time, so a file server uses its own clock
 
     def stat(self, path: str) -> os.stat_result:
         return os.lstat(path)
@@ -215,8 +217,8 @@ class OsFiles:
         return os.fstat(fd).st_size
 
     def free_bytes(self, path: str) -> int:
-        room = os.statvfs(path)
-        return room.f_bavail * room.f_frsize
+        status = os.statvfs(path)
+        return status.f_bavail * status.f_frsize
 
     def _sync_range(self, fd: int, offset: int, length: int, flags: int) -> None:
         result = self._libc.sync_file_range(fd, ctypes.c_long(offset), ctypes.c_long(length), ctypes.c_uint(flags))

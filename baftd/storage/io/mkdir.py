@@ -1,4 +1,4 @@
-"""Making the directories of a durable tier, so that none is on the device whose parents are not."""
+"""Create the directories of a durable tier, making each parent durable before its children."""
 
 from __future__ import annotations
 
@@ -11,35 +11,35 @@ __all__ = ["make_directory", "make_job", "make_root"]
 
 
 def make_root(ops: FileOps, root: str) -> None:
-    """The directory `root` and all above it. Their names are on the device when the first job's directory is."""
+    """Create `root` and its ancestors. They are synced when the first job directory is created."""
     missing = []
-    above = root
+    ancestor = root
     while True:
         try:
-            ops.stat(above)
+            ops.stat(ancestor)
             break
         except FileNotFoundError:
-            missing.append(above)
-            above = os.path.dirname(above)
+            missing.append(ancestor)
+            ancestor = os.path.dirname(ancestor)
     for path in reversed(missing):
         make_directory(ops, path)
 
 
 def make_job(ops: FileOps, root: str, job: str) -> None:
-    """The directory of `job` and all above it, each one's name on the device."""
+    """Durably create the directory of `job` and its ancestors."""
     make_root(ops, root)
     try:
         ops.stat(f"{root}/{job}")
     except FileNotFoundError:
-        # Everything above is on the device before the job's directory is made: where that exists, they are. (A process
-        # that died may have made directories without syncing their names.)
+        # Sync all ancestors before creating the job directory, so that its existence implies that they are durable. A
+        # crashed process may have created them without syncing.
         path = root
         while path != "/":
             path = os.path.dirname(path)
             try:
                 ops.fsync_directory(path)
             except PermissionError:
-                break  # not ours to read, so it was not we who made anything in it
+                break  # we cannot read this directory, so we created nothing in it
             except OSError as error:
                 if error.errno not in (errno.EINVAL, errno.EROFS):
                     raise
@@ -49,8 +49,8 @@ def make_job(ops: FileOps, root: str, job: str) -> None:
 
 
 def make_directory(ops: FileOps, path: str) -> None:
-    """One directory, unless it is there."""
+    """Create a directory if it does not exist."""
     try:
         ops.mkdir(path)
     except FileExistsError:
-        return  # another rank, node or an earlier process was faster
+        return  # another rank, node or process created it

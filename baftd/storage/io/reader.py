@@ -1,7 +1,8 @@
-"""Bulk reading: a shard file from the device, each chunk compared with its digest.
+"""Read a shard file and verify each chunk against its digest.
 
-Runs of whole chunks of up to 8 MiB are read with O_DIRECT (what the device holds, not what the page cache remembers)
-into page-aligned buffers of two niced threads. Where O_DIRECT is refused the cache is used and dropped behind.
+Two low-priority threads read runs of whole chunks, up to 8 MiB each, into page-aligned buffers. They use O_DIRECT, so
+that the data comes from the device and not from the page cache. If O_DIRECT is unsupported, they use buffered reads and
+drop the pages afterwards.
 """
 
 from __future__ import annotations
@@ -23,13 +24,15 @@ from baftd.storage.io.writer import PAGE, Bounds, run_niced
 __all__ = ["RUN", "BulkReader", "damaged", "describe_damage", "runs_of"]
 
 RUN = 8 << 20
-"""Bytes of whole chunks read at once; one chunk is never longer."""
+"""Maximum size of one read. No chunk is larger."""
 THREADS = 2
 
 
 def damaged(table: ChunkTable, digests: bytes, first: int, last: int, start: int, data: memoryview) -> Iterator[int]:
-    """Numbers of the chunks from `first` to `last` that are not what their digests say. `data` begins at byte `start`
-    of the shard."""
+    """Yield the indices from `first` to `last` whose chunks do not match their digests.
+
+    `data` starts at byte `start` of the shard.
+    """
     for number in range(first, last + 1):
         offset, size = table[number]
         chunk = data[offset - start : offset - start + size]
@@ -38,14 +41,14 @@ def damaged(table: ChunkTable, digests: bytes, first: int, last: int, start: int
 
 
 def describe_damage(what: str, table: ChunkTable, number: int) -> str:
-    """One sentence about a damaged chunk of `what`."""
+    """Format a message about a damaged chunk of the shard `what`."""
     offset, size = table[number]
-    return f"{what}: chunk {number} of {len(table)} (bytes {offset} to {offset + size}) is not what its digest says"
+    return f"{what}: chunk {number} of {len(table)} (bytes {offset} to {offset + size}) does not match its digest"
 
 
 @dataclass
 class BulkReader:
-    """Reads one shard file. `what` names it in errors."""
+    """Reads and verifies one shard file. `label` identifies it in errors."""
 
     ops: FileOps
     table: ChunkTable
@@ -54,8 +57,7 @@ class BulkReader:
     what: str
     sink: Sink | None = None
     stop_at_first: bool = True
-    """Raise at the first damaged chunk; otherwise read on and return all of them. A sink never sees damaged bytes
-    only with the former."""
+    """Raise at the first damaged chunk instead of collecting them all. If False, the sink may receive bad data."""
     threads: int = THREADS
     _lock: threading.Lock = field(default_factory=threading.Lock)
     _next: int = 0
@@ -65,10 +67,10 @@ class BulkReader:
     _bad: list[int] = field(default_factory=list)
 
     def read(self, path: str) -> list[int]:
-        """Numbers of the chunks that are damaged, ascending; empty for a whole file.
+        """Read the file and return the sorted indices of its damaged chunks.
 
-        Raises `VerificationFailed` naming the first damaged chunk when `stop_at_first`, `OSError` of the file
-        system, and what `Bounds.admit` raises.
+        Raises `VerificationFailed` at the first damaged chunk if `stop_at_first` is set. `OSError` and errors from
+        `TransferControl.admit` propagate.
         """
         fd = self.ops.open(path, os.O_RDONLY)
         try:
@@ -77,7 +79,7 @@ class BulkReader:
             self.ops.close(fd)
 
     def read_open(self, fd: int) -> list[int]:
-        """The same for an open file."""
+        """Read an open file like `read`."""
         try:
             if DIRECT:
                 self.ops.set_direct(fd, True)
@@ -87,18 +89,18 @@ class BulkReader:
                 raise
         self._size = self.ops.size(fd)
         if not self._direct:
-            self.ops.finish_writeback(fd, 0, self._size)  # so that the device is read, as far as possible
+            self.ops.finish_writeback(fd, 0, self._size)  # drop cached pages, so that reads hit the device
         runs = runs_of(self.table)
         run_niced(max(1, min(self.threads, len(runs))), lambda stop: self._work(fd, runs, stop))
         return sorted(self._bad)
 
     def describe(self, number: int) -> str:
-        """One sentence about a damaged chunk."""
+        """Format a message about a damaged chunk."""
         return describe_damage(self.what, self.table, number)
 
     def _work(self, fd: int, runs: list[tuple[int, int]], stop: threading.Event) -> None:
-        room = max((self._extent(first, last)[1] for first, last in runs), default=0)
-        buffer = memoryview(mmap.mmap(-1, room + PAGE)) if room else memoryview(b"")
+        buffer_size = max((self._extent(first, last)[1] for first, last in runs), default=0)
+        buffer = memoryview(mmap.mmap(-1, buffer_size + PAGE)) if buffer_size else memoryview(b"")
         while not stop.is_set():
             with self._lock:
                 number = self._next
@@ -108,9 +110,9 @@ class BulkReader:
             first, last = runs[number]
             start, size = self._extent(first, last)
             self.bounds.admit(size, f"reading {self.what}")
-            down = start % PAGE
-            got = self._fill(fd, buffer[: _up(down + size)], start - down)
-            view = buffer[down : down + max(0, min(got - down, size))]
+            misalignment = start % PAGE
+            got = self._fill(fd, buffer[: _up(misalignment + size)], start - misalignment)
+            view = buffer[misalignment : misalignment + max(0, min(got - misalignment, size))]
             self._take(first, last, start, view)
             with self._lock:
                 self._read += size
@@ -123,7 +125,7 @@ class BulkReader:
         return start, sum(self.table[last]) - start
 
     def _fill(self, fd: int, buffer: memoryview, offset: int) -> int:
-        """Read until `buffer` is full or the file ends; bytes read."""
+        """Read until `buffer` is full or the file ends, and return the byte count."""
         done = 0
         while done < len(buffer):
             direct = self._direct  # another thread may fall back to buffered I/O during this read
@@ -138,9 +140,9 @@ class BulkReader:
             if got == 0:
                 break
             if self._direct and got % PAGE and offset + done + got < self._size:
-                got -= got % PAGE  # cut short in the middle of the file: go on from a page boundary
+                got -= got % PAGE  # short read in mid-file: continue from a page boundary
                 if got == 0:
-                    raise OSError(errno.EIO, "the file system gave less than a page")
+                    raise OSError(errno.EIO, "the file system returned less than a page")
             done += got
             if self._direct and done % PAGE:
                 break
@@ -159,7 +161,7 @@ class BulkReader:
 
 
 def runs_of(table: ChunkTable) -> list[tuple[int, int]]:
-    """(first, last) chunk of every run of at most `RUN` bytes."""
+    """Group chunks into runs of at most `MAX_RUN_BYTES`, and return each run's first and last index."""
     runs: list[tuple[int, int]] = []
     first = 0
     for number, (offset, size) in enumerate(table):

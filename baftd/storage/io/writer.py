@@ -1,13 +1,15 @@
-"""Bulk writing: the image of a slot into a file, past the page cache, digested as it goes.
+"""Write a shard from a slot to a file, bypassing the page cache and verifying it on the way.
 
-Blocks of 16 MiB are mapped from the slot, written with O_DIRECT by two niced threads, and each chunk is digested
-*after* the write that took its last byte: a slot that changes at any moment before that is caught. (Measured on two
-cores, 1 GiB: 0.93-0.95 of a bare O_DIRECT write; reading blocks into buffers of our own first reached 0.65-0.70.)
+Two low-priority threads map 16 MiB blocks of the slot and write them with O_DIRECT. Each chunk is hashed *after* its
+last byte is written, so any earlier change to the slot is detected. On two cores with 1 GiB, this reached 0.93-0.95 of
+the throughput of a bare O_DIRECT write; copying blocks into private buffers first reached 0.65-0.70.
 
-Whoever may write to a slot may also cut it off, and touching a mapped page that is gone is SIGBUS. So only the kernel
-follows the map, for which it is an error; the bytes that are digested are read with `preadv`, through a buffer that
-stays in the processor's cache. Where O_DIRECT is refused the same blocks go through the page cache, their write-back
-started at once and waited for one block later, so that the cache holds no more than a few blocks.
+Any process that can write to a slot can also truncate it, and touching a truncated mapping raises SIGBUS. Therefore
+only the kernel dereferences the mapping, which turns the fault into an error. Data for hashing is read with `preadv`
+into a buffer that fits in the CPU cache.
+
+If O_DIRECT is unsupported, the blocks go through the page cache. Writeback starts immediately and is awaited one block
+later, so only a few blocks are cached at a time.
 """
 
 from __future__ import annotations
@@ -34,14 +36,14 @@ PAGE = 4096
 BLOCK = 16 << 20
 """Bytes mapped and written at once."""
 PIECE = 256 << 10
-"""Bytes read and digested at once."""
+"""Bytes read and hashed at once."""
 THREADS = 2
 NICE = 10
 
 
 @dataclass(frozen=True)
 class Bounds:
-    """What may slow down or stop a bulk operation. `deadline`: seconds of `clock`."""
+    """Rate limit, cancellation, deadline and progress callback of a transfer. `deadline` is in `clock` seconds."""
 
     clock: Callable[[], float]
     limiter: Limiter | None = None
@@ -50,7 +52,7 @@ class Bounds:
     progress: Callable[[int], None] | None = None
 
     def admit(self, nbytes: int, what: str) -> None:
-        """Wait for the limiter's leave to move `nbytes`; raises `Degraded` when cancelled or past the deadline."""
+        """Wait until the limiter admits `nbytes`. Raise `Degraded` if canceled or past the deadline."""
         self._check(what)
         delay = self.limiter(nbytes) if self.limiter is not None else 0.0
         if delay <= 0:
@@ -62,20 +64,20 @@ class Bounds:
 
     def _check(self, what: str) -> None:
         if self.cancel is not None and self.cancel.is_set():
-            raise Degraded(f"{what} was cancelled. Nothing of it is left behind.")
+            raise Degraded(f"{what} was canceled. No partial data was left behind.")
         if self.deadline is not None and self.clock() >= self.deadline:
             raise Degraded(
-                f"{what} did not finish before its deadline. Nothing of it is left behind.",
-                hint="The storage is too slow for this cadence: raise durable_every, or the limit durable_rate.",
+                f"{what} did not finish before its deadline. No partial data was left behind.",
+                hint="The storage is too slow for this checkpoint schedule: raise durable_every or durable_rate.",
             )
 
 
 @dataclass
 class BulkWriter:
-    """Writes one image. `what` names it in errors ("rank 3: /ckpt/gpt/step-8.e1/rank-00003.safetensors").
+    """Writes one shard, which `source_fd` contains at `source_offset`, a multiple of `PAGE`.
 
-    `source_fd` holds the image at `source_offset`, a multiple of `PAGE`. `table` and `digests` as in
-    `Tier.write_shard`.
+    `table` and `digests` describe its chunks, as in `ShardWrite`. `label` identifies it in errors, for example "rank 3:
+    /ckpt/gpt/step-8.e1/rank-00003.safetensors".
     """
 
     ops: FileOps
@@ -95,10 +97,10 @@ class BulkWriter:
     _direct: bool = False
 
     def write(self, path: str) -> int:
-        """Create `path` (it must not exist) and fill it. Returns the open descriptor; the data is not synced yet.
+        """Create `path`, which must not exist, and write the shard. Return the open descriptor, not yet synced.
 
-        Raises `VerificationFailed` when a chunk is not what its digest says, `OSError` of the file system, and what
-        `Bounds.admit` raises. The file is left to the caller.
+        Raises `VerificationFailed` if a chunk does not match its digest. `OSError` and errors from
+        `TransferControl.admit` propagate. The caller removes the file after an error.
         """
         offsets = [offset for offset, _ in self.table]
         for number, (offset, size) in enumerate(self.table):
@@ -127,8 +129,8 @@ class BulkWriter:
         return True
 
     def _work(self, fd: int, offsets: list[int], stop: threading.Event) -> None:
-        behind: tuple[int, int] | None = None
-        piece = memoryview(bytearray(min(PIECE, self.length)))
+        previous_block: tuple[int, int] | None = None
+        hash_buffer = memoryview(bytearray(min(PIECE, self.length)))
         while not stop.is_set():
             with self._lock:
                 start = self._next
@@ -140,10 +142,10 @@ class BulkWriter:
             self._put(fd, start, size)
             if not self._direct:
                 self.ops.start_writeback(fd, start, size)
-                if behind is not None:
-                    self.ops.finish_writeback(fd, *behind)
-                behind = (start, size)
-            self._digest(offsets, start, size, piece)
+                if previous_block is not None:
+                    self.ops.finish_writeback(fd, *previous_block)
+                previous_block = (start, size)
+            self._digest(offsets, start, size, hash_buffer)
             with self._lock:
                 self._written += size
                 written = self._written
@@ -151,8 +153,10 @@ class BulkWriter:
                 self.bounds.progress(written)
 
     def _map(self, start: int, size: int) -> memoryview:
-        """Map [start, start + size) of the image, both multiples of `PAGE`. Only the kernel may touch the result,
-        which is unmapped with its last reference."""
+        """Map `size` bytes of the shard at `start`, both multiples of `PAGE`.
+
+        Only the kernel may dereference the result. It is unmapped when its last reference is dropped.
+        """
         self._check_whole()
         offset = self.source_offset + start
         padding = offset % mmap.ALLOCATIONGRANULARITY  # the host's pages may be larger than PAGE
@@ -167,28 +171,30 @@ class BulkWriter:
 
     def _check_whole(self) -> None:
         if os.fstat(self.source_fd).st_size < self.source_offset + self.length:
-            raise VerificationFailed(f"{self.what}: the slot was cut to less than {self.length} bytes of image.")
+            raise VerificationFailed(
+                f"{self.what}: the slot was truncated to less than the shard's {self.length} bytes."
+            )
 
     def _read(self, buffer: memoryview, start: int) -> None:
-        """Fill `buffer` from the image."""
+        """Fill `buffer` from the shard."""
         done = 0
         while done < len(buffer):
             got = os.preadv(self.source_fd, [buffer[done:]], self.source_offset + start + done)
             if got == 0:
-                raise VerificationFailed(f"{self.what}: the slot was cut while it was read.")
+                raise VerificationFailed(f"{self.what}: the slot was truncated while it was being read.")
             done += got
 
     def _put(self, fd: int, start: int, size: int) -> None:
-        whole = size - size % PAGE
+        aligned = size - size % PAGE
         try:
-            if whole:
-                self._put_all(fd, self._map(start, whole), start)
-            if whole < size:  # only in the last block: the image's end, on a page of its own
+            if aligned:
+                self._put_all(fd, self._map(start, aligned), start)
+            if aligned < size:  # last block only: copy the shard's tail to a separate page
                 page = memoryview(mmap.mmap(-1, PAGE))
-                self._read(page[: size - whole], start + whole)
-                self._put_all(fd, page, start + whole)
+                self._read(page[: size - aligned], start + aligned)
+                self._put_all(fd, page, start + aligned)
         except OSError:
-            self._check_whole()  # cut under the map the slot gives the kernel EFAULT, or nothing to write
+            self._check_whole()  # a truncated mapping causes EFAULT or an empty write
             raise
 
     def _put_all(self, fd: int, data: memoryview, offset: int) -> None:
@@ -200,18 +206,18 @@ class BulkWriter:
             except OSError as error:
                 if error.errno != errno.EINVAL or not direct:
                     raise
-                # Some file systems accept the flag and refuse the write (overlay, some NFS), or want more alignment.
+                # Some file systems (overlay, some NFS) accept the flag but reject the write, or need more alignment.
                 self.ops.set_direct(fd, False)
                 self._direct = False
                 continue
             if self._direct and done + wrote < len(data):
-                wrote -= wrote % PAGE  # a short write: go on from the last page boundary
+                wrote -= wrote % PAGE  # short write: continue from the last page boundary
             if wrote == 0:
-                raise OSError(errno.EIO, "the file system took no bytes")
+                raise OSError(errno.EIO, "the file system accepted no bytes")
             done += wrote
 
     def _digest(self, offsets: list[int], start: int, size: int, piece: memoryview) -> None:
-        """Digest the chunks whose last bytes were just written; others wait for the block they reach into."""
+        """Verify the chunks that this block completed. Chunks that span blocks wait until all are written."""
         end = start + size
         number = bisect.bisect_right(offsets, start) - 1
         while number < len(self.table) and offsets[number] < end:
@@ -234,15 +240,15 @@ class BulkWriter:
             found.update(part)
         if found.digest() != self.digests[16 * number : 16 * number + 16]:
             raise VerificationFailed(
-                f"{self.what}: chunk {number} of {len(self.table)} (bytes {offset} to {offset + size} of the image) "
-                "is not what its digest says; the slot has changed since it was sealed. The shard was not written."
+                f"{self.what}: chunk {number} of {len(self.table)} (bytes {offset} to {offset + size} of the shard) "
+                "does not match its digest; the slot has changed since it was sealed. The shard was not written."
             )
 
 
 def run_niced(threads: int, work: Callable[[threading.Event], None]) -> None:
-    """Run `work(stop)` in `threads` threads of low priority and wait for them; the first error stops all and is raised.
+    """Run `work(stop)` in `threads` low-priority threads and wait for them.
 
-    `work` returns when there is nothing left to do or `stop` is set.
+    `work` must return when it runs out of work or `stop` is set. An error in any thread sets `stop` and is re-raised.
     """
     stop = threading.Event()
     errors: list[BaseException] = []
@@ -253,17 +259,17 @@ def run_niced(threads: int, work: Callable[[threading.Event], None]) -> None:
                 me = threading.get_native_id()
                 os.setpriority(os.PRIO_PROCESS, me, max(NICE, os.getpriority(os.PRIO_PROCESS, me)))
             work(stop)
-        except BaseException as error:  # noqa: BLE001 - carried to the thread that waits, and raised there
+        except BaseException as error:  # noqa: BLE001 - re-raised in the calling thread
             errors.append(error)
             stop.set()
 
-    crew = [threading.Thread(target=body, name=f"baftd-bulk-{number}", daemon=True) for number in range(threads)]
-    for thread in crew:
+    workers = [threading.Thread(target=body, name=f"baftd-bulk-{number}", daemon=True) for number in range(threads)]
+    for thread in workers:
         thread.start()
-    for thread in crew:
+    for thread in workers:
         thread.join()
     if errors:
-        # An error of ours says more than the kernel's that followed it.
+        # A baftd error is more informative than an OS error that it caused.
         raise next((error for error in errors if isinstance(error, BaftError)), errors[0])
 
 

@@ -1,7 +1,7 @@
-"""Requests to an object store, each with an end: nothing here blocks for longer than it says.
+"""An object store client whose requests all have a timeout.
 
-The library's asynchronous calls run in a loop of the calling thread, beside which its own threads do the input and
-output. Whatever takes too long is cancelled there, and its connections closed; a blocking call could not be.
+Requests use obstore's async API on an event loop in the calling thread, while obstore's own threads do the I/O. Unlike
+a blocking call, an async request can be canceled on timeout, which closes its connections.
 """
 
 from __future__ import annotations
@@ -28,15 +28,15 @@ __all__ = ["PATIENCE", "Found", "ObjectStoreAt", "run_until"]
 T = TypeVar("T")
 
 PATIENCE = 10.0
-"""Seconds for a small request, its repetitions included; of a listing for each 1,000 objects."""
+"""Seconds allowed for a small request including its retries, or for each 1,000 objects of a listing."""
 PROBE = 2.0
-"""Seconds for a store that was silent to answer a small question."""
+"""Seconds allowed for probing a store that was unresponsive."""
 _ATTEMPTS = 3
-"""Of a small request, for which there is time."""
+"""Number of attempts of a small request that fit in the timeout."""
 _AT_ONCE = 16
-"""Small objects that are read at the same time."""
+"""Maximum number of small objects read concurrently."""
 _LOOK = 0.1
-"""Seconds from one look at whether to give up to the next."""
+"""Seconds between abort checks."""
 
 
 @dataclass(frozen=True)
@@ -48,8 +48,10 @@ class Found:
 
 
 def run_until(work: Callable[[], Coroutine[Any, Any, T]], give_up: Callable[[], BaftError | None]) -> T:
-    """Run `work()` in a loop of this thread. Once `give_up` has an error, which is asked now and then, `work` is
-    cancelled and the error raised."""
+    """Run `work()` on an event loop in this thread, polling `abort_reason`.
+
+    If that returns an error, cancel the work and raise the error.
+    """
 
     async def watch() -> T:
         task = asyncio.ensure_future(work())
@@ -67,28 +69,36 @@ def run_until(work: Callable[[], Coroutine[Any, Any, T]], give_up: Callable[[], 
 
 @dataclass
 class _Line:
-    """What is known of the way to the store."""
+    """Reachability state, shared by all copies of a client."""
 
     trial: float
-    """Seconds within which the store must answer a small question before any other; 0: it answers."""
+    """Timeout in seconds of the probe that must succeed before the next request, or 0 if no probe is needed."""
 
 
 @dataclass
 class _Heard:
-    """When the store has answered last."""
+    """The time of the store's latest response."""
 
     at: float = 0.0
 
 
 class ObjectStoreAt:
-    """The objects below `url`, by names relative to it. Thread-safe. All calls raise `Degraded` or `NoRoom` with one
-    sentence; an object that is not there is a `FileNotFoundError`."""
+    """A thread-safe client for the objects under `url`, addressed by relative name.
+
+    Calls raise `FileNotFoundError` for a missing object, and `Degraded` or `NoRoom` for other failures.
+    """
 
     def __init__(self, url: str, *, endpoint: str = "", clock: Callable[[], float], patience: float = PATIENCE) -> None:
-        """`url` as in the setting `durable_url`; `endpoint`: of another server than the provider's. `patience`: seconds
-        for small requests.
+        """Create the client.
 
-        Raises `UsageError` where the library is not installed, or its version is unsafe."""
+        Args:
+            url: A URL in the format of the `durable_url` setting.
+            endpoint: Overrides the provider's default server.
+            timeout: Seconds allowed for a small request.
+
+        Raises:
+            UsageError: obstore is not installed, or its version is unsafe.
+        """
         self.url = url
         self.what = "reading"
         self._clock = clock
@@ -96,20 +106,20 @@ class ObjectStoreAt:
         self._line = _Line(min(patience, PATIENCE / _ATTEMPTS))
         self._store = _connect(url, endpoint, seconds=patience / _ATTEMPTS)
         self.bulk = _connect(url, endpoint, seconds=600.0)
-        """For requests that carry much: these are watched by who makes them."""
+        """The store for large transfers, whose callers enforce their own timeouts."""
 
     def doing(self, what: str) -> ObjectStoreAt:
-        """The same store, whose errors say what was being done, in words such as "writing the shard of rank 3"."""
-        same = copy(self)
-        same.what = what
-        return same
+        """Return a copy whose errors name the operation, such as "writing the shard of rank 3"."""
+        client = copy(self)
+        client.what = what
+        return client
 
     def within(self, work: Callable[[], Coroutine[Any, Any, T]], name: str, heard: _Heard | None = None) -> T:
-        """Run small requests; errors become ours. `heard`: where `work` says that the store goes on answering; then it
-        may take longer in all.
+        """Run small requests with a timeout and translate their errors.
 
-        A store that has not answered yet, or was silent, must answer a small question first: nobody waits with patience
-        for one that is away."""
+        `work` can update `last_response` to extend the timeout while the store keeps responding. A store that has not
+        responded yet, or was unresponsive, is probed first, so that an unreachable store fails fast.
+        """
         where = f"{self.url}/{name}".rstrip("/")
         if self._line.trial:
             self._within(self._ask, where, self._line.trial)
@@ -117,12 +127,12 @@ class ObjectStoreAt:
         return self._within(work, where, self._patience, heard)
 
     async def _ask(self) -> None:
-        """Any answer will do: the question was not what matters."""
+        """Send a HEAD request. Any response, even an error, shows that the store is reachable."""
         import obstore
 
         try:
             await obstore.head_async(self._store, "probe")
-        except Exception as error:  # the library has no common base of what it raises
+        except Exception as error:  # obstore's exceptions have no common base class
             if not is_answer(error):
                 raise
 
@@ -131,26 +141,28 @@ class ObjectStoreAt:
     ) -> T:
         last = heard or _Heard()
         last.at = self._clock()
-        hint = "`baftd doctor` tries the store."
+        hint = "Run `baftd doctor` to test the store."
         if self.url.startswith("s3://") and find_keys() is None:
-            hint = "There are no keys in the environment: perhaps a role was looked for, and there is none."
-        silence = Degraded(f"{self.what} failed: {where}: the store has not answered for {seconds:.2g} s.", hint=hint)
+            hint = "No credentials were found in the environment: the lookup of an instance role may have failed."
+        timeout_error = Degraded(
+            f"{self.what} failed: {where}: the store has not responded for {seconds:.2g} s.", hint=hint
+        )
         try:
-            return run_until(work, lambda: silence if self._clock() - last.at >= seconds else None)
+            return run_until(work, lambda: timeout_error if self._clock() - last.at >= seconds else None)
         except BaftError:
             self._line.trial = min(PROBE, self._patience)
             raise
-        except Exception as error:  # the library has no common base of what it raises
+        except Exception as error:  # obstore's exceptions have no common base class
             if is_missing(error):
                 raise FileNotFoundError(2, "is missing", where) from None
-            ours = translate(error, self.what, where)
+            translated = translate(error, self.what, where)
             self._line.trial = min(PROBE, self._patience) if is_silence(error) else 0.0
-            raise ours from error
+            raise translated from error
 
     # ------------------------------------------------------------------------------------------ reading
 
     def children(self, prefix: str) -> tuple[list[str], list[str]]:
-        """Names right below `prefix` ("" or one with a slash at its end): those with something below, and objects."""
+        """Return the names of the sub-prefixes and objects directly under `prefix`, which is "" or ends with "/"."""
         import obstore
 
         async def work() -> tuple[list[str], list[str]]:
@@ -163,23 +175,23 @@ class ObjectStoreAt:
         return self.within(work, prefix)
 
     def below(self, prefix: str) -> dict[str, Found]:
-        """All objects below `prefix`, which ends with a slash, by their names relative to it."""
+        """Return all objects under `prefix`, which ends with "/", by relative name."""
         import obstore
 
-        heard = _Heard()
+        last_response = _Heard()
 
         async def work() -> dict[str, Found]:
             found = {}
             async for batch in obstore.list(self._store, prefix, chunk_size=1000):
-                heard.at = self._clock()
+                last_response.at = self._clock()
                 for one in batch:
                     found[one["path"].removeprefix(prefix)] = Found(one["size"], one["e_tag"] or "")
             return found
 
-        return self.within(work, prefix, heard)
+        return self.within(work, prefix, last_response)
 
     def size(self, name: str) -> Found:
-        """Of one object."""
+        """Return the size and ETag of an object."""
         import obstore
 
         async def work() -> Found:
@@ -189,14 +201,14 @@ class ObjectStoreAt:
         return self.within(work, name)
 
     def read(self, name: str, limit: int) -> bytes:
-        """A small object, whole. Raises `FormatError` when it is longer than `limit` bytes."""
+        """Read a small object. Raise `FormatError` if it exceeds `limit` bytes."""
         found = self.read_all([name], limit)[name]
         if isinstance(found, Exception):
             raise found
         return found
 
     def read_all(self, names: Sequence[str], limit: int) -> Mapping[str, bytes | FileNotFoundError | FormatError]:
-        """Small objects, several at once; of one that is not there, or too long, the error."""
+        """Read small objects concurrently. A missing or oversized object maps to its error."""
         import obstore
 
         async def one(name: str, turn: asyncio.Semaphore) -> bytes | FileNotFoundError | FormatError:
@@ -223,7 +235,7 @@ class ObjectStoreAt:
         return result
 
     def part(self, name: str, start: int, length: int) -> bytes:
-        """`length` bytes of an object from `start`; fewer where it ends before."""
+        """Read `length` bytes of an object from `start`, or fewer if the object ends first."""
         import obstore
 
         async def work() -> bytes:
@@ -234,7 +246,7 @@ class ObjectStoreAt:
     # ------------------------------------------------------------------------------------------ writing
 
     def put(self, name: str, data: bytes) -> None:
-        """A small object, in place of one that may be there."""
+        """Write a small object, replacing any existing one."""
         import obstore
 
         async def work() -> None:
@@ -243,8 +255,11 @@ class ObjectStoreAt:
         self.within(work, name)
 
     def create(self, name: str, data: bytes) -> bool:
-        """A small object that is not there yet; False where there is one. Of several who do this one hears True, or,
-        if an answer was lost on its way, nobody: look whose it is."""
+        """Create a small object, or return False if it exists.
+
+        At most one concurrent caller gets True. If a response is lost, none may, so read the object to learn who
+        created it.
+        """
         import obstore
         from obstore.exceptions import AlreadyExistsError, PreconditionError
 
@@ -258,7 +273,7 @@ class ObjectStoreAt:
         return self.within(work, name)
 
     def remove(self, names: Iterable[str]) -> None:
-        """Remove objects; those that are not there are no matter."""
+        """Delete objects, ignoring missing ones."""
         import obstore
 
         wanted = list(names)
@@ -285,8 +300,10 @@ class ObjectStoreAt:
 
 @cache
 def _start_library() -> None:
-    """Its threads encrypt, and digest what they send. They inherit the priority of the thread that first needs them,
-    and shall yield to training."""
+    """Start obstore's threads at low priority, so that their encryption and hashing yield to training.
+
+    The threads inherit the priority of the thread that first uses obstore.
+    """
     import obstore
     from obstore.store import MemoryStore
 
@@ -309,12 +326,12 @@ def _check_prefix_support(url: str) -> None:
 
 
 def _connect(url: str, endpoint: str, *, seconds: float) -> ObjectStore:
-    """The library's store for `url`. `seconds`: for one attempt of a request."""
+    """Create the obstore store for `url`. `seconds` is the timeout of a single request attempt."""
     try:
         from obstore.store import AzureStore, GCSStore, LocalStore, S3Store
     except ImportError as error:
         raise UsageError(
-            f"durable_url is {url}, but the library for object stores is not installed.",
+            f"durable_url is {url}, but the object store library is not installed.",
             hint="pip install 'baftd[object]'",
         ) from error
     _start_library()
@@ -322,7 +339,7 @@ def _connect(url: str, endpoint: str, *, seconds: float) -> ObjectStore:
     if scheme == "file":
         return LocalStore(path, mkdir=True)
     server = endpoint or os.environ.get("AWS_ENDPOINT_URL_S3") or os.environ.get("AWS_ENDPOINT_URL") or ""
-    more: dict[str, Any] = {
+    options: dict[str, Any] = {
         "client_options": {
             "connect_timeout": timedelta(seconds=3),
             "timeout": timedelta(seconds=seconds),
@@ -335,14 +352,14 @@ def _connect(url: str, endpoint: str, *, seconds: float) -> ObjectStore:
         _check_prefix_support(url)
     kinds: dict[str, type[S3Store | GCSStore | AzureStore]] = {"s3": S3Store, "gs": GCSStore, "az": AzureStore}
     if scheme == "s3":
-        more["region"] = find_region()
+        options["region"] = find_region()
     keys = find_keys() if scheme == "s3" else None
     if keys is not None:
-        more["credential_provider"] = CredentialProvider(keys)
+        options["credential_provider"] = CredentialProvider(keys)
     if endpoint:
-        more["base_url" if scheme == "gs" else "endpoint"] = endpoint
+        options["base_url" if scheme == "gs" else "endpoint"] = endpoint
     try:
-        return kinds[scheme](bucket, prefix=prefix or None, **more)
-    except Exception as error:  # the library has no common base of what it raises
-        wrong = translate(error, "using the store", url)
-        raise UsageError(wrong.message, hint=wrong.hint) from error
+        return kinds[scheme](bucket, prefix=prefix or None, **options)
+    except Exception as error:  # obstore's exceptions have no common base class
+        translated = translate(error, "using the store", url)
+        raise UsageError(translated.message, hint=translated.hint) from error

@@ -1,6 +1,6 @@
-"""Keys and region of an S3 store where its own tools have them: the environment, then the files below ~/.aws.
+"""Find S3 credentials and the region like the AWS tools: in the environment, then in the files under ~/.aws.
 
-Keys of a role (instance, container, web identity) are fetched by the library itself, and not known here.
+obstore fetches role credentials (instance, container, web identity) itself, so they are not visible here.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ __all__ = ["CredentialProvider", "Keys", "find_keys", "find_region"]
 
 @dataclass(frozen=True)
 class Keys:
-    """An access key. Shown without its secret parts."""
+    """An AWS access key. The repr omits the secrets."""
 
     id: str
     secret: str = field(repr=False)
     token: str = field(default="", repr=False)
-    """Of a session; empty: it has none."""
+    """The session token, or empty if there is none."""
 
 
 class CredentialProvider:
@@ -51,7 +51,7 @@ class CredentialProvider:
 
 
 def find_keys(environ: Mapping[str, str] = os.environ) -> Keys | None:
-    """The keys; None where there are none, or a role is to be taken."""
+    """Return the configured keys, or None if there are none or a role should be assumed."""
     if environ.get("AWS_ACCESS_KEY_ID") and environ.get("AWS_SECRET_ACCESS_KEY"):
         token = environ.get("AWS_SESSION_TOKEN", "")
         return Keys(environ["AWS_ACCESS_KEY_ID"], environ["AWS_SECRET_ACCESS_KEY"], token)
@@ -60,12 +60,12 @@ def find_keys(environ: Mapping[str, str] = os.environ) -> Keys | None:
     profile = environ.get("AWS_PROFILE") or "default"
     found = _section(environ, "AWS_SHARED_CREDENTIALS_FILE", "credentials", profile)
     if not found.get("aws_access_key_id") or not found.get("aws_secret_access_key"):
-        return None  # a request will say that there are none
+        return None  # the first request reports the missing credentials
     return Keys(found["aws_access_key_id"], found["aws_secret_access_key"], found.get("aws_session_token", ""))
 
 
 def find_region(environ: Mapping[str, str] = os.environ) -> str:
-    """Such as "eu-west-1"; the tools' own default where nothing says another."""
+    """Return the configured region, such as "eu-west-1", or the AWS tools' default."""
     profile = environ.get("AWS_PROFILE") or "default"
     section = profile if profile == "default" else f"profile {profile}"
     return (
@@ -77,7 +77,7 @@ def find_region(environ: Mapping[str, str] = os.environ) -> str:
 
 
 def _section(environ: Mapping[str, str], variable: str, name: str, section: str) -> Mapping[str, str]:
-    """Of one of the tools' files; empty where it has none, or cannot be read."""
+    """Return a section of an AWS configuration file, or an empty mapping if it is missing or unreadable."""
     path = environ.get(variable) or Path(environ.get("HOME", "/"), ".aws", name)
     found = configparser.ConfigParser(interpolation=None)
     try:

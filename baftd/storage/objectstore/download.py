@@ -1,4 +1,4 @@
-"""An object into a sink, or only past the digests: ranges of whole chunks, several on their way at once."""
+"""Download and verify a shard with concurrent range requests, optionally writing it to a sink."""
 
 from __future__ import annotations
 
@@ -16,12 +16,15 @@ from baftd.storage.objectstore.upload import STALL, Patience
 __all__ = ["Download"]
 
 AT_ONCE = 8
-"""Ranges on their way, of at most 8 MiB each."""
+"""Maximum number of range requests in flight, each for at most 8 MiB."""
 
 
 @dataclass
 class Download:
-    """Reads one shard. `what` names it in errors. `stop_at_first`: raise at the first damaged chunk; else read on."""
+    """Reads one shard. `label` identifies it in errors.
+
+    With `stop_at_first`, the first damaged chunk raises an error. Otherwise all damaged chunks are collected.
+    """
 
     store: ObjectStoreAt
     table: ChunkTable
@@ -35,28 +38,28 @@ class Download:
     _bad: list[int] = field(default_factory=list)
 
     def run(self, name: str) -> list[int]:
-        """Numbers of the chunks that are damaged, ascending; empty for a whole object.
+        """Read the object and return the sorted indices of its damaged chunks.
 
-        Raises `VerificationFailed` (also where the object is gone: somebody may delete what is being read), `Degraded`,
-        and what the sink raises.
+        Raises `VerificationFailed` for damage, or if the object is deleted during the read, and `Degraded`. Errors from
+        the sink propagate.
         """
-        patience = Patience(f"reading {self.what}", self.bounds, self.stall)
+        watchdog = Patience(f"reading {self.what}", self.bounds, self.stall)
         runs = iter(runs_of(self.table))
 
-        async def one() -> None:
-            for first, last in runs:  # shared: each takes the next
+        async def worker() -> None:
+            for first, last in runs:  # all workers share this iterator
                 start = self.table[first][0]
                 length = sum(self.table[last]) - start
                 self.bounds.admit(length, f"reading {self.what}")
                 data = await self._range(name, start, length)
-                patience.alive()
+                watchdog.alive()
                 self._take(first, last, start, data)
                 self._done += length
                 if self.bounds.progress is not None:
                     self.bounds.progress(self._done)
 
         async def work() -> None:
-            tasks = [asyncio.ensure_future(one()) for _ in range(AT_ONCE)]
+            tasks = [asyncio.ensure_future(worker()) for _ in range(AT_ONCE)]
             try:
                 await asyncio.gather(*tasks)
             finally:
@@ -64,7 +67,7 @@ class Download:
                     task.cancel()
                 await asyncio.gather(*tasks, return_exceptions=True)
 
-        run_until(work, patience.give_up)
+        run_until(work, watchdog.give_up)
         return sorted(self._bad)
 
     async def _range(self, name: str, start: int, length: int) -> memoryview:
@@ -74,15 +77,15 @@ class Download:
             return memoryview(await obstore.get_range_async(self.store.bulk, name, start=start, length=length))
         except asyncio.CancelledError:
             raise
-        except Exception as error:  # the library has no common base of what it raises
+        except Exception as error:  # obstore's exceptions have no common base class
             if is_missing(error):
-                raise VerificationFailed(f"{self.what} is gone: it was deleted while it was read.") from error
+                raise VerificationFailed(f"{self.what} was deleted while it was being read.") from error
             if "InvalidRange" in str(error) or "416" in str(error):
-                return memoryview(b"")  # it ends before: its chunks are damaged
+                return memoryview(b"")  # the object is truncated, so these chunks count as damaged
             raise translate(error, self.store.what, f"{self.store.url}/{name}") from error
 
     def describe(self, number: int) -> str:
-        """One sentence about a damaged chunk."""
+        """Format a message about a damaged chunk."""
         return describe_damage(self.what, self.table, number)
 
     def _take(self, first: int, last: int, start: int, data: memoryview) -> None:

@@ -1,5 +1,7 @@
-"""What an object store refuses, in our words: what failed, where, why, and what to do. Never the library's own text,
-which is long and may hold parts of a signed request."""
+"""Translate object store errors into baftd errors with a location, a cause and a hint.
+
+obstore's own message is never included, because it is long and may contain parts of a signed request.
+"""
 
 from __future__ import annotations
 
@@ -27,17 +29,17 @@ _KEYS = {
 
 
 def is_missing(error: Exception) -> bool:
-    """Whether an object is not there. A bucket that is not there is another matter."""
+    """Return whether the error means a missing object, as opposed to a missing bucket."""
     return isinstance(error, FileNotFoundError) and not _NO_BUCKET.search(str(error))
 
 
 def is_silence(error: Exception) -> bool:
-    """Whether the store did not answer at all."""
+    """Return whether the request timed out."""
     return re.search(r"kind: Timeout|operation timed out|TimedOut", str(error)) is not None
 
 
 def is_answer(error: Exception) -> bool:
-    """Whether the store itself has said so."""
+    """Return whether the error is a response from the store."""
     return (
         isinstance(error, FileNotFoundError | PermissionError)
         or type(error).__name__ in _REFUSALS
@@ -47,32 +49,32 @@ def is_answer(error: Exception) -> bool:
 
 
 def translate(error: Exception, what: str, url: str) -> BaftError:
-    """Our error for one of the library's. `what` was being done, in words; `url`: of the object or prefix."""
+    """Convert an obstore error from the operation `what` on the object or prefix `url`."""
     text = str(error).partition("Debug source")[0]
     kind = type(error).__name__
     scheme = url.partition("://")[0]
     failed = f"{what} failed: {url}"
     if _NO_BUCKET.search(text):
-        return Degraded(f"{failed}: the bucket does not exist.", hint="Make it, or set another durable_url.")
+        return Degraded(f"{failed}: the bucket does not exist.", hint="Create it, or set another durable_url.")
     if _FULL.search(text):
         return NoRoom(f"{failed}: the store is full.", hint="Free space there, or lower durable_keep.")
     if _NO_KEYS.search(text):
         hint = f"Give the daemon's environment {_KEYS[scheme]}." if scheme in _KEYS else ""
-        return Degraded(f"{failed}: there are no keys for the store.", hint=hint)
+        return Degraded(f"{failed}: no credentials were found for the store.", hint=hint)
     code, status = _CODE.search(text), _STATUS.search(text)
-    said = code[1] if code else status[1].strip() if status else ""
-    if said in ("ExpiredToken", "TokenRefreshRequired"):
+    response = code[1] if code else status[1].strip() if status else ""
+    if response in ("ExpiredToken", "TokenRefreshRequired"):
         hint = "Renew it in the AWS credentials file. If it came from the environment, restart the daemon."
-        return Degraded(f"{failed}: the session token has expired ({said}).", hint=hint)
+        return Degraded(f"{failed}: the session token has expired ({response}).", hint=hint)
     if kind in _REFUSALS or isinstance(error, PermissionError):
-        hint = "The keys need the right to list, read, write and delete below the prefix."
-        return Degraded(f"{failed}: the store refuses it{f' ({said})' if said else ''}.", hint=hint)
-    if said:
-        return Degraded(f"{failed}: the store answers {said}.", hint="`baftd doctor` tries the store.")
+        hint = "The credentials need permission to list, read, write and delete under the prefix."
+        return Degraded(f"{failed}: the store denied access{f' ({response})' if response else ''}.", hint=hint)
+    if response:
+        return Degraded(f"{failed}: the store returned {response}.", hint="Run `baftd doctor` to test the store.")
     if is_silence(error):
-        return Degraded(f"{failed}: the store does not answer.", hint="`baftd doctor` tries the store.")
+        return Degraded(f"{failed}: the store is not responding.", hint="Run `baftd doctor` to test the store.")
     if "error sending request" in text or "onnect" in text:
         return Degraded(f"{failed}: the store cannot be reached.", hint="Check the network and durable_endpoint.")
     if isinstance(error, OSError) and error.strerror:
         return Degraded(f"{failed}: {error.strerror}.")
-    return Degraded(f"{failed}: {kind}.", hint="`baftd doctor` tries the store.")
+    return Degraded(f"{failed}: {kind}.", hint="Run `baftd doctor` to test the store.")

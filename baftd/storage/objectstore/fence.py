@@ -1,7 +1,7 @@
-"""The fence of a job in an object store: `EPOCH-<n>`, created only if nobody has, names the newest token.
+"""Fencing in an object store: `EPOCH-<n>`, created with a conditional write, records the newest token.
 
-It means what it means in a directory (`fence.py`): a writer looks at it before it begins and again right before it
-names anything.
+As in `baftd.storage.filesystem.fence`, a writer checks the fence before it starts and again just before it publishes an
+object.
 """
 
 from __future__ import annotations
@@ -22,35 +22,35 @@ _LIMIT = 1 << 16
 
 @dataclass
 class ObjectFence:
-    """The fence of `job`. Raises `Degraded` where the store does not answer."""
+    """The fence of `job`. Methods raise `Degraded` if the store does not respond."""
 
     store: ObjectStoreAt
     job: str
     _known: Token | None = None
-    """Its epoch belongs to it. That never changes."""
+    """A token already confirmed to own its epoch. Ownership never changes."""
 
     @property
     def _where(self) -> str:
         return f"{self.store.url}/{self.job}"
 
     def newest(self) -> Token | None:
-        """The newest token; None where no epoch was opened. Raises `FormatError` when its object is damaged."""
+        """Return the newest token, or None if no epoch was opened. Raise `FormatError` if its object is damaged."""
         epoch = max((found for found in map(fence_epoch, self._names()) if found is not None), default=None)
         return None if epoch is None else self._read(epoch)
 
     def check(self, token: Token) -> bool:
-        """True when `token` is the newest, False when none as new as it was opened; raises `Fenced` if it is older."""
+        """Return True if `token` is current and False if its epoch is not open yet. Raise `Fenced` if superseded."""
         if not is_open(self.job, token, self._names(), self._where):
             return False
         self._check_holder(token)
         return True
 
     def open(self, token: Token) -> None:
-        """Make `token` the newest. Repeating it is harmless. Raises `Fenced` as `check` does."""
+        """Make `token` the current one. Idempotent. Raise `Fenced` like `check`."""
         names = self._names()
         if not is_open(self.job, token, names, self._where):
-            post = FencePost(job=self.job, epoch=token.epoch, incarnation=token.incarnation)
-            self.store.create(f"{self.job}/{fence_name(token.epoch)}", post.encode())
+            record = FencePost(job=self.job, epoch=token.epoch, incarnation=token.incarnation)
+            self.store.create(f"{self.job}/{fence_name(token.epoch)}", record.encode())
             names = self._names()
             is_open(self.job, token, names, self._where)
         self._check_holder(token)
@@ -64,10 +64,10 @@ class ObjectFence:
         try:
             holder = self._read(token.epoch).incarnation
         except FormatError as error:
-            holder = f"somebody unknown ({error.message})"
-        except FileNotFoundError:  # a newer epoch takes older ones away
+            holder = f"an unknown attempt ({error.message})"
+        except FileNotFoundError:  # a newer epoch deletes older fence objects
             is_open(self.job, token, self._names(), self._where)
-            holder = "somebody unknown"
+            holder = "an unknown attempt"
         check_holder(self.job, token, holder, self._where)
         self._known = token
 
@@ -76,5 +76,5 @@ class ObjectFence:
         return read_post(self.job, epoch, self.store.read(name, _LIMIT), f"{self.store.url}/{name}")
 
     def _names(self) -> list[str]:
-        below, objects = self.store.children(f"{self.job}/")
-        return [*below, *objects]
+        prefixes, objects = self.store.children(f"{self.job}/")
+        return [*prefixes, *objects]

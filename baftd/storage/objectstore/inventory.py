@@ -1,7 +1,6 @@
-"""What a job has in an object store, told from one listing and the manifests in it. Trusts nothing.
+"""Describe a job's checkpoints in an object store from one listing and the manifests, validating all of them.
 
-A complete checkpoint takes one small object, `MANIFEST`, which has all that a commit knows of its shards; their own
-manifests are read when they are needed.
+Describing a complete checkpoint reads only its `MANIFEST`. Shard manifests are read on demand.
 """
 
 from __future__ import annotations
@@ -35,12 +34,12 @@ from baftd.storage.objectstore.client import Found, ObjectStoreAt
 __all__ = ["ObjectInventory"]
 
 Objects = Mapping[str, Found]
-"""Those of one checkpoint, by their names in it."""
+"""The objects of one checkpoint, by relative name."""
 
 
 @dataclass(frozen=True)
 class ObjectInventory:
-    """Reads what `job` has below the store's prefix."""
+    """Reads the checkpoints of `job` under the store's prefix."""
 
     store: ObjectStoreAt
     job: str
@@ -48,11 +47,11 @@ class ObjectInventory:
     """The job name to expect in manifests, if it differs from `job`."""
 
     def place(self, checkpoint: CheckpointId) -> str:
-        """Where a checkpoint lies, relative to the store's prefix."""
+        """Return the checkpoint's prefix, relative to the store's prefix."""
         return f"{self.job}/{step_directory(checkpoint)}"
 
     def objects(self) -> dict[CheckpointId, Objects]:
-        """All checkpoints that have left a trace, newest first."""
+        """Return the objects of every checkpoint, newest checkpoint first."""
         found: dict[CheckpointId, dict[str, Found]] = {}
         for name, one in self.store.below(f"{self.job}/").items():
             directory, _, inner = name.partition("/")
@@ -62,11 +61,11 @@ class ObjectInventory:
         return {checkpoint: found[checkpoint] for checkpoint in sorted(found, reverse=True)}
 
     def of(self, checkpoint: CheckpointId) -> Objects:
-        """Those of one checkpoint; empty where there is no trace of it."""
+        """Return the objects of one checkpoint, which are empty if it does not exist."""
         return self.store.below(f"{self.place(checkpoint)}/")
 
     def describe(self, found: Mapping[CheckpointId, Objects]) -> list[DurableCheckpoint]:
-        """What the objects of checkpoints amount to."""
+        """Describe checkpoints, given their objects."""
         manifests = {
             checkpoint: f"{self.place(checkpoint)}/{CHECKPOINT_MANIFEST}"
             for checkpoint, objects in found.items()
@@ -95,16 +94,16 @@ class ObjectInventory:
         return rows
 
     def committed(self, checkpoint: CheckpointId) -> CheckpointManifest:
-        """The decoded `MANIFEST`. Raises `FileNotFoundError` where there is none, `FormatError`."""
+        """Read `MANIFEST`. Raise `FileNotFoundError` if it is missing, and `FormatError` if it is damaged."""
         name = f"{self.place(checkpoint)}/{CHECKPOINT_MANIFEST}"
         return self._decode(checkpoint, self.store.read(name, CHECKPOINT_LIMIT))
 
     def shards(
         self, checkpoint: CheckpointId, ranks: Iterable[int], objects: Objects
     ) -> dict[int, tuple[ShardManifest, ShardRecord] | FormatError | FileNotFoundError]:
-        """Manifest and record of each shard that is there at full length; else what is wrong with it."""
-        place = self.place(checkpoint)
-        names = {rank: f"{place}/{shard_manifest_name(rank)}" for rank in ranks}
+        """Return the manifest and record of each rank's shard, or the error that makes the shard unusable."""
+        prefix = self.place(checkpoint)
+        names = {rank: f"{prefix}/{shard_manifest_name(rank)}" for rank in ranks}
         read = self.store.read_all(list(names.values()), MANIFEST_LIMIT)
         found: dict[int, tuple[ShardManifest, ShardRecord] | FormatError | FileNotFoundError] = {}
         for rank, name in names.items():
@@ -119,12 +118,12 @@ class ObjectInventory:
         return found
 
     def part(self, committed: CheckpointManifest, rank: int) -> tuple[ShardManifest, ShardRecord]:
-        """Manifest and record of a shard of a complete checkpoint. Raises `VerificationFailed`, `UsageError`."""
-        place = self.place(committed.checkpoint)
+        """Return the manifest and record of a committed shard. Raise `VerificationFailed` or `UsageError`."""
+        prefix = self.place(committed.checkpoint)
         if rank >= committed.world:
-            where = f"{self.store.url}/{place}"
-            raise UsageError(f"{where} holds the shards of {committed.world} ranks, not one of rank {rank}")
-        name = f"{place}/{shard_name(rank)}"
+            where = f"{self.store.url}/{prefix}"
+            raise UsageError(f"{where} has shards of {committed.world} ranks, so rank {rank} is out of range")
+        name = f"{prefix}/{shard_name(rank)}"
         try:
             found = self.shards(committed.checkpoint, [rank], {shard_name(rank): self.store.size(name)})[rank]
         except FileNotFoundError as error:
@@ -134,8 +133,8 @@ class ObjectInventory:
         if isinstance(found, FormatError):
             raise found
         if found[1].manifest_digest != committed.parts[rank].manifest_digest:
-            name = f"{self.store.url}/{place}/{shard_manifest_name(rank)}"
-            raise FormatError(f"{name} is not the one that the checkpoint was committed with.")
+            name = f"{self.store.url}/{prefix}/{shard_manifest_name(rank)}"
+            raise FormatError(f"{name} differs from the manifest that the checkpoint was committed with.")
         return found
 
     def _decode(self, checkpoint: CheckpointId, data: bytes | Exception) -> CheckpointManifest:
@@ -147,8 +146,8 @@ class ObjectInventory:
     def _shard(
         self, checkpoint: CheckpointId, rank: int, data: bytes, objects: Objects
     ) -> tuple[ShardManifest, ShardRecord]:
-        place = f"{self.store.url}/{self.place(checkpoint)}"
-        path, shard = f"{place}/{shard_manifest_name(rank)}", f"{place}/{shard_name(rank)}"
+        prefix = f"{self.store.url}/{self.place(checkpoint)}"
+        path, shard = f"{prefix}/{shard_manifest_name(rank)}", f"{prefix}/{shard_name(rank)}"
         manifest = decode_shard_manifest(data, path, self.saved_as or self.job, checkpoint, rank)
         _check_size(shard, objects.get(shard_name(rank)), manifest.nbytes)
         return manifest, manifest.record(shard, manifest_digest(data))

@@ -1,9 +1,8 @@
-"""Uploads in parts that nobody will finish, found in an S3 store and removed.
+"""Find and abort abandoned multipart uploads in S3.
 
-The parts of an upload whose process was killed stay, and cost, without being in any listing of objects. The library for
-object stores can neither list nor end the uploads of others, so these two requests are made and signed here (AWS
-Signature, version 4). That takes keys that are known (`object_keys.py`); with those of a role a lifecycle rule of the
-bucket has to do it.
+The parts of an upload whose process was killed are billed but appear in no object listing. obstore cannot list or abort
+other processes' uploads, so this module signs and sends these two requests itself (AWS Signature Version 4). That
+requires static keys (see `credentials.py`). With role credentials, a bucket lifecycle rule must do the cleanup.
 """
 
 from __future__ import annotations
@@ -29,18 +28,18 @@ _EMPTY = hashlib.sha256(b"").hexdigest()
 
 @dataclass(frozen=True)
 class LeftUpload:
-    """An upload that was begun and not ended."""
+    """A multipart upload that was started but neither completed nor aborted."""
 
     name: str
-    """Of the object, relative to the store's prefix."""
+    """The object name, relative to the store's prefix."""
     id: str
 
 
 class S3Uploads:
-    """Uploads under way below `url` (s3://). Raises `OSError` where the store refuses or does not answer."""
+    """The pending multipart uploads under an s3:// `url`. Failed requests raise `OSError`."""
 
     def __init__(self, url: str, endpoint: str, keys: Keys, clock: Callable[[], float] = time.time) -> None:
-        """`clock`: seconds since 1970, for signatures."""
+        """Create the client. `clock` returns Unix time, for signatures."""
         bucket, _, prefix = url.removeprefix("s3://").partition("/")
         self._region = find_region()
         server = endpoint or os.environ.get("AWS_ENDPOINT_URL_S3") or os.environ.get("AWS_ENDPOINT_URL") or ""
@@ -51,12 +50,12 @@ class S3Uploads:
 
     @classmethod
     def of(cls, url: str, endpoint: str) -> S3Uploads | None:
-        """None for another kind of store, or without keys."""
+        """Return a client for `url`, or None if it is not S3 or no static keys are configured."""
         keys = find_keys() if url.startswith("s3://") else None
         return cls(url, endpoint, keys) if keys is not None else None
 
     def below(self, name: str) -> list[LeftUpload]:
-        """Those of objects whose names begin with `name`, at most a thousand."""
+        """Return up to 1,000 pending uploads whose object names start with `name`."""
         found = []
         for upload in ElementTree.fromstring(self._ask("GET", "", {"uploads": "", "prefix": self._prefix + name})):
             values = {item.tag.rpartition("}")[2]: item.text or "" for item in upload}
@@ -65,7 +64,7 @@ class S3Uploads:
         return found
 
     def end(self, upload: LeftUpload) -> None:
-        """Remove its parts. One that is gone is no matter."""
+        """Abort an upload and delete its parts. An upload that no longer exists is ignored."""
         try:
             self._ask("DELETE", f"/{self._prefix}{upload.name}", {"uploadId": upload.id})
         except urllib.error.HTTPError as error:
@@ -74,28 +73,30 @@ class S3Uploads:
 
     def _ask(self, method: str, path: str, query: Mapping[str, str]) -> bytes:
         address = f"{self._place}{quote(path)}?{_query(query)}"
-        moment = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(self._clock()))
+        timestamp = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(self._clock()))
         request = urllib.request.Request(address, method=method)
         self._keys = find_keys() or self._keys  # the credentials file may have been rotated
-        for name, value in sign(method, address, moment, self._region, self._keys).items():
+        for name, value in sign(method, address, timestamp, self._region, self._keys).items():
             request.add_header(name, value)
-        with urllib.request.urlopen(request, timeout=_TIMEOUT) as answer:
-            found: bytes = answer.read()
+        with urllib.request.urlopen(request, timeout=_TIMEOUT) as response:
+            found: bytes = response.read()
         return found
 
 
 def sign(method: str, address: str, moment: str, region: str, keys: Keys) -> dict[str, str]:
-    """Headers of a request without a body to an S3 store. `moment`: as 20261218T170000Z; `address`: its query in order
-    and quoted as `_query` does it."""
+    """Return the signed headers of an S3 request without a body.
+
+    `timestamp` looks like 20261218T170000Z. The query in `address` must be sorted and quoted as by `_query`.
+    """
     parts = urlsplit(address)
     headers = {"host": parts.netloc, "x-amz-content-sha256": _EMPTY, "x-amz-date": moment}
     if keys.token:
         headers["x-amz-security-token"] = keys.token
     names = ";".join(sorted(headers))
     lines = "".join(f"{name}:{headers[name]}\n" for name in sorted(headers))
-    asked = "\n".join([method, parts.path, parts.query, lines, names, _EMPTY])
+    canonical_request = "\n".join([method, parts.path, parts.query, lines, names, _EMPTY])
     scope = f"{moment[:8]}/{region}/s3/aws4_request"
-    text = f"AWS4-HMAC-SHA256\n{moment}\n{scope}\n{hashlib.sha256(asked.encode()).hexdigest()}"
+    text = f"AWS4-HMAC-SHA256\n{moment}\n{scope}\n{hashlib.sha256(canonical_request.encode()).hexdigest()}"
     key = f"AWS4{keys.secret}".encode()
     for word in scope.split("/"):
         key = hmac.digest(key, word.encode(), "sha256")

@@ -1,16 +1,16 @@
-"""The durable tier in an object store that all nodes share: S3 and what speaks like it, Google's, Azure's.
+"""The durable tier in an object store shared by all nodes: S3 or compatible, Google Cloud Storage, or Azure.
 
-An object appears whole or not at all, so nothing has a temporary name. A shard is sent in parts and put together when
-the last has come; then its manifest; then, by whoever commits, `MANIFEST`, which is created only if nobody has. Layout
-and formats are those of a directory: `<prefix>/<job>/step-<k>.e<epoch>/rank-00000.safetensors` and so on.
+Objects appear atomically, so there are no temporary names. A shard is written with a multipart upload, followed by its
+manifest. The committing node then creates `MANIFEST` with a conditional write. The layout and formats are those of a
+directory: `<prefix>/<job>/step-<k>.e<epoch>/rank-00000.safetensors` and so on.
 
-What is different from a directory:
+Differences from a directory:
 
-- A reader leaves no sign. Where a checkpoint is deleted while it is read, the reader finds an object gone and says so.
-- An incomplete checkpoint of an overtaken epoch can never be completed: a sweep removes it.
-- Parts of an upload whose process was killed are in no listing. In S3 a sweep ends such uploads where the keys are
-  known (`object_leftovers.py`); with a role a lifecycle rule of the bucket (AbortIncompleteMultipartUpload) has to.
-  Google's and Azure's stores drop them after a week.
+- Readers take no lease. A read fails if the checkpoint is deleted meanwhile.
+- A sweep removes incomplete checkpoints of superseded epochs, which can never be completed.
+- The parts of a killed upload appear in no listing. On S3 with static keys, a sweep aborts such uploads (see
+  `multipart_gc.py`). With a role, use the bucket lifecycle rule AbortIncompleteMultipartUpload. Google and Azure
+  discard the parts after a week.
 """
 
 from __future__ import annotations
@@ -79,11 +79,15 @@ __all__ = ["ObjectTier"]
 
 
 class ObjectTier:
-    """A `Tier` below `url`, an address as the setting `durable_url` takes it.
+    """A `Tier` under `url`, which has the format of the `durable_url` setting.
 
-    `node`: this node's name, for manifests. `endpoint`: of a server that is not the provider's own. `readback`: read
-    every shard again before its manifest is written. `clock`: monotonic seconds, of deadlines. `timeout`: seconds that
-    a shard may take. `cluster`: other nodes write as well.
+    Args:
+        node: This node's name, recorded in manifests.
+        endpoint: Overrides the provider's default server.
+        readback: Read each shard back before writing its manifest.
+        clock: Returns monotonic seconds, for deadlines.
+        timeout: Seconds allowed for writing one shard.
+        cluster: Whether other nodes write to the tier too.
     """
 
     def __init__(
@@ -97,7 +101,7 @@ class ObjectTier:
         timeout: float = 1800.0,
         cluster: bool = False,
     ) -> None:
-        """Raises `UsageError` where the library for object stores is missing, or cannot use `url`."""
+        """Create the tier. Raise `UsageError` if obstore is not installed or cannot use `url`."""
         self.url = url
         self.node = node
         self._store = ObjectStoreAt(url, endpoint=endpoint, clock=clock, patience=min(PATIENCE, timeout))
@@ -109,7 +113,7 @@ class ObjectTier:
         self._cluster = cluster
 
     def identity(self) -> str:
-        """See `Tier.identity`. Told from the address: it is known while the store is away."""
+        """See `Tier.identity`. The ID is derived from the URL, so it is known even if the store is unreachable."""
         return xxhash.xxh3_128_hexdigest(self.url.encode()) if self._cluster else ""
 
     # ------------------------------------------------------------------------------------------ tokens
@@ -119,11 +123,11 @@ class ObjectTier:
         self._fence(job, f"opening epoch {token.epoch}").open(token)
 
     def newest_token(self, job: str) -> Token | None:
-        """See `Tier.newest_token`. Raises `FormatError` when the fence's object is damaged."""
+        """See `Tier.newest_token`. Raises `FormatError` if the fence object is damaged."""
         try:
             return self._fence(job, "reading the newest epoch").newest()
         except FileNotFoundError:
-            return None  # overtaken this very moment: whoever did it knows better
+            return None  # a newer epoch just replaced the fence object
 
     # ------------------------------------------------------------------------------------------ writing
 
@@ -142,18 +146,20 @@ class ObjectTier:
         inventory = self._inventory(job, f"writing the shard of rank {rank} of {checkpoint}")
         store = inventory.store
         manifest = ShardManifest.from_write(shard, self.node)
-        until = self._clock() + self._timeout
-        bounds = Bounds(self._clock, limiter, cancel, until if deadline is None else min(until, deadline), progress)
+        timeout_at = self._clock() + self._timeout
+        bounds = Bounds(
+            self._clock, limiter, cancel, timeout_at if deadline is None else min(timeout_at, deadline), progress
+        )
         fence, writer = ObjectFence(store, job), by or shard.token
         fence.open(writer)
-        place = inventory.place(checkpoint)
-        if writer.epoch > checkpoint.epoch:  # else a sweep takes it for one of an overtaken epoch
-            store.put(f"{place}/{writing_name(writer.epoch)}", b"")
+        prefix = inventory.place(checkpoint)
+        if writer.epoch > checkpoint.epoch:  # keep a sweep from treating the objects as stale
+            store.put(f"{prefix}/{writing_name(writer.epoch)}", b"")
         existing = self._existing(inventory, manifest)
         if existing is not None:
             return replace(existing, store=self.identity())
-        name = f"{place}/{shard_name(rank)}"
-        what = f"rank {rank}: {self.url}/{name}"
+        name = f"{prefix}/{shard_name(rank)}"
+        label = f"rank {rank}: {self.url}/{name}"
         upload = Upload(
             store,
             shard.fd,
@@ -162,29 +168,31 @@ class ObjectTier:
             shard.chunks,
             shard.digests,
             bounds,
-            what,
+            label,
             lambda: fence.check(writer),
             self._stall,
         )
-        tag = upload.run(name)
+        e_tag = upload.run(name)
         encoded = manifest.encode()
         with _taken_back(store, name):
             found = store.size(name)
-            if found.nbytes != length or (tag and found.e_tag and found.e_tag != tag):
+            if found.nbytes != length or (e_tag and found.e_tag and found.e_tag != e_tag):
                 raise VerificationFailed(
-                    f"{what}: the store has {found.nbytes} bytes there (entity tag {found.e_tag}), not the {length} "
-                    f"that were sent ({tag})."
+                    f"{label}: the stored object differs from the upload: expected {length} bytes (ETag {e_tag}), got "
+                    f"{found.nbytes} bytes (ETag {found.e_tag})."
                 )
             if self._readback:
-                again = replace(bounds, limiter=None, progress=None)
-                Download(store, shard.chunks, shard.digests, again, f"{what} read back", stall=self._stall).run(name)
+                readback_control = replace(bounds, limiter=None, progress=None)
+                Download(
+                    store, shard.chunks, shard.digests, readback_control, f"{label} read back", stall=self._stall
+                ).run(name)
             fence.check(writer)
-            store.put(f"{place}/{shard_manifest_name(rank)}", encoded)
+            store.put(f"{prefix}/{shard_manifest_name(rank)}", encoded)
         record = manifest.record(f"{self.url}/{name}", manifest_digest(encoded))
         return replace(record, store=self.identity())
 
     def _existing(self, inventory: ObjectInventory, manifest: ShardManifest) -> ShardRecord | None:
-        """The record of the same shard when it is there already; makes room for `manifest` when another one is."""
+        """Return the record of an identical stored shard. Otherwise remove any other manifest of this rank."""
         checkpoint, rank = manifest.checkpoint, manifest.rank
         objects = inventory.of(checkpoint)
         name = shard_manifest_name(rank)
@@ -192,14 +200,14 @@ class ObjectTier:
             found = inventory.shards(checkpoint, [rank], objects)[rank]
             if isinstance(found, tuple) and found[0].written_on(manifest.node) == manifest:
                 return found[1]
-        place = inventory.place(checkpoint)
+        prefix = inventory.place(checkpoint)
         if CHECKPOINT_MANIFEST in objects:
             raise UsageError(
-                f"{self.url}/{place} is committed and cannot take another shard of rank {rank}.",
+                f"{self.url}/{prefix} is committed and cannot accept another shard of rank {rank}.",
                 hint="Delete the checkpoint first, if it is damaged.",
             )
         if name in objects:
-            inventory.store.remove([f"{place}/{name}"])
+            inventory.store.remove([f"{prefix}/{name}"])
         return None
 
     def commit(
@@ -215,10 +223,10 @@ class ObjectTier:
         parent: CheckpointId | None = None,
         by: Token | None = None,
     ) -> DurableCheckpoint:
-        """See `Tier.commit`. All shards lie in this store."""
+        """See `Tier.commit`. All shards must be in this store."""
         inventory = self._inventory(job, f"committing {checkpoint}")
-        place = inventory.place(checkpoint)
-        refusal = f"{self.url}/{place} cannot be committed"
+        prefix = inventory.place(checkpoint)
+        refusal = f"{self.url}/{prefix} cannot be committed"
         manifest = CheckpointManifest.from_records(
             job,
             checkpoint,
@@ -229,27 +237,27 @@ class ObjectTier:
             world=world,
             parent=parent,
             node=self.node,
-            where=f"{self.url}/{place}",
+            where=f"{self.url}/{prefix}",
         )
         ordered = sorted(records, key=lambda record: record.rank)
         foreign = next((record for record in ordered if record.store != ordered[0].store), None)
         if foreign is not None:
             raise UsageError(
-                f"{refusal}: node {foreign.node} has written the shard of rank {foreign.rank} to another place.",
+                f"{refusal}: node {foreign.node} wrote the shard of rank {foreign.rank} to a different store.",
                 hint="All nodes of a job need the same durable_url.",
             )
         fence = ObjectFence(inventory.store, job)
         fence.check(by or token)
         stored = self._check_parts(inventory, checkpoint, ordered, token, world, refusal)
         fence.check(by or token)
-        name = f"{place}/{CHECKPOINT_MANIFEST}"
+        name = f"{prefix}/{CHECKPOINT_MANIFEST}"
         if not inventory.store.create(name, manifest.encode()) and not self._is_committed(inventory, manifest):
-            inventory.store.put(name, manifest.encode())  # a damaged one: all shards were just looked at
+            inventory.store.put(name, manifest.encode())  # replace a damaged manifest: all shards were just checked
         return DurableCheckpoint(
             job=job,
             checkpoint=checkpoint,
             state="complete",
-            path=f"{self.url}/{place}",
+            path=f"{self.url}/{prefix}",
             token=token,
             parent=parent,
             updates=updates,
@@ -268,31 +276,31 @@ class ObjectTier:
         world: int,
         refusal: str,
     ) -> list[ShardRecord]:
-        """The shards that `records` are about, as they lie here; raises `VerificationFailed` if one is not that one."""
+        """Return the stored shards for `records`. Raise `VerificationFailed` if one is missing or differs."""
         found = inventory.shards(checkpoint, range(world), inventory.of(checkpoint))
         stored = []
         for record in records:
-            one = found[record.rank]
-            if isinstance(one, FileNotFoundError):
+            result = found[record.rank]
+            if isinstance(result, FileNotFoundError):
                 raise VerificationFailed(
-                    f"{refusal}: rank {record.rank}: {one.filename} is missing.",
+                    f"{refusal}: rank {record.rank}: {result.filename} is missing.",
                     hint="All nodes of a job need the same durable_url: they share one store.",
                 )
-            if isinstance(one, FormatError):
-                raise VerificationFailed(f"{refusal}: rank {record.rank}: {one.message}")
-            manifest, there = one
-            check_stored_shard(record, manifest, there, token, world, refusal)
-            stored.append(there)
+            if isinstance(result, FormatError):
+                raise VerificationFailed(f"{refusal}: rank {record.rank}: {result.message}")
+            manifest, stored_record = result
+            check_stored_shard(record, manifest, stored_record, token, world, refusal)
+            stored.append(stored_record)
         return stored
 
     def _is_committed(self, inventory: ObjectInventory, manifest: CheckpointManifest) -> bool:
-        """Whether `manifest` is there already; False for a damaged one; raises `UsageError` if another one is."""
+        """Return whether `manifest` is already stored and intact. Raise `UsageError` if a different one is."""
         try:
             found = inventory.committed(manifest.checkpoint)
         except FormatError:
             return False
         except FileNotFoundError as error:
-            raise VerificationFailed(f"{error.filename} was deleted while the checkpoint was committed.") from error
+            raise VerificationFailed(f"{error.filename} was deleted during the commit.") from error
         check_same_commit(found, manifest, f"{self.url}/{inventory.place(manifest.checkpoint)}")
         return True
 
@@ -324,7 +332,7 @@ class ObjectTier:
         cancel: Cancel | None = None,
         progress: Callable[[int], None] | None = None,
     ) -> Sequence[VerifyLine]:
-        """See `Tier.verify`. `progress` is told the bytes read, of all shards together."""
+        """See `Tier.verify`. `progress` receives the bytes read across all shards."""
         inventory = self._inventory(job, f"verifying {checkpoint}")
 
         def verify_one(record: ShardRecord, on_progress: Callable[[int], None] | None) -> VerifyLine:
@@ -336,23 +344,23 @@ class ObjectTier:
     def _verify(
         self, inventory: ObjectInventory, checkpoint: CheckpointId, record: ShardRecord, bounds: Bounds
     ) -> VerifyLine:
-        """Read one shard whole. Damage is the answer; `Degraded` (cancelled, the store is away) is raised."""
+        """Verify one shard. Damage is returned in the result; cancellation or an outage raises `Degraded`."""
         name = f"{inventory.place(checkpoint)}/{shard_name(record.rank)}"
-        what = f"rank {record.rank}: {self.url}/{name}"
+        label = f"rank {record.rank}: {self.url}/{name}"
         try:
             objects = {shard_name(record.rank): inventory.store.size(name)}
             found = inventory.shards(checkpoint, [record.rank], objects)[record.rank]
             if isinstance(found, Exception):
                 raise found
-            manifest, there = found
-            if there.manifest_digest != record.manifest_digest:
-                raise FormatError("its manifest is not the one that the checkpoint was committed with.")
+            manifest, stored = found
+            if stored.manifest_digest != record.manifest_digest:
+                raise FormatError("its manifest differs from the one that the checkpoint was committed with.")
             download = Download(
                 inventory.store,
                 manifest.chunks(),
                 manifest.digests,
                 bounds,
-                what,
+                label,
                 stop_at_first=False,
                 stall=self._stall,
             )
@@ -361,15 +369,15 @@ class ObjectTier:
         except Degraded:
             raise
         except BaftError as error:
-            return VerifyLine(False, f"{what}: {error.message}", record.rank, nbytes=record.nbytes)
+            return VerifyLine(False, f"{label}: {error.message}", record.rank, nbytes=record.nbytes)
         except FileNotFoundError as error:
-            return VerifyLine(False, f"{what}: {error.filename} is missing.", record.rank, nbytes=record.nbytes)
-        return outcome(what, record.rank, manifest.nbytes, bad, download.describe, tensors)
+            return VerifyLine(False, f"{label}: {error.filename} is missing.", record.rank, nbytes=record.nbytes)
+        return outcome(label, record.rank, manifest.nbytes, bad, download.describe, tensors)
 
     def _header(self, name: str) -> bytes:
         first = self._store.part(name, 0, 8)
         if len(first) != 8:
-            raise FormatError(f"{self.url}/{name} ends inside its header")
+            raise FormatError(f"{self.url}/{name} is truncated inside its header")
         return self._store.part(name, 0, header_length(first))
 
     def fetch(
@@ -386,27 +394,28 @@ class ObjectTier:
     ) -> FetchedShard:
         """See `Tier.fetch`."""
         inventory = self._inventory(job, f"reading the shard of rank {rank} of {checkpoint}", saved_as)
-        place = inventory.place(checkpoint)
+        prefix = inventory.place(checkpoint)
         try:
             committed = inventory.committed(checkpoint)
         except FileNotFoundError as error:
-            text = f"{self.url}/{place} has no {CHECKPOINT_MANIFEST}: it is not complete."
+            text = f"{self.url}/{prefix} is incomplete: it has no {CHECKPOINT_MANIFEST}."
             raise VerificationFailed(text) from error
         manifest, record = inventory.part(committed, rank)
-        name = f"{place}/{shard_name(rank)}"
-        what = f"rank {rank}: {self.url}/{name}"
+        name = f"{prefix}/{shard_name(rank)}"
+        label = f"rank {rank}: {self.url}/{name}"
         if manifest.nbytes > sink.room:
-            raise NoRoom(f"{what} has {manifest.nbytes} bytes, there is room for {sink.room}.")
+            raise NoRoom(f"{label} has {manifest.nbytes} bytes, but the destination holds only {sink.room}.")
         table = manifest.chunks()
         bounds = Bounds(self._clock, None, cancel, deadline, progress)
-        Download(inventory.store, table, manifest.digests, bounds, what, sink, stall=self._stall).run(name)
+        Download(inventory.store, table, manifest.digests, bounds, label, sink, stall=self._stall).run(name)
         return FetchedShard(record, manifest.updates, manifest.world, tuple(table), manifest.digests)
 
     @contextmanager
     def lend(self, job: str, checkpoint: CheckpointId, rank: int) -> Iterator[LentShard]:
-        """Every node reads from the store itself: raises `VerificationFailed`."""
+        """Raise `VerificationFailed`: every node reads from the object store directly."""
         raise VerificationFailed(
-            f"rank {rank}: {checkpoint} of job {job} lies in {self.url}, which this node does not lend from.",
+            f"rank {rank}: {checkpoint} of job {job} is stored in {self.url}, and this node does not serve shards "
+            "from an object store.",
             hint="Give all nodes the same durable_url.",
         )
         yield
@@ -441,7 +450,7 @@ class ObjectTier:
     # ------------------------------------------------------------------------------------------ removing
 
     def delete(self, job: str, checkpoint: CheckpointId, *, token: Token | None = None) -> int:
-        """See `Tier.delete`. Whoever reads it finds its objects gone, and says so."""
+        """See `Tier.delete`. Concurrent readers do not block the deletion; their reads fail."""
         inventory = self._inventory(job, f"deleting {checkpoint}")
         if token is not None:
             ObjectFence(inventory.store, job).check(token)
@@ -469,7 +478,7 @@ class ObjectTier:
             check_not_pinned(self.tags(inventory.job), checkpoint)
 
     def sweep(self, job: str, *, dry_run: bool = False) -> Sweep:
-        """See `Tier.sweep`. What is complete stays, and all that the newest epoch may be writing."""
+        """See `Tier.sweep`. Keeps complete checkpoints and anything that the newest epoch may be writing."""
         inventory = self._inventory(job, "sweeping")
         _, names = inventory.store.children(f"{job}/")
         newest = max((epoch for epoch in map(fence_epoch, names) if epoch is not None), default=0)
@@ -478,24 +487,24 @@ class ObjectTier:
         for checkpoint, listed in inventory.objects().items():
             if not _is_left(checkpoint, listed, newest) or self._is_relocated(job):
                 continue
-            objects = inventory.of(checkpoint)  # a start that began from it may be writing it by now
+            objects = inventory.of(checkpoint)  # an attempt that resumed from it may have started writing
             if not _is_left(checkpoint, objects, newest):
                 continue
-            place = inventory.place(checkpoint)
+            prefix = inventory.place(checkpoint)
             if not dry_run:
-                _remove(inventory.store, place, objects)
+                _remove(inventory.store, prefix, objects)
             nbytes = sum(found.nbytes for found in objects.values())
-            lines.append(f"{self.url}/{place}: {nbytes} bytes, its epoch was overtaken before it was complete")
+            lines.append(f"{self.url}/{prefix}: {nbytes} bytes, an incomplete checkpoint of a superseded epoch")
             total += nbytes
         problems = []
         try:
             lines += self._end_uploads(inventory, newest, dry_run=dry_run)
-        except (OSError, ValueError, SyntaxError) as error:  # SyntaxError: what came is no XML
+        except (OSError, ValueError, SyntaxError) as error:  # SyntaxError: the response is not XML
             problems.append(f"{self.url}/{job}: interrupted uploads cannot be removed: {type(error).__name__}.")
         return Sweep(tuple(lines), total, tuple(problems))
 
     def _end_uploads(self, inventory: ObjectInventory, newest: int, *, dry_run: bool) -> Sequence[str]:
-        """End uploads of overtaken epochs, which can name nothing. A line for each."""
+        """Abort the uploads of superseded epochs, which can never be published. Return one line for each."""
         lines = []
         if self._uploads is None:
             return []
@@ -531,33 +540,33 @@ class ObjectTier:
             check_job_name(name)
         except JobNameError:
             return False
-        below, objects = self._store.children(f"{name}/")
-        return any(checkpoint_of(one) for one in below) or any(fence_epoch(one) for one in objects)
+        prefixes, objects = self._store.children(f"{name}/")
+        return any(checkpoint_of(one) for one in prefixes) or any(fence_epoch(one) for one in objects)
 
 
 @contextmanager
 def _taken_back(store: ObjectStoreAt, name: str) -> Iterator[None]:
-    """After an error the object `name` goes again."""
+    """Delete the object `name` if the block raises."""
     try:
         yield
     except FileNotFoundError as error:
-        raise VerificationFailed(f"{error.filename} was deleted while its shard was written.") from error
+        raise VerificationFailed(f"{error.filename} was deleted while its shard was being written.") from error
     except BaseException as error:
         try:
             store.remove([name])
-        except BaftError as second:
+        except BaftError as cleanup_error:
             if isinstance(error, BaftError):
-                error.message += f" What was written could not be removed: {second.message}"
+                error.message += f" The written object could not be removed: {cleanup_error.message}"
         raise
 
 
 def _is_left(checkpoint: CheckpointId, objects: Objects, newest: int) -> bool:
-    """Whether these are of an incomplete checkpoint that nobody can complete any more."""
+    """Return whether `objects` form an incomplete checkpoint that no attempt can complete any more."""
     return bool(objects) and CHECKPOINT_MANIFEST not in objects and writing_epoch(checkpoint, objects) < newest
 
 
 def _remove(store: ObjectStoreAt, place: str, objects: Objects) -> int:
-    """A checkpoint: MANIFEST first, so that no interruption leaves one whose shards are missing. Bytes freed."""
+    """Delete a checkpoint and return the bytes freed. MANIFEST goes first, so it never refers to missing shards."""
     if CHECKPOINT_MANIFEST in objects:
         store.remove([f"{place}/{CHECKPOINT_MANIFEST}"])
     store.remove(f"{place}/{name}" for name in objects if name != CHECKPOINT_MANIFEST)

@@ -1,12 +1,11 @@
-"""A slot's image into an object: in parts, several on their way at once, each digested before it leaves.
+"""Upload a shard from a slot with a concurrent multipart upload, verifying each part before it is sent.
 
-A part is read from the slot with `preadv` into memory of its own, and the bytes that are digested are those that are
-sent: whoever may write to a slot may also change it or cut it off at any moment. The store puts the parts together only
-when the last one has come, so nobody ever sees half an object. Memory: `AT_ONCE` + 2 parts.
+A process that can write to the slot can change or truncate it at any time. Each part is therefore copied with `preadv`
+into a private buffer, so that the hashed bytes are the bytes sent. The store assembles the object only after the last
+part, so partial objects are never visible. Memory use is `MAX_CONCURRENT_PARTS` + 2 parts.
 
-Nobody may be kept waiting by a store that hangs. `Patience` ends an upload that does not get on, and one that takes too
-long altogether. One that ends in order (damage, fenced, cancelled between two parts) takes its parts back from the
-store; one whose store does not answer cannot.
+`TransferWatchdog` aborts an upload that stalls or exceeds its deadline. After an orderly failure (damage, fencing, or
+cancellation between parts) the uploaded parts are deleted. If the store is unresponsive, they remain.
 """
 
 from __future__ import annotations
@@ -27,24 +26,24 @@ from baftd.storage.objectstore.errors import translate
 __all__ = ["AT_ONCE", "PART", "STALL", "Patience", "Upload", "part_size"]
 
 PART = 8 << 20
-"""Bytes of a part. Stores take at most 10,000 of them, all but the last of one size; S3 none below 5 MiB."""
+"""Default part size. Stores accept at most 10,000 parts, equal in size except the last. S3 requires at least 5 MiB."""
 AT_ONCE = 8
-"""Parts on their way."""
+"""Maximum number of parts in flight."""
 STALL = 60.0
-"""Seconds without any part getting through after which a store is given up."""
+"""Seconds without a completed part after which a transfer is aborted."""
 _MOST_PARTS = 9000
 _GRACE = 5.0
-"""Seconds that a cancelled upload gets to take its parts back."""
+"""Seconds that a canceled upload gets to delete its parts."""
 
 
 def part_size(length: int) -> int:
-    """Bytes of a part of an object of `length` bytes: `PART`, or as many mebibytes as it takes."""
-    least = -(-length // _MOST_PARTS)
-    return max(PART, -(-least // (1 << 20)) << 20)
+    """Return the part size for an object of `length` bytes: `PART_BYTES`, or more whole MiB if needed."""
+    minimum = -(-length // _MOST_PARTS)
+    return max(PART, -(-minimum // (1 << 20)) << 20)
 
 
 class Patience:
-    """When a transfer is given up. `stall`: seconds without a sign of life; `bounds` may cancel it or set its end."""
+    """Decides when to abort a transfer: on cancellation, at its deadline, or after a stall."""
 
     def __init__(self, what: str, bounds: Bounds, stall: float = STALL) -> None:
         self._what = what
@@ -54,43 +53,42 @@ class Patience:
         self._cancelled: float | None = None
 
     def alive(self) -> None:
-        """The store has taken or given something."""
+        """Record that the transfer made progress."""
         self._heard = self._bounds.clock()
 
     def give_up(self) -> BaftError | None:
-        """The reason to end it now."""
+        """Return the error to abort the transfer with, or None to continue."""
         now, bounds = self._bounds.clock(), self._bounds
         if bounds.cancel is not None and bounds.cancel.is_set():
             self._cancelled = self._cancelled if self._cancelled is not None else now
             if now - self._cancelled > _GRACE:
-                return Degraded(f"{self._what} was cancelled.")
+                return Degraded(f"{self._what} was canceled.")
         if bounds.deadline is not None and now >= bounds.deadline:
             return Degraded(
                 f"{self._what} did not finish before its deadline.",
-                hint="The store is too slow: raise durable_timeout, or durable_every, or the limit durable_rate.",
+                hint="The store is too slow: raise durable_timeout, durable_every or durable_rate.",
             )
         if now - self._heard > self._stall:
             return Degraded(
-                f"{self._what} was given up: the store has not taken a part for {self._stall:g} s.",
-                hint="`baftd doctor` tries the store.",
+                f"{self._what} was aborted: no part was transferred for {self._stall:g} s.",
+                hint="Run `baftd doctor` to test the store.",
             )
         return None
 
 
 class _Memory:
-    """Parts' memory, used again when the library has let go of it: pages that are touched for the first time cost more
-    than the copy."""
+    """Reuses part buffers once obstore releases them, because faulting in new pages costs more than the copy."""
 
     def __init__(self, size: int) -> None:
         self._size = size
         self._lent: list[tuple[bytearray, memoryview]] = []
 
     def take(self, size: int) -> memoryview:
-        """`size` bytes, at most those of a part, that nobody else looks at."""
-        for number, (_, lent) in enumerate(self._lent):
+        """Return an unused buffer of `size` bytes, at most one part."""
+        for number, (_, view) in enumerate(self._lent):
             try:
-                lent.release()
-            except BufferError:  # still on its way
+                view.release()
+            except BufferError:  # still in flight
                 continue
             buffer, _ = self._lent.pop(number)
             break
@@ -103,10 +101,11 @@ class _Memory:
 
 @dataclass
 class Upload:
-    """One image on its way. `what` names it in errors ("rank 3: s3://ckpt/gpt/step-8.e1/rank-00003.safetensors").
+    """Uploads one shard, which `source_fd` contains at `source_offset`.
 
-    `source_fd` holds the image at `source_offset`; `table` and `digests` as in `Tier.write_shard`. `before_end` is
-    called in a thread of its own when all parts are on their way; what it raises ends the upload, and nothing is named.
+    `table` and `digests` describe its chunks, as in `ShardWrite`. `label` identifies it in errors, for example "rank 3:
+    s3://ckpt/gpt/step-8.e1/rank-00003.safetensors". `before_complete` runs in a separate thread once all parts are
+    submitted. If it raises, the upload is aborted and no object is created.
     """
 
     store: ObjectStoreAt
@@ -125,8 +124,11 @@ class Upload:
     _digest: xxhash.xxh3_128 = field(default_factory=xxhash.xxh3_128)
 
     def run(self, name: str) -> str:
-        """Write the object `name`; its entity tag. Raises `VerificationFailed` when a chunk is not what its digest
-        says, `Degraded`, `NoRoom`, and what `before_end` raises."""
+        """Write the object `name` and return its ETag.
+
+        Raises `VerificationFailed` if a chunk does not match its digest, `Degraded` or `NoRoom`. Errors from
+        `before_complete` propagate.
+        """
         import obstore
 
         self._part = part_size(self.length)
@@ -139,7 +141,7 @@ class Upload:
                 self.store.bulk,
                 name,
                 self,
-                use_multipart=self.length > self._part,  # else it goes whole, in one request
+                use_multipart=self.length > self._part,  # otherwise a single request
                 chunk_size=self._part,
                 max_concurrency=AT_ONCE,
             )
@@ -149,7 +151,7 @@ class Upload:
             tag = run_until(work, self._patience.give_up)
         except BaftError:
             raise
-        except Exception as error:  # the library has no common base of what it raises
+        except Exception as error:  # obstore's exceptions have no common base class
             raise translate(error, self.store.what, f"{self.store.url}/{name}") from error
         self._tell(self.length)
         return tag
@@ -158,8 +160,10 @@ class Upload:
         return self
 
     async def __anext__(self) -> memoryview:
-        """The next part. Asked for when one of those before has got through, or few are on their way. Blocks the loop,
-        which has nothing else to do: the library sends in threads of its own."""
+        """Return the next part. obstore calls this whenever it has capacity for another one.
+
+        Blocking the event loop is harmless here, because obstore sends from its own threads.
+        """
         self._patience.alive()
         if self._at >= self.length:
             await asyncio.to_thread(self.before_end)
@@ -184,11 +188,13 @@ class Upload:
         while done < len(part):
             got = os.preadv(self.source_fd, [part[done:]], self.source_offset + self._at + done)
             if got == 0:
-                raise VerificationFailed(f"{self.what}: the slot was cut to less than {self.length} bytes of image.")
+                raise VerificationFailed(
+                    f"{self.what}: the slot was truncated to less than the shard's {self.length} bytes."
+                )
             done += got
 
     def _check(self, part: memoryview) -> None:
-        """Digest the part; compare each chunk that ends in it."""
+        """Hash the part and verify each chunk that ends in it."""
         at = 0
         while at < len(part):
             size = min(self._left, len(part) - at)
@@ -202,8 +208,8 @@ class Upload:
         number, (offset, size) = self._chunk, self.table[self._chunk]
         if self._digest.digest() != self.digests[16 * number : 16 * number + 16]:
             raise VerificationFailed(
-                f"{self.what}: chunk {number} of {len(self.table)} (bytes {offset} to {offset + size} of the image) "
-                "is not what its digest says; the slot has changed since it was sealed. The shard was not written."
+                f"{self.what}: chunk {number} of {len(self.table)} (bytes {offset} to {offset + size} of the shard) "
+                "does not match its digest; the slot has changed since it was sealed. The shard was not written."
             )
         self._digest.reset()
         self._chunk += 1
