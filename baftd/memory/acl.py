@@ -1,5 +1,8 @@
-"""POSIX access control lists, written as the kernel stores them: so that a trainer of another user may open its slots
-and nothing else. Works for the owner of a file without privileges, and needs no library."""
+"""POSIX access control lists that let another user's trainer open its slots and nothing else.
+
+The lists are written directly in the kernel's xattr format, which needs no library and no privileges beyond owning the
+file.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,7 @@ _NOBODY = 0xFFFFFFFF
 
 
 def acl_bytes(owner: int, users: Mapping[int, int]) -> bytes:
-    """The attribute for a file whose owner has permissions `owner`, the uids in `users` theirs, and nobody else any."""
+    """Encode an ACL that grants `owner` to the file's owner, `users[uid]` to each uid, and nothing to others."""
     entries = [(_USER_OBJ, owner, _NOBODY)]
     entries += [(_USER, permissions, uid) for uid, permissions in sorted(users.items())]
     entries.append((_GROUP_OBJ, 0, _NOBODY))
@@ -36,9 +39,9 @@ def acl_bytes(owner: int, users: Mapping[int, int]) -> bytes:
 
 
 def grant(path: str | os.PathLike[str], uids: Iterable[int], permissions: int, *, owner: int) -> None:
-    """Give `uids`, beside the owner, `permissions` on `path`, and nobody else any. No uids: nothing is changed.
+    """Grant `permissions` on `path` to `uids`, `owner` to its owner, and nothing to others.
 
-    Raises UsageError where the file system knows no access control lists.
+    Does nothing if `uids` is empty. Raises `UsageError` if the file system does not support ACLs.
     """
     users = dict.fromkeys(uids, permissions)
     if not users:
@@ -48,8 +51,8 @@ def grant(path: str | os.PathLike[str], uids: Iterable[int], permissions: int, *
     except OSError as error:
         if error.errno in (errno.ENOTSUP, errno.ENOSYS):
             raise UsageError(
-                f"{os.fspath(path)}: the file system has no access control lists, so the trainers of uids "
-                f"{sorted(users)} cannot be let in.",
+                f"{os.fspath(path)}: the file system does not support access control lists, so the trainers of uids "
+                f"{sorted(users)} cannot be given access.",
                 hint="Run the daemon as the trainers' user, or put shm_dir on a tmpfs with POSIX ACL.",
             ) from error
         raise

@@ -1,13 +1,13 @@
-"""Directories of the shared-memory arena: who owns them, which files belong there, what may be removed.
+"""The directory layout of the shared-memory arena, its ownership checks and its cleanup.
 
-    <shm_dir>/baftd-<uid>/                      0700; incarnation: text, which life of this memory it is
+    <shm_dir>/baftd-<uid>/                      0700; the file `incarnation` holds the node instance ID
     <shm_dir>/baftd-<uid>/<job>/                0700
         rank-00000.control  rank-00000.lock  rank-00000.slot-0 ...  journal
-        rank-00003.copy-0  rank-00003.copy-0.facts ...  of ranks of other nodes
-        parity-0  parity-0.facts ...                    of shards of other nodes together
+        rank-00003.copy-0  rank-00003.copy-0.facts ...  peer replicas of other nodes' shards, and their metadata
+        parity-0  parity-0.facts ...                    parity of other nodes' shards, and its metadata
 
-/dev/shm is open to everyone, so the directory of the daemon is believed only if it is a directory, ours, and writable
-by nobody else; what lies inside is then ours as well. Symbolic links are never followed.
+/dev/shm is world-writable. The daemon therefore trusts its directory, and everything in it, only if it is a real
+directory that the daemon's user owns and nobody else can write to. Symlinks are never followed.
 """
 
 from __future__ import annotations
@@ -55,14 +55,14 @@ class ArenaRoot:
         self.path = os.path.join(self.shm_dir, f"baftd-{self.uid}")
 
     def create(self, clients: Iterable[int] = ()) -> None:
-        """Make the directory, or check the one that is there. `clients`: uids that may pass through it.
+        """Create the directory, or validate the existing one. The uids in `clients` may traverse it.
 
-        Raises UsageError if it is somebody else's or not a directory, OSError.
+        Raises `UsageError` if another user owns it or it is not a directory, and `OSError`.
         """
         _make_directory(self.path, self.uid, clients)
 
     def check(self) -> bool:
-        """Whether the directory is there. Raises UsageError, as `create`, if it cannot be trusted."""
+        """Return whether the directory exists. Raise `UsageError`, like `create`, if it cannot be trusted."""
         try:
             _check_directory(self.path, self.uid)
         except FileNotFoundError:
@@ -70,11 +70,11 @@ class ArenaRoot:
         return True
 
     def job(self, name: str) -> JobArena:
-        """The directory of a job; nothing is made. Raises JobNameError."""
+        """Return a job's arena without creating it. Raise `JobNameError` for an invalid name."""
         return JobArena(self, check_job_name(name))
 
     def jobs(self) -> list[str]:
-        """Names of the jobs that have a directory, sorted."""
+        """Return the sorted names of the jobs that have a directory."""
         names = []
         for entry in _entries(self.path):
             with contextlib.suppress(JobNameError):
@@ -83,11 +83,11 @@ class ArenaRoot:
         return sorted(names)
 
     def usage(self) -> int:
-        """Bytes of memory that all files here occupy."""
+        """Return the bytes of memory used by all jobs' files."""
         return sum(self.job(name).usage() for name in self.jobs())
 
     def incarnation(self) -> str:
-        """Which life of this memory it is, as `set_incarnation` wrote it; empty if it has no name (it is new)."""
+        """Return the node instance ID stored by `set_instance_id`, or "" if the arena is new."""
         try:
             with open(os.path.join(self.path, _INCARNATION), encoding="ascii") as file:
                 return file.read(64).strip()
@@ -95,7 +95,7 @@ class ArenaRoot:
             return ""
 
     def set_incarnation(self, value: str) -> None:
-        """Name this life of the memory. The name is lost with the memory, which is its purpose."""
+        """Store the node instance ID. It is meant to be lost together with the shared memory."""
         temporary = os.path.join(self.path, f"{_INCARNATION}.new")
         with contextlib.suppress(FileNotFoundError):
             os.unlink(temporary)
@@ -105,7 +105,7 @@ class ArenaRoot:
         os.rename(temporary, os.path.join(self.path, _INCARNATION))
 
     def remove_if_empty(self) -> bool:
-        """Remove the directory if no job is left in it; False if something is."""
+        """Remove the directory if it contains no jobs. Return False if it is not empty."""
         if any(entry.name not in (_INCARNATION, f"{_INCARNATION}.new") for entry in _entries(self.path)):
             return False
         for name in (_INCARNATION, f"{_INCARNATION}.new"):
@@ -126,7 +126,7 @@ class JobArena:
         self._clients: tuple[int, ...] = ()
 
     def create(self, clients: Iterable[int] = ()) -> None:
-        """Make the directory, or check the one that is there. `clients`: uids whose trainers get their files."""
+        """Create the directory, or validate the existing one. The uids in `clients` get access to their files."""
         self._clients = tuple(clients)
         self.root.create(self._clients)
         _make_directory(self.path, self.root.uid, self._clients)
@@ -134,34 +134,34 @@ class JobArena:
     # ------------------------------------------------------------------------------------ names
 
     def slot_path(self, rank: int, index: int) -> str:
-        """Path of a slot."""
+        """Return the path of a slot."""
         return os.path.join(self.path, f"rank-{rank:05d}.slot-{index}")
 
     def copy_path(self, rank: int, place: int) -> str:
-        """Path of a copy of another node's shard."""
+        """Return the path of a peer replica's buffer."""
         return os.path.join(self.path, f"rank-{rank:05d}.copy-{place}")
 
     def parity_path(self, place: int) -> str:
-        """Path of parity of other nodes' shards."""
+        """Return the path of a parity buffer."""
         return os.path.join(self.path, f"parity-{place}")
 
     def control_path(self, rank: int) -> str:
-        """Path of a rank's control page."""
+        """Return the path of a rank's control page."""
         return os.path.join(self.path, f"rank-{rank:05d}.control")
 
     def lock_path(self, rank: int) -> str:
-        """Path of the file on which the rank's process holds its record lock; nothing else ever opens it there."""
+        """Return the path of a rank's lock file. The trainer must open it only to take its record lock."""
         return os.path.join(self.path, f"rank-{rank:05d}.lock")
 
     @property
     def journal_path(self) -> str:
-        """Path of the journal of the slots' lives."""
+        """The path of the journal that records slot state changes."""
         return os.path.join(self.path, "journal")
 
     # ------------------------------------------------------------------------------------ files
 
     def create_slot(self, rank: int, index: int, image_capacity: int, *, numa_node: int = -1) -> SlotFile:
-        """Make a slot and let the job's clients in. Raises NoRoom, FileExistsError, UsageError."""
+        """Create a slot that the job's clients can access. Raise `NoRoom`, `FileExistsError` or `UsageError`."""
         slot = SlotFile.create(self.slot_path(rank, index), image_capacity, numa_node=numa_node)
         try:
             self.let_in(slot.path)
@@ -172,7 +172,7 @@ class JobArena:
         return slot
 
     def create_lock(self, rank: int) -> str:
-        """Make the rank's lock file unless it is there; return its path."""
+        """Create the rank's lock file if it does not exist, and return its path."""
         path = self.lock_path(rank)
         try:
             fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
@@ -187,7 +187,7 @@ class JobArena:
         acl.grant(path, self._clients, acl.READ | acl.WRITE, owner=acl.READ | acl.WRITE)
 
     def slots(self) -> list[SlotRef]:
-        """Slot files that are there, by rank and index."""
+        """Return the existing slot files, ordered by rank and index."""
         found = []
         for entry in _entries(self.path):
             match = _RANK_FILE.fullmatch(entry.name)
@@ -196,56 +196,56 @@ class JobArena:
         return sorted(found)
 
     def keeps_others(self) -> bool:
-        """Whether copies or parity of other nodes' shards have a file here."""
+        """Return whether the directory has peer replicas or parity of other nodes' shards."""
         patterns = (_COPY_FILE, _PARITY_FILE)
         return any(pattern.fullmatch(entry.name) for entry in _entries(self.path) for pattern in patterns)
 
     def copies(self) -> list[tuple[int, int]]:
-        """(rank, place) of the copies of other nodes' shards that have a file here."""
+        """Return the (rank, buffer) of every peer replica that has a file."""
         matches = (_COPY_FILE.fullmatch(entry.name) for entry in _entries(self.path))
         return sorted({(int(match[1]), int(match[2])) for match in matches if match})
 
     def ranks(self) -> list[int]:
-        """Ranks that have a slot, a control page or a lock here."""
+        """Return the ranks that have a slot, a control page or a lock file."""
         matches = (_RANK_FILE.fullmatch(entry.name) for entry in _entries(self.path))
         return sorted({int(match[1]) for match in matches if match})
 
     def usage(self) -> int:
-        """Bytes of memory that the files occupy."""
+        """Return the bytes of memory used by the job's files."""
         return sum(_occupied(entry) for entry in _entries(self.path))
 
     def last_change(self) -> float:
-        """When a file here was last written by a system call or made (wall clock of this node, seconds); 0: never.
+        """Return the latest modification time of the job's files as local Unix time, or 0 if there are none.
 
-        Only for deciding what is oldest: copies through a mapping need not show.
+        Use this only to rank jobs by age: writes through a mapping may not update it.
         """
         times = [entry.stat(follow_symlinks=False).st_mtime for entry in _entries(self.path)]
         return max(times, default=0.0)
 
     def holders(self) -> dict[int, int]:
-        """Ranks whose lock is held by a living process, with its PID (0: in another PID namespace)."""
+        """Map each rank whose lock is held to the holder's PID, which is 0 in another PID namespace."""
         held = {rank: lock_holder(self.lock_path(rank)) for rank in self.ranks()}
         return {rank: pid for rank, pid in held.items() if pid is not None}
 
     # ------------------------------------------------------------------------------------ removing
 
     def remove_slot(self, rank: int, index: int) -> None:
-        """Remove a slot's name. Processes that map it keep the memory until they let go; nothing is truncated."""
+        """Unlink a slot without truncating it. Processes that have it mapped keep its memory until they unmap it."""
         with contextlib.suppress(FileNotFoundError):
             freeing.unlink(self.slot_path(rank, index))
 
     def remove_rank(self, rank: int) -> None:
-        """Remove all files of a rank of this node."""
+        """Remove all files of a local rank."""
         self._remove(lambda match: match is not None and int(match[1]) == rank)
 
     def remove(self) -> list[str]:
-        """Remove all files of ours and the directory; return what is not ours and stays (the directory with it)."""
+        """Remove baftd's files and the directory. Return any unknown files, which are kept with the directory."""
         self._remove(lambda match: True)
-        strange = sorted(entry.path for entry in _entries(self.path))
-        if not strange:
+        unknown = sorted(entry.path for entry in _entries(self.path))
+        if not unknown:
             with contextlib.suppress(FileNotFoundError):
                 os.rmdir(self.path)
-        return strange
+        return unknown
 
     def _remove(self, chosen: Callable[[re.Match[str] | None], bool]) -> None:
         for entry in _entries(self.path):
@@ -261,21 +261,21 @@ class JobArena:
 
 
 class Claim(Enum):
-    """What the daemon knows of a job that has files here."""
+    """The state of a job that has files in the arena, as the daemon knows it."""
 
     LIVE = "live"
     """Training, restoring, or pinned: nothing is removed."""
     UNFINISHED = "unfinished"
     """Crashed, or ended without `finish`: kept for the retention time."""
     FINISHED = "finished"
-    """Removed at once."""
+    """Removed immediately."""
     UNKNOWN = "unknown"
-    """No job of that name: kept as an unfinished one, for its slots may be all that is left of it."""
+    """Not known to the daemon. Treated as unfinished, because its slots may be its only remaining state."""
 
 
 @dataclass(frozen=True)
 class Swept:
-    """What was removed, or with dry_run would be. `bytes` of memory become free."""
+    """A job directory that was removed, or would be in a dry run. `bytes` is the memory freed."""
 
     job: str
     path: str
@@ -291,10 +291,10 @@ def sweep(
     now: float,
     dry_run: bool = False,
 ) -> list[Swept]:
-    """Remove what nobody holds and no job wants.
+    """Remove the directories of jobs that are no longer needed.
 
-    A job whose lock a living process holds stays, whatever `claim` says. Finished jobs go; unfinished ones `retention`
-    seconds after the last change (`now`: wall clock of this node, seconds). Raises UsageError if the arena's
+    Finished jobs are removed immediately, and unfinished ones `retention` seconds after their last change. A job whose
+    lock is held by a live process is always kept. `now` is local Unix time. Raises `UsageError` if the arena's
     directory cannot be trusted.
     """
     if not root.check():
@@ -302,23 +302,23 @@ def sweep(
     removed: list[Swept] = []
     for name in root.jobs():
         arena = root.job(name)
-        wanted = claim(name)
-        if wanted is Claim.LIVE or arena.holders():
+        liveness = claim(name)
+        if liveness is Claim.LIVE or arena.holders():
             continue
         age = now - arena.last_change()
-        if wanted is Claim.FINISHED:
+        if liveness is Claim.FINISHED:
             removed.append(_sweep_job(arena, "the job has finished", dry_run))
         elif age >= retention:
-            removed.append(_sweep_job(arena, f"{wanted.value}, untouched for {age / 3600:.1f} h", dry_run))
+            removed.append(_sweep_job(arena, f"{liveness.value}, untouched for {age / 3600:.1f} h", dry_run))
     return removed
 
 
 def _sweep_job(arena: JobArena, reason: str, dry_run: bool) -> Swept:
     size = arena.usage()
     if not dry_run:
-        strange = arena.remove()
-        if strange:
-            reason += f"; {len(strange)} files that are not of baftd stay ({strange[0]} ...)"
+        unknown = arena.remove()
+        if unknown:
+            reason += f"; kept {len(unknown)} files that baftd did not create ({unknown[0]} ...)"
     return Swept(arena.job, arena.path, size, reason)
 
 
@@ -335,16 +335,16 @@ def _make_directory(path: str, uid: int, clients: Iterable[int]) -> None:
 def _check_directory(path: str, uid: int) -> None:
     found = os.stat(path, follow_symlinks=False)
     if not stat.S_ISDIR(found.st_mode):
-        raise UsageError(f"{path} is not a directory (or a symbolic link), so it cannot hold slots.", hint="Remove it.")
+        raise UsageError(f"{path} is not a directory (or is a symlink), so it cannot hold slots.", hint="Remove it.")
     if found.st_uid != uid:
         raise UsageError(
-            f"{path} belongs to uid {found.st_uid}, not to {uid}: somebody else made it.",
+            f"{path} belongs to uid {found.st_uid}, not to {uid}: another user created it.",
             hint="Remove it, or choose another shm_dir.",
         )
     if found.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
         raise UsageError(
             f"{path} is writable by others (mode {stat.S_IMODE(found.st_mode):04o}), so its files cannot be trusted.",
-            hint="Remove it, or chmod 0700 if you know what lies in it.",
+            hint="Remove it, or run chmod 0700 on it if you trust its contents.",
         )
 
 

@@ -1,9 +1,11 @@
-"""The control page of a rank: 4 KiB of shared memory that client, copy engine and daemon see at once.
+"""A rank's control page: 4 KiB of memory shared by the client, the copy engine and the daemon.
 
-The daemon creates the file, the client writes it; the engine's gate, its progress and the fence are words in
-it, so that opening a window costs no message. `FIELDS` below is the one table of offsets; the C extension
-exports its own and a test compares them. All words are little-endian and naturally aligned; this module reads
-and writes whole words, which the CPUs we run on do in one piece. Only the engine relies on their order.
+The daemon creates the file and the client writes to it. The engine's gate, its progress and the staging barrier are
+words in the page, so opening a copy window needs no message. `FIELDS` defines the offsets. The C extension exports its
+own table, and a test compares the two.
+
+All words are little-endian and naturally aligned. This module reads and writes whole words, which is atomic on the
+supported CPUs. Only the engine depends on the ordering between words.
 """
 
 from __future__ import annotations
@@ -25,25 +27,25 @@ PAGE_BYTES = 4096
 MAGIC = int.from_bytes(b"BAFTCTL\x01", "little")
 VERSION = 1
 _NO_COPY = (0, 6)
-"""Of the word `engine`: IDLE, ABSENT."""
+"""The values of the `engine` word for IDLE and ABSENT."""
 
 
 class Gate(enum.IntEnum):
-    """Low four bits of the gate word; the rest counts changes."""
+    """The mode in the low four bits of the gate word. The remaining bits count changes."""
 
     CLOSED = 0
     OPEN = 1
-    """All the time from boundary to fence, at `pace`: no windows are known."""
+    """No windows are known: copy at `pace` from the step boundary until the staging barrier."""
     FLUSH = 2
     WINDOW = 3
-    """A window: at most `budget` bytes."""
+    """Inside a window: copy at most `budget` bytes."""
     OUTSIDE = 4
-    """Between windows, at `outside_pace`."""
+    """Between windows: copy at `outside_pace`."""
 
 
 @dataclass(frozen=True)
 class Field:
-    """Place of one word: offset and size (4 or 8) in bytes."""
+    """The offset and size (4 or 8) of one word, in bytes."""
 
     offset: int
     size: int
@@ -51,75 +53,75 @@ class Field:
 
 
 FIELDS: dict[str, Field] = {
-    # who: written once by the daemon
+    # Identity: written once by the daemon.
     "magic": Field(0x000, 8, "MAGIC, written last by create()"),
-    "version": Field(0x008, 4, "layout of this page"),
+    "version": Field(0x008, 4, "layout version of this page"),
     "rank": Field(0x00C, 4, "rank the page belongs to"),
-    # whose: written by the client when it takes the page
-    "pid": Field(0x040, 8, "process that trains"),
-    "pid_start": Field(0x048, 8, "its start time in clock ticks since boot"),
-    "epoch": Field(0x050, 8, "epoch of its token"),
-    # training: written by the training thread
-    "step": Field(0x080, 8, "newest boundary"),
-    "updates": Field(0x088, 8, "optimizer updates at that boundary"),
-    "fence": Field(0x090, 8, "newest step whose fence was passed (sealed or dropped)"),
-    "held_ns": Field(0x098, 8, "time the training thread was held for the last snapshot"),
-    "held_total_ns": Field(0x0A0, 8, "the same, sum since the client took the page"),
-    # gate: written by whoever opens and closes windows; a futex
-    "gate": Field(0x0C0, 4, "Gate in the low four bits, a count of changes above"),
-    # windows: written with the gate; the engine goes by its own copy of window and budget
-    "pace": Field(0x100, 8, "bytes a second while the gate is OPEN, 0: unlimited"),
-    "window_opened": Field(0x108, 8, "times the gate went to OPEN or WINDOW"),
-    "window_closed": Field(0x110, 8, "times it went back"),
-    "window": Field(0x118, 8, "number of the open window since the copy was armed, plus 1; 0: none is open"),
-    "budget": Field(0x120, 8, "most bytes in the newest window; 2**64 - 1: no limit"),
-    "outside_pace": Field(0x128, 8, "bytes a second while the gate is OUTSIDE"),
-    # engine: written by the copying threads
-    "bytes_copied": Field(0x140, 8, "of the armed copy, in the slot and visible"),
-    "bytes_total": Field(0x148, 8, "of the armed copy"),
+    # Owner: written by the client when it attaches to the page.
+    "pid": Field(0x040, 8, "PID of the trainer"),
+    "pid_start": Field(0x048, 8, "start time of the trainer, in clock ticks since boot"),
+    "epoch": Field(0x050, 8, "fencing epoch of the trainer"),
+    # Training progress: written by the training thread.
+    "step": Field(0x080, 8, "latest step boundary"),
+    "updates": Field(0x088, 8, "optimizer updates at that step boundary"),
+    "fence": Field(0x090, 8, "latest step that passed its staging barrier (sealed or dropped)"),
+    "held_ns": Field(0x098, 8, "stall time of the training thread for the last snapshot"),
+    "held_total_ns": Field(0x0A0, 8, "total stall time since the client attached"),
+    # Gate: a futex, written by the thread that opens and closes windows.
+    "gate": Field(0x0C0, 4, "Gate in the low four bits, and a change counter above them"),
+    # Windows: written together with the gate. The engine uses its own copy of window and budget.
+    "pace": Field(0x100, 8, "bytes per second while the gate is OPEN; 0 means unlimited"),
+    "window_opened": Field(0x108, 8, "number of transitions to OPEN or WINDOW"),
+    "window_closed": Field(0x110, 8, "number of transitions out of OPEN or WINDOW"),
+    "window": Field(0x118, 8, "1-based index of the open window since the copy was armed; 0 if none is open"),
+    "budget": Field(0x120, 8, "maximum bytes for the latest window; 2**64 - 1 means unlimited"),
+    "outside_pace": Field(0x128, 8, "bytes per second while the gate is OUTSIDE"),
+    # Engine progress: written by the copy threads.
+    "bytes_copied": Field(0x140, 8, "bytes of the armed copy that are visible in the slot"),
+    "bytes_total": Field(0x148, 8, "size of the armed copy"),
     "chunks_done": Field(0x150, 8, "digest chunks finished"),
-    "copies": Field(0x158, 8, "copies armed since the engine began"),
+    "copies": Field(0x158, 8, "copies armed since the engine started"),
     "engine": Field(0x160, 4, "EngineState of baft_client.engine.base"),
-    "bytes_inside": Field(0x168, 8, "of the newest copy, copied in windows"),
-    "bytes_outside": Field(0x170, 8, "of the newest copy, copied outside of them; the rest: at the fence"),
-    "spent": Field(0x178, 8, "bytes copied in the newest window that had a budget and was seen by the engine"),
-    # tests only: read by an engine that was built with EngineHooks(hold=True)
-    "hold_at": Field(0x180, 8, "chunk before which such an engine stops"),
+    "bytes_inside": Field(0x168, 8, "bytes of the latest copy that were copied in windows"),
+    "bytes_outside": Field(0x170, 8, "bytes copied between windows; the rest was copied at the staging barrier"),
+    "spent": Field(0x178, 8, "bytes copied in the latest budgeted window that the engine observed"),
+    # Tests only: read by an engine built with EngineHooks(hold=True).
+    "hold_at": Field(0x180, 8, "chunk before which the engine pauses"),
 }
 """Every word of the page."""
 
 
 class ControlPage:
-    """A mapped control page. `get` and `set` by field name; `gate` for the mode alone.
+    """A mapped control page, whose words are accessed by field name with `get` and `set`.
 
-    A process that opened it may close it at any time; a native engine has a mapping of its own.
+    The page can be closed at any time, because the native engine has its own mapping.
     """
 
     def __init__(self, path: Path, fd: int) -> None:
-        """Take over `fd`, an open control file of PAGE_BYTES; use `create` or `open`."""
+        """Take ownership of `fd`, an open control file of `PAGE_BYTES`. Use `create` or `open` instead."""
         self.path = path
         self._fd = fd
         self._map = mmap.mmap(fd, PAGE_BYTES)
-        # Not struct.pack_into: with a byte order given it writes byte by byte, and a reader could see half a word.
+        # struct.pack_into with an explicit byte order writes byte by byte, so a reader could see a torn word.
         self._words = memoryview(self._map).cast("Q")
         self._halves = memoryview(self._map).cast("I")
         self._closed = False
 
     @classmethod
     def create(cls, path: Path | str, *, rank: int) -> ControlPage:
-        """Make the file (it must not exist), reserve its memory and write magic, version and rank.
+        """Create the file, reserve its memory, and write the magic, version and rank.
 
-        Raises NoRoom when the file system is full, FileExistsError when the path is taken.
+        Raises `NoRoom` if the file system is full, and `FileExistsError` if the path exists.
         """
         path = Path(path)
         fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
         try:
             try:
-                os.posix_fallocate(fd, 0, PAGE_BYTES)  # a full tmpfs is an error here, SIGBUS at the first write
+                os.posix_fallocate(fd, 0, PAGE_BYTES)  # on a full tmpfs, fail here and not with SIGBUS later
             except OSError as error:
                 if error.errno in (errno.ENOSPC, errno.EDQUOT):
                     raise NoRoom(
-                        f"no room for the control page {path}: {error.strerror}.",
+                        f"no space for the control page {path}: {error.strerror}.",
                         hint=f"Free memory there (`df {path.parent}`) or make the file system larger.",
                     ) from error
                 raise
@@ -135,13 +137,13 @@ class ControlPage:
 
     @classmethod
     def open(cls, path: Path | str) -> ControlPage:
-        """Map an existing page for reading and writing. Raises FormatError when it is not one."""
+        """Map an existing page for reading and writing. Raise `FormatError` if the file is not a control page."""
         path = Path(path)
         fd = os.open(path, os.O_RDWR | os.O_NOFOLLOW | os.O_CLOEXEC)
         try:
-            facts = os.fstat(fd)
-            if not stat.S_ISREG(facts.st_mode) or facts.st_size < PAGE_BYTES:
-                raise FormatError(f"{path} is no control page: {facts.st_size} bytes instead of {PAGE_BYTES}.")
+            status = os.fstat(fd)
+            if not stat.S_ISREG(status.st_mode) or status.st_size < PAGE_BYTES:
+                raise FormatError(f"{path} is not a control page: expected {PAGE_BYTES} bytes, got {status.st_size}.")
             page = cls(path, fd)
         except BaseException:
             os.close(fd)
@@ -151,10 +153,10 @@ class ControlPage:
             return page
         page.close()
         if magic != MAGIC:
-            raise FormatError(f"{path} is no control page: it begins with {magic:#x} instead of {MAGIC:#x}.")
+            raise FormatError(f"{path} is not a control page: expected magic {MAGIC:#x}, got {magic:#x}.")
         raise FormatError(
-            f"control page {path} has version {version}, this program knows {VERSION}.",
-            hint="Run daemon and training processes from the same release of baftd.",
+            f"control page {path} has version {version}, expected {VERSION}.",
+            hint="Run the daemon and the trainers from the same baftd release.",
         )
 
     @property
@@ -164,40 +166,40 @@ class ControlPage:
 
     @property
     def closed(self) -> bool:
-        """`close` was called; `get` and `set` raise ValueError."""
+        """Whether `close` was called, after which `get` and `set` raise `ValueError`."""
         return self._closed
 
     def get(self, field: str) -> int:
-        """Value of a word, unsigned."""
-        place = FIELDS[field]
-        return self._words[place.offset >> 3] if place.size == 8 else self._halves[place.offset >> 2]
+        """Return the unsigned value of a word."""
+        layout = FIELDS[field]
+        return self._words[layout.offset >> 3] if layout.size == 8 else self._halves[layout.offset >> 2]
 
     def set(self, field: str, value: int) -> None:
         """Write a word; a value that does not fit raises ValueError."""
-        place = FIELDS[field]
-        if place.size == 8:
-            self._words[place.offset >> 3] = value
+        layout = FIELDS[field]
+        if layout.size == 8:
+            self._words[layout.offset >> 3] = value
         else:
-            self._halves[place.offset >> 2] = value
+            self._halves[layout.offset >> 2] = value
 
     def read(self) -> dict[str, int]:
-        """All words, for a report; each one is whole, together they are no snapshot."""
+        """Return all words, for diagnostics. Each is read atomically, but they may not be mutually consistent."""
         return {name: self.get(name) for name in FIELDS}
 
     @property
     def gate(self) -> Gate:
-        """The gate's mode; an unknown one counts as CLOSED, as in the engine."""
+        """The gate's mode. An unknown mode counts as CLOSED, as in the engine."""
         mode = self.get("gate") & 15
         return Gate(mode) if mode in tuple(Gate) else Gate.CLOSED
 
     def copied_by(self, pid: int, pid_start: int) -> int:
-        """Bytes of the newest copy of that process, if it was over; else 0."""
+        """Return the size of the given process's latest copy if it finished, otherwise 0."""
         total, copied = self.get("bytes_total"), self.get("bytes_copied")
-        mine = (self.get("pid"), self.get("pid_start")) == (pid, pid_start)
-        return total if mine and copied == total and self.get("engine") not in _NO_COPY else 0
+        is_owner = (self.get("pid"), self.get("pid_start")) == (pid, pid_start)
+        return total if is_owner and copied == total and self.get("engine") not in _NO_COPY else 0
 
     def close(self) -> None:
-        """Unmap and close; does not remove the file. May be called twice."""
+        """Unmap and close the page without removing the file. Idempotent."""
         if self._closed:
             return
         self._closed = True

@@ -1,11 +1,11 @@
-"""Copies of shards of other nodes, as files beside the slots of a job.
+"""Peer replicas of other nodes' shards, stored as files next to a job's slots.
 
-Each rank has two places: one holds the newest copy that is safe, the other takes the next one. A place is an image
-without the header block of a slot, and as sparse as the copy: chunks that slots of this node hold too are holes. What
-it holds stands in a file of its own, which is written last and goes first.
+Each rank has two buffers: one holds the newest complete replica while the other receives the next. A buffer contains a
+serialized shard without the slot header. It is sparse: chunks that this node's own slots also contain are holes. A
+separate metadata file describes the buffer. It is written last and removed first.
 
-    rank-00003.copy-0           the image's bytes, as far as they are kept
-    rank-00003.copy-0.facts     MessagePack: the fields of `Copy`
+    rank-00003.copy-0           the stored chunks of the shard
+    rank-00003.copy-0.facts     metadata in MessagePack: the fields of `StoredReplica`
 """
 
 from __future__ import annotations
@@ -27,8 +27,13 @@ __all__ = ["Copy", "CopyFiles", "runs_of"]
 
 @dataclass(frozen=True)
 class Copy:
-    """A verified copy of a shard. `lengths`: of all chunks. `kept`: runs of chunk numbers that lie in its file, each as
-    (first, the one behind the last); the others lie in slots of this node's ranks `rests_on`, at the same step."""
+    """A verified peer replica of a shard.
+
+    Attributes:
+        lengths: The lengths of all chunks.
+        stored_runs: Half-open ranges of the chunk indices that are stored in the replica's file.
+        backing_ranks: The local ranks whose slots contain the other chunks, at the same step.
+    """
 
     shard: ShardFacts
     lengths: tuple[int, ...]
@@ -38,44 +43,49 @@ class Copy:
 
 
 class CopyFiles:
-    """The copies of one job on this node. Every method blocks for a moment; `begin` and `finish` of one place must not
-    overlap."""
+    """The peer replicas of one job on this node.
+
+    All methods block briefly. Calls to `begin` and `finish` for the same buffer must not overlap.
+    """
 
     def __init__(self, arena: JobArena) -> None:
         self._arena = arena
 
     def load(self) -> list[Copy]:
-        """What is here, by rank and place. What is not complete is removed."""
+        """Return the stored replicas, ordered by rank and buffer, and remove incomplete ones."""
         found: list[Copy] = []
-        for rank, place in self._arena.copies():
+        for rank, buffer in self._arena.copies():
             try:
-                found.append(self._read(rank, place))
+                found.append(self._read(rank, buffer))
             except (OSError, FormatError):
-                self.remove(rank, place)
+                self.remove(rank, buffer)
         return found
 
     def _read(self, rank: int, place: int) -> Copy:
         with open(self._facts(rank, place), "rb") as file:
             data = file.read()
         try:
-            record, lengths, kept, ranks = msgpack.unpackb(data)
+            record, lengths, stored_runs, ranks = msgpack.unpackb(data)
             shard = ShardFacts.from_record(record)
-            runs = tuple((int(first), int(end)) for first, end in kept)
-            copy = Copy(shard, tuple(map(int, lengths)), runs, place, tuple(map(int, ranks)))
+            runs = tuple((int(first), int(end)) for first, end in stored_runs)
+            replica = Copy(shard, tuple(map(int, lengths)), runs, place, tuple(map(int, ranks)))
         except (ValueError, TypeError, msgpack.UnpackException) as error:
-            raise FormatError(f"{self._facts(rank, place)}: it does not describe a copy: {error!r}") from error
+            raise FormatError(f"{self._facts(rank, place)}: invalid replica metadata: {error!r}") from error
         size = os.stat(self._arena.copy_path(rank, place), follow_symlinks=False).st_size
-        if shard.rank != rank or size < sum(copy.lengths) or sum(copy.lengths) != shard.image_length:
-            raise FormatError(f"{self._facts(rank, place)}: the copy beside it is another one.")
-        return copy
+        if shard.rank != rank or size < sum(replica.lengths) or sum(replica.lengths) != shard.image_length:
+            raise FormatError(f"{self._facts(rank, place)}: the metadata does not match the replica file.")
+        return replica
 
     def begin(self, rank: int, place: int, length: int, *, reuse: bool) -> int:
-        """A descriptor of the place, for `length` bytes; what it held counts for nothing any more. `reuse`: nobody
-        reads it, and the same chunks will be kept, so that its memory can be written again. Raises OSError."""
+        """Invalidate a buffer and return a descriptor for writing `length` bytes to it. Raise `OSError` on failure.
+
+        Pass `reuse` to overwrite the existing memory. This requires that the buffer has no readers and that the same
+        chunks will be stored.
+        """
         path = self._arena.copy_path(rank, place)
         with contextlib.suppress(FileNotFoundError):
             os.unlink(self._facts(rank, place))
-        if not reuse:  # who still reads the old file keeps it
+        if not reuse:  # current readers keep the old file
             with contextlib.suppress(FileNotFoundError):
                 os.unlink(path)
         fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
@@ -87,7 +97,7 @@ class CopyFiles:
         return fd
 
     def finish(self, copy: Copy) -> None:
-        """All of the copy is in its place, verified. Raises OSError."""
+        """Publish a replica that has been fully written and verified. Raise `OSError` on failure."""
         path = self._facts(copy.shard.rank, copy.place)
         fd = os.open(f"{path}.new", os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
         with open(fd, "wb") as file:
@@ -95,12 +105,12 @@ class CopyFiles:
         os.rename(f"{path}.new", path)
 
     def open(self, copy: Copy) -> int:
-        """A descriptor for reading. Raises OSError."""
+        """Open a replica for reading and return the descriptor. Raise `OSError` on failure."""
         path = self._arena.copy_path(copy.shard.rank, copy.place)
         return os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC)
 
     def remove(self, rank: int, place: int) -> None:
-        """Free the place."""
+        """Delete a buffer and its metadata."""
         for path in (self._facts(rank, place), self._arena.copy_path(rank, place)):
             with contextlib.suppress(FileNotFoundError):
                 freeing.unlink(path)
@@ -110,7 +120,7 @@ class CopyFiles:
 
 
 def runs_of(numbers: Sequence[int]) -> tuple[tuple[int, int], ...]:
-    """Rising numbers as runs: (first, the one behind the last)."""
+    """Group ascending numbers into half-open ranges of consecutive values."""
     runs: list[tuple[int, int]] = []
     for number in numbers:
         if runs and runs[-1][1] == number:

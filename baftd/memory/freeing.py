@@ -1,8 +1,8 @@
-"""Removing files that take memory. The kernel needs 0.1 s to take a GiB back, and an event loop that stood still for so
-long with the slots of a large model would lose its node's lease.
+"""Unlink shared-memory files without blocking on the release of their memory.
 
-So the name goes at once, and the memory in a thread, one file after the other. Whoever looks how much is free waits for
-that (`settled`).
+The kernel takes about 0.1 s to free 1 GiB. For the slots of a large model, that would stall the event loop long enough
+to lose the node's lease. Files are therefore unlinked immediately, and their memory is released in background threads,
+one file at a time. Call `wait_until_freed` before measuring free memory.
 """
 
 from __future__ import annotations
@@ -13,23 +13,23 @@ import threading
 __all__ = ["LARGE", "settled", "unlink"]
 
 LARGE = 64 << 20
-"""Bytes from which on a file's memory is given back in a thread."""
+"""File size from which memory is released in a background thread."""
 WAIT = 60.0
-"""Seconds for which `settled` waits at most."""
+"""Maximum number of seconds that `wait_until_freed` blocks."""
 
 _lock = threading.Lock()
 _last: threading.Thread | None = None
-"""Ends after all that were started before."""
+"""The latest background thread. It exits only after all earlier ones."""
 
 
 def unlink(path: str) -> None:
-    """Remove a file. Who has it open keeps its memory. Raises as `os.unlink`."""
+    """Remove a file like `os.unlink`. Processes that have it open keep its memory."""
     global _last
     try:
         fd = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
     except FileNotFoundError:
         raise
-    except OSError:  # a link, a socket, or no descriptor is left
+    except OSError:  # a symlink or socket, or out of descriptors
         os.unlink(path)
         return
     try:
@@ -39,7 +39,7 @@ def unlink(path: str) -> None:
                 thread = threading.Thread(target=_close, args=(fd, _last), name="baftd-free", daemon=True)
                 thread.start()
                 _last, fd = thread, -1
-    except RuntimeError:  # the system has no more threads now
+    except RuntimeError:  # cannot start a thread; free the memory inline
         pass
     finally:
         if fd >= 0:
@@ -47,7 +47,7 @@ def unlink(path: str) -> None:
 
 
 def settled() -> None:
-    """Return when the memory of all files that were removed is free."""
+    """Block until the memory of all unlinked files is free, for at most `WAIT_TIMEOUT` seconds."""
     last = _last
     if last is not None:
         last.join(WAIT)

@@ -1,11 +1,11 @@
-"""The 4 KiB block at the start of a slot file: whose state it holds, of which step, and how far it is.
+"""The 4 KiB header of a slot file, which records the slot's state and the job, rank and step of its contents.
 
-Little-endian. The state word at byte 8 is one aligned 64-bit number, `generation << 8 | state`: it changes last when a
-state is reached and first when a slot is taken, so a reader never sees a state beside another generation's fields.
-The other fields carry a checksum of their own; a block caught between two versions is reported as torn.
+All values are little-endian. The state word at byte 8 is one aligned 64-bit value, `generation << 8 | state`. It is
+written first when a slot is reassigned and last when a state is reached, so a reader never pairs a state with another
+generation's fields. The other fields have their own checksum, and a partly updated header is reported as torn.
 
     0 magic "BAFTSLOT"   8 state word   16 checksum (xxh3-64 of bytes 24..256)   24 version, rank, world, 0
-    40 generation   48 epoch   56 incarnation[16]   72 step   80 updates   88 image length   96 small length
+    40 generation   48 epoch   56 attempt ID[16]   72 step   80 updates   88 shard length   96 auxiliary state length
     104 root digest[16]   120 tree digest[16]   136 writer pid   144 writer start (clock ticks since boot)
     152 job[64], NUL-padded
 """
@@ -38,7 +38,7 @@ __all__ = [
 
 HEADER_BYTES = 4096
 HEADER_USED = 256
-"""Bytes that are ever written; the rest of the block stays zero."""
+"""Number of header bytes in use. The rest of the block stays zero."""
 MAGIC = b"BAFTSLOT"
 VERSION = 1
 STATE_OFFSET = 8
@@ -52,24 +52,28 @@ _MAX_GENERATION = (1 << 56) - 1
 
 
 def pack_state(state: SlotState, generation: int) -> bytes:
-    """The state word, 8 bytes."""
+    """Encode the 8-byte state word."""
     if not 0 <= generation <= _MAX_GENERATION:
         raise UsageError(f"slot generation {generation} is out of range.")
     return _WORD.pack(generation << 8 | state)
 
 
 def unpack_state(word: BytesLike) -> tuple[SlotState, int]:
-    """State and generation of a state word. Raises FormatError for a state that does not exist."""
+    """Decode a state word into (state, generation). Raise `FormatError` for an unknown state."""
     (value,) = _WORD.unpack(word)
     try:
         return SlotState(value & 0xFF), value >> 8
     except ValueError as error:
-        raise FormatError(f"slot header: state {value & 0xFF} does not exist.") from error
+        raise FormatError(f"slot header: unknown state {value & 0xFF}.") from error
 
 
 @dataclass(frozen=True)
 class SlotHeader:
-    """What a slot says of its content. Lengths are bytes; `root_digest` is zero while there are no digests."""
+    """The metadata of a slot's contents.
+
+    `image_length` is the size in bytes of the serialized shard, and `small_length` that of its auxiliary state.
+    `root_digest` is zero until the digests are known.
+    """
 
     state: SlotState
     generation: int
@@ -88,15 +92,15 @@ class SlotHeader:
 
     @property
     def checkpoint(self) -> CheckpointId:
-        """Epoch and step of the content."""
+        """The checkpoint that the contents belong to."""
         return CheckpointId(self.token.epoch, self.step)
 
     def with_state(self, state: SlotState, **changes: object) -> SlotHeader:
-        """The same header in another state."""
+        """Return a copy with a new state and any other `changes`."""
         return replace(self, state=state, **changes)  # type: ignore[arg-type]
 
     def encode(self) -> bytes:
-        """The whole block, HEADER_BYTES long. Raises UsageError for a field out of range."""
+        """Encode the header as `HEADER_BYTES` bytes. Raise `UsageError` if a field is out of range."""
         try:
             fields = _FIELDS.pack(
                 VERSION,
@@ -126,30 +130,30 @@ class SlotHeader:
 
     @classmethod
     def decode(cls, block: BytesLike) -> SlotHeader | None:
-        """The header in a block; None for a slot that is FREE.
+        """Decode a header, or return None if the slot is FREE.
 
-        Raises FormatError, naming what is wrong, for a block that is torn, damaged, foreign or of another version.
+        Raises `FormatError` if the block is torn, damaged, not a slot header, or of another version.
         """
         if len(block) < HEADER_USED:
-            raise FormatError(f"slot header: {len(block)} bytes are too few.")
+            raise FormatError(f"slot header: truncated: expected {HEADER_USED} bytes, got {len(block)}.")
         block = bytes(block[:HEADER_USED])
         if block[:8] != MAGIC:
-            raise FormatError(f"slot header: magic {block[:8]!r} is not {MAGIC!r}: not a slot of baftd.")
+            raise FormatError(f"slot header: not a baftd slot: expected magic {MAGIC!r}, got {block[:8]!r}.")
         state, state_generation = unpack_state(block[STATE_OFFSET:CHECKSUM_OFFSET])
         if state is SlotState.FREE:
             return None
         (checksum,) = _WORD.unpack(block[CHECKSUM_OFFSET:FIELDS_OFFSET])
         if xxhash.xxh3_64_intdigest(block[FIELDS_OFFSET:]) != checksum:
-            raise FormatError("slot header: torn or damaged: the fields are not what their checksum says.")
+            raise FormatError("slot header: torn or damaged: the fields do not match their checksum.")
         (
             version, rank, world, _, generation, epoch, incarnation, step, updates, image_length, small_length,
             root_digest, tree_digest, writer_pid, writer_start, job,
         ) = _FIELDS.unpack_from(block, FIELDS_OFFSET)  # fmt: skip
         if version != VERSION:
-            raise FormatError(f"slot header: version {version} is not {VERSION}, which this baftd reads.")
+            raise FormatError(f"slot header: unsupported version {version}, expected {VERSION}.")
         if generation != state_generation:
             raise FormatError(
-                f"slot header: torn: the state is of generation {state_generation}, the fields of {generation}."
+                f"slot header: torn: the state has generation {state_generation}, but the fields have {generation}."
             )
         try:
             token = Token(epoch, incarnation.hex())
@@ -158,7 +162,8 @@ class SlotHeader:
             raise FormatError(f"slot header: {error}") from error
         if rank >= world or small_length > image_length:
             raise FormatError(
-                f"slot header: rank {rank} of {world}, {small_length} of {image_length} bytes make no sense."
+                f"slot header: inconsistent fields: rank {rank} of {world}, {small_length} bytes of auxiliary state "
+                f"in a shard of {image_length}."
             )
         return cls(
             state=state,

@@ -1,9 +1,11 @@
-"""An append-only file of records that says what happened, so that a daemon that comes back knows it.
+"""An append-only record log from which a restarted daemon recovers its state.
 
-Framing is that of `checkpoint/framing.py`. One journal lies beside a job's slots (on tmpfs: no fsync, gone with them),
-others in the state directory (fsync after each append). An append that was cut off leaves a torn tail: what stands
-before it is whole, the tail is cut off when the journal is opened. Damage in the middle is another matter: the records
-behind it are found again by their frame and given separately, and the damaged file is kept beside the new one.
+Records are framed by `baftd.checkpoint.serialization.framing`. One journal is stored with a job's slots on tmpfs,
+without fsync, and is lost with them. The others are in the state directory and are synced after each append.
+
+An interrupted append leaves a torn tail, which is truncated when the journal is opened. After damage in the middle of
+the file, the later records are recovered by their framing and returned separately, and the damaged file is kept next to
+the new one.
 """
 
 from __future__ import annotations
@@ -23,42 +25,42 @@ __all__ = ["REWRITE_BYTES", "FileOps", "Journal", "Record", "Replay", "read_jour
 Record: TypeAlias = Mapping[str, Any]
 
 REWRITE_BYTES: Final = 4 << 20
-"""From this size on a journal asks to be rewritten with only what still matters."""
+"""Size above which a journal should be compacted with `rewrite`."""
 _FULL: Final = {errno.ENOSPC, errno.EDQUOT}
 
 
 class FileOps:
-    """The file operations of a journal, in one place, so that a test can fail or kill at any of them."""
+    """The file operations of a journal, behind one class so that tests can inject faults."""
 
     def open(self, path: str, flags: int, mode: int = 0o600) -> int:
-        """`os.open`, never through a symbolic link, closed on exec."""
+        """Open a file with close-on-exec, without following a symlink."""
         return os.open(path, flags | os.O_NOFOLLOW | os.O_CLOEXEC, mode)
 
     def read(self, fd: int) -> bytes:
-        """The whole file."""
+        """Read until the end of the file."""
         parts = []
         while part := os.read(fd, 1 << 20):
             parts.append(part)
         return b"".join(parts)
 
     def write(self, fd: int, data: bytes) -> int:
-        """`os.write`: may write less than all."""
+        """Write once and return the byte count, which may be short."""
         return os.write(fd, data)
 
     def truncate(self, fd: int, length: int) -> None:
-        """`os.ftruncate`."""
+        """Set the file's length."""
         os.ftruncate(fd, length)
 
     def fsync(self, fd: int) -> None:
-        """`os.fsync`."""
+        """Flush the file to the device."""
         os.fsync(fd)
 
     def rename(self, source: str, destination: str) -> None:
-        """`os.rename`."""
+        """Rename a file atomically."""
         os.rename(source, destination)
 
     def sync_directory(self, path: str) -> None:
-        """Make names in a directory durable."""
+        """Flush a directory's entries to the device."""
         fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
             os.fsync(fd)
@@ -66,16 +68,19 @@ class FileOps:
             os.close(fd)
 
     def close(self, fd: int) -> None:
-        """`os.close`."""
+        """Close the descriptor."""
         os.close(fd)
 
 
 @dataclass(frozen=True)
 class Replay:
-    """What a journal held.
+    """The contents of a journal.
 
-    records: all records up to the first problem. later: records that were found behind damage; what they build upon
-    may be missing. problem: one sentence for the log, or None. torn: the problem is only a cut-off last append.
+    Attributes:
+        records: All records up to the first problem.
+        later: Records recovered after a damaged region. Records that they depend on may be missing.
+        problem: A sentence for the log, or None.
+        torn: Whether the only problem is an incomplete last append.
     """
 
     records: tuple[dict[str, Any], ...]
@@ -86,12 +91,12 @@ class Replay:
 
     @property
     def all_records(self) -> tuple[dict[str, Any], ...]:
-        """Everything that can still be read, in order."""
+        """All readable records, in order."""
         return self.records + self.later
 
 
 def read_journal(path: str | os.PathLike[str], *, ops: FileOps | None = None) -> Replay:
-    """Read a journal without changing it. A file that is not there holds nothing. Raises OSError."""
+    """Read a journal without modifying it. A missing file counts as empty. Raise `OSError` on failure."""
     path = os.fspath(path)
     ops = ops or FileOps()
     try:
@@ -106,16 +111,16 @@ def read_journal(path: str | os.PathLike[str], *, ops: FileOps | None = None) ->
 
 def _interpret(path: str, data: bytes) -> Replay:
     found = replay(data)
-    records, strange = _dicts(found.records)
+    records, unknown = _dicts(found.records)
     if found.problem is None:
-        return Replay(records, problem=_strange(path, strange), good_bytes=found.good_bytes)
-    later, strange_later = _dicts(salvage(data, found.good_bytes))
+        return Replay(records, problem=_strange(path, unknown), good_bytes=found.good_bytes)
+    later, unknown_later = _dicts(salvage(data, found.good_bytes))
     if found.torn and not later:
-        problem = f"journal {path}: the last append was cut off ({found.problem} of {len(data)}); it is dropped."
+        problem = f"journal {path}: the last append was incomplete ({found.problem} of {len(data)}) and was dropped."
         return Replay(records, problem=problem, torn=True, good_bytes=found.good_bytes)
     problem = (
         f"journal {path} is damaged: {found.problem} of {len(data)}; {len(records)} records before and {len(later)} "
-        f"behind it can be read{' (some are not ours)' if strange or strange_later else ''}."
+        f"after the damage are readable{' (some are not baftd records)' if unknown or unknown_later else ''}."
     )
     return Replay(records, later, problem, False, found.good_bytes)
 
@@ -127,11 +132,11 @@ def _dicts(values: Iterable[Any]) -> tuple[tuple[dict[str, Any], ...], int]:
 
 
 def _strange(path: str, count: int) -> str | None:
-    return f"journal {path}: {count} records are not of baftd and were passed over." if count else None
+    return f"journal {path}: skipped {count} records that baftd did not write." if count else None
 
 
 class Journal:
-    """An open journal. Make one with `open`. One writer at a time."""
+    """An open journal, created with `open`. Supports a single writer."""
 
     def __init__(self, path: str, fd: int, size: int, fsync: bool, ops: FileOps) -> None:
         self.path = path
@@ -147,10 +152,10 @@ class Journal:
     def open(
         cls, path: str | os.PathLike[str], *, fsync: bool = False, ops: FileOps | None = None
     ) -> tuple[Journal, Replay]:
-        """Open a journal, make it if it is not there, and read what it holds.
+        """Open or create a journal, and return it with its contents.
 
-        A torn tail is cut off. A damaged journal is kept as `<path>.damaged`, and a new one written with all records
-        that can be read. Raises OSError, NoRoom.
+        A torn tail is truncated. A damaged journal is kept as `<path>.damaged` and replaced by one with all readable
+        records. Raises `OSError` or `NoRoom`.
         """
         path = os.fspath(path)
         ops = ops or FileOps()
@@ -180,17 +185,17 @@ class Journal:
 
     @property
     def wants_rewrite(self) -> bool:
-        """The journal has grown enough that `rewrite` with what still matters is worth it."""
+        """Whether the journal has grown enough to be worth compacting with `rewrite`."""
         return self.size > REWRITE_BYTES and self.size > 2 * self._rewritten_size
 
     def append(self, *records: Record, sync: bool | None = None) -> None:
-        """Add records; when this returns they are in the file, with `sync` (None: as it was opened) on the disk.
+        """Append records, and fsync them if `sync` is set. `sync` defaults to the journal's `fsync` setting.
 
-        Raises NoRoom where the file system is full, OSError, FormatError for a record that is not plain data. After
-        an error the journal is as before; if even that cannot be had, every append raises until `rewrite`.
+        Raises `NoRoom` if the file system is full, `FormatError` if a record is not plain data, or `OSError`. A failed
+        append is rolled back. If the rollback fails too, every append raises until `rewrite` is called.
         """
         if self._broken:
-            raise BaftError(f"journal {self.path} takes no records: {self._broken}.", hint="It must be rewritten.")
+            raise BaftError(f"journal {self.path} is not writable: {self._broken}.", hint="It must be rewritten.")
         data = b"".join(encode_record(dict(record)) for record in records)
         try:
             self._write(self._fd, data)
@@ -202,9 +207,9 @@ class Journal:
         self.size += len(data)
 
     def rewrite(self, records: Iterable[Record]) -> None:
-        """Replace the content, atomically: temporary file, fsync, rename, fsync of the directory.
+        """Replace the contents atomically: write and sync a temporary file, rename it, and sync the directory.
 
-        Raises as `append`; after an error the old content stands.
+        Raises the same errors as `append`. After an error, the old contents remain.
         """
         data = b"".join(encode_record(dict(record)) for record in records)
         temporary = f"{self.path}.new"
@@ -228,7 +233,7 @@ class Journal:
             ops.sync_directory(os.path.dirname(self.path) or ".")
 
     def close(self) -> None:
-        """Close the file; records that were appended stay."""
+        """Close the file."""
         if self._fd >= 0:
             self._ops.close(self._fd)
             self._fd = -1
@@ -250,16 +255,21 @@ class Journal:
             os.unlink(temporary)
 
     def _take_back(self, error: OSError) -> None:
-        """Cut off what a failed append left. Appended bytes whose fsync failed may or may not be on the disk: a
-        later fsync would not tell, so such a journal must be rewritten."""
+        """Truncate a failed append, or mark the journal as broken if that fails.
+
+        After a failed fsync, the bytes may or may not be on disk and a later fsync would not report it, so only a
+        rewrite is safe.
+        """
         try:
             self._ops.truncate(self._fd, self.size)
             if self._fsync:
                 self._ops.fsync(self._fd)
-        except OSError as second:
-            self._broken = f"an append failed ({error.strerror}) and could not be taken back ({second.strerror})"
+        except OSError as rollback_error:
+            self._broken = (
+                f"an append failed ({error.strerror}) and could not be rolled back ({rollback_error.strerror})"
+            )
 
     def _full(self, error: OSError) -> Exception:
         if error.errno in _FULL:
-            return NoRoom(f"journal {self.path} cannot grow: {error.strerror}.", hint="Make room on its file system.")
+            return NoRoom(f"journal {self.path} cannot grow: {error.strerror}.", hint="Free space on its file system.")
         return error

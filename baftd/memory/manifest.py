@@ -1,17 +1,17 @@
-"""What this node knows of a job and has of it, on disk: the truth that survives a reboot.
+"""This node's on-disk record of a job and of the shards that the node holds. It survives a reboot.
 
-    <state_dir>/node.json            {"node": name, "incarnation": 32 hexadecimal digits}
-    <state_dir>/<job>/manifest       journal, one record a change, fsync after each:
-        {"k": "epoch", "epoch": ...}                        an epoch of the job began
-        {"k": "hold", "tier", "node", "incarnation", "shard", "place"}       a verified shard is held
-        {"k": "release", "tier", "checkpoint", "rank"}      it is not any more
+    <state_dir>/node.json            {"node": name, "incarnation": the node instance ID, 32 hex digits}
+    <state_dir>/<job>/manifest       a journal with one record per change, synced after each:
+        {"k": "epoch", "epoch": ...}                        an epoch of the job started
+        {"k": "hold", "tier", "node", "incarnation", "shard", "place"}       the node holds a verified shard
+        {"k": "release", "tier", "checkpoint", "rank"}      the node no longer holds it
         {"k": "quarantine", "checkpoint", "reason"}
-        {"k": "step", "step"}                               highest step seen (not synced: a hint)
-        {"k": "failed", "epoch"}                            processes of the epoch ended without finishing the job
-        {"k": "trained", "seconds"}                         time trained in all epochs (a hint, as the step is)
+        {"k": "step", "step"}                               highest step seen (a hint, written lazily)
+        {"k": "failed", "epoch"}                            the epoch's trainers exited without finishing the job
+        {"k": "trained", "seconds"}                         training time over all epochs (also a hint)
 
-Shards of the memory tier live as long as the node's memory: they are believed only under the incarnation of the node
-that held them. Coordinators keep an index of manifests and are rebuilt from them.
+Shards in the memory tier are lost with the node's memory, so their records are valid only under the node instance ID
+that wrote them. Coordinators keep an index of the manifests and can be rebuilt from them.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ from baftd.memory.journal import FileOps, Journal
 __all__ = ["NodeManifest", "node_identity"]
 
 _TIERS = ("memory", "peer", "durable")
-_REMOVE = "Remove it if no shared memory of this node holds checkpoints: the node then begins a new life."
+_REMOVE = "Remove it if this node's shared memory holds no checkpoints: the node then gets a new instance ID."
 
 
 def node_identity(
@@ -54,31 +54,32 @@ def node_identity(
     *,
     ops: FileOps | None = None,
 ) -> tuple[str, bool]:
-    """(incarnation of the node, whether it is new).
+    """Return the node instance ID and whether it was newly generated.
 
-    A node's incarnation is that of its memory: it is written into the arena's directory and lost with it, after a
-    reboot as after the restart of a container. The state directory remembers the last one, so that the next sorts
-    after it. `root` must have been created; `random_bits` gives 64 of them. Raises UsageError if the state directory
-    is another node's, OSError.
+    The ID identifies the node's shared memory. It is stored in the arena and is lost with it after a reboot or a
+    container restart. The state directory remembers the last ID, so that the next one sorts after it.
+
+    `root` must already exist, and `random_bits` returns 64 random bits. Raises `UsageError` if the state directory
+    belongs to another node, and `OSError`.
     """
     ops = ops or FileOps()
     path = os.path.join(state_dir, "node.json")
     known = _read_identity(path)
     if known is not None and known["node"] != node:
         raise UsageError(
-            f"{path} is that of node {known['node']!r}, but this daemon is node {node!r}.",
-            hint="Give each node a state_dir of its own, or set node to its former name.",
+            f"{path} belongs to node {known['node']!r}, but this daemon is node {node!r}.",
+            hint="Give each node its own state_dir, or set node to its former name.",
         )
     previous = known["incarnation"] if known else None
-    living = root.incarnation()
+    current = root.incarnation()
     with contextlib.suppress(UsageError):
-        check_incarnation(living)
-        if previous is None or living == previous or newer_incarnation(living, previous):
-            if living != previous:
-                _write_identity(path, node, living, ops)
-            return living, False
+        check_incarnation(current)
+        if previous is None or current == previous or newer_incarnation(current, previous):
+            if current != previous:
+                _write_identity(path, node, current, ops)
+            return current, False
     fresh = next_incarnation(previous, random_bits())
-    # On disk first: if we die between the two, this number is used by nobody, which is better than twice.
+    # Write to disk first: a crash in between then skips an ID instead of reusing one.
     _write_identity(path, node, fresh, ops)
     root.set_incarnation(fresh)
     return fresh, True
@@ -93,7 +94,7 @@ def _read_identity(path: str) -> dict[str, str] | None:
     except ValueError as error:
         raise FormatError(f"{path} is damaged: {error}.", hint=_REMOVE) from error
     if not isinstance(value, dict) or not all(isinstance(value.get(key), str) for key in ("node", "incarnation")):
-        raise FormatError(f"{path} is damaged: it has no node and incarnation.", hint=_REMOVE)
+        raise FormatError(f'{path} is damaged: the "node" or "incarnation" field is missing.', hint=_REMOVE)
     try:
         check_incarnation(value["incarnation"])
     except UsageError as error:
@@ -116,31 +117,31 @@ def _write_identity(path: str, node: str, incarnation: str, ops: FileOps) -> Non
 
 
 class NodeManifest:
-    """The manifest of one job on this node. Make one with `open`."""
+    """The manifest of one job on this node, created with `open`."""
 
     def __init__(self, journal: Journal) -> None:
         self._journal = journal
         self.epochs: dict[int, EpochFacts] = {}
         """Epochs of the job that this node has seen, by number."""
         self.highest_step = 0
-        """Highest step that any rank was seen at here."""
+        """The highest step reported by any local rank."""
         self.quarantined: dict[CheckpointId, str] = {}
-        """Checkpoints that must not be tried again, with the reason."""
+        """Checkpoints that must not be restored, with the reason."""
         self.failures = 0
-        """Epochs whose processes ended without finishing the job."""
+        """Number of epochs whose trainers exited without finishing the job."""
         self.failed_epoch = 0
-        """The newest of them; 0: none."""
+        """The latest failed epoch, or 0."""
         self.trained = 0.0
-        """Seconds that ranks of this node have trained, in all epochs."""
+        """Seconds that this node's ranks have trained, over all epochs."""
         self._held: dict[tuple[Tier, CheckpointId, int], tuple[str, Held]] = {}
         self._written_step = 0
         self._written_trained = 0.0
 
     @classmethod
     def open(cls, path: str | os.PathLike[str], *, ops: FileOps | None = None) -> tuple[NodeManifest, str | None]:
-        """Read a manifest, or begin one, and what was wrong with it (one sentence for the log, or None).
+        """Open or create a manifest. Return it with a description of any problems for the log, or None.
 
-        A record that makes no sense is passed over and named: what can be read of the rest counts. Raises OSError.
+        Invalid records are skipped and reported, and the rest are applied. Raises `OSError`.
         """
         journal, found = Journal.open(path, fsync=True, ops=ops)
         manifest = cls(journal)
@@ -155,45 +156,45 @@ class NodeManifest:
     # ------------------------------------------------------------------------------------ changes
 
     def begin_epoch(self, epoch: EpochFacts) -> None:
-        """An epoch of the job is known. Raises FormatError if another incarnation has that number here."""
+        """Record an epoch of the job. Raise `FormatError` if another attempt already owns its number."""
         known = self.epochs.get(epoch.token.epoch)
         if known == epoch:
             return
         if known is not None and known.token != epoch.token:
             raise FormatError(
-                f"manifest {self._journal.path}: epoch {epoch.token.epoch} is known of incarnation "
-                f"{known.token.incarnation}, and {epoch.token.incarnation} claims it too."
+                f"manifest {self._journal.path}: epoch {epoch.token.epoch} belongs to attempt "
+                f"{known.token.incarnation}, but {epoch.token.incarnation} claims it too."
             )
         self._change({"k": "epoch", "epoch": epoch.to_record()})
 
     def hold(self, held: Held, incarnation: str) -> None:
-        """A verified shard is held here by this node, which lives its `incarnation`."""
+        """Record that this node, under `instance_id`, holds a verified shard."""
         if self._held.get(self._key(held.source.tier, held.shard.checkpoint, held.shard.rank)) == (incarnation, held):
             return
         self._change(self._hold_record(held, incarnation))
 
     def release(self, tier: Tier, checkpoint: CheckpointId, rank: int) -> None:
-        """A shard is not held any more. Call it before the bytes are removed."""
+        """Record that a shard is no longer held. Call this before deleting its data."""
         if self._key(tier, checkpoint, rank) in self._held:
             self._change(
                 {"k": "release", "tier": tier, "checkpoint": checkpoint_record(checkpoint), "rank": rank},
             )
 
     def quarantine(self, checkpoint: CheckpointId, reason: str) -> None:
-        """A checkpoint failed verification."""
+        """Record that a checkpoint failed verification."""
         if checkpoint not in self.quarantined:
             self._change({"k": "quarantine", "checkpoint": checkpoint_record(checkpoint), "reason": reason})
 
     def note_step(self, step: int) -> None:
-        """A rank was seen at `step`. Kept in memory; written with the next change, or by `close`."""
+        """Note that a rank reached `step`. It is written with the next change, or by `close`."""
         self.highest_step = max(self.highest_step, step)
 
     def note_trained(self, seconds: float) -> None:
-        """Ranks have trained for so long. Kept in memory; written with the next change, or by `close`."""
+        """Add to the training time. It is written with the next change, or by `close`."""
         self.trained += seconds
 
     def fail(self, epoch: int) -> bool:
-        """Processes of the epoch have ended without finishing the job. False: that is known, or older."""
+        """Record that the epoch's trainers exited early. Return False if it or a later one is already recorded."""
         if epoch <= self.failed_epoch:
             return False
         self._change({"k": "failed", "epoch": epoch, "failures": self.failures + 1})
@@ -211,16 +212,16 @@ class NodeManifest:
     # ------------------------------------------------------------------------------------ questions
 
     def held(self, incarnation: str, tier: Tier | None = None) -> tuple[Held, ...]:
-        """Shards held, newest first; of the memory and peer tiers only those of this life of the node."""
-        chosen = [
+        """Return the held shards, newest first. Memory and peer shards must have been held under `instance_id`."""
+        selected = [
             held
-            for (of_tier, _, _), (of_life, held) in self._held.items()
-            if tier in (None, of_tier) and (of_tier == "durable" or of_life == incarnation)
+            for (held_tier, _, _), (held_instance, held) in self._held.items()
+            if tier in (None, held_tier) and (held_tier == "durable" or held_instance == incarnation)
         ]
-        return tuple(sorted(chosen, key=lambda held: (held.shard.checkpoint, -held.shard.rank), reverse=True))
+        return tuple(sorted(selected, key=lambda held: (held.shard.checkpoint, -held.shard.rank), reverse=True))
 
     def inventory(self, node: str, incarnation: str) -> Inventory:
-        """Everything a coordinator asks for."""
+        """Return this node's inventory for a coordinator."""
         return Inventory(
             node=node,
             incarnation=incarnation,
@@ -241,7 +242,7 @@ class NodeManifest:
             self._journal.rewrite(self._records())
 
     def _hints(self) -> list[dict[str, Any]]:
-        """What has grown since it was written last."""
+        """Return records for the hints that increased since they were last written."""
         hints: list[dict[str, Any]] = []
         if self.highest_step > self._written_step:
             hints.append({"k": "step", "step": self.highest_step})
@@ -250,13 +251,13 @@ class NodeManifest:
         return hints
 
     def _records(self) -> Iterator[dict[str, Any]]:
-        """The shortest journal that says the same."""
+        """Yield the minimal records that reproduce the current state."""
         for number in sorted(self.epochs):
             yield {"k": "epoch", "epoch": self.epochs[number].to_record()}
         for checkpoint, reason in self.quarantined.items():
             yield {"k": "quarantine", "checkpoint": checkpoint_record(checkpoint), "reason": reason}
-        for incarnation, held in self._held.values():
-            yield self._hold_record(held, incarnation)
+        for instance_id, held in self._held.values():
+            yield self._hold_record(held, instance_id)
         if self.failed_epoch:
             yield {"k": "failed", "epoch": self.failed_epoch, "failures": self.failures}
         yield {"k": "step", "step": self.highest_step}
@@ -273,11 +274,11 @@ class NodeManifest:
         }
 
     def _apply(self, record: dict[str, Any]) -> None:
-        """Take one record in. Raises BaftError if it makes no sense."""
+        """Apply one record. Raise `BaftError` if it is invalid."""
         try:
             self._apply_kind(record)
         except (KeyError, TypeError, ValueError, AttributeError) as error:
-            raise FormatError(f"it does not have the fields of one ({error!r})") from error
+            raise FormatError(f"missing or invalid fields ({error!r})") from error
 
     def _apply_kind(self, record: dict[str, Any]) -> None:
         kind = record["k"]
@@ -285,11 +286,11 @@ class NodeManifest:
             epoch = EpochFacts.from_record(record["epoch"])
             known = self.epochs.get(epoch.token.epoch)
             if known is not None and known.token != epoch.token:
-                raise FormatError(f"epoch {epoch.token.epoch} is claimed by two incarnations")
+                raise FormatError(f"epoch {epoch.token.epoch} is claimed by two attempts")
             self.epochs[epoch.token.epoch] = epoch
         elif kind == "hold":
             if not isinstance(record["place"], dict):
-                raise FormatError("place is not a map")
+                raise FormatError("the 'place' field is not a map")
             shard = ShardFacts.from_record(record["shard"])
             source = Source(self._tier(record["tier"]), str(record["node"]), record["place"])
             key = self._key(source.tier, shard.checkpoint, shard.rank)
@@ -312,11 +313,11 @@ class NodeManifest:
         elif kind == "trained":
             seconds = float(record["seconds"])
             if not 0 <= seconds < math.inf:
-                raise FormatError(f"{seconds} are no seconds of training")
+                raise FormatError(f"invalid training time: {seconds} seconds")
             self.trained = max(self.trained, seconds)
             self._written_trained = seconds
         else:
-            raise FormatError(f"its kind {kind!r} is not known")
+            raise FormatError(f"unknown record kind {kind!r}")
 
     @staticmethod
     def _key(tier: Tier, checkpoint: CheckpointId, rank: int) -> tuple[Tier, CheckpointId, int]:
@@ -327,4 +328,4 @@ class NodeManifest:
         for tier in _TIERS:
             if value == tier:
                 return tier  # type: ignore[return-value]
-        raise FormatError(f"tier {value!r} is not known")
+        raise FormatError(f"unknown tier {value!r}")

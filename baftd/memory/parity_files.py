@@ -1,10 +1,10 @@
-"""Parity of other nodes' shards, as files beside the slots of a job.
+"""Parity of other nodes' shards, stored as files next to a job's slots.
 
-There are two places: one holds the newest parity that is safe, the other takes the next one. What it is made of stands
-in a file of its own, which is written last and goes first.
+There are two buffers: one holds the newest complete parity while the other receives the next. A separate metadata file
+describes each buffer. It is written last and removed first.
 
-    parity-0            the bytes
-    parity-0.facts      MessagePack: the group, and each shard with the lengths and digests of its chunks
+    parity-0            the parity bytes
+    parity-0.facts      metadata in MessagePack: the group, and each shard's chunk lengths and digests
 """
 
 from __future__ import annotations
@@ -24,20 +24,22 @@ __all__ = ["ParityFiles"]
 
 
 class ParityFiles:
-    """The parity of one job on this node. Every method blocks for a moment; `begin` and `finish` of one place must not
-    overlap."""
+    """The parity of one job on this node.
+
+    All methods block briefly. Calls to `begin` and `finish` for the same buffer must not overlap.
+    """
 
     def __init__(self, arena: JobArena) -> None:
         self._arena = arena
 
     def load(self) -> dict[int, Parity]:
-        """What is here, by place. What is not complete is removed."""
+        """Return the stored parity by buffer, and remove incomplete buffers."""
         found: dict[int, Parity] = {}
-        for place in range(PLACES):
+        for buffer in range(PLACES):
             try:
-                found[place] = self._read(place)
+                found[buffer] = self._read(buffer)
             except (OSError, FormatError):
-                self.remove(place)
+                self.remove(buffer)
         return found
 
     def _read(self, place: int) -> Parity:
@@ -46,26 +48,28 @@ class ParityFiles:
         try:
             parity = Parity.from_record(msgpack.unpackb(data))
         except (ValueError, TypeError, msgpack.UnpackException) as error:
-            raise FormatError(f"{self._facts(place)}: it does not describe parity: {error!r}") from error
+            raise FormatError(f"{self._facts(place)}: invalid parity metadata: {error!r}") from error
         if os.stat(self._arena.parity_path(place), follow_symlinks=False).st_size < parity.length:
-            raise FormatError(f"{self._facts(place)}: the parity beside it is another one.")
+            raise FormatError(f"{self._facts(place)}: the metadata does not match the parity file.")
         return parity
 
     def begin(self, place: int) -> None:
-        """What the place held counts for nothing any more."""
+        """Invalidate a buffer by removing its metadata."""
         with contextlib.suppress(FileNotFoundError):
             os.unlink(self._facts(place))
 
     def make(self, place: int, length: int) -> int:
-        """A descriptor of a new file of `length` bytes, so far without memory, in the place. Who has the old one open
-        keeps it. Raises OSError."""
+        """Replace a buffer with a sparse file of `length` bytes and return its descriptor.
+
+        Current readers keep the old file. Raises `OSError`.
+        """
         path = self._arena.parity_path(place)
         with contextlib.suppress(FileNotFoundError):
             os.unlink(path)
         return _sized(os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600), length)
 
     def finish(self, place: int, parity: Parity) -> None:
-        """All of the parity is in its place. Raises OSError."""
+        """Publish parity that has been fully written. Raise `OSError` on failure."""
         path = self._facts(place)
         fd = os.open(f"{path}.new", os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
         with open(fd, "wb") as file:
@@ -73,15 +77,15 @@ class ParityFiles:
         os.rename(f"{path}.new", path)
 
     def open(self, place: int) -> int:
-        """A descriptor of the parity that lies there. Raises OSError."""
+        """Open a buffer for reading and return the descriptor. Raise `OSError` on failure."""
         return os.open(self._arena.parity_path(place), os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC)
 
     def scratch(self, length: int) -> int:
-        """A file of `length` bytes without a name and, so far, without memory. Raises OSError."""
+        """Return the descriptor of an unnamed sparse file of `length` bytes. Raise `OSError` on failure."""
         return _sized(os.open(self._arena.path, os.O_RDWR | os.O_TMPFILE | os.O_CLOEXEC, 0o600), length)
 
     def remove(self, place: int) -> None:
-        """Free the place."""
+        """Delete a buffer and its metadata."""
         for path in (self._facts(place), self._arena.parity_path(place)):
             with contextlib.suppress(FileNotFoundError):
                 freeing.unlink(path)

@@ -1,8 +1,8 @@
-"""Does what is asked for fit, before anything is reserved?
+"""Check that a shared-memory allocation fits before reserving any of it.
 
-Each limit ends a run in its own way: a full tmpfs is ENOSPC, past the cgroup's limit `fallocate` succeeds and the
-daemon is killed while it touches the pages, too little memory makes the machine swap or the OOM killer choose. So all
-of them are read first, and the refusal says the sum and what to change. All sizes are bytes.
+Each limit fails differently. A full tmpfs returns ENOSPC. Beyond a cgroup limit, `fallocate` succeeds and the daemon is
+killed when it touches the pages. Too little host memory causes swapping or invokes the OOM killer. All limits are
+therefore checked up front, and the error reports the total and what to change. All sizes are in bytes.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from baftd.memory import freeing
 __all__ = ["CgroupLimit", "Headroom", "Readings", "Sum", "check", "format_bytes", "read"]
 
 DOCKER_SHM = 64 << 20
-"""Size of /dev/shm that Docker and Kubernetes give a container that does not ask for more."""
+"""The default size of /dev/shm in Docker and Kubernetes containers."""
 _NO_LIMIT_V1 = 1 << 60
 _ACCELERATORS = ("/dev/nvidiactl", "/dev/kfd", "/dev/davinci_manager")
 _TMPFS = frozenset({"tmpfs", "ramfs", "hugetlbfs"})
@@ -28,7 +28,7 @@ _TMPFS = frozenset({"tmpfs", "ramfs", "hugetlbfs"})
 
 @dataclass(frozen=True)
 class CgroupLimit:
-    """One level of the memory cgroup the daemon runs in. `reclaimable`: file pages that the kernel would give up."""
+    """One level of the daemon's memory cgroup. `reclaimable` counts file pages that the kernel can evict."""
 
     path: str
     limit: int
@@ -37,14 +37,17 @@ class CgroupLimit:
 
     @property
     def available(self) -> int:
-        """What may still be used."""
+        """Bytes that can still be allocated."""
         return max(0, self.limit - self.used + self.reclaimable)
 
 
 @dataclass(frozen=True)
 class Readings:
-    """What the machine says of itself. `fs_type` is "" where it is not known; `memlock` is -1 for unlimited.
-    `accelerator`: a GPU or NPU is there, whose driver pins the slots it copies into."""
+    """The host's memory limits and usage.
+
+    `fs_type` is "" if unknown, and `memlock` is -1 if unlimited. `accelerator` is set if there is a GPU or NPU, whose
+    driver pins the slots that it copies into.
+    """
 
     shm_dir: str
     fs_total: int
@@ -61,9 +64,17 @@ class Readings:
 
 @dataclass(frozen=True)
 class Sum:
-    """What is asked for: `own` slots, `others`: places for shards of other nodes, `reserve`: what must stay free.
-    `held` and `fetched`: slots that are there already, and slots yet to be made, for the checkpoint that a start begins
-    from. They are needed until it commits a step of its own."""
+    """The memory that a job needs.
+
+    The restored checkpoint's slots (`held` and `fetched`) are needed until the attempt commits its first step.
+
+    Attributes:
+        own: Slots of local ranks.
+        others: Buffers for other nodes' shards.
+        reserve: Memory that must stay free.
+        held: Existing slots of the restored checkpoint.
+        fetched: Slots still to be created for the restored checkpoint.
+    """
 
     own: int
     others: int = 0
@@ -73,7 +84,7 @@ class Sum:
 
     @property
     def total(self) -> int:
-        """The sum."""
+        """The total number of bytes."""
         return self.own + self.others + self.reserve + self.held + self.fetched
 
     def __str__(self) -> str:
@@ -81,7 +92,7 @@ class Sum:
         sizes = {
             "own slots": self.own,
             "slots of the restored step, until the first commit,": old,
-            "places for other nodes": self.others,
+            "buffers for other nodes": self.others,
         }
         known = [f"{what} {format_bytes(size, rounding='up')}" for what, size in sizes.items() if size]
         parts = " + ".join(known or [f"own slots {format_bytes(0)}"])
@@ -92,7 +103,7 @@ class Sum:
 
 @dataclass(frozen=True)
 class Headroom:
-    """The answer when it fits. `available` is the tightest limit, named by `limit`."""
+    """The result of a successful check. `available` is the space under the tightest limit, which `limit` names."""
 
     available: int
     limit: str
@@ -109,33 +120,33 @@ def check(
     fetched: int = 0,
     readings: Readings | None = None,
 ) -> Headroom:
-    """Check that new slots of `own` bytes, `others`, `fetched` and `reserve` fit beside what is used already.
+    """Check that `own`, `others`, `fetched` and `reserve` bytes fit in addition to the memory in use.
 
-    `held` bytes of what is used already are slots of the restored checkpoint: they count as needed and as available,
-    so that the sum shows both generations. See `Sum`.
+    `held` bytes of the memory in use are slots of the restored checkpoint. They count as both needed and available, so
+    that the reported total includes the old and the new slots. See `MemoryRequest`.
 
-    Raises NoRoom naming every limit that is too small, the sum and what to change.
+    Raises `NoRoom` with the total, every limit that is too small, and what to change.
     """
     found = readings if readings is not None else read(shm_dir)
     need = Sum(own, others, reserve, held, fetched)
     limits = [(name, available + held, advice) for name, available, advice in _limits(found, need)]
-    short = [(name, available, advice) for name, available, advice in limits if available < need.total]
-    if short:
-        what = "; ".join(
-            f"{name}: {format_bytes(available, rounding='down')} available" for name, available, _ in short
+    exceeded = [(name, available, advice) for name, available, advice in limits if available < need.total]
+    if exceeded:
+        details = "; ".join(
+            f"{name}: {format_bytes(available, rounding='down')} available" for name, available, _ in exceeded
         )
-        advice = " ".join(dict.fromkeys(advice for _, _, advice in short))
+        advice = " ".join(dict.fromkeys(advice for _, _, advice in exceeded))
         raise NoRoom(
-            f"not enough shared memory: {need}, but {what}.",
-            hint=f"{advice} Or: fewer slots, a smaller memory_reserve, or old slots removed (baftd gc --dry-run).",
-            missing=need.total - min(available for _, available, _ in short),
+            f"not enough shared memory: {need}, but {details}.",
+            hint=f"{advice} Or use fewer slots, lower memory_reserve, or remove old slots (baftd gc --dry-run).",
+            missing=need.total - min(available for _, available, _ in exceeded),
         )
     name, available, _ = min(limits, key=lambda limit: limit[1])
     return Headroom(available - held, name, tuple(_warnings(found, need)))
 
 
 def _limits(found: Readings, need: Sum) -> list[tuple[str, int, str]]:
-    """(name, available bytes, what to change) of every limit."""
+    """Return (name, available bytes, advice) for every limit."""
     want = _size_flag(found.fs_total - found.fs_free - need.held + need.total)
     if found.fs_total <= DOCKER_SHM:
         enlarge = (
@@ -146,21 +157,21 @@ def _limits(found: Readings, need: Sum) -> list[tuple[str, int, str]]:
     else:
         enlarge = f"Enlarge it: mount -o remount,size={want} {found.shm_dir}."
     limits = [
-        (f"file system {found.shm_dir}, {format_bytes(found.fs_total)} in all", found.fs_free, enlarge),
+        (f"file system {found.shm_dir}, {format_bytes(found.fs_total)} total", found.fs_free, enlarge),
         (
-            f"memory of the machine, {format_bytes(found.memory_total)} in all (MemAvailable)",
+            f"host memory, {format_bytes(found.memory_total)} total (MemAvailable)",
             found.memory_available,
-            "Take a machine with more memory, or end what uses it.",
+            "Use a host with more memory, or stop other processes that use it.",
         ),
     ]
     for group in found.cgroups:
         wanted, unit = _whole_units(group.used - group.reclaimable - need.held + need.total)
         limits.append(
             (
-                f"memory limit of the daemon's cgroup {group.path}, {format_bytes(group.limit)} in all",
+                f"memory limit of the daemon's cgroup {group.path}, {format_bytes(group.limit)} total",
                 group.available,
                 f"Raise the limit of {group.path} to {wanted} {unit} or more (Docker: --memory; Kubernetes: "
-                "resources.limits.memory; systemd: MemoryMax); past it the daemon would be killed.",
+                "resources.limits.memory; systemd: MemoryMax); beyond the limit, the daemon would be killed.",
             )
         )
     return limits
@@ -175,8 +186,8 @@ def _warnings(found: Readings, need: Sum) -> list[str]:
         )
     if found.swap_total:
         warnings.append(
-            f"swap of {format_bytes(found.swap_total)} is on: the kernel may swap slots out, "
-            "and copies then wait for a disk."
+            f"swap of {format_bytes(found.swap_total)} is enabled: the kernel may swap slots out, which makes "
+            "snapshot copies wait for the disk."
         )
     if found.accelerator and 0 <= found.memlock < need.own:
         warnings.append(
@@ -190,7 +201,7 @@ def _warnings(found: Readings, need: Sum) -> list[str]:
 
 
 def read(shm_dir: str | os.PathLike[str], *, proc: str = "/proc", cgroup: str = "/sys/fs/cgroup") -> Readings:
-    """Read the limits of this machine. What cannot be read sets no limit. Raises OSError if `shm_dir` is not there."""
+    """Read this host's limits, ignoring any that are unreadable. Raise `OSError` if `shm_dir` does not exist."""
     path = os.fspath(shm_dir)
     freeing.settled()
     space = os.statvfs(path)
@@ -223,7 +234,7 @@ def _meminfo(path: str) -> dict[str, int]:
 
 
 def _file_system(path: str, mounts: str) -> str:
-    """Type of the file system that `path` lies on: the longest mount point above it, the last one of equals."""
+    """Return the file system type of `path`, from the longest matching mount point. The last mount wins a tie."""
     real = os.path.realpath(path)
     best, kind = "", ""
     for line in _text(mounts).splitlines():
@@ -238,7 +249,7 @@ def _file_system(path: str, mounts: str) -> str:
 
 
 def _cgroups(membership: str, mount: str) -> list[CgroupLimit]:
-    """Every level of the daemon's memory cgroup that has a limit, innermost first."""
+    """Return every level of the daemon's memory cgroup that has a limit, innermost first."""
     found = []
     for line in _text(membership).splitlines():
         _, _, rest = line.partition(":")
@@ -254,7 +265,7 @@ _LimitReader: TypeAlias = "Callable[[str, str], CgroupLimit | None]"
 
 
 def _levels(mount: str, path: str, limit_of: _LimitReader) -> list[CgroupLimit]:
-    # In a container the path may be one of the host, of which nothing is mounted: then only the root is there.
+    # In a container, the path may be a host path that is not mounted, so that only the root level exists.
     parts = [part for part in path.split("/") if part and part != ".."]
     found = []
     for depth in range(len(parts), -1, -1):
@@ -291,7 +302,7 @@ def _stat(path: str, key: str) -> int:
 
 
 def _number(path: str) -> int | None:
-    """A number in a file; None for "max", for another text, and for a file that is not there."""
+    """Read an integer from a file. Return None if the file is missing or contains other text, such as "max"."""
     text = _text(path).strip()
     return int(text) if text.isdigit() else None
 
@@ -301,7 +312,7 @@ def _text(path: str) -> str:
         with open(path, encoding="utf-8", errors="replace") as file:
             return file.read()
     except OSError:
-        return ""  # not mounted, not readable, other version: sets no limit
+        return ""  # not mounted, unreadable or another cgroup version: no limit
 
 
 def _whole_units(count: int) -> tuple[int, str]:

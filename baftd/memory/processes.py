@@ -1,10 +1,11 @@
-"""Is the process still there that holds a slot? Three ways to know, best first.
+"""Detect whether the process that holds a slot is alive. Three methods are used, in order of preference.
 
-pidfd: the kernel tells at once, in poll. A PID alone says nothing (it may be another's by now), so it always comes with
-the start time of the process. Peer credentials give pid 0 for a process of another PID namespace; then the POSIX
-record lock tells that the client holds on its lock file (flock and OFD locks would outlive a killed trainer in a
-data-loader worker that it forked; a record lock ends with the process that took it). Where locks do not reach either,
-heartbeats remain.
+1. A pidfd, which reports the exit immediately through poll. PIDs are reused, so a PID is always paired with the
+   process's start time.
+2. The POSIX record lock that the client holds on its lock file. This covers other PID namespaces, for which peer
+   credentials report PID 0. A record lock ends with the process that took it, whereas flock and OFD locks
+   would survive in a killed trainer's forked data loader workers.
+3. Heartbeats, if locks are not visible either.
 """
 
 from __future__ import annotations
@@ -45,30 +46,30 @@ def _is_running(pid: int, start: int) -> bool:
 
 
 class Liveness(Protocol):
-    """Whether a process is still there, and how that is known."""
+    """Tracks whether a process is alive."""
 
     how: str
-    """"pidfd", "lock" or "heartbeat"."""
+    """The detection method: "pidfd", "lock" or "heartbeat"."""
 
     def alive(self) -> bool:
-        """False once the process is known to be gone; a zombie is gone."""
+        """Return False once the process is known to have exited. A zombie counts as exited."""
         ...
 
     def fileno(self) -> int:
-        """A descriptor that becomes readable at the death; -1 where there is none and `alive` must be asked."""
+        """Return a descriptor that becomes readable on exit, or -1 if `alive` must be polled."""
         ...
 
     def beat(self) -> None:
-        """The process was heard just now."""
+        """Record a heartbeat from the process."""
         ...
 
     def close(self) -> None:
-        """Let go of it."""
+        """Release any resources."""
         ...
 
 
 class ProcessHandle:
-    """A process held by pidfd. Make one with `open`."""
+    """Tracks a process through a pidfd. Create it with `open`."""
 
     how = "pidfd"
 
@@ -79,9 +80,9 @@ class ProcessHandle:
 
     @classmethod
     def open(cls, pid: int, start: int) -> ProcessHandle | None:
-        """A handle on the process `pid` that began at `start`; None if that process is gone (the PID may be another's).
+        """Open the process `pid` with start time `start`. Return None if it has exited, even if the PID was reused.
 
-        Raises OSError where the kernel has no pidfd (before 5.3, or forbidden) or hides the process from us in /proc.
+        Raises `OSError` if pidfds are unavailable (before Linux 5.3, or forbidden) or /proc hides the process.
         """
         if pid <= 0:
             return None
@@ -90,10 +91,10 @@ class ProcessHandle:
         except ProcessLookupError:
             return None
         except OSError as error:
-            if error.errno == errno.EINVAL:  # the id of a thread: no process of ours
+            if error.errno == errno.EINVAL:  # a thread ID, not a process
                 return None
             raise
-        # Only now, while the handle keeps the PID from being given away, does the start time prove who it is.
+        # Check the start time only after opening the pidfd, so that PID reuse cannot race with the check.
         handle = cls(pid, start, fd)
         found = start_time(pid)
         if found == start:
@@ -105,7 +106,7 @@ class ProcessHandle:
         return None
 
     def alive(self) -> bool:
-        """Whether the process still runs."""
+        """Return whether the process is running."""
         if self._fd < 0:
             return False
         poll = select.poll()
@@ -113,11 +114,11 @@ class ProcessHandle:
         return not poll.poll(0)
 
     def fileno(self) -> int:
-        """Readable when the process ends."""
+        """Return the pidfd, which becomes readable when the process exits."""
         return self._fd
 
     def beat(self) -> None:
-        """Of no use here: the kernel knows better."""
+        """Do nothing: a pidfd needs no heartbeats."""
 
     def close(self) -> None:
         """Close the pidfd."""
@@ -127,10 +128,10 @@ class ProcessHandle:
 
 
 class RecordLock:
-    """The POSIX record lock by which a client shows that it lives. The file must be there (the daemon makes it).
+    """The POSIX record lock that a client holds to show that it is alive. The daemon creates the file.
 
-    The kernel drops the lock when the process closes *any* descriptor of the file: nothing else may open it there.
-    A forked child does not hold it; it should call `forget`.
+    The kernel releases the lock when the process closes *any* descriptor of the file, so nothing else in the process
+    may open it. A forked child does not inherit the lock and should call `forget`.
     """
 
     def __init__(self, path: str | os.PathLike[str]) -> None:
@@ -138,7 +139,7 @@ class RecordLock:
         self._fd = -1
 
     def acquire(self) -> bool:
-        """Take the lock without waiting; False if another process has it. Raises OSError if there is no file."""
+        """Try to take the lock. Return False if another process holds it. Raise `OSError` if the file is missing."""
         if self._fd < 0:
             self._fd = os.open(self.path, os.O_RDWR | os.O_NOFOLLOW | os.O_CLOEXEC)
         try:
@@ -151,68 +152,68 @@ class RecordLock:
         return True
 
     def release(self) -> None:
-        """Give the lock back."""
+        """Release the lock."""
         self.forget()
 
     def forget(self) -> None:
-        """Close the descriptor. In the process that took the lock this gives it back, in a forked child it does not."""
+        """Close the descriptor. This releases the lock in the process that took it, but not in a forked child."""
         if self._fd >= 0:
             os.close(self._fd)
             self._fd = -1
 
 
 def lock_holder(path: str | os.PathLike[str]) -> int | None:
-    """PID of the process that holds the record lock on `path`; 0 for one we cannot see; None if nobody does.
+    """Return the PID that holds the record lock on `path`, 0 if it is not visible, or None if there is none.
 
-    A file that is not there is held by nobody. A lock of the calling process itself is not seen, and if the caller
-    holds one, this call loses it: ask only about other processes' files.
+    A missing file counts as unlocked. Call this only for other processes' files: the caller's own lock is not reported,
+    and this call would release it.
     """
     try:
         fd = os.open(path, os.O_RDWR | os.O_NOFOLLOW | os.O_CLOEXEC)
     except FileNotFoundError:
         return None
     try:
-        asked = _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0)
-        kind, _, _, _, pid = _FLOCK.unpack(fcntl.fcntl(fd, fcntl.F_GETLK, asked))
+        query = _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0)
+        kind, _, _, _, pid = _FLOCK.unpack(fcntl.fcntl(fd, fcntl.F_GETLK, query))
     finally:
         os.close(fd)
     return None if kind == fcntl.F_UNLCK else max(pid, 0)
 
 
 class Heartbeat:
-    """A process that is believed alive as long as it is heard. `timeout` and `clock` in seconds, monotonic."""
+    """Considers a process alive while its heartbeats arrive within `timeout` seconds of the monotonic `clock`."""
 
     how = "heartbeat"
 
     def __init__(self, clock: Callable[[], float], timeout: float) -> None:
         if timeout <= 0:
-            raise UsageError(f"a heartbeat timeout of {timeout} s makes no sense.")
+            raise UsageError(f"the heartbeat timeout must be positive, got {timeout} s.")
         self._clock = clock
         self._timeout = timeout
         self._heard = clock()
 
     def beat(self) -> None:
-        """The process was heard just now."""
+        """Record a heartbeat from the process."""
         self._heard = self._clock()
 
     def alive(self) -> bool:
-        """Whether it was heard within the timeout."""
+        """Return whether a heartbeat arrived within the timeout."""
         return self._clock() - self._heard <= self._timeout
 
     def fileno(self) -> int:
-        """None: a silence wakes nobody."""
+        """Return -1: heartbeats must be polled."""
         return -1
 
     def close(self) -> None:
-        """Nothing to let go of."""
+        """Do nothing: there are no resources to release."""
 
 
 class LockWatch:
-    """A process known by its record lock. Until the lock has been seen held, heartbeats count: the client takes the
-    lock only after the daemon has made the file.
+    """Tracks a process through its record lock.
 
-    A restarted trainer takes the same lock, possibly between two polls. To tell the two apart, pass the PID and start
-    time as `process` if /proc shows them.
+    The client takes the lock only after the daemon has created the file, so heartbeats are used until the lock is first
+    seen. A restarted trainer takes the same lock, possibly between two polls. To tell the two apart, pass the PID and
+    start time as `process` if /proc shows them.
     """
 
     how = "lock"
@@ -235,15 +236,15 @@ class LockWatch:
         return False if self._seen else self._heartbeat.alive()
 
     def beat(self) -> None:
-        """The process was heard just now."""
+        """Record a heartbeat from the process."""
         self._heartbeat.beat()
 
     def fileno(self) -> int:
-        """None: a lock wakes nobody."""
+        """Return -1: the lock must be polled."""
         return -1
 
     def close(self) -> None:
-        """Nothing to let go of."""
+        """Do nothing: there are no resources to release."""
 
 
 def watch(
@@ -255,9 +256,9 @@ def watch(
     timeout: float,
     pidfd_open: Callable[[int, int], ProcessHandle | None] = ProcessHandle.open,
 ) -> Liveness | None:
-    """The best watch on a client: pidfd, else its lock, else heartbeats. None: the process is gone already.
+    """Track a client by pidfd, else by its lock, else by heartbeats. Return None if it has already exited.
 
-    `pid` is what the kernel says of the peer (0: another PID namespace), `start` what the client says of itself.
+    `pid` comes from the peer credentials and is 0 for another PID namespace. The client reports `start` itself.
     """
     if pid > 0:
         try:

@@ -1,7 +1,7 @@
-"""A slot: a file on tmpfs that holds one header block and one image.
+"""A slot: a tmpfs file that contains a header block and one serialized shard.
 
-The daemon makes it, reserves every page and reads it with `preadv`; the training process maps it. Nobody truncates
-it: a page lost under a mapping is SIGBUS, while a file that is too short for `preadv` is an error with a name.
+The daemon creates the file, reserves all its pages and reads it with `preadv`. The trainer maps it. A slot is never
+truncated, because accessing a truncated mapping raises SIGBUS, whereas a short `preadv` is an ordinary error.
 """
 
 from __future__ import annotations
@@ -52,15 +52,15 @@ _libc.madvise.argtypes = [ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int]
 
 
 def file_size(image_capacity: int) -> int:
-    """Bytes of a slot file for images of at most `image_capacity` bytes."""
+    """Return the size of a slot file for shards of up to `image_capacity` bytes."""
     return IMAGE_OFFSET + -(-image_capacity // PAGE) * PAGE
 
 
 class SlotFile:
-    """An open slot. Offsets and lengths of images count from the first byte of the image.
+    """An open slot, created with `create`, `open_rw` or `open_ro`.
 
-    Make one with `create`, `open_rw` or `open_ro`. Not safe for use by several threads at once, except `prefault`,
-    `pread_into` and `digest_chunks`.
+    Offsets are relative to the start of the serialized shard (the image). Only `prefault`, `pread_into` and
+    `digest_chunks` are thread-safe.
     """
 
     def __init__(self, path: str, fd: int, size: int, writable: bool) -> None:
@@ -71,55 +71,55 @@ class SlotFile:
         self._map: mmap.mmap | None = None
         self._view: npt.NDArray[np.uint8] | None = None
         self._filling: int | None = None
-        """Generation that this object has marked FILLING, and nothing else since."""
+        """The generation that this object marked FILLING, if it has not changed the state since."""
 
-    # ------------------------------------------------------------------------------------ making and opening
+    # ------------------------------------------------------------------------------------ create and open
 
     @classmethod
     def create(
         cls, path: str | os.PathLike[str], image_capacity: int, *, mode: int = 0o600, numa_node: int = -1
     ) -> SlotFile:
-        """Make a slot for images of at most `image_capacity` bytes and reserve all its memory; it begins FREE.
+        """Create a FREE slot for shards of up to `image_capacity` bytes and reserve all its memory.
 
-        Pages are reserved, not yet touched: see `prefault`. The name appears when the slot is complete; a process that
-        dies before leaves nothing. Raises NoRoom with nothing left behind; FileExistsError.
+        Pages are reserved but not touched; see `prefault`. The file appears only once it is complete, so a crash or an
+        error leaves nothing behind. Raises `NoRoom` or `FileExistsError`.
         """
         path = os.fspath(path)
         if image_capacity <= 0:
-            raise UsageError(f"a slot for images of {image_capacity} bytes makes no sense.")
+            raise UsageError(f"the slot capacity must be positive, got {image_capacity} bytes.")
         if os.path.lexists(path):
             raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), path)
         size = file_size(image_capacity)
-        named = False
+        linked = False
         try:
-            fd, named = _new_file(path, mode)
+            fd, linked = _new_file(path, mode)
         except OSError as error:
             if error.errno in _FULL:
                 raise NoRoom(
-                    f"slot {path} cannot be made: its file system takes no more files ({error.strerror}).",
+                    f"slot {path} cannot be created: its file system accepts no more files ({error.strerror}).",
                     hint="Remove old slots, or mount the tmpfs with a larger nr_inodes.",
                 ) from error
             raise
         try:
             with _preferred_node(numa_node):
-                # In steps: a signal makes one call start over, and a full tmpfs shows early.
+                # Reserve in steps: a signal restarts only one call, and a full tmpfs fails early.
                 for offset in range(0, size, RESERVE_STEP):
                     os.posix_fallocate(fd, offset, min(RESERVE_STEP, size - offset))
             _write(fd, MAGIC + pack_state(SlotState.FREE, 0), 0)
-            if not named:
+            if not linked:
                 _give_name(fd, path)
         except OSError as error:
-            room = _room(fd)
-            _abandon(fd, path if named else None)
+            free_space = _room(fd)
+            _abandon(fd, path if linked else None)
             if error.errno in _FULL:
                 raise NoRoom(
-                    f"slot {path} needs {size / 1e6:.1f} MB, but {room} ({error.strerror}).",
+                    f"slot {path} needs {size / 1e6:.1f} MB, but {free_space} ({error.strerror}).",
                     hint="Enlarge the tmpfs (mount -o remount,size=...; Docker: --shm-size) or remove old slots "
                     "(baftd gc --dry-run shows them).",
                 ) from error
             raise
         except BaseException:
-            _abandon(fd, path if named else None)
+            _abandon(fd, path if linked else None)
             raise
         return cls(path, fd, size, writable=True)
 
@@ -146,7 +146,7 @@ class SlotFile:
             if not stat.S_ISREG(found.st_mode):
                 raise FormatError(f"slot {path} is not a regular file.")
             if found.st_size <= IMAGE_OFFSET or found.st_size % PAGE:
-                raise FormatError(f"slot {path} has {found.st_size} bytes: it was truncated, or is no slot.")
+                raise FormatError(f"slot {path} has {found.st_size} bytes: it was truncated, or is not a slot.")
         except BaseException:
             os.close(fd)
             raise
@@ -154,15 +154,15 @@ class SlotFile:
 
     @property
     def capacity(self) -> int:
-        """Bytes of the longest image that fits."""
+        """The maximum shard size, in bytes."""
         return self.size - IMAGE_OFFSET
 
     def fileno(self) -> int:
-        """The descriptor, for sendfile and poll."""
+        """Return the descriptor, for sendfile and poll."""
         return self.fd
 
     def close(self) -> None:
-        """Close the descriptor and unmap. A view handed out by `image` keeps the mapping until it is gone itself."""
+        """Close and unmap the slot. A view returned by `image` keeps the mapping alive until it is released."""
         self._unmap()
         if self.fd >= 0:
             os.close(self.fd)
@@ -171,7 +171,7 @@ class SlotFile:
     def _unmap(self) -> None:
         self._view = None
         if self._map is not None:
-            # BufferError: somebody still holds a view. The mapping then ends with the last view, never under it.
+            # BufferError means that a view still exists. The mapping is then released with the last view.
             with contextlib.suppress(BufferError):
                 self._map.close()
             self._map = None
@@ -185,33 +185,34 @@ class SlotFile:
     # ------------------------------------------------------------------------------------ header
 
     def read_header(self) -> SlotHeader | None:
-        """The header; None if the slot is FREE. Raises FormatError, naming the file, if it makes no sense."""
+        """Return the header, or None if the slot is FREE. Raise `FormatError` if it is invalid."""
         try:
             header = SlotHeader.decode(os.pread(self.fd, HEADER_USED, 0))
             if header is not None and header.image_length > self.capacity:
-                raise FormatError(f"slot header: an image of {header.image_length} bytes in {self.capacity} of room.")
+                raise FormatError(
+                    f"slot header: a shard of {header.image_length} bytes exceeds the capacity of {self.capacity}."
+                )
         except FormatError as error:
             raise FormatError(f"{self.path}: {error}") from error
         return header
 
     def read_state(self) -> tuple[SlotState, int]:
-        """State and generation alone. Raises FormatError."""
+        """Return only the state and generation. Raise `FormatError` if they are invalid."""
         word = os.pread(self.fd, 16, 0)
         if word[:8] != MAGIC or len(word) < 16:
-            raise FormatError(f"{self.path}: slot header: not a slot of baftd, or truncated.")
+            raise FormatError(f"{self.path}: slot header: not a baftd slot, or truncated.")
         return unpack_state(word[8:])
 
     def fill(self, generation: int) -> None:
-        """The slot changes hands: what it held counts for nothing. Its fields are written later."""
+        """Mark the slot FILLING under a new generation, which invalidates its contents. The fields follow later."""
         _write(self.fd, pack_state(SlotState.FILLING, generation), STATE_OFFSET)
         self._filling = generation
 
     def write_header(self, header: SlotHeader) -> None:
         """Write the fields, then the state word.
 
-        A slot that changes hands is first marked FILLING, so that no reader takes the old state for the new fields;
-        where this object has marked it so itself, it is so. After a kill between two calls of pwrite the checksum or
-        the generation tells.
+        The slot is first marked FILLING, unless this object already did so, so that no reader pairs the old state with
+        the new fields. A crash between two writes is detected by the checksum or the generation.
         """
         block = header.encode()
         if self._filling != header.generation:
@@ -224,12 +225,12 @@ class SlotFile:
         _write(self.fd, block[STATE_OFFSET:CHECKSUM_OFFSET], STATE_OFFSET)
 
     def set_state(self, state: SlotState, generation: int) -> None:
-        """Change the state word alone."""
+        """Write only the state word."""
         self._filling = None
         _write(self.fd, pack_state(state, generation), STATE_OFFSET)
 
     def free(self, generation: int) -> None:
-        """Mark the slot FREE. The magic is written as well, which filling it never does: a damaged one is mended."""
+        """Mark the slot FREE. This also rewrites the magic, and so repairs a damaged slot; filling never does."""
         self._filling = None
         _write(self.fd, MAGIC + pack_state(SlotState.FREE, generation), 0)
 
@@ -242,12 +243,16 @@ class SlotFile:
         numa_node: int = -1,
         pace: Callable[[int], object] | None = None,
     ) -> int:
-        """Touch every page for writing without changing a byte; return the bytes that were touched.
+        """Fault in every page for writing, without changing any data, and return the bytes touched.
 
-        In the daemon this makes the pages (charged to it). In a training process that has mapped the slot (`address`,
-        `image`) it fills the page table; a slot that was not mapped before is not mapped after, for mapped pages count
-        as the daemon's resident set. `progress` is called with (done, total) bytes after each 64 MiB, `cancel` asked
-        before each, `pace` called with its bytes, and may wait. Releases the GIL. Raises NoRoom where memory runs out.
+        In the daemon, this allocates the pages and charges them to it. In a trainer that has mapped the slot
+        (`address`, `image`), it populates the page table. A slot that was not mapped before is unmapped again, because
+        mapped pages count toward the daemon's RSS. Releases the GIL. Raises `NoRoom` if memory runs out.
+
+        Args:
+            progress: Called with (done, total) bytes after each 64 MiB.
+            cancel: Called before each 64 MiB. Returns True to stop.
+            pace: Called with the size of each step before it. May block.
         """
         mapped_before = self._map is not None
         address = self._mapped_address()
@@ -274,7 +279,7 @@ class SlotFile:
                 return
             code = ctypes.get_errno()
         if code == errno.EINVAL:
-            # An older kernel: read one byte a page. The file is reserved, so this makes the page too.
+            # Older kernels: read one byte per page. The file is preallocated, so this faults the page in too.
             assert self._map is not None
             self._map[offset : offset + length : PAGE]
         elif code in _FULL:
@@ -283,13 +288,13 @@ class SlotFile:
             raise OSError(code, f"slot {self.path} cannot be prefaulted (truncated?): {os.strerror(code)}")
 
     def pread(self, offset: int, length: int) -> bytes:
-        """`length` bytes of the image. Raises FormatError if the file ends before."""
+        """Read `length` bytes of the shard. Raise `FormatError` if the file is truncated."""
         buffer = bytearray(length)
         self.pread_into(buffer, offset)
         return bytes(buffer)
 
     def pread_into(self, buffer: bytearray | memoryview, offset: int) -> None:
-        """Fill `buffer` from the image. Raises FormatError if the file ends before."""
+        """Fill `buffer` from the shard. Raise `FormatError` if the file is truncated."""
         view = memoryview(buffer).cast("B")
         done = 0
         while done < len(view):
@@ -297,12 +302,12 @@ class SlotFile:
             if count == 0:
                 raise FormatError(
                     f"slot {self.path} ends at byte {IMAGE_OFFSET + offset + done}, before byte "
-                    f"{IMAGE_OFFSET + offset + len(view)}: somebody truncated it."
+                    f"{IMAGE_OFFSET + offset + len(view)}: it was truncated."
                 )
             done += count
 
     def pwrite(self, data: bytes | bytearray | memoryview, offset: int) -> None:
-        """Write into the image (fetched shards). Raises UsageError past the end: a slot never grows."""
+        """Write fetched shard data. Raise `UsageError` if it does not fit, since a slot never grows."""
         if offset < 0 or offset + len(data) > self.capacity:
             raise UsageError(f"{len(data)} bytes at {offset} do not fit slot {self.path} of {self.capacity} bytes.")
         _write(self.fd, data, IMAGE_OFFSET + offset)
@@ -313,10 +318,10 @@ class SlotFile:
         cancel: Callable[[], bool] | None = None,
         pace: Callable[[int], object] | None = None,
     ) -> bytes:
-        """xxh3-128 of each chunk, one after the other; fewer if `cancel` said so. Releases the GIL.
+        """Return the concatenated xxh3-128 digests of `chunks`, stopping early if `cancel` returns True.
 
-        `pace` is called with the length of each chunk before it is read, and may wait.
-        Raises FormatError if the file ends before a chunk does.
+        `pace` is called with each chunk's length before it is read, and may block. Releases the GIL. Raises
+        `FormatError` if the file is truncated.
         """
         view = memoryview(bytearray(CHUNK))
         found = bytearray()
@@ -334,22 +339,22 @@ class SlotFile:
     # ------------------------------------------------------------------------------------ training process
 
     def image(self) -> npt.NDArray[np.uint8]:
-        """The image as an array of `capacity` bytes over the mapped file, writable if the slot was opened so."""
+        """Return the mapped shard area as an array of `capacity` bytes, writable if the slot is."""
         if self._view is None:
-            import numpy as np  # late: the daemon maps nothing and does without numpy
+            import numpy as np  # imported lazily: the daemon never needs this view
 
             self._view = np.frombuffer(self._mapped(), dtype=np.uint8)[IMAGE_OFFSET:]
         return self._view
 
     @property
     def address(self) -> int:
-        """Address of the first byte of the mapped image; valid until `close`."""
+        """The address of the mapped shard's first byte, valid until `close`."""
         return self._mapped_address() + IMAGE_OFFSET
 
     def _mapped(self) -> mmap.mmap:
         if self._map is None:
             if os.fstat(self.fd).st_size < self.size:
-                raise FormatError(f"slot {self.path} was truncated: mapping it would end in SIGBUS.")
+                raise FormatError(f"slot {self.path} was truncated: accessing its mapping would raise SIGBUS.")
             access = mmap.PROT_READ | (mmap.PROT_WRITE if self.writable else 0)
             self._map = mmap.mmap(self.fd, self.size, flags=mmap.MAP_SHARED, prot=access)
         return self._map
@@ -363,7 +368,7 @@ class SlotFile:
 
 
 def _new_file(path: str, mode: int) -> tuple[int, bool]:
-    """(descriptor, whether it has its name already): a file without a name where the system knows such."""
+    """Create a file, unnamed if O_TMPFILE is supported. Return (descriptor, whether it is already linked)."""
     if os.path.exists("/proc/self/fd"):
         try:
             return os.open(os.path.dirname(path) or ".", os.O_TMPFILE | os.O_RDWR | os.O_CLOEXEC, mode), False
@@ -374,10 +379,10 @@ def _new_file(path: str, mode: int) -> tuple[int, bool]:
 
 
 def _give_name(fd: int, path: str) -> None:
-    """Link a file without a name. Raises FileExistsError: nobody's file is ever replaced."""
+    """Link an unnamed file at `path`. Raise `FileExistsError` instead of replacing an existing file."""
     directory = os.open(os.path.dirname(path) or ".", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        # Only with a directory does Python let the kernel follow /proc's link to the file.
+        # Python passes AT_SYMLINK_FOLLOW, which the /proc link needs, only if a directory descriptor is given.
         os.link(f"/proc/self/fd/{fd}", os.path.basename(path), src_dir_fd=directory, dst_dir_fd=directory)
     finally:
         os.close(directory)
@@ -404,7 +409,7 @@ def _room(fd: int) -> str:
 
 @contextlib.contextmanager
 def _preferred_node(node: int) -> Any:
-    """Let this thread's new pages come from a NUMA node, where the machine has it; otherwise change nothing."""
+    """Prefer a NUMA node for this thread's new pages. Do nothing if the host does not have that node."""
     number = _SET_MEMPOLICY.get(os.uname().machine)
     if node < 0 or node >= 64 or number is None or sys.maxsize <= 1 << 32:
         yield

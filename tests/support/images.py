@@ -1,4 +1,4 @@
-"""Slots for tests of the durable tier: files on tmpfs that hold a real image behind a 4 KiB header block."""
+"""Slot files for durable tier tests: a real serialized shard after a 4 KiB header block, on tmpfs."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ PLAN = b"plan-digest-0123"
 
 
 def token(epoch: int, start: int = 1) -> Token:
-    """A token whose incarnation is `start` in hexadecimal."""
+    """Return a fencing token whose attempt ID is `attempt` in hexadecimal."""
     return Token(epoch, f"{start:032x}")
 
 
 def default_entries(rank: int = 0, large: int = 0) -> list[TensorEntry]:
-    """A few tensors of different sizes; `large`: bytes of one more."""
+    """Return a few tensors of different sizes, plus one of `large` bytes if that is nonzero."""
     entries = [
         TensorEntry("model.weight", "F32", (37, 101), 37 * 101 * 4),
         TensorEntry("model.bias", "BF16", (77,), 154),
@@ -38,7 +38,7 @@ def default_entries(rank: int = 0, large: int = 0) -> list[TensorEntry]:
 
 @dataclass
 class Slot:
-    """An image in a file, and what a seal says about it."""
+    """A serialized shard in a file, and the metadata of its seal."""
 
     path: Path
     rank: int
@@ -94,31 +94,34 @@ def make_slot(
     division: bytes = b"",
     held: Sequence[TensorEntry] = (),
 ) -> Slot:
-    """A sealed slot in `directory`. Tensors without `contents` get random bytes of (seed, step, rank).
+    """Create a sealed slot in `directory`. Tensors not in `contents` get random bytes from (seed, step, rank).
 
-    division: plan by which `entries` are only a part of what the rank held, which is `held`.
+    For a deduplicated shard, `dedup_plan` is the plan's digest, `held` lists all tensors of the rank, and `entries`
+    lists the part that it saves.
     """
-    who = by or token(1)
-    declared = default_entries(rank) if entries is None else list(entries)
-    plan = plan_image(declared, max(4096, len(small)), job=job, rank=rank, world=world, plan=division, held=held)
-    draw = random.Random(f"{seed} {step} {rank}")
+    writer_token = by or token(1)
+    registered = default_entries(rank) if entries is None else list(entries)
+    plan = plan_image(registered, max(4096, len(small)), job=job, rank=rank, world=world, plan=division, held=held)
+    rng = random.Random(f"{seed} {step} {rank}")
     image = bytearray(plan.image_length(len(small)))
-    header = plan.render_header(who, step=step, updates=step, small_length=len(small))
+    header = plan.render_header(writer_token, step=step, updates=step, small_length=len(small))
     image[: len(header)] = header
-    for place in plan.placements:
-        content = (contents or {}).get(place.entry.name)
-        image[place.offset : place.offset + place.nbytes] = draw.randbytes(place.nbytes) if content is None else content
+    for placement in plan.placements:
+        content = (contents or {}).get(placement.entry.name)
+        image[placement.offset : placement.offset + placement.nbytes] = (
+            rng.randbytes(placement.nbytes) if content is None else content
+        )
     image[plan.small_offset :] = small
     chunks = plan.chunks(len(small))
-    path = directory / f"{job}-{who.epoch}-{step}-{rank}-{seed}.slot"
+    path = directory / f"{job}-{writer_token.epoch}-{step}-{rank}-{seed}.slot"
     padded = -(-plan.capacity // 4096) * 4096
     path.write_bytes(bytes(IMAGE_OFFSET) + bytes(image) + b"\xee" * (padded - len(image)))
     return Slot(
         path=path,
         rank=rank,
         world=world,
-        token=who,
-        checkpoint=CheckpointId(who.epoch, step),
+        token=writer_token,
+        checkpoint=CheckpointId(writer_token.epoch, step),
         updates=step,
         length=len(image),
         chunks=[(chunk.offset, chunk.length) for chunk in chunks],

@@ -1,4 +1,4 @@
-"""The real file operations with a record of what was done, and a fault at the operation that a test names."""
+"""Real file operations with an operation log and fault injection."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ __all__ = ["FaultyFiles"]
 
 
 class FaultyFiles(OsFiles):
-    """`before` is called with every operation that changes, syncs or opens something; what it raises happens instead.
+    """Calls `before` ahead of each operation that opens, modifies or syncs. If it raises, the operation is skipped.
 
-    After a `Killed` every further operation is `Killed` too, as for a process that is gone; `bury` closes what it had
-    open. `log` holds the operations that were carried out.
+    After `Killed` is raised, every later operation raises it too, as for a dead process, and `close_all` closes the
+    leaked descriptors. `log` records the operations that ran.
     """
 
     def __init__(self, before: Callable[[Op, int], None] | None = None) -> None:

@@ -1,11 +1,12 @@
-"""A file system in memory that knows what a power cut may take away.
+"""An in-memory file system that simulates power loss.
 
-`MemoryFiles` implements `baftd.storage.io.file_ops.FileOps`. Beside its present state it keeps what is on the device:
-bytes of a file from its last fsync, names in a directory from its last fsync of the directory. What came after is
-pending, and a power cut keeps any subset of it: of the changes of a directory each one on its own (a rename is one
-change), of the data of a file any subset of the writes
-(of more than five: the first or last half), torn ones, or only the new length (zeros).
-`states` enumerates the outcomes, `outcome` builds the file system that one of them leaves.
+`MemoryFiles` implements `baftd.storage.io.file_ops.FileOps`. In addition to the current state, it tracks the durable
+state: each file's data and each directory's entries as of their last fsync. Later changes are pending, and a power loss
+may keep any subset of them. Directory changes are independent of each other, and a rename is one change. A file may
+keep any subset of its writes (with more than five, the first or the last half), torn writes, or only its new length
+filled with zeros.
+
+`states` enumerates the possible results.
 """
 
 from __future__ import annotations
@@ -23,18 +24,18 @@ __all__ = ["Killed", "MemoryFiles", "Op"]
 
 
 class Killed(BaseException):
-    """The process is dead: raised by the operation at which it was killed and by every later one."""
+    """Simulates a killed process. Raised by the operation at which it died and by every later one."""
 
 
 @dataclass(frozen=True)
 class Op:
-    """One operation that changes something, or syncs it."""
+    """One operation that modifies or syncs a file or directory."""
 
     kind: str
     path: str
     target: str = ""
     idle: bool = False
-    """A sync of something that has nothing pending."""
+    """Whether this is a sync with no pending changes."""
 
 
 @dataclass(eq=False)
@@ -42,7 +43,7 @@ class _File:
     data: bytearray = field(default_factory=bytearray)
     durable: bytes = b""
     pending: list[tuple[int, bytes | None]] = field(default_factory=list)
-    """(offset, bytes) of a write; (length, None) of a new length."""
+    """(offset, data) for a write, or (length, None) for a length change."""
 
     def apply(self, change: tuple[int, bytes | None]) -> None:
         _change(self.data, change)
@@ -53,7 +54,7 @@ class _File:
         self.pending.clear()
 
     def variants(self) -> list[bytes]:
-        """What the device may hold; the first is the least."""
+        """Return the contents that may survive a power loss. The first has none of the pending changes."""
         if not self.pending:
             return [self.durable]
         half = len(self.pending) // 2
@@ -99,14 +100,14 @@ _Node = _File | _Directory
 
 
 class MemoryFiles:
-    """`FileOps` in memory. `before` is called with every operation before it happens (and may raise)."""
+    """In-memory `FileOps`. `before` is called ahead of every operation and may raise."""
 
     def __init__(self, root: _Directory | None = None, before: Callable[[Op], None] | None = None) -> None:
         self.root = root or _Directory()
         self.before = before
         self.after: Callable[[Op], None] | None = None
         self.drop: Callable[[Op, int], bool] = lambda op, number: False
-        """Says of a sync whether to forget it. For tests of the test."""
+        """Returns whether to ignore a sync. Used to check that the tests detect a missing one."""
         self.log: list[Op] = []
         self.direct = True
         self._open: dict[int, tuple[str, _File]] = {}
@@ -160,10 +161,10 @@ class MemoryFiles:
             return len(data)
 
     def start_writeback(self, fd: int, offset: int, length: int) -> None:
-        pass  # promises nothing
+        pass  # guarantees no durability
 
     def finish_writeback(self, fd: int, offset: int, length: int) -> None:
-        pass  # promises nothing
+        pass  # guarantees no durability
 
     def truncate(self, fd: int, length: int) -> None:
         path, file = self._open[fd]
@@ -236,7 +237,7 @@ class MemoryFiles:
     # ------------------------------------------------------------------------------------- power cuts
 
     def tree(self) -> dict[str, bytes]:
-        """Every file by path."""
+        """Return the contents of every file, by path."""
         found: dict[str, bytes] = {}
 
         def walk(path: str, directory: _Directory) -> None:
@@ -250,8 +251,11 @@ class MemoryFiles:
         return found
 
     def states(self, seed: int, exhaustive: int = 256, samples: int = 48) -> Iterator[MemoryFiles]:
-        """What a power cut now may leave: all outcomes if there are at most `exhaustive`, else the extremes, those
-        with one change lost or one kept, and `samples` drawn with `seed`."""
+        """Yield the file systems that a power loss could leave now.
+
+        Yield all of them if there are at most `exhaustive`. Otherwise yield the extremes, those with a single change
+        lost or kept, and `samples` random ones drawn with `seed`.
+        """
         with self._lock:
             directories, files = self._unsettled()
             sizes = [2 ** len(directory.pending) for directory in directories]
@@ -368,7 +372,7 @@ class MemoryFiles:
 
 
 class _Doing:
-    """One operation: `before` may raise, then it happens (a sync may be dropped), then `after` looks."""
+    """Context of one operation: calls `before`, decides whether a sync is dropped, and calls `after` on success."""
 
     def __init__(self, files: MemoryFiles, op: Op) -> None:
         self._files = files
