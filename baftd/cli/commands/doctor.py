@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 _TROUBLE = ("internal_errors", "journal_repairs")
 """Daemon counters that cause a warning when they are not zero."""
-_OURSELVES = re.compile(r"(?<=\.) (?:Run )?`baftd doctor` [^`.]*\.")
+_OURSELVES = re.compile(r"[.;:] (?:Run )?`baftd doctor` [^`.]*\.")
 """A sentence that suggests running `baftd doctor`, which is redundant in the doctor's own output."""
 
 
@@ -109,7 +109,7 @@ def _check_daemon(settings: Settings) -> list[Finding]:
         findings.append(Finding("nodes", "warn", f"no heartbeat: {', '.join(lost)}", advice))
     for job in status.jobs:
         if job.durable_failure:
-            why = _OURSELVES.sub("", job.durable_failure)
+            why = _OURSELVES.sub(".", job.durable_failure)
             advice = (
                 f"Fix the cause; the daemon keeps retrying with newer steps. Check with `baftd status --job {job.job}`."
             )
