@@ -1,4 +1,4 @@
-"""Settings: sources and their order, origins, and errors that name file:line, variable or flag."""
+"""Test setting sources, precedence and origins, and that errors name the file and line, variable or flag."""
 
 from __future__ import annotations
 
@@ -98,17 +98,17 @@ def test_tables_are_another_way_to_write_names(machine: Machine) -> None:
         ("overhead_probe = 1", ["1 would leave every step without a snapshot", '"2 steps" or more']),
         ('overhead_probe = "often"', ["'often' is not a number", '"100 steps", or "off"']),
         ("overhead_probe = 64.0", ["64.0 is not a whole number of steps"]),
-        ('overhead_probe = "9999999999999999 steps"', ["more than 9,007,199,254,740,991 steps"]),
-        ('interval = "9999999999999999 steps"', ["more than 9,007,199,254,740,991 steps"]),
+        ('overhead_probe = "9999999999999999 steps"', ["maximum of 9,007,199,254,740,991 steps"]),
+        ('interval = "9999999999999999 steps"', ["maximum of 9,007,199,254,740,991 steps"]),
         ('interval = "1.5 steps"', ["interval", "not a whole number of steps"]),
         ('memory_reserve = "4 min"', ["./baftd.toml:1", "memory_reserve", "'min'", "GiB"]),
         ("slots = 1", ["slots", "not between 2 and 16"]),
-        ("slots = 2.5", ["slots", "not a whole number"]),
+        ("slots = 2.5", ["slots", "not an integer"]),
         ('shm_dir = "shm"', ["shm_dir", "not an absolute path"]),
         ("strict = 1.0", ["strict", "neither true nor false"]),
-        ('engine = "fast"', ["engine", "none of auto, native, python"]),
+        ('engine = "fast"', ["engine", "not one of auto, native, python"]),
         ('parallel = "tp=2,pp"', ["parallel", "'pp'", "tp=2,pp=2,dp=2"]),
-        ("parallel = 8", ["parallel", "8 is not a text"]),
+        ("parallel = 8", ["parallel", "8 is not a string"]),
         ('clients = ["bob"]', ["clients", "'bob'", "uid:1001"]),
         ('clients = "uid:4294967295"', ["clients"]),
         ('node = "a b"', ["node", "not a valid node name"]),

@@ -1,4 +1,4 @@
-"""Sizes, durations and intervals: what is read, what is refused, and that shown text reads back."""
+"""Test parsing sizes, durations and intervals, and that formatted values parse back."""
 
 from __future__ import annotations
 
@@ -96,7 +96,7 @@ def test_intervals_that_make_no_sense(text: object) -> None:
 
 def test_an_interval_is_one_of_the_two() -> None:
     for steps, seconds in ((0, 0.0), (1, 1.0), (-1, 0.0), (0, float("inf")), (0, float("nan"))):
-        with pytest.raises(ValueError, match="interval"):
+        with pytest.raises(ValueError, match="either steps or seconds"):
             Every(steps=steps, seconds=seconds)
 
 
@@ -117,8 +117,8 @@ def test_steps() -> None:
         (2.5, "2.5 is not a whole number"),
         (True, "True is not a whole number"),
         ("five", "'five' is not a number"),
-        (1 << 53, "more than 9,007,199,254,740,991 steps"),
-        ("9" * 400 + ".5", "more than 9,007,199,254,740,991 steps"),
+        (1 << 53, "maximum of 9,007,199,254,740,991 steps"),
+        ("9" * 400 + ".5", "maximum of 9,007,199,254,740,991 steps"),
     ],
 )
 def test_steps_that_make_no_sense(text: object, said: str) -> None:

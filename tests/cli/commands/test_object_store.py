@@ -1,4 +1,4 @@
-"""The command line where the durable tier is an object store."""
+"""Test the subcommands with an object store as the durable tier."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def test_export_fetches_the_shards(cli: Cli, url: str, object_server: ObjectServ
     assert found["tensors"] > 0
     assert [path.name for path in cli.dirs.base.iterdir() if "export" in path.name] == []
     code, _, err = cli("restore", "--job", "none", "--to", "other")
-    assert (code, f"{url} holds nothing of job none" in err) == (3, True)
+    assert (code, f"{url} has no checkpoints of job none" in err) == (3, True)
 
 
 def test_the_doctor_tries_the_store(
@@ -145,7 +145,7 @@ def test_a_store_that_is_away_is_no_reason_to_begin_again(
         assert code == 3
         assert "The durable tier could not be read: " in err
         done = subprocess.run([*job, "9"], env=daemon.environ(), capture_output=True, text=True, timeout=60)
-        assert "resume(fresh=True) would leave what lies there behind" in done.stderr
+        assert "resume(fresh=True) would abandon the checkpoints stored there" in done.stderr
         assert done.returncode != 0
         cli.dirs.more["durable_endpoint"] = object_server.endpoint
         daemon.restart()
@@ -172,7 +172,7 @@ def test_a_store_that_hangs_holds_up_no_start(cli: Cli, url: str, object_server:
         code, found = cli.json("verify", "--job", "numpy-job")
         assert (code, found["ok"], f"{url}/numpy-job: " in found["durable_problem"]) == (5, True, True)
         code, _, err = cli("verify", "--job", "unheard-of")
-        assert (code, "is in memory, and the durable tier could not be asked: " in err) == (5, True)
+        assert (code, "has no data in memory, and the durable tier could not be read: " in err) == (5, True)
         assert cli("stop")[0] == 0
     log = (cli.dirs.run / "baftd.log").read_text()
     assert 0 < log.index("event=started") < log.index("event=durable_unreadable")

@@ -162,7 +162,8 @@ def test_status(cli: Cli, serve: Serve) -> None:
         ),
         (
             NodeLossStatus(steps=700, step=900, tier="durable", waited=720.0, why="node b: no room", late=True),
-            "degraded: losing one node now costs 700 steps: the job would resume from durable step 900; no replicas for 12 min: "
+            "degraded: losing one node now costs 700 steps: the job would resume from durable step 900; "
+            "no replicas for 12 min: "
             "node b: no room",
         ),
         (

@@ -1,4 +1,4 @@
-"""The doctor's checks, each on a machine that has the trouble and on one that has not."""
+"""Test each check of `baftd doctor` with and without the problem that it detects."""
 
 from __future__ import annotations
 
@@ -143,7 +143,7 @@ def test_the_command(run_dirs: RunDirs, capsys: pytest.CaptureFixture[str], monk
     assert main(["doctor"]) == 0
     out = capsys.readouterr().out
     assert "not running" in out
-    assert "daemon: `baftd start`." in out
+    assert "daemon: Run `baftd start`." in out
     run_dirs.run.mkdir()
     run_dirs.run.chmod(0o777)
     assert main(["doctor", "--json"]) == 5
@@ -192,7 +192,7 @@ def test_copies_on_other_nodes() -> None:
     late = msgspec.structs.replace(healthy.jobs[0], node_loss=loss, copies_on=[])
     (failing,) = check_copies(cluster(jobs=[late]), wanted=True)
     assert failing.state == "fail"
-    assert failing.text.endswith("no copies for 17 min: node c: no room")
+    assert failing.text.endswith("no replicas for 17 min: node c: no room")
     lost = msgspec.structs.replace(late, node_loss=NodeLossStatus(steps=9, step=0, gone=True, goes_on=7))
     (waiting,) = check_copies(cluster(jobs=[lost]), wanted=True)
     said = "Run `baftd start` on gone: the job continues if its ranks are still alive. Otherwise, restart the job."
@@ -222,5 +222,5 @@ def test_a_node_whose_port_is_shut() -> None:
     context: Any = SimpleNamespace(node="a", ask=ask)
     found = asyncio.run(look_around(context, leases))
     assert set(found) == {"b", "c"}
-    assert found["b"] == (GB, f"127.0.0.1:{shut} cannot be connected to from a: Connection refused")
+    assert found["b"] == (GB, f"cannot connect to 127.0.0.1:{shut} from a: Connection refused")
     assert "its port for shards cannot be connected to" in found["c"][1]

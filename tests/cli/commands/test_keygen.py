@@ -1,4 +1,4 @@
-"""`baftd keygen`: a key is made once, and its line goes to stdout alone."""
+"""Test that `baftd keygen` creates a key once and prints only its allowlist entry to stdout."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The life of a job as its user sees it: trained, killed, looked at, restored, exported, finished, cleaned up."""
+"""Follow a job through the CLI: train, kill, inspect, restore, export, finish and clean up."""
 
 from __future__ import annotations
 

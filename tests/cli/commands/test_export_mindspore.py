@@ -1,4 +1,4 @@
-"""`baftd restore --to DIR --format mindspore`, without MindSpore: what each rank gets, and what is said about it."""
+"""Test the files and notes of `baftd restore --to DIR --format mindspore`, without MindSpore."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def test_onto_the_strategy_of_another_job(cli: Cli, tmp_path: Path) -> None:
     given = ("--durable-dir", str(cli.dirs.durable), "--onto")
     code, out, _ = cli(*WORDS, "out", *given, str(merged), "--files", "safetensors")
     assert code == 0
-    assert "note: Small state" in out
+    assert "note: Auxiliary state" in out
     for rank in range(4):
         found = read_back(cli.dirs.base / "out" / f"rank_{rank}" / "gpt-7.safetensors")
         expected = held(after, wholes(after), rank)

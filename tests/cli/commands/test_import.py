@@ -1,4 +1,4 @@
-"""`baftd import`: what `--format mindspore` wrote comes back as a step that the job's next start begins from."""
+"""Test that `baftd import` turns a MindSpore export into a step that the job resumes from."""
 
 from __future__ import annotations
 
@@ -104,7 +104,7 @@ def test_the_next_start_begins_from_it(cli: Cli, daemon: Daemon, exported: Path)
         together(ranks, WireRank.leave)
     code, _, err = cli("import", str(exported / "ckpt"), "--job", JOB, "--step", "3")
     assert code == 2
-    assert f"job {JOB} has been at step 3" in err
+    assert f"job {JOB} has already reached step 3" in err
     code, out, err = cli("import", str(exported / "ckpt"), "--job", JOB)
     assert code == 0, err
     assert f"job {JOB}, step 7 (epoch 2): 8 ranks" in out
@@ -133,7 +133,7 @@ def test_snapshots_that_no_daemon_knows_are_not_passed_over(cli: Cli, daemon: Da
     assert cli(*given, "other")[0] == 0
     code, _, err = cli(*given, "other")
     assert code == 2
-    assert "job other has been at step 7" in err
+    assert "job other has already reached step 7" in err
 
 
 # ---------------------------------------------------------------- bad input
@@ -183,7 +183,7 @@ def test_damage_is_found(cli: Cli, copy: Path) -> None:
     assert "rank_3/gpt-7.ckpt: byte" in refused(cli, copy)
     data[records(Path(str(file).replace("rank_3", "rank_2")))[0] - 1] ^= 1
     file.write_bytes(data)
-    assert "rank_3/gpt-7.ckpt is damaged" in refused(cli, copy)
+    assert "rank_3/gpt-7.ckpt is corrupt" in refused(cli, copy)
 
 
 def test_files_of_another_job_are_told(cli: Cli, copy: Path) -> None:

@@ -1,4 +1,4 @@
-"""`baftd trace`, `show --bubbles`, `status` of a job that really trains; durable writes that somebody waits for."""
+"""Test `trace`, `show --bubbles` and `status` on a job that is training, and waiting for durable writes."""
 
 from __future__ import annotations
 

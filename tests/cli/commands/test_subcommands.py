@@ -1,4 +1,4 @@
-"""What each verb asks, prints and exits with, against a real socket with written-down answers."""
+"""Test the requests, output and exit code of each subcommand with canned daemon replies."""
 
 from __future__ import annotations
 
@@ -172,7 +172,7 @@ def test_verify_that_fails(cli: Cli, serve: Serve) -> None:
     serve({VerifyRequest: VerifyReply(ok=False, lines=["step 10 rank 1: chunk 3 is damaged"])})
     code, out, _ = cli("verify", "--job", "gpt")
     assert code == 4
-    assert "Damaged" in out
+    assert "Corruption found" in out
     assert cli.json("verify", "--job", "gpt")[0] == 4
 
 
@@ -185,7 +185,7 @@ def test_restore(cli: Cli, serve: Serve) -> None:
     for text in (
         "restore plan for job gpt: step 10 (epoch 2, 10 updates), 2 ranks, 4.66 GiB",
         "/ckpt/gpt/step-10.e2/rank-00001.safetensors",
-        "passed over: step 12: rank 1 has no verified shard",
+        "skipped: step 12: rank 1 has no verified shard",
         "steps lost: 2 (the job had reached 12)",
         "fetched and verified in 1.2 s",
         "torchrun --nproc-per-node 2",
@@ -245,7 +245,7 @@ def test_an_answer_of_another_kind(cli: Cli, serve: Serve) -> None:
     serve({ListRequest: Ack()})
     code, _, err = cli("list")
     assert code == 1
-    assert "answered ListRequest with Ack" in err
+    assert "reply to ListRequest from the daemon: expected ListReply, got Ack" in err
 
 
 @pytest.mark.parametrize(
@@ -269,7 +269,7 @@ def test_stop_of_a_daemon_that_goes_on(cli: Cli, serve: Serve) -> None:
     serve({StatusRequest: STATUS, StopRequest: Ack()})
     code, _, err = cli("stop", "--timeout", "100 ms")
     assert code == 75
-    assert "still runs" in err
+    assert "is still running" in err
 
 
 def test_start_of_a_running_daemon(cli: Cli, serve: Serve, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -279,7 +279,7 @@ def test_start_of_a_running_daemon(cli: Cli, serve: Serve, monkeypatch: pytest.M
     assert cli("start")[:2] == (0, "baftd is already running on node-a (pid 4321).\n")
     code, _, err = cli("start", "--durable-dir", "/other")
     assert code == 5
-    assert "durable_dir=/ckpt (asked for: /other)" in err
+    assert "durable_dir=/ckpt (requested: /other)" in err
 
 
 def test_start_of_a_running_daemon_that_asks_another_redis(
@@ -290,7 +290,7 @@ def test_start_of_a_running_daemon_that_asks_another_redis(
     server = serve({StatusRequest: STATUS})
     code, _, err = cli("start", "--redis", "redis://user:secret@host:6379")
     assert code == 5
-    assert "redis=off (asked for: redis://host:6379)" in err
+    assert "redis=off (requested: redis://host:6379)" in err
     server.answers[StatusRequest] = [msgspec.structs.replace(STATUS, coordinator="redis://host:6379")]
     assert cli("start", "--redis", "redis://user:secret@host:6379")[0] == 0
 
@@ -366,7 +366,7 @@ def test_mistakes_in_arguments(cli: Cli) -> None:
         (("show", "-3"), ["3"]),
         (("show", "1.5"), ["1.5"]),
         (("stop", "--timeout", "10"), ["no unit"]),
-        ((), ["VERB"]),
+        ((), ["SUBCOMMAND"]),
         (("config",), ["ACTION"]),
     ):
         code, out, err = cli(*arguments)

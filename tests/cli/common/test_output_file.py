@@ -1,4 +1,4 @@
-"""What stands where a file is to be written stays what it is: pipes, links, modes, open files."""
+"""Test that writing an output file preserves pipes, symlinks, modes and open files."""
 
 from __future__ import annotations
 
@@ -146,7 +146,7 @@ def test_links_in_a_circle_stay(tmp_path: Path) -> None:
 
 def test_what_names_no_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for path, said in (("", "empty"), (".", "directory"), ("/", "directory"), (str(tmp_path), "directory"),
-                       (f"{tmp_path}/none/", "not there")):  # fmt: skip
+                       (f"{tmp_path}/none/", "does not exist")):  # fmt: skip
         with pytest.raises(UsageError, match=said):
             check_output(path, "-o")
         with pytest.raises(UsageError, match=said):
@@ -159,7 +159,8 @@ def test_what_names_no_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
 
 
 def test_standard_output_is_recognized(tmp_path: Path) -> None:
-    code = "import sys; from baftd.cli.common.output_file import is_standard_output as f; print([f(x) for x in sys.argv[1:]])"
+    code = "import sys; from baftd.cli.common.output_file import is_standard_output as f"
+    code += "; print([f(x) for x in sys.argv[1:]])"
     path, other = tmp_path / "t.json", tmp_path / "other"
     other.write_text("")
     command = [sys.executable, "-c", code, "/proc/self/fd/1", str(path), str(other), str(tmp_path / "none")]

@@ -1,4 +1,4 @@
-"""What commands say where something hangs: the daemon, or the file system of the durable directory."""
+"""Test the subcommands while the daemon or the durable file system hangs."""
 
 from __future__ import annotations
 
@@ -101,7 +101,7 @@ def test_a_durable_directory_that_hangs_hides_nothing_in_memory(
         for arguments in (("list",), ("verify", "--job", "gpt"), ("gc",), ("gc", "--dry-run")):
             for _ in range(3):  # more often than there are threads
                 code, _, err = cli(*arguments)
-                assert (code, "the durable directory has not answered for " in err) == (5, True), arguments
+                assert (code, "the durable directory has not responded for " in err) == (5, True), arguments
         code, out, _ = cli("show", "1")
         assert (code, "job gpt step 1 epoch 1: committed" in out) == (0, True)
         code, _, err = cli("show", "7")
@@ -142,11 +142,11 @@ def test_threads_that_hang_keep_no_daemon(disk: HangingDisk) -> None:
     async def story() -> None:
         workers = Workers(silence=0.2, end_within=0.2)
         disk.answers.clear()
-        with pytest.raises(Degraded, match="has not answered"):
+        with pytest.raises(Degraded, match="has not responded"):
             await workers.asking(disk.listdir, "/")
         began = time.monotonic()
         for _ in range(20):
-            with pytest.raises(Degraded, match="has not answered"):
+            with pytest.raises(Degraded, match="has not responded"):
                 await workers.asking(disk.listdir, "/")
         assert time.monotonic() - began < 0.2
         assert await workers.urgent(lambda: 7) == 7
@@ -192,7 +192,7 @@ def test_the_doctor_waits_for_no_file_system(run_dirs: RunDirs, monkeypatch: pyt
     monkeypatch.setattr(host.preflight, "read", hang)
     monkeypatch.setattr(host, "LOOK_WITHIN", 0.2)
     found = host.check_durable_tier(run_dirs.settings(durable_dir=str(run_dirs.durable)))
-    assert (found.state, "has not answered for 0.2 s" in found.text) == ("fail", True)
+    assert (found.state, "did not respond within 0.2 s" in found.text) == ("fail", True)
 
 
 def test_the_doctor_sees_that_the_durable_directory_is_full(run_dirs: RunDirs, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,4 +1,4 @@
-"""`baftd plan`, how often: a running job's own settings and what it measured, what flags change, jobs of one stage."""
+"""Test the snapshot interval in `baftd plan`: values of a running job, flag overrides and single-stage jobs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What `baftd plan` is given: flags that contradict each other, files that are none, and every source it reads."""
+"""Test each layout source of `baftd plan`, conflicting flags and invalid files."""
 
 from __future__ import annotations
 
@@ -35,12 +35,12 @@ def layout(tmp_path: Path) -> str:
     [
         (("plan",), "nothing to plan for. Pass --job, --layout"),
         (("plan", "--tp", "2"), "nothing to plan for"),
-        (("plan", "--preset", "gpt-175"), "there is no preset 'gpt-175'. Did you mean gpt-175b?"),
+        (("plan", "--preset", "gpt-175"), "unknown preset 'gpt-175'. Did you mean gpt-175b?"),
         (("plan", "--layers", "4"), "missing model dimensions: --hidden, --heads, --vocab."),
         (GPT[:-2], "missing model dimensions: --seq."),
         ((*GPT, "--tp", "3"), "4 heads do not divide among tp = 3 ranks"),
-        ((*GPT, "--pp", "3"), "4 layers do not divide into 3 stages (pp x vpp). Say how many each stage has: "),
-        ((*GPT, "--pp", "2", "--stage-layers", "1,2"), "the stages have 3 layers together, but the model has 4"),
+        ((*GPT, "--pp", "3"), "4 layers do not divide into 3 stages (pp x vpp). Set the layers per stage: "),
+        ((*GPT, "--pp", "2", "--stage-layers", "1,2"), "the stages have 3 layers in total, but the model has 4"),
         ((*GPT, "--pp", "2", "--stage-layers", "1,x"), "'x' is neither a number nor NUMBERxTIMES"),
         ((*GPT, "--tp", "2", "--dp", "2", "--world", "8"), "but there are 8 ranks"),
         ((*GPT, "--tp", "4", "--world", "6"), "tp x pp x cp = 4 does not divide 6 ranks"),
@@ -49,12 +49,12 @@ def layout(tmp_path: Path) -> str:
         ((*GPT, "--tp", "2", "--etp", "1"), "etp = 1, but the model has no experts"),
         ((*GPT, "--style", "llama"), "learned position embeddings, but --style llama has none"),
         (("plan", "--preset", "llama-2-7b", "--seq", "8"), "embeddings, but llama-2-7b has none"),
-        ((*GPT, "--layers", "10001"), "layers is 10001: no transformer has more than 10000"),
+        ((*GPT, "--layers", "10001"), "layers is 10001: the limit is 10000"),
         ((*GPT, "--tied"), "unrecognized arguments: --tied. Run `baftd plan --help` for usage."),
         ((*GPT, "--zero", "4"), "zero = 4 is none of 0, 1, 2 and 3"),
         ((*GPT, "--order", "tp-pp-xx"), "order 'tp-pp-xx' is not made of tp, cp, ep, dp, pp"),
         ((*GPT, "--hidden", "65"), "hidden 65 does not divide into 4 heads"),
-        ((*GPT, "--dtype", "Q7"), "--dtype Q7: unknown dtype (there is BOOL, U8, "),
+        ((*GPT, "--dtype", "Q7"), "--dtype Q7: unknown dtype (available: BOOL, U8, "),
         ((*GPT, "--dtype", "bfloat15"), "--dtype bfloat15: unknown dtype; did you mean 'BF16'?"),
         ((*GPT, "--stage-layers", ""), "'' is neither a number nor NUMBERxTIMES"),
         ((*GPT, "--dp", "16", "--copies", "2"), "number of other nodes is 1 (see --ranks-per-node)"),
@@ -78,7 +78,7 @@ def layout(tmp_path: Path) -> str:
         ((*GPT, "--save-layout", ""), "--save-layout: the file name is empty"),
         ((*GPT, "--save-layout", "."), "--save-layout . is a directory"),
         ((*GPT, "--shapes", "x"), "--shapes requires --mindspore"),
-        ((*GPT, "--layers", "-1"), "'-1' is not a whole number"),
+        ((*GPT, "--layers", "-1"), "'-1' is not a non-negative integer"),
         (("plan", "--job", "a/b"), "a/b"),
         (("plan", "--job", "gpt", "--layout", "x"), "not allowed with argument --job"),
         (("plan", "--layout", "/nowhere.toml"), "/nowhere.toml cannot be read: No such file"),
@@ -157,7 +157,7 @@ def test_a_changed_preset(cli: Cli) -> None:
     code, found = cli.json(*given)
     assert code == 0
     assert found["source"] == (
-        "mixtral-8x7b with other layers (3.2 billion parameters), tp 2 x dp 4, ep 4, zero 1, 8 ranks"
+        "mixtral-8x7b with modified layers (3.2 billion parameters), tp 2 x dp 4, ep 4, zero 1, 8 ranks"
     )
     _, found = cli.json(*given, "--etp", "1", "--ep", "8")
     assert found["source"].endswith("tp 2 x dp 4, ep 8, etp 1, zero 1, 8 ranks")
@@ -201,7 +201,7 @@ def test_files_that_are_none(cli: Cli, tmp_path: Path) -> None:
     for name, content, code, words in (
         ("a.layout", b"nonsense", 4, "Declaration files must end with .toml or .json."),
         ("a.toml", b"\xff", 2, "is not UTF-8 text (byte 0)"),
-        ("a.json", b"{", 2, "is not JSON"),
+        ("a.json", b"{", 2, "is not valid JSON"),
         ("b.toml", b"world = 1", 2, "`tensors` is missing"),
     ):
         (tmp_path / name).write_bytes(content)
@@ -272,7 +272,7 @@ def test_what_is_missing_among_strategy_files(cli: Cli, tmp_path: Path) -> None:
     shutil.copyfile(other, first)
     err = said()
     assert f"{first}: tensor " in err
-    assert "cut over 1 devices (dev_matrix [1]), but a stage of rank 0's job has 4" in err
+    assert "sharded over 1 devices (dev_matrix [1]), but the stage of rank 0 has 4" in err
 
 
 def test_a_merged_strategy_file(cli: Cli, tmp_path: Path) -> None:
@@ -297,12 +297,12 @@ def test_strategy_files_that_do_not_fit(cli: Cli, tmp_path: Path) -> None:
     assert "binary strategy files have no shapes" in err
     code, _, err = cli("plan", "--mindspore", folder, "--world", "8")
     assert code == 2
-    assert "world 8 or 1 stages is wrong" in err
+    assert "world size 8 or stage count 1 is wrong" in err
     for content, words in (
         ("[]", "is not a JSON object of shapes"),
-        ("{", "is not JSON"),
-        ('{"a": "b"}', "`a` is 'b', not a list or a whole number"),
-        ('{"a": {"shape": [1], "dtyp": "F32"}}', "there is no key 'dtyp'; did you mean 'dtype'?"),
+        ("{", "is not valid JSON"),
+        ('{"a": "b"}', "`a` is 'b', not a list or an integer"),
+        ('{"a": {"shape": [1], "dtyp": "F32"}}', "unknown key 'dtyp'; did you mean 'dtype'?"),
     ):
         path = tmp_path / "shapes.json"
         path.write_text(content)

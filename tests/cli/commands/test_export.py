@@ -1,4 +1,4 @@
-"""`baftd restore --to`: files of the durable tier without a daemon, slots of this node with one."""
+"""Test `baftd restore --to`: from the durable tier without a daemon, and from local slots with one."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ def test_export_without_a_daemon(cli: Cli) -> None:
     assert (code, err) == (0, "verifying and writing\n")
     assert "job gpt, step 8 (epoch 1)" in text
     assert f"{out}/model.safetensors" in text
-    assert "note: Small state" in text
+    assert "note: Auxiliary state" in text
     assert {"only.on.rank.0", "only.on.rank.1"} <= names_in(out / "model.safetensors")
 
     code, _, err = cli(*arguments)
@@ -217,7 +217,7 @@ def test_exports_that_cannot_be(cli: Cli) -> None:
     out = str(cli.dirs.base / "out")
     where = ("--to", out, "--durable-dir", str(cli.dirs.durable))
     for arguments, code, words in (
-        (("--job", "bert", *where), 3, ["nothing of job bert", "It holds: gpt"]),
+        (("--job", "bert", *where), 3, ["no checkpoints of job bert", "Jobs found: gpt"]),
         (("--job", "gpt", "--step", "5", *where), 3, ["no matching checkpoint", "step-4.e1"]),
         (("--job", "gpt", "--epoch", "9", *where), 3, ["no matching checkpoint"]),
         (("--job", "gpt", "--force", *where), 2, ["--force"]),

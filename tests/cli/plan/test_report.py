@@ -1,4 +1,4 @@
-"""`baftd plan`: what it prints of layouts whose numbers can be worked out by hand, and when it refuses."""
+"""Test the output and errors of `baftd plan` on layouts that are small enough to check by hand."""
 
 from __future__ import annotations
 
@@ -163,9 +163,9 @@ def test_the_fullest_of_nodes_is_what_counts(cli: Cli, declared: Path) -> None:
 @pytest.mark.parametrize(
     ("world", "words"),
     [
-        (6, "node-0 and node-3 together; node-1 and node-4 together; node-2 and node-5 together: lost"),
-        (8, "node-0 and node-4 together; node-1 and node-5 together; node-2 and node-6 together; or 1 other set: lost"),
-        (2, "any 2 nodes together: lost"),
+        (6, "node-0 and node-3 together; node-1 and node-4 together; node-2 and node-5 together"),
+        (8, "node-0 and node-4 together; node-1 and node-5 together; node-2 and node-6 together; or 1 other set"),
+        (2, "any 2 nodes together"),
     ],
 )
 def test_the_first_three_sets_are_named(cli: Cli, tmp_path: Path, world: int, words: str) -> None:
@@ -173,7 +173,7 @@ def test_the_first_three_sets_are_named(cli: Cli, tmp_path: Path, world: int, wo
     path.write_text(json.dumps({"world": world, "tensors": [{"name": "w", "shape": [world], "dtype": "F32"}]}))
     given = ("--ranks-per-node", "1", "--redundancy", "parity", "--group", "2")
     _, out, _ = cli("plan", "--layout", str(path), *given)
-    assert f"\n  {words} in memory; nothing remains" in out
+    assert f"\n  {words}: in-memory checkpoint lost; nothing remains" in out
 
 
 def test_what_is_not_known_is_null(cli: Cli, declared: Path) -> None:
@@ -262,8 +262,8 @@ def test_a_restore_onto_another_layout(cli: Cli, declared: Path, tmp_path: Path)
     given = ("plan", "--layout", str(declared), "--redundancy", "none", "--onto", str(path))
     code, out, _ = cli(*given)
     assert code == 0
-    assert "a restore onto declaration one-stage.json, 2 ranks:" in out
-    assert "  each of 2 ranks reads 10.0 MiB, out of 4 shards of up to 10.0 MiB together" in out
+    assert "\nrestore onto declaration one-stage.json, 2 ranks:" in out
+    assert "  each of 2 ranks reads 10.0 MiB from 4 shards of up to 10.0 MiB in total" in out
     assert "  all ranks together read 5.00 MiB of each shard" in out
     _, found = cli.json(*given)
     assert found["restore"]["read"] == {"least": 10 * MIB, "median": 10 * MIB, "most": 10 * MIB}
@@ -288,7 +288,7 @@ def test_what_ranks_have_for_themselves_is_taken_over_only_if_it_is_equal(cli: C
     _, out, _ = cli(*given, str(files[0]))
     assert "identical on all ranks that saved them: own.0, own.1, own.2 and 1 more\n" in out
     _, out, _ = cli("plan", "--layout", str(files[1]), "--onto", str(files[1]), "--rank", "0")
-    assert out.endswith("have the same bytes: own.0, own.1\n")
+    assert out.endswith("identical on all ranks that saved them: own.0, own.1\n")
 
 
 def staged(path: Path, stages: int, names: list[str]) -> str:

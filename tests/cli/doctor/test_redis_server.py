@@ -1,4 +1,4 @@
-"""What the doctor says of Redis: of real servers, and of what a server may say of itself."""
+"""Test the Redis checks of `baftd doctor` with real servers and with constructed readings."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def by_name(findings: list[Finding]) -> Mapping[str, Finding]:
 def test_a_healthy_server() -> None:
     found = by_name(judge(TLS, HEALTHY))
     assert {finding.state for finding in found.values()} == {"ok"}
-    assert "answers in 0.2 ms" in found["redis"].text
+    assert "responds in 0.2 ms" in found["redis"].text
     assert "at most 1 to 2 s" in found["persistence"].text
 
 
@@ -84,7 +84,7 @@ def test_the_advice_gives_a_user_all_it_needs(run_dirs: RunDirs) -> None:
         settings = run_dirs.settings(redis=url, redis_password_file=str(password))
         found = by_name(check_redis(settings))["rights"]
         assert (found.state, "HSET" in found.text) == ("fail", True), found
-        client.execute_command(*found.advice.strip("`.").split())
+        client.execute_command(*found.advice.split("`")[1].split())
         assert by_name(check_redis(settings))["rights"].state == "ok"
         client.execute_command("ACL", "SETUSER", "baft", "resetkeys", "~other:*")
         assert by_name(check_redis(settings))["rights"].state == "fail"
@@ -98,7 +98,7 @@ def test_the_command(cli: Cli) -> None:
     code, document = cli.json("doctor", "--redis", "redis://127.0.0.1:1")
     assert code == 5
     (found,) = [one for one in document["findings"] if one["name"] == "redis"]
-    assert (found["state"], "does not answer" in found["text"]) == ("fail", True)
+    assert (found["state"], "is unreachable" in found["text"]) == ("fail", True)
 
 
 def test_tls(run_dirs: RunDirs, tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""`baftd start`, `stop` and the reading verbs with a real daemon, in the background as a user starts it."""
+"""Test `baftd start`, `stop` and the read-only subcommands with a real background daemon."""
 
 from __future__ import annotations
 
@@ -87,7 +87,7 @@ def test_start_status_stop(shell: Shell) -> None:
     assert "durable_dir" in other.stderr
 
     stopped = shell("stop")
-    assert (stopped.returncode, stopped.stdout) == (0, f"baftd (pid {pid}) has ended.\n")
+    assert (stopped.returncode, stopped.stdout) == (0, f"baftd (pid {pid}) has stopped.\n")
     assert ended(pid)
     assert not shell.dirs.socket.exists()
     assert shell("status").returncode == 6
@@ -212,7 +212,7 @@ def test_doctor_knows_the_daemon(daemon: Daemon) -> None:
     done = Shell(daemon.dirs)("doctor", "--json", memory_retention="5 min", exit_wait="7 s")
     found = {finding["name"]: finding for finding in json.loads(done.stdout)["findings"]}
     said = found["daemon settings"]["text"]
-    assert f"durable_dir is {daemon.dirs.durable} there, off here" in said
+    assert f"durable_dir is {daemon.dirs.durable} in the daemon, off here" in said
     assert "memory_retention is " in said
     assert "exit_wait" not in said, "that is for training processes"
 

@@ -1,4 +1,4 @@
-"""`baftd trace`, `show --bubbles` and the pacing of `status`, against a real socket with written-down answers."""
+"""Test `baftd trace` and `baftd show --bubbles` with canned daemon replies."""
 
 from __future__ import annotations
 
@@ -100,7 +100,7 @@ def test_a_span_without_an_end_is_told_without_one(cli: Cli, serve: Serve, tmp_p
     for text, said in (("5:", "steps from 5 on"), ("5:12", "steps 5 to 12"), ("12:14", "steps 12 to 14")):
         code, out, _ = cli("trace", "--job", "gpt", "--steps", text, "-o", str(tmp_path / "t.json"))
         assert code == 0
-        assert f"requested {said}; kept are 12 to 12" in out
+        assert f"requested {said}; only steps 12 to 12 are retained" in out
         assert "9007199254740991" not in out
 
 
@@ -121,7 +121,7 @@ def test_a_trace_without_data_is_one_sentence_and_no_file(cli: Cli, serve: Serve
     code, _, err = cli("trace", "--job", "gpt", "--steps", "900:950", "-o", str(file))
     assert code == 1
     assert "no rank on n0 has reported steps 900 to 950 yet; the newest step is 375." in err
-    assert "steps 120 to 375" in err
+    assert "Steps 120 to 375 are retained" in err
     assert "Only the newest" not in err, "these were never run"
     code, _, err = cli("trace", "--job", "gpt", "--steps", "900:", "-o", str(file))
     assert "no rank on n0 has reported steps from 900 on yet" in err
@@ -209,10 +209,10 @@ def test_bubbles_are_shown_predicted_and_measured(cli: Cli, serve: Serve) -> Non
     assert (code, err) == (0, "")
     assert "job gpt epoch 2: 1F1B, 4 ranks, 8 micro-batches, measured over 64 steps" in out
     lines = [" ".join(line.split()) for line in out.splitlines()]
-    assert "4 0 steady 1 52.0 ms 50.0 ms 4.00 % 200 MiB" in lines
+    assert "4 0 steady 1 52.0 ms 50.0 ms 4.00% 200 MiB" in lines
     assert "4 0 data 1 - 1.20 ms - -" in lines
     assert "median prediction error: 4.00% of the measured length" in out
-    row = next(line for line in out.splitlines() if "fence wait" in line)
+    row = next(line for line in out.splitlines() if "barrier wait" in line)
     assert row.split()[-2:] == ["short", "windows"]
     assert "overrun" not in out, "which is another thing, in a trace"
     assert "4 fence 1.00 GiB 310 MiB 0 B 714 MiB 210 ms 8.38 GiB/s 41.0 ms 400 us 2" in lines

@@ -1,4 +1,4 @@
-"""`baftd plan`, the bubbles: numbers that can be worked out by hand, and what is refused."""
+"""Test the bubble estimates of `baftd plan` against closed-form values, and its invalid timing flags."""
 
 from __future__ import annotations
 
@@ -120,23 +120,23 @@ def test_a_default_schedule_that_cannot_be_says_why(cli: Cli, given: tuple[str, 
     found = _bubbles(cli, *few)
     problems = [one.get("problem", "") for one in found["schedules"]]
     assert problems[0] == problems[2] == ""
-    assert "divides into 2 rounds" in problems[1]
+    assert "divisible by its 2 rounds" in problems[1]
     code, out, _ = cli(*few)
     assert code == 0
-    assert re.search(r"^interleaved, 2 stages per rank .*divides into 2 rounds", out, re.MULTILINE)
+    assert re.search(r"^interleaved, 2 stages per rank .*divisible by its 2 rounds", out, re.MULTILINE)
 
 
 def test_a_named_schedule_that_cannot_be_says_why_beside_those_that_can(cli: Cli, given: tuple[str, ...]) -> None:
     few = (*given, "--micro", "9", "--forward-ms", "30")
     code, out, err = cli(*few, "--schedules", "interleaved,1F1B")
     assert (code, err) == (0, "")
-    assert re.search(r"^interleaved, 2 stages per rank +- .*divides into 2 rounds", out, re.MULTILINE)
+    assert re.search(r"^interleaved, 2 stages per rank +- .*divisible by its 2 rounds", out, re.MULTILINE)
     assert re.search(r"^1F1B +1\.080 s ", out, re.MULTILINE)
     found = _bubbles(cli, *few, "--schedules", "interleaved,1F1B")
     assert ["problem" in one for one in found["schedules"]] == [True, False]
     code, out, err = cli(*few, "--schedules", "interleaved", "ScheduleInterleaved1F1B")
     assert (code, out) == (2, "")
-    assert "divides into 2 rounds" in err
+    assert "divisible by its 2 rounds" in err
     code, _, err = cli(*few, "--schedules", "1F1B,interleavd")
     assert code == 2, "a name that is not known is a slip of the pen, and no schedule that cannot be"
     assert "schedule 'interleavd' is not known" in err
@@ -170,7 +170,7 @@ def test_the_names_that_the_readme_lists_can_be_pasted(cli: Cli, given: tuple[st
 def test_no_known_name_is_taken_for_an_unknown_one(cli: Cli, given: tuple[str, ...], chunks: str) -> None:
     """Most are impossible with these numbers; 1F1B is not."""
     _, _, err = cli(*given, "--micro", "8", "--forward-ms", "30", "--schedules", "x")
-    known = re.findall(r"[\w-]+", err.split("Known are ")[1])
+    known = re.findall(r"[\w-]+", err.split("Supported schedules: ")[1])
     assert set(NAMES) < set(known)
     few = (*given, "--micro", "3", "--forward-ms", "30", "--chunks", chunks, "--schedules")
     code, _, err = cli(*few, *known)
@@ -188,7 +188,7 @@ def test_no_interval_is_long_enough(cli: Cli, given: tuple[str, ...]) -> None:
     assert "even once in 1,048,576 steps" in out
     assert "(budget 1.00%)" in out
     assert "bubbles: 1 micro-batch, " in out
-    assert "interleaved, 1 stage a rank" in out
+    assert "interleaved, 1 stage per rank" in out
     for one in _bubbles(cli, *slow)["schedules"]:
         assert (one["interval"], one["within_budget"]) == (1 << 20, False)
         assert one["overhead"] > 0.01
@@ -200,7 +200,10 @@ def test_the_table(cli: Cli, given: tuple[str, ...]) -> None:
     code, out, err = cli(*given, "--micro", "8", "--forward-ms", "30", "--copy-rate", "1 GB")
     assert (code, err) == (0, "")
     assert "a rank must copy up to 4.00 MiB per step (rank 0); see below for how much fits into bubbles\n" in out
-    assert "bubbles: 8 micro-batches, forward 30.0 ms, backward 60.0 ms a rank; copying 1 GB/s in 40% of each\n" in out
+    assert (
+        "bubbles: 8 micro-batches, forward 30.0 ms, backward 60.0 ms per rank; copy rate 1 GB/s, using 40% of each"
+        in out
+    )
     assert re.search(r"^1F1B +990\.0 ms +270\.0 ms +27\.3% +windows +every step +\d\.\d\d%$", out, re.MULTILINE)
     assert re.search(r"^ZB-H1 +810\.0 ms +90\.0 ms +11\.1% +windows +every step", out, re.MULTILINE)
     assert re.search(r"^0 to 3 +4\.00 MiB +270\.0 ms +103 MiB +windows +135\.0 ms +51\.\d MiB", out, re.MULTILINE)
@@ -236,16 +239,16 @@ def test_a_model_by_numbers(cli: Cli) -> None:
         (("--micro", "0", "--forward-ms", "3"), "--micro must be greater than 0."),
         (("--micro", "1000000000"), "'1000000000' exceeds the maximum of 999,999,999"),
         (("--micro", "8", "--forward-ms", "3", "--step-ms", "90"), "--step-ms cannot be used with --forward-ms"),
-        (("--micro", "8", "--forward-ms", "3,4"), "--forward-ms names 2 times, but the pipeline has 4 ranks"),
-        (("--micro", "8", "--forward-ms", "3", "--backward-ms", "1x3"), "--backward-ms names 3 times"),
+        (("--micro", "8", "--forward-ms", "3,4"), "--forward-ms has 2 values, but the pipeline has 4 ranks"),
+        (("--micro", "8", "--forward-ms", "3", "--backward-ms", "1x3"), "--backward-ms has 3 values"),
         (("--micro", "8", "--step-ms", "3,4"), "--step-ms takes one number"),
-        (("--micro", "8", "--forward-ms", "0"), "'0' is not from 0.000001 to 1,000,000,000 milliseconds"),
-        (("--micro", "8", "--forward-ms", "1e300"), "'1e300' is not from 0.000001 to 1,000,000,000 milliseconds"),
-        (("--micro", "8", "--forward-ms=-3"), "'-3' is not from 0.000001"),
+        (("--micro", "8", "--forward-ms", "0"), "'0' is not between 0.000001 and 1,000,000,000 milliseconds"),
+        (("--micro", "8", "--forward-ms", "1e300"), "'1e300' is not between 0.000001 and 1,000,000,000 milliseconds"),
+        (("--micro", "8", "--forward-ms=-3"), "'-3' is not between 0.000001"),
         (("--micro", "8", "--forward-ms", "3x0"), "'3x0': the repeat count must be between 1 and 9999"),
         (("--micro", "8", "--forward-ms", "3", "--schedules", ", "), "--schedules is empty"),
         (("--micro", "8", "--forward-ms", "x"), "'x' is not a number of milliseconds"),
-        (("--micro", "8", "--forward-ms", "3", "--schedules", "2F2B"), "schedule '2F2B' is not known"),
+        (("--micro", "8", "--forward-ms", "3", "--schedules", "2F2B"), "unknown schedule '2F2B'"),
         (("--micro", "999999", "--forward-ms", "3"), "exceed the simulation limit"),
         (("--micro", "8", "--forward-ms", "3", "--copy-rate", "4"), "'4' has no unit"),
     ],
