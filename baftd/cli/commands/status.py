@@ -220,8 +220,8 @@ def _snapshot_summary(job: JobStatus) -> str:
 
 def _job_problems(job: JobStatus) -> list[str]:
     problems = [f"unprotected: {problem}" for problem in job.problems]
-    if dead := [f"{client.rank}" for client in job.clients if client.state == "dead"]:
-        problems.append(f"dead ranks on this node: {join_limited(dead, 16)}")
+    if dead := [str(client.rank) for client in job.clients if client.state == "dead"]:
+        problems.append(f"died on this node: rank{'s' * (len(dead) > 1)} {join_limited(dead, 16)}")
     if (stall := job.incomplete) is not None:
         problems.append(
             f"{'degraded: ' if stall.late else ''}no snapshot has completed for {age(stall.seconds)} "

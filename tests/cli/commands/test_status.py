@@ -106,7 +106,7 @@ def test_problems_are_always_shown_and_wrapped(cli: Cli, serve: Serve, flags: tu
     for label in ("unprotected", "not durable", "latest failure", "reduced redundancy", "must match on all nodes"):
         assert f"{label}: {reason}" in text
     assert "the daemon exits when step 12 of gpt is durable" in text
-    assert "dead ranks on this node: 0" in text
+    assert "died on this node: rank 0" in text
     assert "lost: gpu-node-0001 (no heartbeat for 90 s)" in text
 
 
