@@ -223,4 +223,4 @@ def test_a_node_whose_port_is_shut() -> None:
     found = asyncio.run(look_around(context, leases))
     assert set(found) == {"b", "c"}
     assert found["b"] == (GB, f"cannot connect to 127.0.0.1:{shut} from a: Connection refused")
-    assert "its port for shards cannot be connected to" in found["c"][1]
+    assert "cannot connect to its bulk transfer port" in found["c"][1]

@@ -139,7 +139,7 @@ def test_a_named_schedule_that_cannot_be_says_why_beside_those_that_can(cli: Cli
     assert "divisible by its 2 rounds" in err
     code, _, err = cli(*few, "--schedules", "1F1B,interleavd")
     assert code == 2, "a name that is not known is a slip of the pen, and no schedule that cannot be"
-    assert "schedule 'interleavd' is not known" in err
+    assert "unknown schedule 'interleavd'" in err
 
 
 def test_a_schedule_that_is_too_large_to_simulate_says_so_beside_others(
