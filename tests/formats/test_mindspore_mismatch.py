@@ -122,7 +122,7 @@ def test_shapes_that_are_missing_or_do_not_fit() -> None:
     saved = {0: {"net.emb": (32, 16)}, 4: {"net.head.bias": (8,)}, 1: {"net.emb": (16, 16)}}
     error = refused(job, part_shapes=saved, shapes=None)
     assert (error.tensor, error.rank) == ("net.emb", 1)
-    assert "by what rank 1 has saved" in str(error)
+    assert "in the shard of rank 1" in str(error)
     assert refused(job, part_shapes={9: {}}).rank == 9
 
 

@@ -108,7 +108,8 @@ def test_a_file_of_another_network() -> None:
     wider = {name: (*shape[:-1], 2 * shape[-1]) for name, shape in held.items()}
     error = refused(json_job, 5, wider)
     assert (error.rank, error.tensor) == (5, min(held))
-    assert f"{json_job.sources[5]}: it does not match the local shapes of .* on rank 5" in str(error)
+    assert f"{json_job.sources[5]}: it does not match the local shapes of" in str(error)
+    assert "on rank 5:" in str(error)
     assert "another network" in error.hint
 
 
