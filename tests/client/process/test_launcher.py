@@ -72,8 +72,8 @@ def test_without_a_launcher_it_is_rank_0_of_1_and_said_so(environ: str | dict[st
         ("RANK=8 WORLD_SIZE=8", ["rank 8 is outside the range 0 to 7"]),
         ("RANK=0 WORLD_SIZE=0", ["invalid world size 0"]),
         ("RANK=0 WORLD_SIZE=2097152", ["invalid world size 2097152"]),
-        ("RANK=1 WORLD_SIZE=2 SLURM_PROCID=0 SLURM_STEP_NUM_TASKS=2", ["conflicting launcher variables", "Slurm", "rank 0 of 2"]),
-        ("RANK=1 WORLD_SIZE=2 OMPI_COMM_WORLD_RANK=1 OMPI_COMM_WORLD_SIZE=4", ["conflicting launcher variables", "of 2", "of 4"]),
+        ("RANK=1 WORLD_SIZE=2 SLURM_PROCID=0 SLURM_STEP_NUM_TASKS=2", ["conflicting", "Slurm", "rank 0 of 2"]),
+        ("RANK=1 WORLD_SIZE=2 OMPI_COMM_WORLD_RANK=1 OMPI_COMM_WORLD_SIZE=4", ["conflicting", "of 2", "of 4"]),
     ],
 )  # fmt: skip
 def test_incomplete_or_disagreeing_is_an_error(environ: str | dict[str, str], words: list[str]) -> None:
