@@ -268,7 +268,7 @@ class RedisCoordinator:
     async def want_durable(self, job: str, token: Token, step: int) -> None:
         """See `Coordinator.want_durable`."""
         if not self._policy.durable:
-            raise UsageError("no durable tier is on.", hint="Set durable_dir in baftd.toml.")
+            raise UsageError("no durable tier is configured.", hint="Set durable_dir in baftd.toml.")
         await self._with_token(job, "want_durable", token, step=step)
 
     async def manifest_written(self, job: str, checkpoint: CheckpointId) -> None:
@@ -350,7 +350,9 @@ class RedisCoordinator:
             return history.reparent(token, plan.checkpoint)
 
         if not await self._change(job, change, unbegun=True):
-            raise UsageError(f"epoch {token.epoch} of job {job} has begun to train: its plan is fixed.")
+            raise UsageError(
+                f"cannot change the restore plan: epoch {token.epoch} of job {job} has already started training."
+            )
         return self._jobs.view(job)
 
     async def quarantine(self, job: str, checkpoint: CheckpointId, reason: str) -> None:
@@ -404,7 +406,7 @@ class RedisCoordinator:
         result = await self._call(job, command, epoch=token.epoch, start=token.incarnation, **arguments)
         if result == b"fenced":
             epoch = (self._jobs.known(job).history or History()).epoch
-            raise Fenced(f"epoch {token.epoch} of job {job} may write nothing: epoch {epoch} is open.")
+            raise Fenced(f"epoch {token.epoch} of job {job} is fenced and cannot write: the current epoch is {epoch}.")
         return result
 
     async def _own(self, job: str) -> None:
@@ -551,7 +553,9 @@ def _answer(message: Said, verdict: Verdict, view: JobView, detail: str) -> Answ
 
 def _check(job: str, history: History, token: Token) -> None:
     if token != history.token:
-        raise Fenced(f"epoch {token.epoch} of job {job} may write nothing: epoch {history.epoch} is open.")
+        raise Fenced(
+            f"epoch {token.epoch} of job {job} is fenced and cannot write: the current epoch is {history.epoch}."
+        )
 
 
 def _learn(history: History, inventory: Inventory) -> tuple[Record, ...]:

@@ -287,7 +287,8 @@ end
 -- whose shards this node holds. If several nodes hold a rank's shard, prefer the one on which that rank now trains.
 local function on_restored_report(report)
   if report.checkpoint ~= state.parent then
-    return 'refused', 'epoch ' .. state.epoch .. ' does not begin from step-' .. report.step .. '.e' .. parse(report.checkpoint)
+    return 'refused', 'epoch ' .. state.epoch .. ' does not begin from step-' .. report.step .. '.e'
+      .. parse(report.checkpoint)
   elseif state.committed and state.committed ~= state.parent then
     return 'committed', ''
   end
