@@ -13,6 +13,7 @@ import platform
 import random
 import statistics
 import sys
+import textwrap
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass
@@ -22,6 +23,9 @@ from typing import Literal
 __all__ = ["Figure", "Report", "interleave", "machine", "make_parser", "median", "ratio", "timed"]
 
 Better = Literal["higher", "lower"]
+
+WIDTH = 80
+"""Columns of the text report."""
 
 
 @dataclass(frozen=True)
@@ -169,29 +173,41 @@ class Report:
             json.dump(self.as_dict(), sys.stdout, indent=1)
             sys.stdout.write("\n")
             return
-        from rich.console import Console
-        from rich.table import Table
+        print(self.format_table())
 
-        facts = self.machine
-        console = Console()
-        table = Table(title=f"{self.bench}: {facts['cpu']}, {facts['cores']} cores, load {facts['load']:.1f}")
-        for heading in ("figure", "value", "± se", "unit", "goal", "met", "how"):
-            right = heading in ("value", "± se", "goal")
-            table.add_column(heading, justify="right" if right else "left", no_wrap=heading != "how")
-        for one in self.figures:
-            sign = "≥" if one.better == "higher" else "≤"
-            table.add_row(
-                one.name,
-                f"{one.value:.4g}",
-                f"{one.se:.2g}",
-                one.unit,
-                "" if one.goal is None else f"{sign} {one.goal:g}",
-                {None: "", True: "[green]yes[/]", False: "[red]no[/]"}[one.met],
-                one.how,
-            )
-        console.print(table)
-        for text in self.notes:
-            console.print(f"- {text}", markup=False, highlight=False)
+    def format_table(self) -> str:
+        """Return the report as text that fits WIDTH columns, with each description below its result."""
+        info = self.machine
+        lines = _wrap(f"{self.bench}: {info['cpu']}, {info['cores']} cores, load {info['load']:.1f}", "", "  ")
+        rows = [("result", "value ± se", "goal", "met"), *map(_cells, self.figures)]
+        name_width, value_width, goal_width, met_width = (max(map(len, column)) for column in zip(*rows, strict=True))
+        name_width = min(name_width, WIDTH - value_width - goal_width - met_width - 6)
+        lines.append("")
+        for (name, value, goal, met), how in zip(rows, ["", *(each.how for each in self.figures)], strict=True):
+            left = name
+            if len(name) > name_width:  # never truncate a name; give it a line of its own
+                lines.append(name)
+                left = ""
+            lines.append(f"{left:{name_width}}  {value:{value_width}}  {goal:{goal_width}}  {met}".rstrip())
+            lines += _wrap(how, "    ", "    ")
+        if self.notes:
+            lines.append("")
+        for note in self.notes:
+            first, *rest = note.split("\n")
+            lines += _wrap(first, "- ", "  ")
+            lines += [line for text in rest for line in _wrap(text, "  ", "  ")]
+        return "\n".join(lines)
+
+
+def _cells(result: Figure) -> tuple[str, str, str, str]:
+    """Return the name, value, goal and verdict columns of a result."""
+    goal = "" if result.goal is None else f"{'≥' if result.better == 'higher' else '≤'} {result.goal:g}"
+    value = f"{result.value:.4g} ± {result.se:.2g} {result.unit}".rstrip()
+    return result.name, value, goal, {None: "", True: "yes", False: "no"}[result.met]
+
+
+def _wrap(text: str, first: str, rest: str) -> list[str]:
+    return textwrap.wrap(text, WIDTH, initial_indent=first, subsequent_indent=rest, break_on_hyphens=False)
 
 
 def make_parser(description: str) -> argparse.ArgumentParser:

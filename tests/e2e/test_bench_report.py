@@ -96,3 +96,16 @@ def test_a_wild_baseline_is_said_to_prove_nothing(bench: ModuleType) -> None:
     report.warn_if_noisy("wild", [1.0, 2.0, 0.5, 3.0, 1.0])
     assert report.notes
     assert report.notes[0].startswith("wild is inconclusive")
+
+
+def test_table_fits_80_columns_and_drops_nothing(bench: ModuleType) -> None:
+    report = bench.Report("t")
+    name, how = "observer_interleaved1f1b_cold_percent_of_100ms", "throughput relative to a plain copy; " * 5 + "end"
+    report.add(name, (-0.0001234, 0.000012), unit="ms/GB", goal=0.125, better="lower", how=how)
+    report.add("speed", (1.0, 0.3), unit="GB/s", goal=0.5, better="higher", how="short")
+    report.note("a long note " * 12 + "\nwith a second line")
+    table = report.format_table()
+    assert max(map(len, table.splitlines())) <= 80
+    flat = " ".join(table.split())
+    assert f"{name} -0.0001234 ± 1.2e-05 ms/GB ≤ 0.125 yes {how} speed 1 ± 0.3 GB/s ≥ 0.5 no short" in flat
+    assert flat.endswith("a long note with a second line")
