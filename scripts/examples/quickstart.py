@@ -7,6 +7,7 @@ with 0 only if all losses match the uninterrupted run.
 from __future__ import annotations
 
 import argparse
+import re
 import sys
 import time
 from pathlib import Path
@@ -21,8 +22,8 @@ GRACE = 15.0
 
 
 def train(title: str, job: str, steps: int, env: dict[str, str], *, every: int = 1) -> Run:
-    """Start the trainers."""
-    options = ["--job", job, "--steps", str(steps), "--every", str(every)]
+    """Start the trainers, with one transformer block per stage to keep the demo short."""
+    options = ["--job", job, "--steps", str(steps), "--every", str(every), "--blocks", str(RANKS)]
     return Run(title, [str(TRAINER), *options], [Host(env)] * RANKS)
 
 
@@ -71,7 +72,7 @@ def demo(steps: int, env: dict[str, str], runs: list[Run]) -> None:
     runs.append(restarted)
     restarted.wait(300.0)
     first, resume_seconds = resume_result(restarted)
-    if f"step {first} " not in plan:
+    if not re.search(rf"\bstep {first}\b", plan):
         raise DemoError(f"the trainers resumed at step {first}, not at the step that `baftd restore` selected")
     compare(steps, first, reference, crashed, restarted)
     cost, error, samples = overhead(reference)
@@ -86,7 +87,7 @@ def demo(steps: int, env: dict[str, str], runs: list[Run]) -> None:
 def main() -> int:
     """Run the demo and stop every process that it started."""
     parser = argparse.ArgumentParser(description="Train, crash, restore, resume and compare every loss.")
-    parser.add_argument("--steps", type=int, default=160)
+    parser.add_argument("--steps", type=int, default=80, help="training steps (default: 80)")
     args = parser.parse_args()
     if args.steps < 40:
         parser.error("--steps must be at least 40")

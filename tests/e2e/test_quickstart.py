@@ -64,7 +64,7 @@ def check_output(code: int, output: str) -> None:
     assert code == 0, output
     for promised in (
         r"kill -9 \d+ \(rank 1\) in step \d+",
-        r"restore plan of job gpt: step \d+",
+        r"restore plan for job gpt: step \d+",
         r"steps lost to the crash +[012] ",
         r"restore time +\d+\.\d\d s",
         r"overhead of snapshots +[+-]\d+\.\d % \+- \d+\.\d of a step",
