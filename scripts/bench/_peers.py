@@ -7,6 +7,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
+from _budget import count_rounds
 from _effects import effects, overlap
 from _overhead_run import Job, run_job
 from _report import Report, ratio
@@ -33,8 +34,11 @@ TRAINING = {"kind": "matmul", "schedule": "Schedule1F1B", "micro": 4, "batch": 5
 """The longer of the CPU-bound jobs in overhead.py."""
 
 
-def bench_replication(report: Report, *, nbytes: int, rounds: int) -> None:
-    """Report shard replication throughput between real daemons, relative to a plain socket copy."""
+def bench_replication(report: Report, *, nbytes: int, rounds: int, seconds: float | None = None) -> None:
+    """Report shard replication throughput between real daemons, relative to a plain socket copy.
+
+    If given, `seconds` replaces `rounds` as the limit.
+    """
     series: dict[str, list[float]] = {"ours": [], "plain": []}
     with (
         bench(nbytes) as plain,
@@ -47,18 +51,19 @@ def bench_replication(report: Report, *, nbytes: int, rounds: int) -> None:
         try:
             for rank in ranks:
                 rank.receive()
-            for number in range(
-                1, rounds + WARMUP_TRANSFERS + 2
-            ):  # a step's trace is available only after the next step
+            taken: dict[int, float] = {}
+            # One extra step, because a step's trace is available only after the next one.
+            for number in count_rounds(rounds, seconds, warm_up=WARMUP_TRANSFERS + 1):
                 for rank in ranks:
                     rank.send("train")
                 for rank in ranks:
                     rank.receive()
-                _wait_replicated(cluster, number)
+                _wait_replicated(cluster, number + 1)
                 series["plain"].append(plain.bare())
-            taken = _transfer_times(cluster["node-b"].dirs.run / "baftd.sock")
-            series["ours"] = [taken[number] for number in range(WARMUP_TRANSFERS + 1, rounds + WARMUP_TRANSFERS + 1)]
-            series["plain"] = series["plain"][WARMUP_TRANSFERS : rounds + WARMUP_TRANSFERS]
+                taken |= _transfer_times(cluster["node-b"].dirs.run / "baftd.sock")  # only recent steps are kept
+            last_step = len(series["plain"])
+            series["ours"] = [taken[step] for step in range(WARMUP_TRANSFERS + 1, last_step)]
+            series["plain"] = series["plain"][WARMUP_TRANSFERS:-1]
         finally:
             for rank in ranks:
                 rank.kill()

@@ -20,6 +20,8 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Literal
 
+from _budget import count_rounds
+
 __all__ = ["Figure", "Report", "interleave", "machine", "make_parser", "median", "ratio", "timed"]
 
 Better = Literal["higher", "lower"]
@@ -87,18 +89,21 @@ def timed(work: Callable[[], object]) -> float:
     return time.perf_counter() - start
 
 
-def interleave(methods: Mapping[str, Callable[[], float]], rounds: int, *, warm_up: int = 1) -> dict[str, list[float]]:
+def interleave(
+    methods: Mapping[str, Callable[[], float]], rounds: int, *, warm_up: int = 1, seconds: float | None = None
+) -> dict[str, list[float]]:
     """Call each method once per round, in random order, and collect the times that they return.
 
-    The `warm_up` rounds are discarded. Element i of every returned series belongs to round i.
+    The `warm_up` rounds are discarded. If given, `seconds` replaces `rounds` as the limit. Element i of every returned
+    series belongs to round i.
     """
     rng = random.Random(1)
     series: dict[str, list[float]] = {name: [] for name in methods}
-    for number in range(warm_up + rounds):
+    for number in count_rounds(rounds, seconds, warm_up=warm_up):
         for name in rng.sample(sorted(methods), len(methods)):
-            seconds = methods[name]()
+            elapsed = methods[name]()
             if number >= warm_up:
-                series[name].append(seconds)
+                series[name].append(elapsed)
     return series
 
 

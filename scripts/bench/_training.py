@@ -22,7 +22,7 @@ from _service import Service
 __all__ = ["Trainer", "bench_training", "dlrover_segments"]
 
 TRAINER_TIMEOUT = 1500.0
-"""Timeout for one trainer process, in seconds."""
+"""Timeout for one trainer process, in addition to the `seconds` that its spec asks for."""
 
 
 def dlrover_segments() -> set[Path]:
@@ -42,12 +42,14 @@ class Trainer:
             env=environ, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=self._log,
         )  # fmt: skip
         self._segments = dlrover_segments()
+        seconds = spec.get("seconds")
+        self._timeout = TRAINER_TIMEOUT + (seconds if isinstance(seconds, float) else 0.0)
 
     def lines(self) -> Iterator[dict[str, Any]]:
         """Yield the trainer's messages until it exits. Raise RuntimeError with its stderr on failure or timeout."""
         process = self._process
         assert process.stdout is not None
-        until, pending = time.monotonic() + TRAINER_TIMEOUT, b""
+        until, pending = time.monotonic() + self._timeout, b""
         while True:
             if not select.select([process.stdout], [], [], max(0.0, until - time.monotonic()))[0]:
                 process.kill()

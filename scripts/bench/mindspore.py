@@ -12,6 +12,7 @@ import tempfile
 from importlib import metadata
 from pathlib import Path
 
+from _budget import parse_minutes
 from _overhead_analysis import Series
 from _overhead_run import Job, run_job
 from _report import Report, make_parser, median
@@ -34,7 +35,8 @@ DESCRIPTIONS = {
 def bench_stalls(report: Report, disk: Path, **sizes: float) -> None:
     """Report `held_ms_<method>`, the stall of each method.
 
-    `sizes` gives the network's width and layers, work (seconds per step), settle (warm-up steps) and rounds.
+    `sizes` gives the network's width and layers, work (seconds per step), settle (warm-up steps), rounds
+    and, optionally, seconds, which replaces rounds as the limit.
     """
     with Service(durable=disk) as service, tempfile.TemporaryDirectory(prefix="baftd-bench-", dir=disk) as scratch:
         trainer = Trainer(service, script="ranks/mindspore_stall.py", scratch=scratch, **sizes)
@@ -89,7 +91,11 @@ def main() -> None:
     """Run the benchmark and print the report. A missed goal does not change the exit code."""
     parser = make_parser(__doc__ or "")
     parser.add_argument("--disk", type=Path, default=Path("/var/tmp"), help="directory for checkpoint files")
-    parser.add_argument("--minutes", type=float, default=6.0, help="time of each pipeline [6]")
+    parser.add_argument(
+        "--minutes",
+        type=parse_minutes,
+        help="time to spend on the --only part, or else on each pipeline (default: 4.5)",
+    )
     parser.add_argument("--only", choices=["held", "pipeline", "busy_pipeline"], help="run only this part")
     options = parser.parse_args()
     quick: bool = options.quick
@@ -101,10 +107,12 @@ def main() -> None:
     if options.only in (None, "held"):
         small = {"width": 128, "layers": 2, "work": 0.05, "settle": 6, "rounds": 2}
         large = {"width": 1024, "layers": 12, "work": 1.0, "settle": 16, "rounds": 12}
+        if options.only and options.minutes:
+            large["seconds"] = 60 * options.minutes
         bench_stalls(report, options.disk, **(small if quick else large))
     for name, device in (("pipeline", 0.08), ("busy_pipeline", 0.0)):
         if options.only in (None, name):
-            seconds = 8.0 if quick else options.minutes * 60 - 90
+            seconds = 8.0 if quick else 60 * (options.minutes or 4.5)
             bench_pipeline(
                 report, options.disk, name, width=64 if quick else 512, device=0.01 if quick and device else device,
                 seconds=seconds, settle=4 if quick else 30,

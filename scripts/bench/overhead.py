@@ -9,11 +9,12 @@ from __future__ import annotations
 
 import statistics
 import sys
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
 
+from _budget import parse_minutes, split_minutes
 from _overhead_analysis import Overhead, Series, gap_errors, inside_share, measured_gaps
 from _overhead_run import Job, Record, run_job
 from _report import Report, make_parser, median
@@ -28,6 +29,10 @@ SETTLE = 60
 """Unmeasured initial steps, in which the daemon learns the bubbles and its planner converges."""
 SETTLE_WITHOUT_BAFTD = 4
 """Unmeasured initial steps of a job without baftd."""
+GAP_SHARE = 0.08
+"""Relative share of the run time for each gap prediction part."""
+QUICK_SECONDS = 20.0
+"""Seconds that a share of 1 gets with --quick."""
 OTHER_METHODS = ("clone", "copy", "torch_save", "dcp_default", "dcp_thread", "dcp_process", "dlrover", "ungated")
 SLEEP: dict[str, Any] = {
     "kind": "sleep", "schedule": "Schedule1F1B", "micro": 8, "batch": 4, "forward": 0.02, "backward": 0.04
@@ -90,9 +95,8 @@ def progress(text: str) -> None:
 class Bench:
     """Runs the benchmark's jobs and collects their results."""
 
-    def __init__(self, report: Report, *, seconds: float, disk: Path, quick: bool) -> None:
+    def __init__(self, report: Report, *, disk: Path, quick: bool) -> None:
         self.report = report
-        self.seconds = seconds
         self.disk = disk
         self.quick = quick
         self.settle = 4 if quick else SETTLE
@@ -100,9 +104,9 @@ class Bench:
         self.inside: list[float] = []
         self.at_fence: list[float] = []
 
-    def case(self, case: Case) -> None:
+    def case(self, case: Case, seconds: float) -> None:
         """Run a case with baftd and report its results."""
-        record = self._run(case, case.share, settle=self.settle, settings={**AUTO, **dict(case.settings)})
+        record = self._run(case, seconds, settle=self.settle, settings={**AUTO, **dict(case.settings)})
         series = Series.from_ranks(record.ranks, self.settle)
         interval = record.pacing[-1].interval if record.pacing else 1
         rung = record.pacing[-1].rung if record.pacing else "unknown"
@@ -112,13 +116,13 @@ class Bench:
             self.inside += inside_share(record.ranks, record.events, self.settle)
             self.at_fence.append(_at_fence(record))
 
-    def _run(self, case: Case, share: float, **options: Any) -> Record:
+    def _run(self, case: Case, seconds: float, **options: Any) -> Record:
         """Run one job with the case's workload."""
         spec, state = dict(case.spec), case.state
         if self.quick:
             spec |= {"forward": 0.004, "backward": 0.008, "width": 128, "layers": 1}
             state = 4 * MB
-        job = Job(case.label.replace("_", "-"), case.ranks, {**spec, "state": state}, self.seconds * share, **options)
+        job = Job(case.label.replace("_", "-"), case.ranks, {**spec, "state": state}, seconds, **options)
         progress(f"{case.figure}: {job.seconds:.0f} s{' (other methods)' if job.methods else ''}")
         return run_job(job, self.disk)
 
@@ -145,12 +149,12 @@ class Bench:
     def _add(self, name: str, overhead: Overhead, goal: float | None, how: str) -> None:
         self.report.add(name, (overhead.value, overhead.error), unit="%", goal=goal, better="lower", how=how)
 
-    def other_methods(self, case: Case) -> None:
+    def other_methods(self, case: Case, seconds: float) -> None:
         """Report the overhead of other methods at every step, including a copy that ignores bubbles."""
         methods = tuple(name for name in case.other_methods if name in ("ungated", "copy") or not self.quick)
         record = self._run(
             case,
-            case.other_methods_share,
+            seconds,
             settle=SETTLE_WITHOUT_BAFTD,
             methods=methods,
             none_weight=len(methods),
@@ -190,7 +194,7 @@ class Bench:
 
     # -------------------------------------------------------------------------------- gaps
 
-    def gaps(self, kind: str) -> None:
+    def gaps(self, kind: str, seconds: float) -> None:
         """Predict gaps from operation times taken at 2 stages and 4 micro-batches, then measure them."""
         base = dict(SLEEP if kind == "sleep" else MATMUL)
         goal = 4.0 if kind == "sleep" else 10.0
@@ -198,13 +202,14 @@ class Bench:
             base |= {"forward": 0.004, "backward": 0.008, "width": 128, "layers": 1}
         times: dict[tuple[bool, float], StageTimes] = {}
         profiles = [[1.0, 1.5], [1.5, 1.0], [0.75, 1.0]] if kind == "sleep" else [[1.0, 1.5], [1.5, 1.0]]
+        job_seconds = seconds / (len(profiles) + len(self._gap_cases(kind)))
         for uneven in profiles[:2] if self.quick else profiles:
-            record = self._gap_job(f"times-{kind}-{uneven[0]:g}", base, 2, 4, uneven)
+            record = self._gap_job(f"times-{kind}-{uneven[0]:g}", base, 2, 4, uneven, job_seconds)
             for rank, factor in enumerate(uneven):
                 times[rank == 0, factor] = _stage_times(record.ranks[rank]["operations"], skip=4 * 8)
         errors: list[float] = []
         for ranks, uneven in self._gap_cases(kind)[: 1 if self.quick else None]:
-            record = self._gap_job(f"gaps-{kind}-{uneven[0]:g}-{ranks}", base, ranks, 8, uneven)
+            record = self._gap_job(f"gaps-{kind}-{uneven[0]:g}-{ranks}", base, ranks, 8, uneven, job_seconds)
             # The first stage computes no input gradient, so it is timed separately.
             kinds = [(place == 0, factor) for place, factor in enumerate(uneven)]
             stages = [times.get((first, factor)) or times[not first, factor] for first, factor in kinds]
@@ -231,11 +236,13 @@ class Bench:
             return [(4, [1.0, 1.0, 1.0, 1.0]), (4, [1.0, 1.5, 1.0, 0.75])]
         return [(2, [1.0, 1.0]), (2, [1.5, 1.0])]
 
-    def _gap_job(self, name: str, base: dict[str, Any], ranks: int, micro: int, uneven: list[float]) -> Record:
-        progress(name)
+    def _gap_job(
+        self, name: str, base: dict[str, Any], ranks: int, micro: int, uneven: list[float], seconds: float
+    ) -> Record:
+        progress(f"{name}: {seconds:.0f} s")
         spec = {**base, "micro": micro, "uneven": uneven, "state": MB}
-        steps = 10 if self.quick else 40
-        return run_job(Job(name.replace(".", "-"), ranks, spec, seconds=90.0, steps=steps, settings=None), self.disk)
+        job = Job(name.replace(".", "-"), ranks, spec, seconds, settings=None)
+        return run_job(replace(job, steps=10) if self.quick else job, self.disk)
 
 
 def _stage_times(operations: list[list[Any]], skip: int) -> StageTimes:
@@ -256,27 +263,35 @@ def main() -> None:
     """Run the benchmark and print the report. Exit with 1 if a job failed, but not for a missed goal."""
     parser = make_parser(__doc__ or "")
     parser.add_argument("--disk", type=Path, default=Path("/var/tmp"), help="directory for checkpoint files")
-    parser.add_argument("--minutes", type=float, default=35.0, help="time of a full run [35]")
+    parser.add_argument(
+        "--minutes", type=parse_minutes, default=35.0, help="time to divide among the selected parts (default: 35)"
+    )
     parser.add_argument("--only", default="", help="comma-separated substrings of the parts to run")
     options = parser.parse_args()
     report = Report("overhead")
-    bench = Bench(report, seconds=20.0 if options.quick else options.minutes * 60 - 240, disk=options.disk,
-                  quick=options.quick)  # fmt: skip
-    wanted = [part for part in options.only.split(",") if part]
-
-    def chosen(name: str) -> bool:
-        return not wanted or any(part in name for part in wanted)
+    bench = Bench(report, disk=options.disk, quick=options.quick)
+    parts = {case.figure: (case.share, partial(bench.case, case)) for case in CASES}
+    for case in CASES:
+        if case.other_methods:
+            parts[f"peers_{case.label}"] = case.other_methods_share, partial(bench.other_methods, case)
+    for kind in ("sleep", "matmul"):
+        parts[f"gap_error_{kind}_percent"] = GAP_SHARE, partial(bench.gaps, kind)
+    patterns = [pattern for pattern in options.only.split(",") if pattern] or [""]
+    for pattern in patterns:
+        if not any(pattern in name for name in parts):
+            parser.error(f"--only: {pattern!r} matches none of {', '.join(parts)}")
+    shares = {name: share for name, (share, _) in parts.items() if any(pattern in name for pattern in patterns)}
+    if options.quick:
+        budget = {name: QUICK_SECONDS * share for name, share in shares.items()}
+    else:
+        budget = split_minutes(options.minutes, shares)
 
     failed = 0
-    parts = [(case.figure, partial(bench.case, case)) for case in CASES]
-    parts += [(f"peers_{case.label}", partial(bench.other_methods, case)) for case in CASES if case.other_methods]
-    parts += [(f"gap_error_{kind}_percent", partial(bench.gaps, kind)) for kind in ("sleep", "matmul")]
-    for name, take in parts:
-        if not chosen(name):
-            continue
+    for name, seconds in budget.items():
+        _, run_part = parts[name]
         known = len(report.figures)
         try:
-            take()
+            run_part(seconds)
         except RuntimeError as error:  # keep the other jobs' results
             failed += 1
             report.note(f"FAILED: {name}: {error}")

@@ -17,6 +17,7 @@ from pathlib import Path
 
 import numpy as np
 import numpy.typing as npt
+from _budget import parse_minutes
 from _peers import bench_replication, bench_replication_overhead
 from _report import Report, interleave, make_parser, median, ratio, timed
 
@@ -39,7 +40,8 @@ class Options:
 
     quick: bool
     mb: int
-    minutes: float
+    seconds: float | None
+    """Time to spend measuring; None selects the part's default length."""
 
 
 # ---------------------------------------------------------------------------------------------- parity
@@ -139,7 +141,11 @@ def xor(report: Report, options: Options) -> None:
         fixture.encode()
         fixture.rebuild()
         fixture.check()
-        series = interleave({name: lambda do=do: timed(do) for name, do in work.items()}, 3 if options.quick else 31)
+        series = interleave(
+            {name: lambda do=do: timed(do) for name, do in work.items()},
+            3 if options.quick else 31,
+            seconds=options.seconds,
+        )
         gigabytes = 3 * fixture.parity.length / 1e9
     what = f"3 pieces of {gigabytes / 3:.2g} GB from slots"
     report.add(
@@ -173,11 +179,16 @@ def xor(report: Report, options: Options) -> None:
 
 
 def _copies(report: Report, options: Options) -> None:
-    bench_replication(report, nbytes=(16 if options.quick else options.mb) * 10**6, rounds=2 if options.quick else 25)
+    bench_replication(
+        report,
+        nbytes=(16 if options.quick else options.mb) * 10**6,
+        rounds=2 if options.quick else 25,
+        seconds=options.seconds,
+    )
 
 
 def _overhead(report: Report, options: Options) -> None:
-    seconds = 15.0 if options.quick else 60 * options.minutes
+    seconds = 15.0 if options.quick else options.seconds or 8 * 60.0
     state = (4 if options.quick else 300) * 10**6
     bench_replication_overhead(report, Path("/var/tmp"), seconds=seconds, state=state, quick=options.quick)
 
@@ -191,12 +202,17 @@ def main() -> None:
     parser = make_parser(__doc__ or "")
     parser.add_argument("--only", choices=sorted(FIGURES), help="run only this part")
     parser.add_argument("--mb", type=int, default=700, help="state per rank in MB (default: 700)")
-    parser.add_argument("--minutes", type=float, default=8.0, help="time of the job whose overhead is measured [8]")
+    parser.add_argument(
+        "--minutes",
+        type=parse_minutes,
+        help="time to spend on the --only part, or else on the overhead part (default: 8)",
+    )
     args = parser.parse_args()
     report = Report("peers")
     for name, measure in FIGURES.items():
         if args.only in (None, name):
-            measure(report, Options(args.quick, args.mb, args.minutes))
+            is_timed = args.minutes is not None and not args.quick and name in (args.only, "overhead")
+            measure(report, Options(args.quick, args.mb, 60 * args.minutes if is_timed else None))
     if args.quick:
         report.note("--quick is a smoke test; these results are not meaningful")
     report.print(as_json=args.json)

@@ -127,6 +127,7 @@ def main() -> None:
             "model_checkpoint": training.model_checkpoint,
         },
         spec["rounds"],
+        seconds=spec.get("seconds"),
     )
     _parent.write(json.dumps({"held": stalls, "nbytes": training.nbytes}) + "\n")
     _parent.flush()
