@@ -200,7 +200,7 @@ def measure_stalls(ckpt: ArrayCheckpointer, arrays: Arrays, spec: dict[str, Any]
 
         return run
 
-    emit(held=interleave({name: with_update(method) for name, method in methods.items()}, spec["rounds"]))
+    emit(stalls=interleave({name: with_update(method) for name, method in methods.items()}, spec["rounds"]))
 
 
 # ------------------------------------------------------------------------------------ durable

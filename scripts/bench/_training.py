@@ -96,8 +96,8 @@ def bench_training(
             for line in trainer.lines():
                 if "absent" in line:
                     report.note(f"unavailable: {line['absent']}")
-                if "held" in line:
-                    _report_stalls(report, line["held"], nbytes, work)
+                if "stalls" in line:
+                    _report_stalls(report, line["stalls"], nbytes, work)
                 if "durable" in line:
                     _report_durable(report, line["durable"])
                 if "idle" in line:

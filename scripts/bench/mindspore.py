@@ -43,7 +43,7 @@ def bench_stalls(report: Report, disk: Path, **sizes: float) -> None:
         try:
             for line in trainer.lines():
                 size = f"{line['nbytes'] / 1e6:.0f} MB of parameters and optimizer state"
-                for name, seconds in line["held"].items():
+                for name, seconds in line["stalls"].items():
                     report.add(
                         f"held_ms_{name}", median([1e3 * each for each in seconds]), unit="ms", goal=None,
                         better="lower", how=f"{DESCRIPTIONS[name]}; {size}",

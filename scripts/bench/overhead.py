@@ -109,8 +109,8 @@ class Bench:
         record = self._run(case, seconds, settle=self.settle, settings={**AUTO, **dict(case.settings)})
         series = Series.from_ranks(record.ranks, self.settle)
         interval = record.pacing[-1].interval if record.pacing else 1
-        rung = record.pacing[-1].rung if record.pacing else "unknown"
-        self._report_baftd(case, series, record, interval, rung)
+        strategy = record.pacing[-1].rung if record.pacing else "unknown"
+        self._report_baftd(case, series, record, interval, strategy)
         if case.spec is SLEEP and not case.settings:
             self.stalls += series.stall_ms
             self.inside += inside_share(record.ranks, record.events, self.settle)
@@ -126,25 +126,26 @@ class Bench:
         progress(f"{case.figure}: {job.seconds:.0f} s{' (other methods)' if job.methods else ''}")
         return run_job(job, self.disk)
 
-    def _report_baftd(self, case: Case, series: Series, record: Record, interval: int, rung: str) -> None:
+    def _report_baftd(self, case: Case, series: Series, record: Record, interval: int, strategy: str) -> None:
         step, scatter = series.baseline()
         overhead = series.baftd_overhead(interval)
         counts = {mode: series.modes.count(mode) for mode in sorted(set(series.modes))}
         why = record.pacing[-1].why if record.pacing else "no planner status"
         self.report.note(
             f"{case.figure}: step {step * 1e3:.0f} ms, control steps vary by {scatter:.1%}, steps {counts}, "
-            f"{series.dropped} dropped; strategy {rung}, interval {interval}: {why}"
+            f"{series.dropped} dropped; strategy {strategy}, interval {interval}: {why}"
         )
         if overhead is None:
             self.report.note(f"{case.figure}: too few clean steps; run longer or on a quieter machine")
             return
-        how = f"{case.how}; {case.state // MB} MB per rank, interval {interval}, strategy {rung}, n={overhead.samples}"
+        schedule = f"interval {interval}, strategy {strategy}"
+        how = f"{case.how}; {case.state // MB} MB per rank, {schedule}, n={overhead.samples}"
         self._add(case.figure, overhead, case.goal, how)
         name = {"overhead_matmul_1gb_percent": ("interval_matmul_1gb_steps", 3.0),
                 "overhead_zero_bubble_percent": ("interval_zero_bubble_steps", None)}.get(case.figure)  # fmt: skip
         if name is not None:
             self.report.add(name[0], (float(interval), 0.0), unit="steps", goal=name[1], better="lower",
-                            how=f"chosen by the daemon (strategy {rung})")  # fmt: skip
+                            how=f"chosen by the daemon (strategy {strategy})")  # fmt: skip
 
     def _add(self, name: str, overhead: Overhead, goal: float | None, how: str) -> None:
         self.report.add(name, (overhead.value, overhead.error), unit="%", goal=goal, better="lower", how=how)

@@ -129,7 +129,7 @@ def main() -> None:
         spec["rounds"],
         seconds=spec.get("seconds"),
     )
-    _parent.write(json.dumps({"held": stalls, "nbytes": training.nbytes}) + "\n")
+    _parent.write(json.dumps({"stalls": stalls, "nbytes": training.nbytes}) + "\n")
     _parent.flush()
     training.ckpt.close()
     shutil.rmtree(scratch, ignore_errors=True)
