@@ -22,7 +22,7 @@ from torch.distributed.pipelining import PipelineStage, Schedule1F1B
 
 import baft_torch  # baftd
 
-CONTEXT, MICRO_BATCHES, MICRO_BATCH = 64, 4, 4
+CONTEXT, MICRO_BATCHES = 64, 4
 
 
 class Block(nn.Module):
@@ -72,7 +72,8 @@ class Stage(nn.Module):
 class Text:
     """A data loader that samples random spans of the text. Its RNG state is checkpointed."""
 
-    def __init__(self) -> None:
+    def __init__(self, batch_size: int) -> None:
+        self.batch_size = batch_size
         text = "\n".join(body for _, body in sorted(pydoc_data.topics.topics.items()))
         self.vocab = sorted(set(text))
         index = {letter: i for i, letter in enumerate(self.vocab)}
@@ -83,8 +84,8 @@ class Text:
         return self
 
     def __next__(self) -> torch.Tensor:
-        """Return a batch of tokens with shape (MICRO_BATCHES * MICRO_BATCH, CONTEXT + 1)."""
-        starts = torch.randint(len(self.data) - CONTEXT - 1, (MICRO_BATCHES * MICRO_BATCH,), generator=self.generator)
+        """Return a batch of tokens with shape (batch_size, CONTEXT + 1)."""
+        starts = torch.randint(len(self.data) - CONTEXT - 1, (self.batch_size,), generator=self.generator)
         return torch.stack([self.data[start : start + CONTEXT + 1] for start in starts])
 
     def state_dict(self) -> dict[str, Any]:
@@ -108,6 +109,7 @@ def main() -> None:
     parser.add_argument("--steps", type=int, default=100)
     parser.add_argument("--width", type=int, default=128)
     parser.add_argument("--blocks", type=int, default=4)
+    parser.add_argument("--micro-batch-size", type=int, default=4)
     parser.add_argument("--log", type=Path, help="write one line per step: step, loss (hexadecimal), seconds")
     parser.add_argument("--every", type=int, default=1, help="call ckpt.step() every N steps (to measure its cost)")
     args = parser.parse_args()
@@ -115,7 +117,7 @@ def main() -> None:
     torch.set_num_threads(1)
     torch.distributed.init_process_group("gloo")
     rank, stages = torch.distributed.get_rank(), torch.distributed.get_world_size()
-    text = Text()
+    text = Text(MICRO_BATCHES * args.micro_batch_size)
     torch.manual_seed(rank)
     model = Stage(rank, stages, len(text.vocab), args.width, args.blocks)
     stage = PipelineStage(model, rank, stages, torch.device("cpu"))
