@@ -6,6 +6,7 @@ import runpy
 import sys
 from importlib import metadata
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -17,7 +18,6 @@ sys.path.append(str(BENCH))
 import _budget  # noqa: E402
 import _overhead_run  # noqa: E402
 import _peers  # noqa: E402
-import _report  # noqa: E402
 import _training  # noqa: E402
 
 
@@ -57,7 +57,7 @@ def test_overhead_divides_the_time_among_the_selected_parts(
 @pytest.mark.parametrize(
     ("script", "only"),
     [
-        *(("peers.py", only) for only in ("copies", "xor", "overhead")),
+        *(("peers.py", only) for only in ("copies", "overhead")),
         *(("mindspore.py", only) for only in ("held", "pipeline", "busy_pipeline")),
     ],
 )
@@ -68,12 +68,20 @@ def test_a_single_part_gets_all_the_time(script: str, only: str, monkeypatch: py
     monkeypatch.setattr(_overhead_run, "run_job", start)
     monkeypatch.setattr(_peers, "bench_replication", start)
     monkeypatch.setattr(_peers, "run_job", start)
-    monkeypatch.setattr(_report, "interleave", start)
     monkeypatch.setattr(_training, "Trainer", start)
     monkeypatch.setattr(metadata, "version", lambda name: "0")
-    with pytest.raises(Started) as started:
-        run(monkeypatch, script, "--only", only, "--minutes", "5", *(["--mb", "26"] if only == "xor" else []))
-    assert started.value.args == (300,)
+    with pytest.raises(Started, match=r"^300\.0$"):
+        run(monkeypatch, script, "--only", only, "--minutes", "5")
+
+
+def test_xor_gets_all_the_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    main = runpy.run_path(str(BENCH / "peers.py"))["main"]
+    interleave = mock.Mock(side_effect=Started)
+    main.__globals__.update(group=mock.MagicMock(), interleave=interleave)
+    monkeypatch.setattr(sys, "argv", ["peers.py", "--only", "xor", "--minutes", "5"])
+    with pytest.raises(Started):
+        main()
+    assert interleave.call_args.kwargs["seconds"] == 300
 
 
 @pytest.mark.parametrize(
