@@ -133,7 +133,7 @@ def test_copies_that_differ_and_bad_sources_are_passed_over() -> None:
 def test_nothing_restorable_names_the_highest_step() -> None:
     found = history(None)
     found.see_step(9)
-    with pytest.raises(NothingRestorable, match="has been at step 9"):
+    with pytest.raises(NothingRestorable, match="had reached step 9"):
         plan_restore(found, [])
     assert plan_restore(found, [], fresh=True).checkpoint is None
     assert plan_restore(History(), []).checkpoint is None

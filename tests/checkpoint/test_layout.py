@@ -147,7 +147,7 @@ def test_without_information_a_tensor_is_its_ranks_own() -> None:
     assert not layout.tensor("w", 0).replicated
     assert layout.unique_bytes == 3 * 128
     assert Layout.decode(layout.encode()) == layout
-    with pytest.raises(LayoutError, match="no tensor 'v' of rank 1 alone"):
+    with pytest.raises(LayoutError, match="no tensor 'v' local to rank 1"):
         layout.tensor("v", 1)
 
 
@@ -181,8 +181,8 @@ def test_scalars_and_tensors_without_elements() -> None:
         ({0: rows(0, 8), 1: rows(4, 9)}, 1, "[4:9, 0:4]", "which is out of bounds for shape (8, 4)"),
         ({0: rows(0, 8), 1: rows(4, 2)}, 1, "[4:2, 0:4]", "which is out of bounds for shape (8, 4)"),
         ({0: rows(0, 8), 1: (((0, 8),),)}, 1, "[0:8]", "which is out of bounds for shape (8, 4)"),
-        ({0: rows(0, 8), 7: rows(0, 8)}, 7, "[0:8, 0:4]", "there are 4 ranks"),
-        ({0: rows(0, 8), -1: rows(0, 8)}, -1, "[0:8, 0:4]", "there are 4 ranks"),
+        ({0: rows(0, 8), 7: rows(0, 8)}, 7, "[0:8, 0:4]", "there are only 4 ranks"),
+        ({0: rows(0, 8), -1: rows(0, 8)}, -1, "[0:8, 0:4]", "there are only 4 ranks"),
         ({2: rows(0, 8) + rows(2, 3)}, 2, "[0:8, 0:4] and [2:3, 0:4]", "which share elements"),
         ({2: rows(0, 8) + rows(0, 8)}, 2, "[0:8, 0:4] and [0:8, 0:4]", "which share elements"),
         ({1: (), 3: ()}, 1, "[0:8, 0:4]", "rank 1 holds nothing of it either"),
@@ -330,7 +330,7 @@ def test_ranks_that_disagree(other: TensorEntry) -> None:
 
 
 def test_foreign_types_of_different_size() -> None:
-    with pytest.raises(LayoutError, match=r"elements of .* on rank 1 have 4 bytes, elsewhere 8"):
+    with pytest.raises(LayoutError, match=r"elements of .* on rank 1 have 4 bytes, but 8 on other ranks"):
         Layout.of_entries(
             {k: [entry("c", (2,), ((2 * k, 2 * k + 2),), (4,), dtype="C64", nbytes=16 >> k)] for k in range(2)}
         )

@@ -215,7 +215,7 @@ def test_few_bytes_cannot_say_a_list_without_end() -> None:
                    [[], [0], [0], {}], []]):  # fmt: skip
         with pytest.raises(FormatError, match="expands to more than"):
             Layout.decode(b"BLO1" + msgpack.packb(value))
-    with pytest.raises(FormatError, match="longer than"):
+    with pytest.raises(FormatError, match="too large"):
         Layout.decode(bytes(MAX_LAYOUT_BYTES + 1))
 
 

@@ -209,7 +209,9 @@ def test_another_world_is_refused_and_resharded_only_when_asked() -> None:
     found = [memory(shard(1, 0, 2), shard(1, 1, 2), *grown)]
     assert plan_restore(history, found, world=4).step == 3
     # No silent way back to step 2, which has the right world.
-    with pytest.raises(UsageError, match=r"step 3 \(epoch 2\) was saved by 4 ranks, and 2 are starting") as caught:
+    with pytest.raises(
+        UsageError, match=r"step 3 \(epoch 2\) was saved by 4 ranks, but the job now has 2 ranks"
+    ) as caught:
         plan_restore(history, found, world=2)
     assert "resume(reshard=True)" in caught.value.hint
     assert not isinstance(caught.value, NothingRestorable)

@@ -117,7 +117,7 @@ def test_one_node_cannot_survive_itself() -> None:
 
 
 def test_what_makes_no_sense_is_refused() -> None:
-    with pytest.raises(UsageError, match="redundancy 'mirror' is unknown"):
+    with pytest.raises(UsageError, match="unknown redundancy mode 'mirror'"):
         choose(data_parallel(), NODES, wanted="mirror")  # type: ignore[arg-type]
     with pytest.raises(UsageError, match="0 copies"):
         choose(data_parallel(), NODES, copies=0)

@@ -354,7 +354,7 @@ def test_elements_of_another_size_are_refused() -> None:
     odd = TensorEntry("q", "F4_X3", (3,), 4, "stable", (3,), ((0, 3),))
     saved = SavedSet.of({0: [("q", odd)]})
     assert saved.find("q").itemsize == 0
-    with pytest.raises(LayoutError, match="no whole number of bytes, 1 are wanted"):
+    with pytest.raises(LayoutError, match="a fractional number of bytes per element but is loaded with 1"):
         plan_reads(saved, [Wanted("q", "F4_X3", (3,), ((0, 3),), 1)])
 
 

@@ -338,7 +338,7 @@ def test_capacities_must_make_sense() -> None:
     layout = replicated((8,), range(3))
     with pytest.raises(UsageError, match="capacity of rank 1 is missing"):
         divide(layout, {0: 1, 2: 1})
-    with pytest.raises(UsageError, match="rank 2 cannot take -5 bytes"):
+    with pytest.raises(UsageError, match=r"invalid capacity for rank 2: .* got -5"):
         divide(layout, {0: 1, 1: 1, 2: -5})
 
 

@@ -90,7 +90,7 @@ def test_names_must_be_unique_aliases_included() -> None:
         [entry("a", aliases=("c",)), entry("b", aliases=("c",))],
         [entry("a", aliases=("a",))],
     ):
-        with pytest.raises(UsageError, match="declared"):
+        with pytest.raises(UsageError, match="registered"):
             check_entries(entries)
 
 

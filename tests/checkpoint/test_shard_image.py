@@ -155,7 +155,7 @@ def test_numbers_out_of_range_are_refused() -> None:
         plan_image([WEIGHT], 0, job="gpt", rank=4, world=4)
     with pytest.raises(UsageError, match="job name"):
         plan_image([WEIGHT], 0, job="../x", rank=0, world=1)
-    with pytest.raises(UsageError, match="auxiliary state capacity of .* is out of range"):
+    with pytest.raises(UsageError, match=r"auxiliary state capacity of .* is out of range"):
         plan_image([WEIGHT], -1, job="gpt", rank=0, world=1)
 
 
@@ -216,8 +216,8 @@ META = "__metadata__"
 DAMAGE = [
     (at(META, delete=True), "__metadata__"),
     (at(META, value={"a": 1}), "__metadata__"),
-    (at(META, "baft.format", value="2"), "baft.format: '2'"),
-    (at(META, "baft.format", delete=True), "baft.format: None"),
+    (at(META, "baft.format", value="2"), "baft.format: unsupported version '2'"),
+    (at(META, "baft.format", delete=True), "baft.format: unsupported version None"),
     (at(META, "baft.job", value="a/b"), "job name"),
     (at(META, "baft.job", delete=True), "baft.job: is missing"),
     (at(META, "baft.rank", value="4"), "baft.rank"),
@@ -293,13 +293,13 @@ def test_places_that_this_format_does_not_use_are_refused() -> None:
 @pytest.mark.parametrize(
     ("data", "message"),
     [
-        (b"", "ends after 0 bytes"),
-        (b"1234567", "ends after 7 bytes"),
+        (b"", "is truncated after 0 bytes"),
+        (b"1234567", "is truncated after 7 bytes"),
         (bytes(8), "length: 0 is not between"),
         ((2**63).to_bytes(8, "little"), "is not between"),
         ((MAX_HEADER + 1).to_bytes(8, "little"), "is not between"),
         ((4000).to_bytes(8, "little"), "not a multiple of 4096"),
-        ((4088).to_bytes(8, "little") + b"{}", "only 10 are there"),
+        ((4088).to_bytes(8, "little") + b"{}", "only 10 are available"),
         ((4088).to_bytes(8, "little") + b"{".ljust(4088), "not JSON"),
         ((4088).to_bytes(8, "little") + b"[" * 4088, "not JSON"),
         ((4088).to_bytes(8, "little") + b"\xff" * 4088, "not JSON"),

@@ -288,7 +288,7 @@ def test_what_is_not_data_is_refused_with_its_path(value: Any, where: str, what:
 def test_without_a_path_the_message_begins_with_the_key() -> None:
     with pytest.raises(StateTreeError, match=r"^a\[0\]: function"):
         encode({"a": [lambda: 1]})
-    with pytest.raises(StateTreeError, match=r"^small state: function"):
+    with pytest.raises(StateTreeError, match=r"^auxiliary state: function"):
         encode(lambda: 1)
 
 
@@ -302,7 +302,7 @@ def test_the_deepest_tree_that_is_taken_can_be_read() -> None:
 
 def test_a_tree_that_is_too_large_is_refused_with_its_size(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(state_tree, "MAX_TREE_BYTES", 1000)
-    with pytest.raises(StateTreeError, match=r"loader: 1\d\d\d bytes are more than 1000"):
+    with pytest.raises(StateTreeError, match=r"loader: 1\d\d\d bytes exceed the limit of 1000"):
         encode(bytes(1200), "loader")
     with pytest.raises(FormatError, match="larger than 1000"):
         decode(bytes(1001))
