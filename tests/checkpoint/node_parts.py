@@ -1,4 +1,4 @@
-"""What `node_machine` plays with: shards, training processes, and slots as they were before an event."""
+"""Shards, trainers and slot snapshots used by `node_machine`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Hypothesis strategies for layouts: tensors held whole, in boxes, flat, nested, by several ranks, not at all."""
+"""Hypothesis strategies for layouts with full, boxed, flat, nested, replicated and empty shards."""
 
 from __future__ import annotations
 

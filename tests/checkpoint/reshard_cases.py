@@ -1,4 +1,4 @@
-"""Random ways in which ranks hold a tensor, as entries with bytes; and how they are read back run by run."""
+"""Random shardings of a tensor as entries with data, and a reference reader for them."""
 
 from __future__ import annotations
 

@@ -28,8 +28,8 @@ from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.node.machine import NodeJob
 from baftd.checkpoint.node.slots import Line, Reason, Slot, SlotTable
 from baftd.checkpoint.recovery.planner import RestorePlan, plan_restore
-from tests.simulation import broken_copies as copies
 from tests.simulation import broken_parity as parity
+from tests.simulation import broken_replication as copies
 from tests.simulation.cluster import Rules
 
 __all__ = ["BROKEN", "Broken", "NoStore"]

@@ -10,7 +10,7 @@ from functools import cached_property
 
 from baftd.checkpoint.model.ids import CheckpointId, Copied
 from baftd.checkpoint.redundancy.parity import Parity
-from tests.simulation.grouping import Agreement
+from tests.simulation.parity_groups import Agreement
 
 __all__ = ["AnyParity", "AnyStep", "AtOnce", "any_start"]
 

@@ -32,14 +32,14 @@ from baftd.checkpoint.node.machine import NodeJob
 from baftd.checkpoint.node.slots import HeaderFacts
 from baftd.checkpoint.redundancy.parity import Parity, counting
 from baftd.checkpoint.redundancy.replica_buffers import are_left, place_for
-from tests.simulation.copying import Copying
-from tests.simulation.grouping import Agreement, Grouping
-from tests.simulation.light import LightCopying
+from tests.simulation.aux_replication import LightCopying
+from tests.simulation.fault_model import Weather
 from tests.simulation.oracle import Oracle
 from tests.simulation.parity import read_kept
+from tests.simulation.parity_groups import Agreement, Grouping
+from tests.simulation.replication import Copying
 from tests.simulation.scheduler import Scheduler
-from tests.simulation.showing import show
-from tests.simulation.weather import Weather
+from tests.simulation.trace_format import show
 from tests.simulation.world import Bytes, DurableDirectory, Machine, digest
 
 if TYPE_CHECKING:

@@ -7,10 +7,10 @@ from dataclasses import dataclass, field
 
 from baftd.checkpoint.commit.machine import Policy
 from tests.simulation.cluster import Cluster, Rules, SimCoordinator, SimNode
+from tests.simulation.fault_model import Weather
 from tests.simulation.oracle import Oracle
 from tests.simulation.scheduler import Scheduler, Violation
 from tests.simulation.training import Launcher
-from tests.simulation.weather import Weather
 from tests.simulation.world import DurableDirectory, Machine
 
 __all__ = ["Outcome", "simulate"]

@@ -1,0 +1,17 @@
+"""Node IDs and reply accessors shared by the coordinator tests."""
+
+from __future__ import annotations
+
+from baftd.checkpoint.model.metadata import (
+    Answer,
+    Ready,
+    Verdict,
+    next_incarnation,
+)
+
+NODE = next_incarnation(None, 7)
+STORE = next_incarnation(None, 1)
+
+
+def verdict(ready: Ready[object]) -> Verdict:
+    return next(order.verdict for order in ready.announce if isinstance(order, Answer))

@@ -1,0 +1,73 @@
+"""Completing a dead rank's shard from replicas."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from baftd.checkpoint.recovery.salvage import boundary_chunks, plan_rescue
+from baftd.checkpoint.serialization.header import ImageLayout, plan_image
+from baftd.checkpoint.serialization.shard import CHUNK, TensorEntry
+
+SIZE = CHUNK + 100
+
+
+def part(name: str, start: int = 0, stop: int = SIZE) -> TensorEntry:
+    """Bytes `start` to `stop` of a tensor that several ranks hold."""
+    return TensorEntry(name, "U8", (stop - start,), stop - start, "stable", (SIZE,), ((start, stop),))
+
+
+def layout(*entries: TensorEntry, rank: int = 0, plan: bytes = b"") -> ImageLayout:
+    """The image of a rank."""
+    return plan_image(entries, 4096, job="job", rank=rank, world=4, plan=plan, held=entries if plan else ())
+
+
+OWN = TensorEntry("own", "U8", (10,), 10)
+BUFFER = TensorEntry("buffer", "U8", (10,), 10, "volatile", (10,), ((0, 10),))
+
+
+def test_replicas_are_taken_wherever_they_lie_and_from_as_few_ranks_as_will_do() -> None:
+    dead = layout(part("a"), part("b"), part("c", 0, 50), BUFFER)
+    half, other = layout(OWN, part("b"), rank=1), layout(part("c", 0, 50), part("a"), part("b"), BUFFER, rank=2)
+    found = plan_rescue(dead, {1: half, 2: other})
+    assert {(one.rank, one.here.entry.name) for one in found.taken} == {(1, "b"), (2, "a"), (2, "c")}
+    assert found.own == ()
+    for one in found.taken:
+        assert one.there.entry == one.here.entry
+        assert one.there in (half if one.rank == 1 else other).placements
+        assert one.here in dead.placements
+    assert {one.rank for one in plan_rescue(dead, {2: other, 3: half}).taken} == {2}
+
+
+@pytest.mark.parametrize(
+    "held",
+    [
+        part("a", 0, 60),
+        replace(part("a"), name="b"),
+        replace(part("a"), dtype="I8"),
+        replace(part("a"), kind="volatile"),
+        TensorEntry("a", "U8", (SIZE,), SIZE),
+        replace(part("a"), global_shape=(SIZE + 1,)),
+    ],
+    ids=["range", "name", "type", "volatile", "own", "whole"],
+)
+def test_what_differs_in_anything_is_no_replica(held: TensorEntry) -> None:
+    assert [place.entry.name for place in plan_rescue(layout(part("a")), {1: layout(held, rank=1)}).own] == ["a"]
+
+
+def test_a_rank_s_own_tensors_and_divided_ones_have_no_replica() -> None:
+    assert [place.entry for place in plan_rescue(layout(OWN), {1: layout(OWN, rank=1)}).own] == [OWN]
+    divided = layout(part("a"), plan=bytes(16))
+    assert plan_rescue(divided, {1: layout(part("a"), rank=1)}).own
+    assert plan_rescue(layout(part("a")), {1: divided}).own
+
+
+def test_the_mark_covers_all_that_is_written_at_the_boundary() -> None:
+    image = layout(part("a"), BUFFER, part("b", 0, 50))
+    chunks, there = image.chunks(5000), boundary_chunks(image, 5000)
+    rest = [chunk for number, chunk in enumerate(chunks) if number not in there]
+    stable = [place for place in image.placements if place.entry.kind == "stable"]
+    assert sum(chunk.length for chunk in rest) == sum(place.nbytes for place in stable)
+    for chunk in rest:
+        assert any(place.offset <= chunk.offset < place.offset + place.nbytes for place in stable)

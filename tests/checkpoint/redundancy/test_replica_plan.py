@@ -1,0 +1,93 @@
+"""Predicted replica placement and sizes, compared with what the daemons derive from shards."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from baftd.checkpoint.planning.assignment import everyone
+from baftd.checkpoint.redundancy.replica_plan import NodeRanges, Protection
+from baftd.checkpoint.serialization.shard import TensorEntry
+from baftd.checkpoint.sharding.layout import Layout, LayoutBuilder
+
+HALVES = (((0, 8), (0, 4)), ((8, 16), (0, 4)))
+
+
+@st.composite
+def jobs(draw: st.DrawFn) -> tuple[dict[int, list[TensorEntry]], dict[int, str]]:
+    """What each rank has: whole tensors, halves, and some of its own; and the node of each."""
+    world = draw(st.integers(2, 6))
+    entries: dict[int, list[TensorEntry]] = {rank: [] for rank in range(world)}
+    for number in range(draw(st.integers(1, 4))):
+        for rank in range(world):
+            form = draw(st.sampled_from(["whole", "first", "second", "own", "none"]))
+            name = f"t{number}"
+            if form == "whole":
+                entries[rank].append(TensorEntry(name, "F32", (16, 4), 256, "stable", (16, 4), ((0, 16), (0, 4))))
+            elif form in ("first", "second"):
+                ranges = HALVES[form == "second"]
+                entries[rank].append(TensorEntry(name, "F32", (8, 4), 128, "stable", (16, 4), ranges))
+            elif form == "own":
+                entries[rank].append(TensorEntry(f"own{number}.{rank}", "F32", (5,), 20))
+    return entries, {rank: f"n{draw(st.integers(0, 3))}" for rank in range(world)}
+
+
+def ranges_of(entries: list[TensorEntry]) -> Iterator[tuple[str, object]]:
+    return ((entry.name, entry.ranges) for entry in entries)
+
+
+@given(jobs())
+@settings(max_examples=100, deadline=None)
+def test_nodes_hold_what_their_shards_say(job: tuple[dict[int, list[TensorEntry]], dict[int, str]]) -> None:
+    entries, node_of_rank = job
+    world = len(entries)
+    whole = {name for mine in entries.values() for name, ranges in ranges_of(mine) if ranges == ((0, 16), (0, 4))}
+    # No tensor may have holes.
+    entries = {rank: [e for e in mine if e.ranges is None or e.name in whole] for rank, mine in entries.items()}
+    found = NodeRanges(everyone(Layout.of_entries(entries, world=world)), node_of_rank)
+    held: dict[str, set[tuple[str, object]]] = {node: set() for node in found.nodes}
+    for rank, mine in entries.items():
+        held[node_of_rank[rank]].update(ranges_of(mine))
+    for node in found.nodes:
+        of_node = [entry for rank, mine in entries.items() if node_of_rank[rank] == node for entry in mine]
+        assert found.all(node) == sum(entry.nbytes for entry in of_node)
+        for other in found.nodes:
+            if other != node:
+                missing = [entry for entry in of_node if (entry.name, entry.ranges) not in held[other]]
+                nbytes = sum(entry.nbytes for entry in missing)
+                assert found.missing(node, other) == nbytes
+                assert found.alike(node, other) == 64 * (found.all(node) - nbytes) // max(1, found.all(node))
+
+
+def pipeline() -> NodeRanges:
+    """Two stages of three data-parallel ranks, each rank on a node of its own; 64 bytes a rank alone has."""
+    builder = LayoutBuilder(6)
+    for stage in range(2):
+        held = {stage * 3 + at: [((0, 100),)] for at in range(3)}
+        builder.add(f"stage{stage}", "F32", (100,), held)
+    for rank in range(6):
+        builder.own("mine", "F32", (16,), rank)
+    return NodeRanges(everyone(builder.build()), {rank: f"n{rank}" for rank in range(6)})
+
+
+def test_copies_go_where_little_must_be_sent() -> None:
+    ranges = pipeline()
+    auto = Protection.of("auto", ranges)
+    assert auto.peers == {
+        "n0": {"n1": 64}, "n1": {"n2": 64}, "n2": {"n0": 64}, "n3": {"n4": 64}, "n4": {"n5": 64}, "n5": {"n3": 64},
+    }  # fmt: skip
+    assert Protection.of("replicas", ranges).peers == auto.peers
+    assert Protection.of("peer", ranges).peers["n0"] == {"n1": 464}
+    assert Protection.of("auto", ranges, copies=3).peers["n0"] == {"n1": 64, "n2": 64, "n3": 464}
+    assert set(Protection.of("replicas", ranges, copies=3).peers["n0"]) == {"n1", "n2"}
+    assert not Protection.of("none", ranges).peers
+
+
+def test_copies_leave_the_failure_domain() -> None:
+    domains = {"n0": "a", "n1": "a", "n2": "b", "n3": "a", "n4": "a", "n5": "a"}
+    found = Protection.of("auto", pipeline(), domains=domains).peers
+    assert list(found["n0"]) == list(found["n1"]) == ["n2"]
+    assert domains[next(iter(found["n2"]))] == "a"
+    assert list(found["n3"]) == ["n4"]  # all that hold the same are in its domain
