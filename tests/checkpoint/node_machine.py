@@ -1,7 +1,7 @@
-"""The state machine of `test_node_core`: one rank of one node, its daemon's shell, its processes, its coordinator.
+"""A Hypothesis state machine around the node state machine: one rank with its daemon, trainers and coordinator.
 
-Rank 0 is here, under test, with its slot files modelled as headers; rank 1 is elsewhere and is played. After every
-event it is looked for a slot that was taken from somebody, and the core is made again from its records and compared.
+Rank 0 is under test, with its slot files modeled as headers. Rank 1 is simulated on another node. After every event,
+the test checks that no slot was taken from its user and that rebuilding from the journal gives the same state.
 """
 
 from __future__ import annotations

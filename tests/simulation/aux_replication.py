@@ -1,4 +1,4 @@
-"""Copies of small state, beside whole ones or parity: nobody decides about them together, and nobody waits for them."""
+"""Simulated auxiliary-state replication, which is uncoordinated and runs alongside replicas or parity."""
 
 from __future__ import annotations
 

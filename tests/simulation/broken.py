@@ -1,6 +1,6 @@
-"""The design's rules, each switched off in a subclass: the simulation must notice every one.
+"""Variants of the state machines that each violate one rule. The simulation must detect every one.
 
-These are tests of the test. Production code has no switch for any of them.
+They test the simulation itself. Production code has no switch for any of them.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""The rules of parity on other nodes, each switched off: see `broken`.
+"""Variants that each violate one parity rule. See `broken`.
 
-That a node is in one group for each step needs too much of a chance: `tests/daemon/test_parity.py`.
+Random runs rarely put a node in two groups for one step, so the daemon's parity tests cover that rule.
 """
 
 from __future__ import annotations

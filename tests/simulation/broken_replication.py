@@ -1,6 +1,6 @@
-"""The rules of copies on other nodes, each switched off: see `broken`.
+"""Variants that each violate one replication rule. See `broken`.
 
-What needs too much of a chance has tests of its own: `tests/checkpoint/node/test_replication.py`.
+Rules that random runs rarely exercise are covered by `tests/checkpoint/node/test_replication.py`.
 """
 
 from __future__ import annotations

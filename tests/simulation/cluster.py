@@ -1,4 +1,4 @@
-"""Shells around the production cores, as thin as the daemon's: they persist, then carry out, and may die in between."""
+"""Minimal daemons around the real state machines. They persist records, then act, and may crash in between."""
 
 from __future__ import annotations
 

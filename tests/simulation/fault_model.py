@@ -1,4 +1,4 @@
-"""What may go wrong in a run."""
+"""The faults that a run may inject."""
 
 from __future__ import annotations
 

@@ -1,18 +1,25 @@
-"""What must hold, judged from what is physically there and not from what the cores believe.
+"""Check the invariants against the simulated memory and disks, independently of the state machines' own state.
 
-Checked: invariants 1 (a slot that is committed, pinned or not granted is never written), 3 (a commit stands on shards
-that are there), 5 (the newest committed step stays restorable through every crash), 9 (an older token commits nothing),
-13 (what is quarantined is not offered), 15 (no silent start at step 0), the lineage (no abandoned step is offered), and
-that every restored byte is exactly that of the checkpoint it was restored from.
+Violation messages refer to the invariants by these numbers:
 
-Of copies: the newest step that is called safe on other nodes has a shard and copies of it of each rank, on nodes of
-their own; none of them is given up or overwritten before a newer step is safe, wherever that memory lives; so a start
-finds that step or a newer one while of each rank one of them is left. In peace copies come to an end, and without a
-durable tier no rank is ever without a slot for its next step because of them.
+    1   a slot that is committed, pinned or not granted is never written
+    3   a commit requires that all of its shards exist and are consistent
+    4   a checkpoint is durable only after its manifest is written
+    5   the newest committed step stays restorable through every crash
+    9   a stale token commits nothing
+    13  a quarantined checkpoint is never restored
+    15  a job that has trained never silently restarts from step 0
 
-Of parity: when a step is called safe, the shards of each node alone can be rebuilt, bit for bit, from what the others
-of its group have. All that this takes stays where it is until a newer step is safe; so a start finds that step or a
-newer one while no group has lost two nodes.
+In addition, no abandoned step is restored, and every restored byte equals that of its checkpoint.
+
+Replication: for the newest replicated step, each rank has its shard and its replicas on separate nodes. While those
+nodes live, none is freed or overwritten until a newer step is replicated. A restart therefore finds that step or a
+newer one as long as one of them remains for each rank. Once faults stop, replication completes, and without a
+durable tier it never leaves a rank without a slot for its next step.
+
+Parity: when a step is reported as replicated, any single node's shards can be rebuilt bit for bit from the rest of
+its group. The required data is kept until a newer step is replicated, so a restart finds that step or a newer one
+unless a group has lost two nodes.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The bytes of parity: shards as real images, folded and taken apart again with the daemon's own arithmetic."""
+"""Parity over real shard bytes, encoded and rebuilt with the daemon's own XOR code."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Parity groups: who names which group, who makes parity of what. As thin as the daemon's `grouping` and `encoding`."""
+"""Simulated agreement on parity groups and parity encoding, mirroring the daemon's."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Copies of shards on other nodes: who asks for them, who keeps them. As thin as the daemon's, and without bytes."""
+"""Simulated senders and holders of peer replicas, mirroring the daemon's but without data."""
 
 from __future__ import annotations
 

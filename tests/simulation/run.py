@@ -1,4 +1,4 @@
-"""One seeded run: a cluster, a few dozen steps, a handful of faults, then peace, in which it must go on."""
+"""One seeded run: a cluster trains a few dozen steps under faults, and must make progress once they stop."""
 
 from __future__ import annotations
 

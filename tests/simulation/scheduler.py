@@ -1,4 +1,4 @@
-"""Virtual time: events in a heap, one seeded random source, a network that delays, repeats and loses."""
+"""Virtual time: an event heap, one seeded RNG, and a network that delays, duplicates and drops messages."""
 
 from __future__ import annotations
 

@@ -1,22 +1,21 @@
-"""Scripted scenarios in the manner of raft's testdata: commands, and under each what the cores said.
+"""Scripted scenarios in the style of raft's testdata: each command is followed by the output that it produces.
 
     cluster ranks=0,1/2 slots=3 durable=2       nodes n0 (ranks 0, 1) and n1 (rank 2); durable every 2 steps
-    start                                       plan, open an epoch, load, declare: all ranks
-    step 5 [without=1] [torn=2]                 every rank snapshots state(5); without: no grant asked for, torn: skip
-    begin RANK STEP / seal RANK STEP            the halves of a snapshot
-    die RANK | daemon NODE | power NODE         SIGKILL of a process; of a daemon (and restart); of a machine (and boot)
-    hold NODE / release NODE                    messages of a node to the coordinator wait / arrive, in order
-    plan                                        the first half of the next start: holds are taken, the plan is made
-    away / wipe / back                          the coordinator stops; loses all; comes back
-    restore [step=K] [at_most=K]                `baftd restore`: an epoch of the operator's own
-    persist                                     durable writes that were asked for complete
-    copy [fail=NODE]                            copies on other nodes that were asked for complete, or find no place
-    deaf NODE / hear NODE                       what the coordinator says is lost for a node / reaches it again
-    finish                                      every rank finishes
-    slots | status                              show
+    start                                       all ranks plan, open an epoch, load and register
+    step 5 [without=1] [torn=2]                 all ranks snapshot step 5; without: requests no grant, torn: skips
+    begin RANK STEP / seal RANK STEP            the two halves of a snapshot
+    die RANK | daemon NODE | power NODE         kill a trainer; kill and restart a daemon; reboot a machine
+    hold NODE / release NODE                    delay / deliver, in order, a node's messages to the coordinator
+    plan                                        the first half of the next start: take holds and plan the restore
+    away / wipe / back                          the coordinator stops / loses all state / comes back
+    restore [step=K] [at_most=K]                `baftd restore`, which opens its own epoch
+    persist                                     complete the requested durable writes
+    copy [fail=NODE]                            complete or fail the requested replication
+    deaf NODE / hear NODE                       drop / deliver again the coordinator's messages to a node
+    finish                                      all ranks finish
+    slots | status                              print the state
 
-Everything is delivered at once and in order, so that a scenario reads like a story. Bytes are modelled as in the
-seeded simulation, and checked when they are loaded.
+Messages are delivered immediately and in order. Data is modeled as in the seeded simulation and checked on load.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Stories told to the cores, with every word of theirs. `BAFT_REWRITE=1` writes the answers anew; read the diff."""
+"""Scripted scenarios with their expected output. `BAFT_REWRITE=1` regenerates the output; review the diff."""
 
 from __future__ import annotations
 

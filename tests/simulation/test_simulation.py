@@ -1,4 +1,4 @@
-"""Seeds by the hundred: no invariant may break. And each rule, switched off, must be missed."""
+"""Hundreds of seeds must not violate an invariant, and every deliberately broken variant must be detected."""
 
 from __future__ import annotations
 

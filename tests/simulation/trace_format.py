@@ -1,4 +1,4 @@
-"""Instructions of the cores in a line of the trace."""
+"""Format state machine commands and events as trace lines."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Training processes, the launcher that starts them again and again, and the operator who rolls back."""
+"""Simulated trainers, the launcher that restarts them, and the operator who rolls back."""
 
 from __future__ import annotations
 

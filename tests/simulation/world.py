@@ -1,7 +1,7 @@
-"""What is physically there: slot bytes in a node's memory, its disk, the shared durable directory.
+"""The simulated physical state: each node's slots and disk, and the shared durable directory.
 
-Bytes are modelled by values that tell where they come from: state(k) of a rank is (line, rank), where `line` hashes
-every (epoch, incarnation, step) that led to it. So bytes of two lives of one step number are never equal.
+Data is modeled by values that identify their origin. A rank's state at a step is (line, rank), where `line` hashes
+every (epoch, attempt ID, step) that led to it, so the same step number on two branches never has equal data.
 """
 
 from __future__ import annotations

@@ -19,7 +19,7 @@ __all__ = ["Rebuilding", "with_parity"]
 
 @dataclass(frozen=True)
 class Rebuilding:
-    """How to rebuild a lost shard, as stored in `ShardSource.place`.
+    """How to rebuild a lost shard, as stored in `ShardLocation.place`.
 
     Attributes:
         group: The members of the parity group.
@@ -34,7 +34,7 @@ class Rebuilding:
     start: int
 
     def to_record(self) -> Record:
-        """Encode as a `ShardSource.place`."""
+        """Encode as a `ShardLocation.place`."""
         others = [list(pair) for pair in self.others]
         return {"group": list(self.group), "keepers": list(self.keepers), "others": others, "start": self.start}
 
@@ -75,7 +75,7 @@ class _Group:
 def with_parity(inventories: Sequence[Inventory]) -> tuple[Inventory, ...]:
     """Replace the parity entries in inventories with one source for each shard that can be rebuilt.
 
-    For a shard that cannot be rebuilt, `Inventory.bad` names the nodes whose data is missing.
+    For a shard that cannot be rebuilt, `ShardInventory.bad` names the nodes whose data is missing.
     """
     groups: dict[tuple[Token, int, int, tuple[str, ...]], _Group] = {}
     locations: dict[_Name, str] = {}

@@ -71,7 +71,7 @@ def test_what_is_committed_and_restored_has_one_plan(plans: list[tuple[bytes, by
     assert found.checkpoint == wanted
     assert found.divided == bool(plans[wanted.step - 1][0])
     for said in found.passed_over:
-        assert "ranks 0 and 1 saved it under different plans" in said
+        assert "ranks 0 and 1 saved it under different deduplication plans" in said
 
 
 def test_facts_of_former_versions_are_not_divided() -> None:

@@ -16,9 +16,8 @@ from baftd.checkpoint.planning.assignment import Assignment, Piece, Share, divid
 from baftd.checkpoint.sharding.layout import Holding, Layout, LayoutBuilder
 from baftd.checkpoint.sharding.ranges import Box, contains, tiling_problem, volume
 from baftd.errors import UsageError
-
-from . import random_layouts
-from .random_layouts import put_together
+from tests.checkpoint import random_layouts
+from tests.checkpoint.random_layouts import put_together
 
 ITEMSIZE = {"BF16": 2, "F32": 4}
 

@@ -17,8 +17,7 @@ from baftd.checkpoint.sharding.layout import Box, Layout, LayoutBuilder, RankPla
 from baftd.checkpoint.sharding.mesh import Mesh
 from baftd.checkpoint.sharding.ranges import contains, volume
 from baftd.errors import FormatError, LayoutError
-
-from .random_layouts import Declared, holdings, layouts, put_together, tilings
+from tests.checkpoint.random_layouts import Declared, holdings, layouts, put_together, tilings
 
 Drawn = tuple[int, list[RankPlace], list[Declared]]
 
