@@ -2,7 +2,8 @@
 
 A schedule is published for a step that no rank has reached, and includes the schedules that apply until then. One value
 therefore covers every step, even for a rank that starts late. A rank that still receives it too late has passed steps
-that the other ranks saved. It reports the newest of them (`SnapshotCadence.missed`) as skipped, so no step stays pending.
+that the other ranks saved. It reports the newest of them (`SnapshotCadence.missed`) as skipped, so no step stays
+pending.
 """
 
 from __future__ import annotations

@@ -19,7 +19,7 @@ __all__ = ["Rebuilding", "with_parity"]
 
 @dataclass(frozen=True)
 class Rebuilding:
-    """How to rebuild a lost shard, as stored in `ShardLocation.place`.
+    """How to rebuild a lost shard, as stored in `ShardAddress.place`.
 
     Attributes:
         group: The members of the parity group.
@@ -34,7 +34,7 @@ class Rebuilding:
     start: int
 
     def to_record(self) -> Record:
-        """Encode as a `ShardLocation.place`."""
+        """Encode as a `ShardAddress.place`."""
         others = [list(pair) for pair in self.others]
         return {"group": list(self.group), "keepers": list(self.keepers), "others": others, "start": self.start}
 

@@ -183,7 +183,7 @@ class Parity:
         return by_node
 
     def place(self, node: str) -> Record:
-        """Return the `ShardLocation.place` of this block for a member's shards. See `recovery.parity_sources`."""
+        """Return the `ShardAddress.place` of this block for a member's shards. See `recovery.parity_sources`."""
         return {"parity": list(self.group), "of": node, "start": self.start}
 
     # ------------------------------------------------------------------ serialization
