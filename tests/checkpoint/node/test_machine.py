@@ -27,7 +27,7 @@ def test_a_rank_is_claimed_once() -> None:
     machine = NodeMachine()
     machine.begin_job(3)
     rival = replace(machine.processes[0], writer=Writer(7, 7))
-    with pytest.raises(RankError, match="rank 0 of job job is claimed by pid 7 and by pid 100"):
+    with pytest.raises(RankError, match="rank 0 of job job is claimed by both pid 7 and pid 100"):
         machine.declare(rival)
     machine.process_dies(0)
     machine.processes.append(rival)

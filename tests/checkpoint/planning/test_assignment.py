@@ -14,7 +14,8 @@ from hypothesis import strategies as st
 
 from baftd.checkpoint.planning.assignment import Assignment, Piece, Share, divide, everyone, first_gap, written
 from baftd.checkpoint.sharding.layout import Holding, Layout, LayoutBuilder
-from baftd.checkpoint.sharding.ranges import Box, contains, tiling_problem, volume
+from baftd.checkpoint.sharding.overlap import tiling_problem
+from baftd.checkpoint.sharding.ranges import Box, contains, volume
 from baftd.errors import UsageError
 from tests.checkpoint import random_layouts
 from tests.checkpoint.random_layouts import put_together

@@ -278,14 +278,12 @@ def test_own_tensors_need_one_holder_or_equal_bytes() -> None:
     both = [own("step"), own("rng", 3)]
     saved = SavedSet.of({0: both, 1: [*both, own("last", 2)], 2: both}, same)
     assert sources(plan_reads(saved, [want("step"), want("last", 2)], rank=2)) == [[2], [1]]
-    with pytest.raises(LayoutError, match=r"'rng' \[0:3\] of rank 5: each of ranks 0, 1, 2 saved one of its own"):
+    with pytest.raises(LayoutError, match=r"'rng' \[0:3\] of rank 5: the rank-local copies of ranks 0, 1, 2 differ"):
         plan_reads(saved, [want("rng", 3)], rank=5)
     as_saved = Wanted("rng", "F32", (3,), ((0, 3),), 4, from_rank=1)
     assert sources(plan_reads(saved, [as_saved], rank=5)) == [[1]]
     unknown = SavedSet.of({0: [own("a", 2)], 1: [own("a", 2)]})
-    assert "saved one of its own, and nobody knows whether they are equal" in str(
-        find_reads(unknown, [want("a", 2)])[1][0]
-    )
+    assert "could not be compared, so no other rank can load it" in str(find_reads(unknown, [want("a", 2)])[1][0])
 
 
 def test_what_changes_on_each_rank_alone_is_no_replica() -> None:
@@ -295,7 +293,7 @@ def test_what_changes_on_each_rank_alone_is_no_replica() -> None:
         fills, problems = find_reads(saved, [want("bn.mean", 3)], rank=1)
         assert sources(fills) == ([[1]] if equal else [])
         assert [str(problem) for problem in problems] == (
-            [] if equal else ["tensor 'bn.mean' [0:3] of rank 1: ranks 0 and 1 saved different bytes of it"]
+            [] if equal else ["tensor 'bn.mean' [0:3] of rank 1: the replicas of ranks 0 and 1 differ"]
         )
 
 
@@ -329,10 +327,10 @@ def test_all_that_is_missing_is_named_at_once() -> None:
     assert [str(problem) for problem in problems] == [
         "tensor 'w' [3:5, 1:3] of rank 6: no rank saved this range",
         "tensor 'flat' [1:2, 1:4], [2:3, 0:1] of rank 6: no rank saved this range",
-        "tensor 'nowhere' [2:5] of rank 6: nobody saved it",
-        "tensor 'u' [0:2] of rank 6: rank 2 saved F32 [2], rank 3 F32 [3]",
-        "tensor 'odd' [0:2] of rank 6: rank 2 saved F32 [2], rank 3 F64 [2]",
-        "tensor 'mixed' [0:2] of rank 6: rank 0 saved declared parts of it, rank 1 one without ranges",
+        "tensor 'nowhere' [2:5] of rank 6: not found in the checkpoint",
+        "tensor 'u' [0:2] of rank 6: dtype or shape mismatch: rank 2 saved F32 [2], rank 3 saved F32 [3]",
+        "tensor 'odd' [0:2] of rank 6: dtype or shape mismatch: rank 2 saved F32 [2], rank 3 saved F64 [2]",
+        "tensor 'mixed' [0:2] of rank 6: saved with ranges by rank 0 but without ranges by rank 1",
         "tensor 'w' [0:1, 0:1] of rank 6: it was saved as F32 [8, 4] but is loaded as F64 [8, 4]",
         "tensor 'w' [0:1, 0:5] of rank 6: it was saved as F32 [8, 4] but is loaded as F32 [8, 5]",
     ]
@@ -346,7 +344,7 @@ def test_a_long_list_is_capped() -> None:
     with pytest.raises(LayoutError, match=r"'t19' .*; and 30 more\.$") as caught:
         plan_reads(SavedSet.of({0: []}), [want(f"t{n:02}", 4) for n in range(50)], rank=0)
     assert "t20" not in str(caught.value)
-    with pytest.raises(LayoutError, match="nobody saved it"):
+    with pytest.raises(LayoutError, match="not found in the checkpoint"):
         SavedSet.of({}).find("w")
 
 

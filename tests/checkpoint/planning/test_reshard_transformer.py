@@ -129,9 +129,9 @@ def test_what_nobody_saved_is_named_with_rank_and_range() -> None:
     with pytest.raises(LayoutError) as caught:
         reshard(saved, everyone(saved), new.build())
     for words in (
-        "'head' [0:3] of rank 1: nobody saved it",
-        "'head' [3:5] of rank 2: nobody saved it",
-        "'rng' [0:8] of rank 2: each of ranks 0, 1 saved one of its own",
+        "'head' [0:3] of rank 1: not found in the checkpoint",
+        "'head' [3:5] of rank 2: not found in the checkpoint",
+        "'rng' [0:8] of rank 2: the rank-local copies of ranks 0, 1 could not be compared",
     ):
         assert words in str(caught.value)
     assert (caught.value.tensor, caught.value.rank, caught.value.ranges) == ("head", 1, "[0:3]")

@@ -223,7 +223,7 @@ def test_another_world_is_refused_and_resharded_only_when_asked() -> None:
     back = plan_restore(history, found, world=2)
     assert (back.step, back.world) == (2, 2)
     assert back.passed_over == ("step 3 (epoch 2): quarantined: bits",)
-    with pytest.raises(UsageError, match="was saved by 2 ranks, and 1 is starting"):
+    with pytest.raises(UsageError, match="was saved by 2 ranks, but the job now has 1 rank"):
         plan_restore(history, found, world=1)
 
 

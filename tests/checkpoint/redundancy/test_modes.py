@@ -119,7 +119,7 @@ def test_one_node_cannot_survive_itself() -> None:
 def test_what_makes_no_sense_is_refused() -> None:
     with pytest.raises(UsageError, match="unknown redundancy mode 'mirror'"):
         choose(data_parallel(), NODES, wanted="mirror")  # type: ignore[arg-type]
-    with pytest.raises(UsageError, match="0 copies"):
+    with pytest.raises(UsageError, match="peer replicas: expected at least 1, got 0"):
         choose(data_parallel(), NODES, copies=0)
     with pytest.raises(UsageError, match="rank 1 is not assigned to a node"):
         choose(data_parallel(), {0: "a"})

@@ -303,7 +303,7 @@ def test_a_tree_that_is_too_large_is_refused_with_its_size(monkeypatch: pytest.M
     monkeypatch.setattr(state_tree, "MAX_TREE_BYTES", 1000)
     with pytest.raises(StateTreeError, match=r"loader: 1\d\d\d bytes exceed the limit of 1000"):
         encode(bytes(1200), "loader")
-    with pytest.raises(FormatError, match="larger than 1000"):
+    with pytest.raises(FormatError, match="1001 bytes exceeds the limit of 1000"):
         decode(bytes(1001))
 
 
