@@ -157,6 +157,6 @@ def test_a_job_of_another_framework(tmp_path: Path, mindspore: MindSporeTools) -
             "model.complex": ["UInt8", [2, 8], bytes(range(16)).hex()],
         }
     notes = " ".join(result.notes)
-    assert "Whole on each rank that had a part" in notes
-    assert "Stored as bytes (UInt8), since MindSpore does not load their types: model.complex, model.tiny" in notes
-    assert "no empty parameters: model.nothing" in notes
+    assert "Exported in full to each rank that held a shard" in notes
+    assert "Stored as bytes (UInt8), because MindSpore cannot load their dtypes: model.complex, model.tiny" in notes
+    assert "does not support empty parameters: model.nothing" in notes

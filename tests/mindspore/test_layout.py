@@ -88,7 +88,7 @@ def test_files_that_cannot_be_used(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match=r"no\.ckpt cannot be read: No such file"):
         parts_of({}, 0, 4, semi, updated=(), strategy=tmp_path / "no.ckpt")
     (tmp_path / "empty.ckpt").touch()
-    with pytest.raises(FormatError, match="an empty file is no strategy file"):
+    with pytest.raises(FormatError, match="the strategy file is empty"):
         parts_of({}, 0, 4, semi, updated=(), strategy=tmp_path / "empty.ckpt")
 
 

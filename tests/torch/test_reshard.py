@@ -239,7 +239,7 @@ def test_a_layer_that_nobody_saved_is_named_with_rank_and_range() -> None:
     with as_rank(1, 2):
         text = refused(shards, Job("fsdp2", 7, moments=False, net=lambda: Net(extra_layer=True)), 1)
     assert "step 3, saved by 4 ranks" in text
-    assert re.search(r"'model\.three\.weight' \[2:3, 0:5\] of rank 1: nobody saved it", text)
+    assert re.search(r"'model\.three\.weight' \[2:3, 0:5\] of rank 1: not found in the checkpoint", text)
     assert "optimizer 0 has the parameter three.bias, which no saved optimizer had" in text
 
 
@@ -248,7 +248,7 @@ def test_a_shard_that_is_missing_is_named() -> None:
     del shards.images[2].entries["optim.0.one.weight.exp_avg"]  # type: ignore[attr-defined]
     with as_rank(1, 2):
         text = refused(shards, Job("fsdp2", 7, moments=False), 1)
-    assert re.search(r"optim\.0?\.?one\.weight\.exp_avg' \[4:6, 0:5\] of rank 1: nobody saved this part", text)
+    assert re.search(r"optim\.0?\.?one\.weight\.exp_avg' \[4:6, 0:5\] of rank 1: no rank saved this range", text)
 
 
 def test_another_optimizer_other_options_and_other_shapes_are_all_named_at_once() -> None:
@@ -262,7 +262,7 @@ def test_another_optimizer_other_options_and_other_shapes_are_all_named_at_once(
         job.optimizer = torch.optim.SGD(job.model.parameters(), lr=0.1)
         job.state = TrainingState(ModelTree(job.model), [job.optimizer])
         text = refused(shards, job)
-    assert re.search(r"'model\.one\.weight'.* saved as F32 \[7, 5\] and is wanted as F32 \[9, 5\]", text)
+    assert re.search(r"'model\.one\.weight'.* saved as F32 \[7, 5\] but is loaded as F32 \[9, 5\]", text)
     assert "two.weight was saved with AdamW but is now optimized by SGD" in text
 
 

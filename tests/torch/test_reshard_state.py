@@ -196,7 +196,7 @@ def test_layers_counted_anew_in_each_stage_are_told_apart_by_the_stage_or_by_nam
     whole = nn.Sequential(nn.Linear(3, 3), nn.BatchNorm1d(3), nn.Linear(3, 3), nn.BatchNorm1d(3))
     text = refused(images(), state_of(whole, trained([whole], steps=0)))
     assert "'model.0.weight'" in text
-    assert "ranks 0, 1 could all be meant, and they differ" in text
+    assert "of ranks 0, 1, which differ" in text
     assert "buffer 'model.1.running_mean' differs between ranks 0, 1" in text
     assert "attach(names=...)" in text
 
