@@ -94,7 +94,7 @@ def test_a_fetch_into_a_file_starts_where_it_is_told(tier: Tier, shm: Path) -> N
         tier.fetch("gpt", saved.checkpoint, 0, FileSink(file.fileno(), 4096, slot.length))
         file.seek(0)
         assert file.read() == bytes(4096) + slot.image
-        with pytest.raises(NoRoom, match=f"{slot.length} bytes, there is room for {slot.length - 1}"):
+        with pytest.raises(NoRoom, match=f"{slot.length} bytes, but the destination holds only {slot.length - 1}"):
             tier.fetch("gpt", saved.checkpoint, 0, FileSink(file.fileno(), 4096, slot.length - 1))
 
 
@@ -120,9 +120,9 @@ def test_incomplete_is_never_complete(tier: Tier, shm: Path) -> None:
     assert "2 of 3 shards" in found.reason
     assert found.parts == tuple(records)
     assert not found.in_use
-    with pytest.raises(VerificationFailed, match="one shard of each of 3 ranks"):
+    with pytest.raises(VerificationFailed, match="one shard for each of 3 ranks"):
         commit(tier, slots[0], records)
-    with pytest.raises(VerificationFailed, match="not complete"):
+    with pytest.raises(VerificationFailed, match="is incomplete"):
         tier.fetch("gpt", found.checkpoint, 0, BufferSink(memoryview(bytearray(1 << 20))))
     ghost = replace(records[1], rank=2)
     with pytest.raises(VerificationFailed, match=r"rank 2: .*missing.*share"):
@@ -157,7 +157,7 @@ def test_a_commit_takes_only_the_shards_it_names(tier: Tier, shm: Path) -> None:
     with pytest.raises(VerificationFailed, match="with 2 ranks"):
         commit(tier, slots[0], records[:1], world=1)
     commit(tier, slots[0], records)
-    with pytest.raises(UsageError, match="committed already"):
+    with pytest.raises(UsageError, match="already committed"):
         commit(tier, slots[0], records, plan_digest=b"another plan 012")
 
 
@@ -175,7 +175,7 @@ def test_changed_bytes_are_not_written(tier: Tier, shm: Path) -> None:
 
 def test_a_committed_checkpoint_takes_no_other_bytes(tier: Tier, shm: Path) -> None:
     saved = save(tier, ranks(shm))
-    with pytest.raises(UsageError, match="is committed and cannot take another shard of rank 1"):
+    with pytest.raises(UsageError, match="is committed and cannot accept another shard of rank 1"):
         make_slot(shm, rank=1, world=2, seed=7).write(tier, "gpt")
     assert tier.list("gpt") == [saved]
     assert all(line.ok for line in tier.verify("gpt", saved.checkpoint))
@@ -232,7 +232,7 @@ def test_an_older_token_writes_nothing(tier: Tier, shm: Path) -> None:
         lambda: tier.open_epoch("gpt", token(1)),
         lambda: tier.delete("gpt", first.checkpoint, token=token(1)),
     ):
-        with pytest.raises(Fenced, match="epoch 1 was overtaken by epoch 2"):
+        with pytest.raises(Fenced, match="epoch 1 was superseded by epoch 2"):
             attempt()
     assert [one.state for one in tier.list("gpt")] == ["incomplete", "complete"]
     assert tier.newest_token("gpt") == token(2)
@@ -265,15 +265,15 @@ def test_it_stops_when_told_to(tier: Tier, shm: Path) -> None:
     slot = make_slot(shm)
     cancel = threading.Event()
     cancel.set()
-    with pytest.raises(Degraded, match="cancelled"):
+    with pytest.raises(Degraded, match="canceled"):
         slot.write(tier, "gpt", cancel=cancel)
     with pytest.raises(Degraded, match="deadline"):
         slot.write(tier, "gpt", deadline=-1.0)
     assert all(found.nbytes == 0 for found in tier.list("gpt"))
     saved = save(tier, [slot])
-    with pytest.raises(Degraded, match="cancelled"):
+    with pytest.raises(Degraded, match="canceled"):
         tier.verify("gpt", saved.checkpoint, cancel=cancel)
-    with pytest.raises(Degraded, match="cancelled"):
+    with pytest.raises(Degraded, match="canceled"):
         tier.fetch("gpt", saved.checkpoint, 0, BufferSink(memoryview(bytearray(slot.length))), cancel=cancel)
 
 
@@ -293,9 +293,9 @@ def test_it_says_how_far_it_is(tier: Tier, shm: Path) -> None:
     ("change", "words"),
     [
         ({"length": 1}, "chunks cover"),
-        ({"digests": b""}, "digests"),
-        ({"chunks": []}, "chunks have"),
-        ({"rank": 5}, "rank 5 is not one of a world of 1"),
+        ({"digests": b""}, "digest bytes .* got 0 bytes"),
+        ({"chunks": []}, "for each of 0 chunks"),
+        ({"rank": 5}, "rank 5 is out of range for world size 1"),
         ({"token": token(9)}, "token of epoch 9 cannot write"),
     ],
 )

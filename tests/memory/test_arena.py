@@ -125,12 +125,12 @@ def test_a_directory_that_is_not_ours_alone_is_refused() -> None:
                 root.create()
             os.rmdir(root.path)
         other = ArenaRoot(shm, uid=os.geteuid() + 1)
-        with pytest.raises(UsageError, match="somebody else made it"):
+        with pytest.raises(UsageError, match="another user created it"):
             other.create()
         root.create()
         os.symlink("/tmp", f"{root.path}/gpt")
         assert root.jobs() == []
-        with pytest.raises(UsageError, match="symbolic link"):
+        with pytest.raises(UsageError, match="symlink"):
             root.job("gpt").create()
 
 
@@ -221,7 +221,7 @@ def test_sweep_says_what_stays(root: ArenaRoot) -> None:
     arena = filled(root, "gpt")
     Path(arena.path, "notes.txt").write_text("mine")
     (swept,) = sweep(root, claim=lambda _: Claim.FINISHED, retention=0, now=1e9)
-    assert "1 files that are not of baftd stay" in swept.reason
+    assert "kept 1 files that baftd did not create" in swept.reason
     assert os.listdir(arena.path) == ["notes.txt"]
 
 
@@ -276,7 +276,7 @@ def test_a_file_system_without_access_lists_is_named(tmp_path: Path, monkeypatch
         raise OSError(95, "Operation not supported")
 
     monkeypatch.setattr(os, "setxattr", refuse)
-    with pytest.raises(UsageError, match=r"no access control lists, so the trainers of uids \[3\]"):
+    with pytest.raises(UsageError, match=r"does not support access control lists, so the trainers of uids \[3\]"):
         acl.grant(tmp_path, [3], acl.READ, owner=7)
 
 

@@ -104,10 +104,10 @@ def test_create_takes_no_existing_name(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("content", "message"),
     [
-        (b"", "0 bytes instead of 4096"),
-        (bytes(4095), "4095 bytes"),
-        (bytes(4096), "begins with 0x0"),
-        (b"PK\x03\x04" + bytes(4092), "no control page"),
+        (b"", "expected 4096 bytes, got 0"),
+        (bytes(4095), "got 4095"),
+        (bytes(4096), "expected magic .*, got 0x0"),
+        (b"PK\x03\x04" + bytes(4092), "not a control page"),
         (MAGIC.to_bytes(8, "little") + (VERSION + 1).to_bytes(4, "little") + bytes(4084), f"version {VERSION + 1}"),
     ],
     ids=["empty", "short", "zeros", "foreign", "newer"],
@@ -123,7 +123,7 @@ def test_a_fifo_or_missing_file_is_an_error(tmp_path: Path) -> None:
     with pytest.raises(FileNotFoundError):
         ControlPage.open(tmp_path / "none")
     os.mkfifo(tmp_path / "fifo")
-    with pytest.raises(FormatError, match="no control page"):
+    with pytest.raises(FormatError, match="not a control page"):
         ControlPage.open(tmp_path / "fifo")
 
 

@@ -248,7 +248,7 @@ def test_records_of_another_kind_are_passed_over(path: Path) -> None:
     with journal:
         assert found.records == ({"a": 1}, {"b": 2})
         assert found.problem is not None
-        assert "1 records are not of baftd" in found.problem
+        assert "skipped 1 records that baftd did not write" in found.problem
     assert path.with_name("journal.damaged").exists()
     assert read_journal(path).problem is None
 
@@ -312,9 +312,9 @@ def test_a_failed_fsync_is_never_taken_for_success(path: Path) -> None:
         with pytest.raises(OSError, match="Input/output"):
             journal.append({"d": 4})
         ops.fault = None
-        with pytest.raises(BaftError, match="takes no records") as caught:
+        with pytest.raises(BaftError, match="is not writable") as caught:
             journal.append({"e": 5})
-        assert "could not be taken back" in caught.value.message
+        assert "could not be rolled back" in caught.value.message
         journal.rewrite([{"f": 6}])
         journal.append({"g": 7})
     assert read_journal(path).records == ({"f": 6}, {"g": 7})

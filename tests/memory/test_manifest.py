@@ -116,7 +116,7 @@ def test_shards_in_memory_do_not_survive_the_memory(path: Path) -> None:
 def test_an_epoch_of_two_incarnations_is_a_conflict_that_is_not_written(path: Path) -> None:
     manifest = reopened(path)
     manifest.begin_epoch(EpochFacts(TOKENS[1], 4, None))
-    with pytest.raises(FormatError, match="epoch 1 is known of incarnation"):
+    with pytest.raises(FormatError, match="epoch 1 belongs to attempt"):
         manifest.begin_epoch(EpochFacts(Token(1, "f" * 32), 4, None))
     manifest.begin_epoch(EpochFacts(TOKENS[1], 4, CheckpointId(1, 3)))  # the same epoch, planned again
     manifest.close()
@@ -201,7 +201,7 @@ def test_a_torn_manifest_is_told(path: Path) -> None:
     os.truncate(path, path.stat().st_size - 3)
     manifest, problem = NodeManifest.open(path)
     assert problem is not None
-    assert "cut off" in problem
+    assert "last append was incomplete" in problem
     assert [one.shard.step for one in manifest.held(LIFE)] == [5]
     manifest.close()
 
@@ -282,5 +282,5 @@ def test_a_damaged_identity_is_an_error_that_says_what_to_do(tmp_path: Path, roo
 
 def test_the_state_directory_of_another_node_is_refused(tmp_path: Path, root: ArenaRoot) -> None:
     node_identity(tmp_path, "node-a", root, lambda: 5)
-    with pytest.raises(UsageError, match=r"that of node 'node-a', but this daemon is node 'node-b'"):
+    with pytest.raises(UsageError, match=r"belongs to node 'node-a', but this daemon is node 'node-b'"):
         node_identity(tmp_path, "node-b", root, lambda: 5)

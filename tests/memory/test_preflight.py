@@ -37,10 +37,10 @@ def test_what_fits_is_answered_with_the_tightest_limit() -> None:
 
 def test_the_sum_is_written_out() -> None:
     message = refusal(ROOMY, own=40 * GIB, others=20 * GIB, reserve=4 * GIB)
-    assert "own slots 40.0 GiB + places for other nodes 20.0 GiB + reserve 4.00 GiB = 64.0 GiB" in message
-    assert "file system /dev/shm, 64.0 GiB in all: 60.0 GiB available" in message
+    assert "own slots 40.0 GiB + buffers for other nodes 20.0 GiB + reserve 4.00 GiB = 64.0 GiB" in message
+    assert "file system /dev/shm, 64.0 GiB total: 60.0 GiB available" in message
     assert "mount -o remount,size=68g /dev/shm" in message
-    assert "memory of the machine" not in message
+    assert "host memory" not in message
     assert str(Sum(5 * MIB)) == "own slots 5.00 MiB"
 
 
@@ -50,7 +50,7 @@ def test_both_generations_are_in_the_sum() -> None:
     assert (
         "own slots 61.0 GiB + slots of the restored step, until the first commit, 20.0 GiB + reserve 1.00 GiB = 82.0 GiB"
     ) in message
-    assert "file system /dev/shm, 64.0 GiB in all: 80.0 GiB available" in message
+    assert "file system /dev/shm, 64.0 GiB total: 80.0 GiB available" in message
     assert "remount,size=66g" in message
     check("/dev/shm", own=59 * GIB, held=20 * GIB, reserve=GIB, readings=ROOMY)
     assert check("/dev/shm", own=GIB, held=20 * GIB, readings=ROOMY).available == 60 * GIB
@@ -73,14 +73,14 @@ def test_exactly_enough_is_enough() -> None:
 
 def test_memory_of_the_machine() -> None:
     message = refusal(replace(ROOMY, memory_available=10 * GIB), own=11 * GIB)
-    assert "memory of the machine, 128 GiB in all (MemAvailable): 10.0 GiB available" in message
+    assert "host memory, 128 GiB total (MemAvailable): 10.0 GiB available" in message
     assert "remount" not in message
 
 
 def test_every_level_of_the_cgroup_counts() -> None:
     groups = (CgroupLimit("/pod/inner", 30 * GIB, 1 * GIB), CgroupLimit("/pod", 16 * GIB, 12 * GIB, 2 * GIB))
     message = refusal(replace(ROOMY, cgroups=groups), own=8 * GIB)
-    assert "memory limit of the daemon's cgroup /pod, 16.0 GiB in all: 6.00 GiB available" in message
+    assert "memory limit of the daemon's cgroup /pod, 16.0 GiB total: 6.00 GiB available" in message
     assert "Raise the limit of /pod to 18 GiB or more" in message
     assert "would be killed" in message
     assert "/pod/inner" not in message
@@ -97,7 +97,7 @@ def test_the_64_mib_of_a_container() -> None:
 def test_all_limits_that_are_too_small_are_named_at_once() -> None:
     small = replace(ROOMY, fs_free=GIB, memory_available=GIB, cgroups=(CgroupLimit("/g", GIB, 0),))
     message = refusal(small, own=2 * GIB)
-    for part in ("file system", "memory of the machine", "cgroup /g", "remount", "Raise the limit of /g"):
+    for part in ("file system", "host memory", "cgroup /g", "remount", "Raise the limit of /g"):
         assert part in message
 
 
@@ -105,7 +105,7 @@ def test_warnings() -> None:
     odd = replace(ROOMY, fs_type="ext4", swap_total=GIB, memlock=64 * 1024, accelerator=True)
     disk, swap, memlock = check("/dev/shm", own=GIB, readings=odd).warnings
     assert "ext4, not on tmpfs" in disk
-    assert "swap of 1.00 GiB is on" in swap
+    assert "swap of 1.00 GiB is enabled" in swap
     assert "memlock is 64.0 KiB" in memlock
     for fine in (replace(odd, memlock=2 * GIB), replace(odd, accelerator=False), replace(odd, memlock=-1)):
         assert len(check("/dev/shm", own=GIB, readings=fine).warnings) == 2

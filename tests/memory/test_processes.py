@@ -230,7 +230,7 @@ def test_heartbeats() -> None:
     assert heart.alive()
     assert heart.fileno() == -1
     heart.close()
-    with pytest.raises(UsageError, match="makes no sense"):
+    with pytest.raises(UsageError, match="must be positive"):
         Heartbeat(lambda: now, 0.0)
 
 

@@ -73,7 +73,7 @@ def test_a_slot_is_made_once(shm: Path, slot: SlotFile) -> None:
     with pytest.raises(FileExistsError):
         SlotFile.create(shm / "dangling", MIB)
     assert not (shm / "elsewhere").exists()
-    with pytest.raises(UsageError, match="makes no sense"):
+    with pytest.raises(UsageError, match="must be positive"):
         SlotFile.create(shm / "nothing", 0)
 
 
@@ -95,7 +95,7 @@ def test_a_full_tmpfs_is_an_error_that_leaves_nothing(tmp_path: Path) -> None:
 
 def test_without_inodes_the_reason_is_named(tmp_path: Path) -> None:
     with small_tmpfs(tmp_path / "tiny", "4m", options="nr_inodes=2") as tiny, SlotFile.create(tiny / "a", MIB):
-        with pytest.raises(NoRoom, match=r"/b cannot be made: .* takes no more files") as caught:
+        with pytest.raises(NoRoom, match=r"/b cannot be created: .* accepts no more files") as caught:
             SlotFile.create(tiny / "b", MIB)
         assert "nr_inodes" in caught.value.hint
 
@@ -226,11 +226,11 @@ def test_header_round_trip(slot: SlotFile) -> None:
 
 def test_a_header_of_an_image_that_cannot_be_there_is_refused(shm: Path, slot: SlotFile) -> None:
     slot.write_header(header(1, image_length=slot.capacity + 1))
-    with pytest.raises(FormatError, match="in 2097152 of room") as caught:
+    with pytest.raises(FormatError, match="exceeds the capacity of 2097152") as caught:
         slot.read_header()
     assert str(shm / "slot") in str(caught.value)
     os.pwrite(slot.fd, b"garbage!", 0)
-    with pytest.raises(FormatError, match="not a slot"):
+    with pytest.raises(FormatError, match="not a baftd slot"):
         slot.read_header()
     with pytest.raises(FormatError, match="not a slot"):
         slot.read_state()
@@ -276,14 +276,14 @@ def test_killed_while_writing_a_header(slot: SlotFile, dies_at: int, old: SlotSt
 def test_a_truncated_slot_is_an_error_not_a_signal(shm: Path) -> None:
     with SlotFile.create(shm / "slot", 2 * MIB) as slot:
         os.truncate(shm / "slot", MIB)  # what only a broken client does
-        with pytest.raises(FormatError, match="somebody truncated it"):
+        with pytest.raises(FormatError, match="before byte .*: it was truncated"):
             slot.pread(0, 2 * MIB)
-        with pytest.raises(FormatError, match="somebody truncated it"):
+        with pytest.raises(FormatError, match="before byte .*: it was truncated"):
             slot.digest_chunks([Chunk(0, MIB // 2), Chunk(MIB, MIB // 2)])
         with pytest.raises(FormatError, match="SIGBUS"):
             slot.image()
         os.truncate(shm / "slot", 0)
-        with pytest.raises(FormatError, match="too few"):
+        with pytest.raises(FormatError, match="expected 256 bytes, got 0"):
             slot.read_header()
         with pytest.raises(FormatError, match="truncated"):
             slot.read_state()

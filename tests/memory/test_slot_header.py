@@ -97,7 +97,7 @@ def test_a_block_between_two_versions_is_torn(old: SlotHeader, new: SlotHeader, 
     ("changes", "message"),
     [
         ({"rank": 4}, "rank 4 of 4"),
-        ({"small_length": 12346}, "12346 of 12345"),
+        ({"small_length": 12346}, "12346 bytes of auxiliary state in a shard of 12345"),
         ({"job": "a..b"}, "job name"),
     ],
 )
@@ -125,10 +125,10 @@ def test_fields_out_of_range_are_refused(changes: dict[str, object], message: st
 
 def test_other_versions_and_foreign_files_are_named() -> None:
     block = bytearray(HEADER.encode())
-    with pytest.raises(FormatError, match="too few"):
+    with pytest.raises(FormatError, match="expected 256 bytes, got 100"):
         SlotHeader.decode(block[:100])
-    with pytest.raises(FormatError, match="not a slot of baftd"):
+    with pytest.raises(FormatError, match="not a baftd slot"):
         SlotHeader.decode(b"\x7fELF" + bytes(HEADER_BYTES))
     block[STATE_OFFSET] = 9
-    with pytest.raises(FormatError, match="state 9 does not exist"):
+    with pytest.raises(FormatError, match="unknown state 9"):
         SlotHeader.decode(block)

@@ -134,7 +134,7 @@ def test_shards_become_whole_tensors(shm: Path, disk: Path) -> None:
     assert result.nbytes == sum(value.nbytes for value in found.values())
     assert [path.name for path in result.files] == ["model.safetensors", "model.safetensors.index.json"]
     assert len(result.notes) == 1
-    assert "Small state" in result.notes[0]
+    assert "Auxiliary state" in result.notes[0]
 
 
 def test_what_only_looks_the_same_is_kept_apart(shm: Path, disk: Path) -> None:
@@ -157,7 +157,7 @@ def test_what_only_looks_the_same_is_kept_apart(shm: Path, disk: Path) -> None:
     np.testing.assert_array_equal(found["rank1.layer.0.bias"], other)
     np.testing.assert_array_equal(found["rank1.lies@0:8"], whole + 1)
     assert any("holes: the range [3:4] is missing" in note for note in result.notes)
-    assert any("lies: ranks 0 and 1 saved different bytes" in note for note in result.notes)
+    assert any("lies: the replicas of ranks 0 and 1 differ" in note for note in result.notes)
 
 
 def test_foreign_types_tied_tensors_and_odd_strides(shm: Path, disk: Path) -> None:
@@ -245,7 +245,7 @@ def test_nothing_is_named_when_a_slot_rotates(shm: Path, disk: Path) -> None:
                 file.seek(4096 + slot.length - 1)
                 file.write(b"\xff")
 
-    with pytest.raises(VerificationFailed, match=r"rank 0: .*slot is not what its digest says"):
+    with pytest.raises(VerificationFailed, match=r"rank 0: .*slot does not match its digest"):
         export_images([source], disk / "bad", file_ops=FaultyFiles(change))
     assert os.listdir(disk) == ["good"]
     with pytest.raises(VerificationFailed):
@@ -265,9 +265,9 @@ def test_bad_requests(shm: Path, disk: Path) -> None:
     (disk / "empty").mkdir()
     assert export_safetensors(tier, "gpt", saved.checkpoint, disk / "empty").tensors == 2
     sources = [ImageSource(p.rank, p.path, 0, p.nbytes, p.root_digest) for p in saved.parts]
-    with pytest.raises(UsageError, match="images of 1 of 2 ranks"):
+    with pytest.raises(UsageError, match="expected shards of 2 ranks, got 1"):
         export_images(sources[:1], disk / "x")
-    with pytest.raises(UsageError, match="image of rank 1"):
+    with pytest.raises(UsageError, match="shard of rank 0 of 2, got rank 1"):
         export_images([ImageSource(0, **{k: v for k, v in vars(sources[1]).items() if k != "rank"})], disk / "x")
     Path(saved.parts[1].path).write_bytes(Path(saved.parts[1].path).read_bytes()[:-1])
     with pytest.raises(VerificationFailed, match=r"damaged.*rank-00001\.safetensors has"):

@@ -97,7 +97,7 @@ def test_killed_at_every_operation(shm: Path, disk: Path) -> None:
         (errno.EDQUOT, NoRoom, "quota"),
         (errno.EIO, Degraded, "dmesg"),
         (errno.EROFS, Degraded, "read-only"),
-        (errno.EACCES, Degraded, "right"),
+        (errno.EACCES, Degraded, "write permission"),
     ],
 )
 def test_an_error_at_every_operation(shm: Path, disk: Path, code: int, kind: type[BaftError], words: str) -> None:
@@ -177,7 +177,7 @@ def test_a_directory_deleted_under_a_stale_writer(shm: Path, disk: Path) -> None
             newer.open_epoch("gpt", token(2))
             newer.delete("gpt", slot.checkpoint, token=token(2))
 
-    with pytest.raises(Fenced, match="epoch 1 was overtaken by epoch 2"):
+    with pytest.raises(Fenced, match="epoch 1 was superseded by epoch 2"):
         slot.write(tier_in(disk, FaultyFiles(overtake)), "gpt")
     assert tier_in(disk).list("gpt") == []
     assert leftovers(disk) == []

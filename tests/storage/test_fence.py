@@ -99,7 +99,7 @@ def test_an_epoch_that_nobody_finished_claiming_belongs_to_nobody(shm: Path) -> 
     with pytest.raises(Killed):
         tier_on(files).open_epoch("gpt", token(1))
     files.before = None
-    with pytest.raises(Fenced, match="somebody unknown"):
+    with pytest.raises(Fenced, match="an unknown attempt"):
         make_slot(shm).write(tier_on(files), "gpt")
     tier_on(files).open_epoch("gpt", token(2))
     make_slot(shm, by=token(2)).write(tier_on(files), "gpt")
@@ -111,7 +111,7 @@ def test_the_fence_holds_without_its_file(shm: Path, disk: Path) -> None:
     tier = DirectoryTier(disk, node="n0")
     make_slot(shm, by=token(4)).write(tier, "gpt")
     (disk / "gpt" / "EPOCH-4").unlink()
-    with pytest.raises(Fenced, match="overtaken by epoch 4"):
+    with pytest.raises(Fenced, match="superseded by epoch 4"):
         make_slot(shm, by=token(3)).write(tier, "gpt")
 
 

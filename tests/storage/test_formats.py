@@ -164,9 +164,9 @@ def test_contradictions_are_errors() -> None:
     assert shard.chunks() == table
     changes = [
         ({"nbytes": 16}, "cover 15 bytes"),
-        ({"digests": bytes(16)}, "digests"),
+        ({"digests": bytes(16)}, "digest bytes .* got 16 bytes"),
         ({"digests": bytes(31) + b"x"}, "root digest"),
-        ({"rank": 1}, "rank 1 of a world of 1"),
+        ({"rank": 1}, "rank 1 is out of range for world size 1"),
         ({"lengths": bytes(7)}, "chunk table has 7 bytes"),
         ({"lengths": pack_lengths([(0, 15), (15, 0)])}, "chunk 1"),
     ]
@@ -270,7 +270,7 @@ def test_files_of_another_checkpoint_are_not_taken(saved: tuple[DirectoryTier, P
     found = tier.describe("gpt", CheckpointId(1, 10))
     assert found is not None
     assert found.state == "damaged"
-    with pytest.raises(FormatError, match="is about step-9"):
+    with pytest.raises(FormatError, match="belongs to step-9"):
         tier.fetch("gpt", CheckpointId(1, 10), 0, BufferSink(memoryview(bytearray(1 << 20))))
 
 
@@ -301,7 +301,7 @@ def test_a_damaged_fence_is_an_error_until_the_next_epoch(saved: tuple[Directory
     fence.write_bytes(fence.read_bytes()[:-2])
     with pytest.raises(FormatError, match="EPOCH-1 is damaged"):
         tier.newest_token("gpt")
-    with pytest.raises(Fenced, match="somebody unknown"):
+    with pytest.raises(Fenced, match="an unknown attempt"):
         make_slot(shm, step=9).write(tier, "gpt")
     tier.open_epoch("gpt", token(2))
     assert tier.newest_token("gpt") == token(2)

@@ -69,9 +69,9 @@ def test_a_store_that_hangs_is_given_up(
     begun = time.monotonic()
     with pytest.raises(Degraded, match=r"rank 0: s3://.*(deadline|given up)"):
         slot.write(tier, "gpt", progress=swallow)
-    with pytest.raises(Degraded, match=r"does not answer|has not answered"):
+    with pytest.raises(Degraded, match=r"is not responding|has not responded"):
         slot.write(tier, "gpt")
-    with pytest.raises(Degraded, match=r"does not answer|has not answered"):
+    with pytest.raises(Degraded, match=r"is not responding|has not responded"):
         tier.list("gpt")
     assert time.monotonic() - begun < 8
     wire.hangs = False
@@ -94,7 +94,7 @@ def test_a_cancelled_upload_takes_its_parts_back(object_server: ObjectServer, sh
     url = object_server.fresh_url()
     tier = ObjectTier(url, node="n0", endpoint=object_server.endpoint)
     cancel = threading.Event()
-    with pytest.raises(Degraded, match="cancelled"):
+    with pytest.raises(Degraded, match="canceled"):
         large(shm).write(tier, "gpt", cancel=cancel, progress=lambda done: cancel.set())
     assert object_server.uploads(url) == 0
     assert object_server.names(url) == ["gpt/EPOCH-1"]
@@ -105,7 +105,7 @@ def test_an_epoch_that_is_overtaken_meanwhile_names_nothing(
 ) -> None:
     url = object_server.fresh_url()
     tier = ObjectTier(url, node="n0", endpoint=object_server.endpoint)
-    with ThreadPoolExecutor(1) as other, pytest.raises(Fenced, match="epoch 1 was overtaken by epoch 2"):
+    with ThreadPoolExecutor(1) as other, pytest.raises(Fenced, match="epoch 1 was superseded by epoch 2"):
         large(shm).write(tier, "gpt", progress=lambda done: other.submit(tier.open_epoch, "gpt", token(2)).result())
     assert object_server.uploads(url) == 0
     assert object_server.names(url) == ["gpt/EPOCH-2"]
@@ -156,7 +156,7 @@ def test_other_bytes_than_were_sent_are_named(object_server: ObjectServer, shm: 
     object_server.put(url, f"{place}/rank-00000.safetensors", bytes(altered))
     first, second, third = tier.verify("gpt", saved.checkpoint)
     assert (first.ok, second.ok, third.ok, first.chunk) == (False, True, True, 2)
-    assert "hit: " in first.text
+    assert "affected: " in first.text
     memory = memoryview(bytearray(slots[0].length))
     with pytest.raises(VerificationFailed, match=r"rank 0: .*chunk 2 of"):
         tier.fetch("gpt", saved.checkpoint, 0, BufferSink(memory))
@@ -188,7 +188,7 @@ def test_who_reads_what_is_deleted_finds_out(object_server: ObjectServer, shm: P
 
     with (
         ThreadPoolExecutor(1) as tier_gone,
-        pytest.raises(VerificationFailed, match="it was deleted while it was read"),
+        pytest.raises(VerificationFailed, match="was deleted while it was being read"),
     ):
         tier.fetch("gpt", saved.checkpoint, 0, Sink())
 
@@ -224,13 +224,15 @@ def test_refusals_are_one_sentence_without_keys(
         return said[-1]
 
     assert "the bucket does not exist" in refused("s3://no-such-bucket/x", object_server.endpoint)
-    assert "cannot be reached" in refused("s3://checkpoints/x", "http://127.0.0.1:9")
+    with socket.socket() as closed:  # Bound but not listening, so connections are refused.
+        closed.bind(("127.0.0.1", 0))
+        assert "cannot be reached" in refused("s3://checkpoints/x", f"http://127.0.0.1:{closed.getsockname()[1]}")
     for name in KEYS:
         monkeypatch.delenv(name)
     with socket.socket() as closed:  # Without keys the client asks the metadata service; keep that on this host.
         closed.bind(("127.0.0.1", 0))
         monkeypatch.setenv("AWS_METADATA_ENDPOINT", f"http://127.0.0.1:{closed.getsockname()[1]}")
-        assert "there are no keys for the store" in refused("s3://checkpoints/x", object_server.endpoint)
+        assert "no credentials were found for the store" in refused("s3://checkpoints/x", object_server.endpoint)
     for text in said:
         assert len(text) < 300
         assert not any(value in text for name, value in KEYS.items() if name != "AWS_REGION")
@@ -257,5 +259,5 @@ def test_a_long_listing_may_take_as_long_as_it_goes_on(tmp_path: Path, monkeypat
     monkeypatch.setattr(obstore, "list", listing)
     assert list(store.below("gpt/")) == [str(page) for page in range(pages)]
     pause = 3.0
-    with pytest.raises(Degraded, match="the store has not answered for 1 s"):
+    with pytest.raises(Degraded, match="the store has not responded for 1 s"):
         store.below("gpt/")

@@ -87,10 +87,10 @@ def test_each_directory_says_where_the_rest_lies(shm: Path, disk: Path) -> None:
     offered = durable_inventory([here], None, "n0", tiers["n0"].identity())
     assert [(held.shard.rank, held.source.node) for held in offered.shards] == [(0, "n0")]
     memory = BufferSink(memoryview(bytearray(slots[1].length)))
-    with pytest.raises(VerificationFailed, match=r"rank 1: .* lies on node n1"):
+    with pytest.raises(VerificationFailed, match=r"rank 1: .* is stored on node n1"):
         tiers["n0"].fetch("gpt", here.checkpoint, 1, memory)
     tiers["n2"].fetch("gpt", here.checkpoint, 1, memory)
-    with pytest.raises(UsageError, match="has 1 of 3 shards: that of rank 1 lies on node n1"):
+    with pytest.raises(UsageError, match="has 1 of 3 shards: the shard of rank 1 is stored on node n1"):
         durable_images(tiers["n0"], "gpt", here.checkpoint)
     shutil.copytree(disk / "b" / "gpt", disk / "a" / "gpt", dirs_exist_ok=True)
     assert len(durable_images(tiers["n0"], "gpt", here.checkpoint)) == 3
@@ -111,7 +111,7 @@ def test_a_directory_that_is_not_mounted_any_more(shm: Path, disk: Path) -> None
     (disk / "mount").rename(disk / "away")
     (disk / "mount").mkdir()
     for attempt in (lambda: slot.write(tier, "gpt"), lambda: tier.list("gpt")):
-        with pytest.raises(Degraded, match="is not the directory that it was"):
+        with pytest.raises(Degraded, match="has changed since the daemon started"):
             attempt()
     assert list((disk / "mount").iterdir()) == []
     (disk / "mount").rmdir()

@@ -138,7 +138,7 @@ def test_a_reader_and_a_deletion_at_once(shm: Path, disk: Path) -> None:
             assert left == []
             if "reader" in turns.errors:
                 assert isinstance(turns.errors["reader"], VerificationFailed), f"seed {seed}"
-                assert "is not complete" in str(turns.errors["reader"])
+                assert "is incomplete" in str(turns.errors["reader"])
             else:  # it was through before the deletion began
                 assert turns.results["reader"] == slot.image
             gone += 1

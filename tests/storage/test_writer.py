@@ -118,7 +118,7 @@ def test_odd_file_systems_hold_the_same_bytes(shm: Path, disk: Path, oddities: t
 
 
 def test_a_file_system_that_takes_nothing_is_an_error(shm: Path, disk: Path) -> None:
-    with pytest.raises(Degraded, match="took no bytes"):
+    with pytest.raises(Degraded, match="accepted no bytes"):
         make_slot(shm, entries=default_entries(0, 100_000)).write(
             DirectoryTier(disk, node="n0", file_ops=Odd("takes nothing")), "gpt"
         )
@@ -190,7 +190,7 @@ def test_a_slot_that_is_cut_is_an_error_not_a_signal(
     slot = make_slot(shm, entries=default_entries(0, 50_000))
     tier = DirectoryTier(disk, node="n0", file_ops=Cutting(*oddities), block=block, threads=1)
     for _ in range(2):
-        with pytest.raises(VerificationFailed, match="the slot was cut"):
+        with pytest.raises(VerificationFailed, match="the slot was truncated"):
             slot.write(tier, "gpt")
 
 
@@ -227,7 +227,7 @@ def test_reading_back_sees_what_the_device_lost(shm: Path, disk: Path) -> None:
     (line,) = blind.verify("gpt", saved.checkpoint)
     assert not line.ok
     assert line.chunk is not None
-    assert "hit: model.weight" in line.text
+    assert "affected: model.weight" in line.text
 
 
 def test_verify_names_every_tensor_hit(shm: Path, disk: Path) -> None:
@@ -241,7 +241,7 @@ def test_verify_names_every_tensor_hit(shm: Path, disk: Path) -> None:
             path.write_bytes(whole[:at] + bytes([whole[at] ^ 0x10]) + whole[at + 1 :])
             (line,) = tier.verify("gpt", saved.checkpoint)
             assert (line.ok, line.rank, line.chunk) == (False, 0, number)
-            assert "hit: " in line.text or "header" in line.text
+            assert "affected: " in line.text or "header" in line.text
             with pytest.raises(VerificationFailed, match=f"chunk {number} of"):
                 tier.fetch("gpt", saved.checkpoint, 0, BufferSink(memoryview(bytearray(slot.length))))
     path.write_bytes(bytes(len(whole)))
@@ -360,6 +360,6 @@ def test_an_error_of_ours_is_raised_rather_than_what_followed_it(shm: Path, disk
             return super().pwrite(fd, data, offset)
 
     slot = make_slot(shm, entries=default_entries(0, 200_000))
-    with pytest.raises(BaftError, match=r"Input/output error|is not what"):
+    with pytest.raises(BaftError, match=r"Input/output error|does not match its digest"):
         slot.write(DirectoryTier(disk, node="n0", file_ops=Breaking(), block=8192, threads=4), "gpt")
     assert root_digest(slot.digests, slot.length)
