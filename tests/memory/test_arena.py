@@ -1,4 +1,4 @@
-"""Directories of the arena: only ours are believed, only what nobody wants is removed, other users get their slots."""
+"""Arena directories: ownership checks, cleanup, and access for other users."""
 
 from __future__ import annotations
 

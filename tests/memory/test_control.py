@@ -1,4 +1,4 @@
-"""The control page: one table of offsets, whole words, and no file mistaken for one."""
+"""The control page: its offsets, atomic word access, and rejection of other files."""
 
 from __future__ import annotations
 

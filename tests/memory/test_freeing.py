@@ -1,4 +1,4 @@
-"""Memory of removed files goes beside whoever removes them, and is there for whoever needs it."""
+"""Memory of unlinked files is freed in the background, and the preflight check waits for it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Preflight: every limit is read and named, with the sum and what to change."""
+"""The memory preflight check reads every limit and reports the total and what to change."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Who is still alive: by pidfd, by record lock, by heartbeat; PIDs that were given away, zombies, forked workers."""
+"""Liveness by pidfd, record lock and heartbeat, including reused PIDs, zombies and forked workers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The slot header: every field comes back, and no torn or damaged block is believed."""
+"""The slot header round-trips, and torn or damaged headers are rejected."""
 
 from __future__ import annotations
 

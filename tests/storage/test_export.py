@@ -1,4 +1,4 @@
-"""A checkpoint as ordinary files: every tensor once, whole, bit for bit; opened by the safetensors library."""
+"""Export to safetensors: each tensor is written once, consolidated and bit-exact, and the library can load it."""
 
 from __future__ import annotations
 

@@ -24,7 +24,7 @@ def save_step(tier: Tier, shm: Path, step: int) -> CheckpointId:
 
 
 def test_format_matches_the_golden_file() -> None:
-    golden = (Path(__file__).parents[1] / "data/tags/v1.bin").read_bytes()
+    golden = (Path(__file__).parents[2] / "data/tags/v1.bin").read_bytes()
     tag = Tag("pin", "best", CheckpointId(2, 1500), 1700000000.5, "loss 0.25")
     assert decode_tag(golden, "v1.bin") == tag
     assert encode_tag(tag) == golden

@@ -1,4 +1,4 @@
-"""Manifests: what is written is read, and nothing else is."""
+"""Manifests round-trip, and damaged or mismatched ones are rejected."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Real files, with a fault at every operation in turn: killed, no room, an input/output error."""
+"""Inject a kill, ENOSPC or an I/O error at each file operation in turn, on real files."""
 
 from __future__ import annotations
 

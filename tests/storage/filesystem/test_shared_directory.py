@@ -1,4 +1,4 @@
-"""One directory and several nodes: writers, readers and deletions at once, each killed at each of its operations."""
+"""Concurrent writers, readers and deletions in a shared directory, each killed at every operation."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Uploads that were interrupted, and the signatures and keys that it takes to end them."""
+"""Cleanup of interrupted multipart uploads, and the request signing and credentials that it needs."""
 
 from __future__ import annotations
 

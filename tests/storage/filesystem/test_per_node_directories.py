@@ -1,4 +1,4 @@
-"""Nodes with durable directories of their own: which one is which, and a checkpoint that lies in several."""
+"""Per-node durable directories: store IDs, and checkpoints that span several directories."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which checkpoints retention gives up, decided without a file."""
+"""The retention policy, tested without files."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Bulk writing and reading on file systems that refuse, stutter and lie, and slots that change under the write."""
+"""Bulk I/O with unsupported features, short transfers, silent corruption, and slots that change mid-write."""
 
 from __future__ import annotations
 

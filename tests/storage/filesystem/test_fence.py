@@ -1,4 +1,4 @@
-"""Several nodes and starts of a job in one directory: who may write, and what belongs to whom."""
+"""Fencing and file ownership when several nodes and attempts of a job use one directory."""
 
 from __future__ import annotations
 

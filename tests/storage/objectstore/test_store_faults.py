@@ -1,4 +1,4 @@
-"""An object store that refuses, hangs, is slow, breaks off, or holds other bytes than it was given."""
+"""An object store that denies access, hangs, is slow, drops connections or corrupts data."""
 
 from __future__ import annotations
 
