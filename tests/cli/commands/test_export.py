@@ -163,17 +163,17 @@ def test_an_export_works_through_links_to_an_empty_directory(cli: Cli, tmp_path:
 @pytest.mark.parametrize(
     ("name", "said"),
     [
-        ("nothing", "{base}/nothing is a link to {base}/not-there, which is not there."),
+        ("nothing", "{base}/nothing is a link to {base}/not-there, which does not exist."),
         ("loop", "{base}/loop is a link that cannot be followed"),
-        ("to_file", "{base}/to_file is a link to {base}/file, which is no directory."),
+        ("to_file", "{base}/to_file is a link to {base}/file, which is not a directory."),
         ("file", "{base}/file is a file."),
-        ("file/out", "{base}/file/out cannot be made, since {base}/file is a file."),
-        ("file/a/b", "{base}/file/a/b cannot be made, since {base}/file is a file."),
-        ("nothing/out", "{base}/nothing/out cannot be made, since {base}/nothing is a link to {base}/not-there"),
-        ("loop/out", "{base}/loop/out cannot be made, since {base}/loop is a link that cannot be followed"),
+        ("file/out", "{base}/file/out cannot be created because {base}/file is a file."),
+        ("file/a/b", "{base}/file/a/b cannot be created because {base}/file is a file."),
+        ("nothing/out", "{base}/nothing/out cannot be created because {base}/nothing is a link to {base}/not-there"),
+        ("loop/out", "{base}/loop/out cannot be created because {base}/loop is a link that cannot be followed"),
         ("full", "{base}/full is not empty."),
-        ("n" * 300, "File name too long. Name a directory with a shorter path."),
-        ("mount", "{base}/mount is where a file system is mounted"),
+        ("n" * 300, "File name too long. Choose a directory with a shorter path."),
+        ("mount", "{base}/mount is a mount point"),
     ],
 )
 def test_what_is_no_place_for_an_export_is_said_in_one_sentence(

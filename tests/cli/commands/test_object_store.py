@@ -38,7 +38,7 @@ def test_what_a_daemon_shows_and_removes(cli: Cli, url: str, object_server: Obje
         code, listed = cli.json("list", "--job", "gpt")
         assert (code, [(row["step"], row["tiers"]) for row in listed["rows"]]) == (0, [(8, ["durable"])])
         code, out, _ = cli("verify", "--job", "gpt")
-        assert (code, out.count("bytes are whole")) == (0, 2)
+        assert (code, out.count("bytes verified")) == (0, 2)
         object_server.put(url, "gpt/step-8.e1/rank-00001.safetensors", b"x" * slots[1].length)
         code, out, _ = cli("verify", "--job", "gpt")
         assert (code, "chunk 0 of" in out) == (4, True)

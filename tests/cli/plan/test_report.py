@@ -111,7 +111,7 @@ def test_memory_that_is_not_there_is_refused_with_the_number(cli: Cli, declared:
     code, out, err = cli(*given, "--node-memory", "20 MiB")
     assert code == 5
     assert "memory: own slots " in out  # the table is there nevertheless
-    assert re.search(r"slots do not fit: node node-\d needs own slots .* MiB of shared memory, and 20\.0 MiB are", err)
+    assert re.search(r"slots do not fit: node node-\d needs own slots .* MiB of shared memory, but only 20\.0 MiB", err)
     assert err.endswith("Add shared memory or spread the job over more nodes (--ranks-per-node).\n")
     _, _, err = cli(*given, "--node-memory", "60 MiB")
     assert re.search(r"or use --redundancy none \([\d.]+ MiB, which does not survive a node failure\)\.\n$", err)
@@ -189,7 +189,7 @@ def test_what_is_not_known_is_null(cli: Cli, declared: Path) -> None:
     _, found = cli.json(*given, "--network-bytes", "0B")
     offers = {offer["mode"]: offer for offer in found["redundancy"]["offers"]}
     assert offers["peer"]["network_fill"] is None
-    assert offers["peer"]["problem"] == "the network carries nothing"
+    assert offers["peer"]["problem"] == "no network bandwidth is available"
 
 
 def test_a_bidirectional_pipeline_is_one_row_for_each_pair_of_stages(cli: Cli, tmp_path: Path) -> None:
@@ -323,7 +323,7 @@ def test_names_that_repeat_in_each_stage(cli: Cli, tmp_path: Path) -> None:
     two = staged(tmp_path / "two.json", 2, [f"model.stage{n}.0.w" for n in range(2)])
     code, _, err = cli("plan", "--layout", four, "--onto", two)
     assert code == 2
-    assert "could all be meant" in err
+    assert "the name is ambiguous" in err
     # A module that is called so by itself: rank 0 is of stage 0.
     own = staged(tmp_path / "own.json", 1, ["model.stage7.w"])
     code, _, err = cli("plan", "--layout", own, "--onto", staged(tmp_path / "own2.json", 1, ["model.w"]))
