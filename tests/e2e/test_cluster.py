@@ -1,5 +1,4 @@
-"""Several nodes, their daemons and Redis as a user has them, with ranks of plain arrays: what one of them loses the
-others bring back, and every state is that of a run that nothing happened to."""
+"""Multi-node recovery with real daemons and Redis. Every restored state must match an uninterrupted run."""
 
 from __future__ import annotations
 
@@ -12,7 +11,7 @@ from scripts.harness.daemon import look_for, wait_until
 from scripts.harness.zygote import Zygote
 
 FOREVER = 1_000_000
-"""Steps of a run that is ended."""
+"""Step count for runs that will be killed."""
 
 
 @pytest.mark.parametrize("network", [False, True], ids=["loopback", "network"])
@@ -48,7 +47,7 @@ def test_a_node_is_replaced(node_zygote: Zygote) -> None:
 
 
 def test_a_daemon_and_redis_come_back(node_zygote: Zygote) -> None:
-    """Training goes on without them, and what is committed afterwards is restored."""
+    """Training continues through both outages, and a step committed afterwards is restored."""
     with Cluster(2, zygote=node_zygote) as cluster:
         start = cluster.launch(["node-a", "node-b"], steps=FOREVER, pause=0.02)
         start.wait_committed(3)
