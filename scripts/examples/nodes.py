@@ -126,7 +126,7 @@ def exchange_keys(hosts: dict[str, Host]) -> None:
 def run_on_all(hosts: dict[str, Host], *arguments: str) -> list[str]:
     """Run a baftd command on all nodes concurrently and return their outputs."""
     with ThreadPoolExecutor() as pool:
-        return list(pool.map(lambda host: baftd(*arguments, env=host.env, prefix=host.enter), hosts.values()))
+        return list(pool.map(lambda host: baftd(*arguments, env=host.env, prefix=host.prefix), hosts.values()))
 
 
 def free_port() -> int:
