@@ -300,7 +300,7 @@ def test_a_flipped_bit_is_found_whatever_it_hit(where: Places, daemon: ScriptedD
         with RestoredImage(source, engine, job="job", rank=0) as image:
             places_of = {name: image.placement(name).offset for name in image.stored_names}
             small, end = image.parsed.small_offset, source.length
-        for what, offset in [*places_of.items(), ("auxiliary state", small), ("small state", end - 1)]:
+        for what, offset in [*places_of.items(), ("auxiliary state", small), ("auxiliary state", end - 1)]:
             damage(source, offset)
             with pytest.raises(VerificationFailed) as caught, RestoredImage(source, engine, job="job", rank=0) as image:
                 image.verify_rest()

@@ -126,8 +126,8 @@ def test_end_of_the_own_daemon() -> None:
             await until(lambda: mesh._links[1].counters.received, "the other one too")
             await asking.close()
             for one in running:
-                assert "the local daemon (node a) is shutting down" in (await refusal(one)).message
-            assert "ends" in (await refusal(asking.ask("b", question("a"), timeout=5))).message
+                assert "is shutting down" in (await refusal(one)).message
+            assert "is shutting down" in (await refusal(asking.ask("b", question("a"), timeout=5))).message
 
     run(test)
 

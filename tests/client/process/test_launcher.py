@@ -110,7 +110,7 @@ def test_incarnation_is_drawn_for_one_rank_and_needed_for_several() -> None:
     with pytest.raises(RankError, match=r"2 ranks need a shared attempt ID .*BAFTD_INCARNATION"):
         find_incarnation({}, 2)
     for bad in ("xyz", "AB" * 16, "ab" * 15, "ab" * 17):
-        with pytest.raises(UsageError, match="32 lower-case hexadecimal"):
+        with pytest.raises(UsageError, match="32 lowercase hexadecimal"):
             find_incarnation({INCARNATION_VARIABLE: bad}, 1)
         with pytest.raises(UsageError):
             find_incarnation({}, 2, given=bad)

@@ -137,10 +137,10 @@ def test_what_cannot_be_cut_is_named_before_anything_changes(where: Places, tmp_
         with pytest.raises(LayoutError) as caught:
             ckpt.resume(reshard=True)
         for words in (
-            "tensor 'own' [0:2] of rank 0: each of ranks 0, 1 saved one of its own",
-            "tensor 'head' [4:8] of rank 0: nobody saved it",
-            "tensor 'tail' [0:1, 1:3] of rank 0: nobody saved it",
-            "tensor 'tail' [1:2, 0:1] of rank 0: nobody saved it",
+            "tensor 'own' [0:2] of rank 0: the rank-local copies of ranks 0, 1 differ",
+            "tensor 'head' [4:8] of rank 0: not found in the checkpoint",
+            "tensor 'tail' [0:1, 1:3] of rank 0: not found in the checkpoint",
+            "tensor 'tail' [1:2, 0:1] of rank 0: not found in the checkpoint",
             "attach_arrays(parts=...) when they are saved. To add that now, resume with the original ranks",
         ):
             assert words in str(caught.value)
@@ -189,9 +189,9 @@ def test_images_that_are_not_what_they_claim_are_told(where: Places, tmp_path: P
 def test_parts_must_fit_their_arrays(where: Places) -> None:
     with pytest.raises(UsageError, match=r"parts names \['x'\], which are not among"):
         attach(where, {"w": np.zeros(3)}, parts={"x": Part((3,), ((0, 3),))})
-    with pytest.raises(UsageError, match=r"tensor 'w' cannot be declared: .* cut a part of shape \(2,\), not \(3,\)"):
+    with pytest.raises(UsageError, match=r"cannot register tensor 'w': .* select a part of shape \(2,\), not \(3,\)"):
         attach(where, {"w": np.zeros(3)}, parts={"w": Part((3,), ((0, 2),))})
-    with pytest.raises(UsageError, match="declared 2 times, once without ranges"):
+    with pytest.raises(UsageError, match="registered 2 times, once without ranges"):
         attach(where, {"w": np.zeros(3), "v": np.zeros(2)}, parts={"v": Part((3,), ((0, 2),), name="w")})
 
 
