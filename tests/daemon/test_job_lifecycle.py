@@ -346,8 +346,8 @@ def test_world_sizes_that_disagree_are_both_named(run_dirs: RunDirs) -> None:
             assert other.wait() == 2, other.events
             failed = other.last("failed")
             assert failed is not None
-            assert "has 3 ranks" in failed["text"]
-            assert "says 2" in failed["text"]
+            assert "reports 3 ranks" in failed["text"]
+            assert "reports 2" in failed["text"]
         finally:
             first.close()
             if other is not None:
@@ -363,7 +363,7 @@ def test_an_incarnation_that_has_trained_cannot_start_again(run_dirs: RunDirs) -
             assert trainer.wait() == 2
             failed = trainer.last("failed")
             assert failed is not None
-            assert "new at each start" in failed["text"]
+            assert "a new value for each run" in failed["text"]
 
 
 def test_a_job_that_never_fits_costs_no_other_job_its_slots(run_dirs: RunDirs) -> None:

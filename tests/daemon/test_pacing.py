@@ -133,8 +133,8 @@ def test_what_cannot_be_is_answered_and_counted_and_changes_nothing(run_dirs: Ru
         refuse("latest known step", step=1 << 52)
         refuse("invalid step period of 0 ns", period=0)
         refuse("invalid step period of", period=1 << 52)
-        refuse("held for", held_ns=1 << 50)
-        refuse("held for", fence_ns=1 << 50)
+        refuse("invalid stall time", held_ns=1 << 50)
+        refuse("invalid stall time", fence_ns=1 << 50)
         refuse("bytes copied, but the snapshot has at most", in_windows=1 << 40)
         refuse("generation", plan=1 << 52)
         assert job_of(daemon).counters["timings_refused"] == refused
@@ -180,7 +180,7 @@ def test_another_ranks_or_starts_timings_count_for_nothing(run_dirs: RunDirs) ->
         with paced(run_dirs, 2, B) as newer:  # nothing was committed: it begins at step 0
             old = ranks[0].timings(7, copied=True)
             old.id = 6
-            with pytest.raises(Exception, match="may write nothing"):
+            with pytest.raises(Exception, match="can no longer write"):
                 ranks[0].ask(old, Pong)
             train(newer, 1, 4)
             # They are not answered: those of the last step may still be on their way.

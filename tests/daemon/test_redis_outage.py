@@ -52,7 +52,7 @@ def test_training_goes_on_without_redis(run_dirs: RunDirs, server: RedisServer, 
     ("breaks", "mends", "why", "advice"),
     [
         ("CONFIG SET maxmemory 1", "CONFIG SET maxmemory 0", "its memory is full", "Raise its `maxmemory`"),
-        ("REPLICAOF 127.0.0.1 1", "REPLICAOF NO ONE", "it is a replica", "Set `redis` to the server"),
+        ("REPLICAOF 127.0.0.1 1", "REPLICAOF NO ONE", "it is a read-only replica", "Set `redis` to its primary"),
     ],
 )
 def test_a_server_that_answers_and_refuses_is_said_to(
@@ -63,7 +63,7 @@ def test_a_server_that_answers_and_refuses_is_said_to(
         client.execute_command(*breaks.split())
         heard: list[str] = []
         wait_until(lambda: heard.append(cli("list")[2]) or why in heard[-1], lambda: f"a refusal: {heard[-3:]}")  # type: ignore[func-returns-value]
-        assert re.search(rf" decides nothing now: {why}[^.]*\. {re.escape(advice)}", heard[-1]), heard[-1]
+        assert re.search(rf" is unavailable: {why}[^.]*\. {re.escape(advice)}", heard[-1]), heard[-1]
         code, out, _ = cli("status")
         assert (code, why in out) == (5, True), out
         code, out, _ = cli("doctor", "--redis", server.url)
@@ -96,7 +96,7 @@ def test_a_manifest_of_which_the_coordinator_could_not_hear(
         assert dead.wait(20)
         wait_until(lambda: "durable_not_told" in caplog.text, "the daemon cannot tell it")
         server.restart()
-        wait_until(lambda: "committed(durable): step 1" in cli("status")[1], "the step is durable")
+        wait_until(lambda: "durable  step 1" in cli("status")[1], "the step is durable")
     assert "task_failed" not in caplog.text
 
 
@@ -108,7 +108,7 @@ def test_who_is_the_first_to_find_it_away_is_told(run_dirs: RunDirs, server: Red
             code, out, _ = cli("status")
         finally:
             server.thaw()
-        assert (code, "degraded: the coordinator has decided nothing for " in out) == (5, True), out
+        assert (code, "degraded: the coordinator has been unavailable for " in out) == (5, True), out
 
 
 @pytest.fixture

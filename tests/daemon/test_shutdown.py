@@ -64,9 +64,9 @@ def test_whoever_stops_it_hears_what_it_waits_for_and_can_end_that(run_dirs: Run
         assert "baftd stop --force" in err
         code, out, _ = cli("status")
         assert code == 0
-        assert "it ends when step 1 of job gpt is durable; `baftd stop --force` gives that up" in out
+        assert "exits when step 1 of job gpt is durable; `baftd stop --force` stops it" in out
         code, _, err = cli("start")
-        assert (code, "was told to end, and does when step 1 of job gpt is durable" in err) == (75, True), err
+        assert (code, "is stopping, and exits when step 1 of job gpt is durable" in err) == (75, True), err
         assert not ended.done()
         cli("stop", "--force", "--timeout", "100 ms")  # its process is the test's, which does not end
         disk.may.set()  # the kernel has that write
@@ -85,7 +85,7 @@ def test_who_gives_up_waiting_hears_that_the_daemon_ends_all_the_same(run_dirs: 
         with ThreadPoolExecutor(1) as pool:
             pool.submit(interrupt)
             code, _, err = cli("stop")
-        assert (code, "was told to end and will; `baftd stop --force`" in err) == (130, True), err
+        assert (code, "is still stopping; `baftd stop --force`" in err) == (130, True), err
         disk.may.set()
         ended.result(20)
     assert (run_dirs.durable / "gpt" / "step-1.e1" / "MANIFEST").exists()
@@ -98,7 +98,7 @@ def test_a_new_rank_hears_that_the_daemon_ends(run_dirs: RunDirs, cli: Cli) -> N
         assert cli("stop", "--timeout", "500 ms")[0] == 75
         late = WireRank(run_dirs, 0, 1, LATER)
         try:
-            with pytest.raises(TryAgain, match="node-a is ending"):
+            with pytest.raises(TryAgain, match="node-a is shutting down"):
                 late.hello()
         finally:
             late.close()

@@ -58,7 +58,7 @@ def test_a_store_that_hangs_stops_nothing(run_dirs: RunDirs, object_server: Obje
                 failed = trainer.last("failed")
                 assert failed is not None
                 assert "writing the shard of rank 0 of step-4.e1" in failed["text"]
-                assert re.search("the store (does not answer|has not answered)", failed["text"])
+                assert re.search("the store (is not responding|has not responded)", failed["text"])
             (job,) = daemon.status().jobs
             assert job.counters["durable_failed"] == 1
             with TrainerProcess(run_dirs, zygote=node_zygote, steps=6, wait_at="end") as trainer:

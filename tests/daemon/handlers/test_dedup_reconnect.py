@@ -40,7 +40,7 @@ def test_another_tree_was_declared_meanwhile(run_dirs: RunDirs) -> None:
         before = divided(ranks, everywhere(5000))
         assert before
         ranks[1].close()
-        with pytest.raises(TryAgain, match="rank 1 has not declared"):
+        with pytest.raises(TryAgain, match="rank 1 has not registered"):
             ranks[0].declare(everywhere(5000, 300))
         come_back(run_dirs, ranks)
         ranks[1].declare(everywhere(5000, 300))  # the last one that was missing

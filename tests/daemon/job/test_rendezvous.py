@@ -158,7 +158,7 @@ def test_two_processes_with_one_rank_and_two_worlds_are_errors() -> None:
     rendezvous.news(A, 2, "n", members((0,)), 0.0)
     with pytest.raises(RankError, match=r"claimed twice, by pid 100 on node n and by pid 100 on node m"):
         rendezvous.news(A, 2, "m", members((0,)), 0.0)
-    with pytest.raises(RankError, match=r"has 3 ranks.*says 2"):
+    with pytest.raises(RankError, match=r"reports 3 ranks.*reports 2"):
         rendezvous.news(A, 3, "m", members((1,)), 0.0)
     with pytest.raises(RankError, match="does not exist"):
         rendezvous.news(A, 2, "m", members((2,)), 0.0)
@@ -169,7 +169,7 @@ def test_a_newcomer_is_checked_against_those_of_its_node() -> None:
     check_newcomer("gpt", 1, 101, 2, "n", [(0, 100, 2), (1, 101, 2)])
     with pytest.raises(RankError, match=r"pid 100 and by pid 200"):
         check_newcomer("gpt", 0, 200, 2, "n", [(0, 100, 2)])
-    with pytest.raises(RankError, match=r"has 3 ranks.*says 2"):
+    with pytest.raises(RankError, match=r"reports 3 ranks.*reports 2"):
         check_newcomer("gpt", 1, 101, 3, "n", [(0, 100, 2)])
     with pytest.raises(RankError, match="does not exist"):
         check_newcomer("gpt", 2, 102, 2, "n", [])
@@ -223,7 +223,7 @@ def test_ranks_that_never_finish_loading_are_named() -> None:
     here = [Member(0, 100, "loaded"), Member(1, 101, "loads")]
     rendezvous.news(A, 2, "n", here, LOAD_TIMEOUT)
     rendezvous.check(LOAD_TIMEOUT, None)
-    assert "rank 1 did not say" in str(rendezvous.phase(A, LOAD_TIMEOUT).error)
+    assert "rank 1 did not finish loading" in str(rendezvous.phase(A, LOAD_TIMEOUT).error)
 
 
 def test_a_live_predecessor_delays_then_refuses_and_a_dead_one_does_not() -> None:

@@ -349,7 +349,7 @@ def test_what_must_be_fetched_is_counted_before_the_first_byte(run_dirs: RunDirs
 
 
 def test_the_layout_of_a_running_job(run_dirs: RunDirs, daemon: Daemon) -> None:
-    with pytest.raises(UsageError, match=f"no rank of job {JOB} has declared"):
+    with pytest.raises(UsageError, match=f"no rank of job {JOB} has registered"):
         daemon.request(LayoutRequest(job=JOB))
     with start_of(run_dirs, 2, A) as ranks:
         together(ranks, WireRank.restored)

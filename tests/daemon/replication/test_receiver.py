@@ -255,7 +255,7 @@ def test_copies_of_other_ranks_are_not_those_that_were_asked_for(shm_path: Path)
             now = asyncio.ensure_future(keeper.keep(b.job, keep(replace(shard, rank=1), 7)))
             await asyncio.sleep(0)
             go_on.set()
-            with pytest.raises(Degraded, match="does not hold a verified shard of rank 1, step 9"):
+            with pytest.raises(Degraded, match="no longer holds a verified shard of rank 1, step 9"):
                 await asyncio.wait_for(now, 10)
             await asyncio.wait({former}, timeout=10)
             assert former.done()

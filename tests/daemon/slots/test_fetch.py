@@ -176,9 +176,7 @@ def test_what_is_not_there_any_more_is_said_and_not_pinned(shm_path: Path) -> No
                 await fetch_shard(b.context, b.job, order, other, lambda rank, done: None)
             assert a.sending == 0
             a.job.apply(a.job.core.damaged(0, held.shard.checkpoint, "a test says so"))
-            with pytest.raises(
-                Degraded, match="node node-a does not hold a verified shard of rank 0, step 8, any more"
-            ):
+            with pytest.raises(Degraded, match="node node-a no longer holds a verified shard of rank 0, step 8"):
                 await fetch_shard(b.context, b.job, order, held, lambda rank, done: None)
             gone = replace(held, source=replace(held.source, node="node-c"))
             with pytest.raises(Unreachable, match="node-c does not answer"):
