@@ -48,7 +48,8 @@ def test_both_generations_are_in_the_sum() -> None:
     """Slots of the restored step are there already: they are needed and available, and change nothing but the words."""
     message = refusal(ROOMY, own=61 * GIB, held=20 * GIB, reserve=GIB)
     assert (
-        "own slots 61.0 GiB + slots of the restored step, until the first commit, 20.0 GiB + reserve 1.00 GiB = 82.0 GiB"
+        "own slots 61.0 GiB + slots of the restored step, until the first commit, 20.0 GiB "
+        "+ reserve 1.00 GiB = 82.0 GiB"
     ) in message
     assert "file system /dev/shm, 64.0 GiB total: 80.0 GiB available" in message
     assert "remount,size=66g" in message

@@ -232,7 +232,7 @@ def test_a_header_of_an_image_that_cannot_be_there_is_refused(shm: Path, slot: S
     os.pwrite(slot.fd, b"garbage!", 0)
     with pytest.raises(FormatError, match="not a baftd slot"):
         slot.read_header()
-    with pytest.raises(FormatError, match="not a slot"):
+    with pytest.raises(FormatError, match="not a baftd slot"):
         slot.read_state()
 
 
@@ -276,9 +276,9 @@ def test_killed_while_writing_a_header(slot: SlotFile, dies_at: int, old: SlotSt
 def test_a_truncated_slot_is_an_error_not_a_signal(shm: Path) -> None:
     with SlotFile.create(shm / "slot", 2 * MIB) as slot:
         os.truncate(shm / "slot", MIB)  # what only a broken client does
-        with pytest.raises(FormatError, match="before byte .*: it was truncated"):
+        with pytest.raises(FormatError, match=r"before byte .*: it was truncated"):
             slot.pread(0, 2 * MIB)
-        with pytest.raises(FormatError, match="before byte .*: it was truncated"):
+        with pytest.raises(FormatError, match=r"before byte .*: it was truncated"):
             slot.digest_chunks([Chunk(0, MIB // 2), Chunk(MIB, MIB // 2)])
         with pytest.raises(FormatError, match="SIGBUS"):
             slot.image()
