@@ -141,7 +141,7 @@ def test_the_next_start_goes_on_from_the_newest_whole_step(stage: Stage) -> None
         assert stage.view.line[0].parent == CheckpointId(1, 4)
         # A bad source is remembered, and the head gets an older parent or none at all.
         await coordinator.source_failed("gpt", newer, BadSource(CheckpointId(1, 4), 1, "memory", NODE, "a bit flipped"))
-        with pytest.raises(NothingRestorable, match="at step 5"):
+        with pytest.raises(NothingRestorable, match="had reached step 5"):
             await coordinator.plan("gpt", [found], world=2)
         older = holding(*whole, *(shard(token, rank, 2, 2) for rank in range(2)))
         plan = await coordinator.plan("gpt", [older], world=2)
@@ -167,7 +167,7 @@ def test_a_start_of_another_world_needs_leave_and_is_counted_by_what_was_saved(s
         whole = [shard(token, rank, 4, 3) for rank in range(3)]
         older = [shard(token, rank, 2, 3) for rank in range(3)]
         found = holding(*whole, *older, highest=4)
-        with pytest.raises(UsageError, match=r"step 4 \(epoch 1\) was saved by 3 ranks, and 2 are starting"):
+        with pytest.raises(UsageError, match=r"step 4 \(epoch 1\) was saved by 3 ranks, but the job now has 2 ranks"):
             await coordinator.plan("gpt", [found], world=2)
         plan = await coordinator.plan("gpt", [found], world=2, reshard=True)
         assert (plan.checkpoint, plan.world, len(plan.sources)) == (CheckpointId(1, 4), 3, 3)
@@ -206,7 +206,7 @@ def test_a_job_that_has_been_further_does_not_begin_again_by_itself(stage: Stage
         coordinator = await stage.open()
         token = await begin(coordinator, "a" * 32, 1)
         await say(coordinator, report(stage, token, 0, 7, 1))
-        with pytest.raises(NothingRestorable, match="at step 7"):
+        with pytest.raises(NothingRestorable, match="had reached step 7"):
             await coordinator.plan("gpt", [holding()], world=1)
         plan = await coordinator.plan("gpt", [holding()], world=1, fresh=True)
         assert plan.step == 0
