@@ -66,5 +66,5 @@ def test_what_is_no_record_is_not_built(read: object) -> None:
 
 
 def test_a_number_is_not_taken_for_so_many_bytes() -> None:
-    with pytest.raises(FormatError, match="is not bytes"):
+    with pytest.raises(FormatError, match="expected bytes, got"):
         ShardFacts.from_record({**shard(0).to_record(), "root": 1 << 50})
