@@ -104,7 +104,7 @@ def test_a_node_is_in_one_group_for_each_step(shm_path: Path) -> None:
             for node in "ab":
                 with pytest.raises(Degraded, match=f"node {node} has already encoded parity of step 8 for a, b"):
                     await group.ask(node, group.says("c", f"{node}c"), timeout=5)
-            with pytest.raises(Degraded, match="already encoded parity .* for a, b"):  # another order is another group
+            with pytest.raises(Degraded, match=r"already encoded parity .* for a, b"):  # another order is another group
                 await group.ask("a", group.says("b", "ba"), timeout=5)
             assert group.source("a") is not None
 
