@@ -8,7 +8,8 @@ if [ ! -x .venv/bin/ruff ]; then
 fi
 echo "lint: ruff"
 .venv/bin/ruff check .
+.venv/bin/ruff format --check --quiet .
 echo "lint: mypy --strict"
 .venv/bin/mypy
-echo "lint: who may import whom"
+echo "lint: import contracts"
 PYTHONPATH=.:clients:adapters .venv/bin/lint-imports

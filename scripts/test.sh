@@ -1,13 +1,14 @@
 #!/usr/bin/env bash
-# Make the virtual environment .venv, install what the tests need, run them.
+# Create the virtual environment .venv, install the test dependencies and run the tests in parallel.
 #
-#   scripts/test.sh                 all tests
-#   scripts/test.sh --full          the larger matrices too
-#   scripts/test.sh tests/wire -x   any arguments of pytest
-#   scripts/test.sh --prepare       only make the environment
+#   scripts/test.sh                   the default group: every package, and a real kill-and-resume per framework
+#   scripts/test.sh --slow            the slow group: fault matrices, long jobs and benchmarks
+#   scripts/test.sh --full            both groups, plus the larger matrices and random examples
+#   scripts/test.sh tests/wire -n 0   any pytest arguments; a path selects from both groups
+#   scripts/test.sh --prepare         only set up the environment
 #
-# Works as root on bare Debian (installs compiler, headers and a Redis server if they are missing, starts no service) and
-# as an ordinary user where those are there. Safe to run again: what is there and unchanged is not done again.
+# As root on Debian, it installs a missing compiler, headers and Redis server, and starts no service. Other users need
+# them installed. A second run skips whatever is already set up.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 # shellcheck source=scripts/prepare.sh
@@ -20,5 +21,6 @@ prepare_mindspore
 if [ "${1:-}" = "--prepare" ]; then
     exit 0
 fi
-say "running the tests"
-exec .venv/bin/python -m pytest "$@"
+# Tests spend much of their time waiting for other processes, so one more worker than cores pays off.
+workers=$(($(nproc) < 8 ? $(nproc) + 1 : 8))
+exec .venv/bin/python -m pytest --numprocesses "$workers" --dist loadfile --max-worker-restart 0 "$@"

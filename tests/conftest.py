@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import random
+import signal
 import sys
 import tempfile
 import zlib
@@ -23,10 +24,12 @@ from tests.support.object_server import KEYS, ObjectServer
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--full", action="store_true", help="add the larger matrices (marker: full) and random examples")
+    parser.addoption("--slow", action="store_true", help="run only the slow group (marker: slow)")
+    parser.addoption("--full", action="store_true", help="run both groups, the larger matrices and random examples")
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    config.addinivalue_line("markers", "slow: runs with --slow or --full, or when a path selects it")
     config.addinivalue_line("markers", "full: part of a larger matrix; runs only with --full")
     config.addinivalue_line("markers", "leaks(reason): the test may leave things behind, for the reason given")
     # Test modules are imported later, so their @settings inherit from this profile. The default run tries the same
@@ -56,14 +59,25 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
         torch.default_generator.manual_seed(seed)
 
 
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+def _is_selected(config: pytest.Config, item: pytest.Item) -> bool:
     if config.getoption("--full"):
-        return
-    kept = [item for item in items if item.get_closest_marker("full") is None]
-    left_out = [item for item in items if item.get_closest_marker("full") is not None]
-    if left_out:
-        config.hook.pytest_deselected(items=left_out)
-        items[:] = kept
+        return True
+    if item.get_closest_marker("full"):
+        return False
+    slow = item.get_closest_marker("slow") is not None
+    if config.getoption("--slow"):
+        return slow
+    return not slow or bool(config.getoption("file_or_dir"))
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    config.hook.pytest_deselected(items=[item for item in items if not _is_selected(config, item)])
+    items[:] = [item for item in items if _is_selected(config, item)]
+
+
+def pytest_sessionstart(session: pytest.Session) -> None:
+    """Restore Ctrl-C handling, which tests rely on and which a shell disables in background jobs."""
+    signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
 @pytest.fixture(autouse=True)

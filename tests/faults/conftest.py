@@ -13,6 +13,11 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--write-table", action="store_true", help="keep the table of faults in tests/faults/README.md")
 
 
+def pytest_configure(config: pytest.Config) -> None:
+    if config.getoption("--write-table", default=False) and config.getoption("numprocesses", default=0):
+        raise pytest.UsageError("--write-table collects its rows in one process; add -n 0.")
+
+
 @pytest.fixture
 def rows(request: pytest.FixtureRequest) -> list[Row]:
     """Of the table, for the test to add to."""

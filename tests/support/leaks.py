@@ -98,7 +98,10 @@ def _children() -> frozenset[str]:
 
 
 def _names() -> frozenset[str]:
-    """Names of this run (`baftd-test-<pid>-...`) and, where this run is alone (CI), all that begin with baftd."""
-    alone = bool(os.environ.get("CI"))
+    """List this process's names in /dev/shm and, in CI, the default directory of a daemon that escaped its test.
+
+    Other names may belong to tests that run in parallel.
+    """
     mine = f"baftd-test-{os.getpid()}-"
-    return frozenset(name for name in os.listdir("/dev/shm") if name.startswith("baftd" if alone else mine))
+    default = f"baftd-{os.getuid()}" if os.environ.get("CI") else None
+    return frozenset(name for name in os.listdir("/dev/shm") if name.startswith(mine) or name == default)
