@@ -351,8 +351,10 @@ def test_presets_are_listed(cli: Cli) -> None:
     assert found["presets"]["gpt-175b"]["layers"] == 96
 
 
-def test_the_readme_shows_what_is_printed(cli: Cli) -> None:
-    found = re.search(r"```\n\$ baftd (plan [^\n]*)\n(.*?)\n```", (ROOT / "README.md").read_text(), re.DOTALL)
+def test_the_manual_shows_what_is_printed(cli: Cli) -> None:
+    found = re.search(
+        r"```\n\$ baftd (plan [^\n]*)\n(.*?)\n```", (ROOT / "docs/capacity-planning.md").read_text(), re.DOTALL
+    )
     assert found is not None
     code, out, _ = cli(*found[1].split())
     assert code == 0

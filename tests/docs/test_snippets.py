@@ -1,0 +1,97 @@
+"""Run the getting-started snippets as a user would, on default settings."""
+
+import importlib.util
+import os
+import re
+import signal
+import subprocess
+import sys
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from scripts.harness.daemon import ROOT, processes_with, wait_until
+
+pytestmark = pytest.mark.timeout(400)
+
+
+def snippet(page, name):
+    return re.search(rf"<!-- tested: {name} -->\n```\w+\n(.*?)^```", (ROOT / page).read_text(), re.S | re.M)[1]
+
+
+class Shell:
+    """Runs bash with this Python's programs on the PATH, and with only the daemon's directories configured."""
+
+    def __init__(self, dirs):
+        self.cwd = dirs.base
+        self.env = {name: value for name, value in dirs.environ().items() if not name.startswith("BAFTD_")}
+        self.env |= {name: value for name, value in dirs.environ().items() if re.fullmatch(r"BAFTD_\w+_DIR", name)}
+        self.env["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+        self.env["SNIPPET_TEST"] = str(dirs.base)
+
+    def run(self, script, cwd=None):
+        log = self.cwd / "shell.log"  # a pipe would stay open in the servers that the script starts
+        with log.open("w") as out:
+            code = subprocess.call(
+                ["bash", "-ec", script], cwd=cwd or self.cwd, env=self.env, stdout=out, stderr=out, timeout=300
+            )
+        assert code == 0, log.read_text()
+        return log.read_text()
+
+    def processes(self):
+        return processes_with("SNIPPET_TEST", self.env["SNIPPET_TEST"])
+
+
+@pytest.fixture
+def shell(run_dirs):
+    shell = Shell(run_dirs)
+    yield shell
+    for pid in shell.processes():
+        with suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGKILL)
+    wait_until(lambda: not shell.processes(), "the snippet's processes end")
+
+
+def resumed_step(output):
+    return int(re.search(r"resumed from step (\d+)", output)[1])
+
+
+def test_the_pytorch_example_resumes_after_a_kill_with_the_same_losses(shell):
+    script = snippet("README.md", "torch")
+    (shell.cwd / "train.py").write_text(script)
+    expected = re.findall(r"^step \d+ loss .*", shell.run(snippet("README.md", "commands")), re.M)
+    assert len(expected) == 640
+
+    script = script.replace('job="demo"', 'job="killed"')
+    (shell.cwd / "train.py").write_text(script)
+    kill = "        if ckpt.steps == 300:\n            ckpt.save(durable=False)\n        if ckpt.steps == 310:\n"
+    (shell.cwd / "killed.py").write_text(f"import os\n{script}{kill}            os.kill(os.getpid(), 9)\n")
+    output = shell.run("baftd start; python killed.py >/dev/null || test $? = 137; python train.py; baftd stop")
+    step = resumed_step(output)
+    assert 300 <= step <= 310
+    assert re.findall(r"^step \d+ loss .*", output, re.M) == expected[step:]
+
+
+def test_the_mindspore_example_trains_and_resumes(shell):
+    if importlib.util.find_spec("mindspore") is None:
+        pytest.skip("MindSpore is not installed")
+    (shell.cwd / "train.py").write_text(snippet("README.md", "mindspore"))
+    output = shell.run("baftd start; python train.py; sed -i 's/train(5/train(6/' train.py; python train.py")
+    assert resumed_step(output) == 160
+    assert re.findall(r"epoch: (\d) step", output) == list("123456")
+
+
+def test_the_numpy_example_trains_and_resumes(shell):
+    (shell.cwd / "train.py").write_text(snippet("docs/python-api.md", "numpy"))
+    output = shell.run("baftd start; python train.py; python train.py")
+    assert resumed_step(output) == 100
+    assert output.splitlines().count("100.0") == 2
+
+
+@pytest.mark.slow
+def test_the_cluster_walkthrough_recovers_from_a_peer(shell):
+    output = shell.run(snippet("docs/clusters.md", "cluster"), cwd=ROOT)
+    assert 0 < resumed_step(output) <= 200
+    assert re.search(r"^step +300 ", output, re.M)
+    wait_until(lambda: not shell.processes(), "the walkthrough stops everything that it started")
