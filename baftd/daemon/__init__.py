@@ -1,0 +1,1 @@
+"""The per-node service, which connects the state machines to sockets, shared memory and storage."""

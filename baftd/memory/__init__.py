@@ -1,0 +1,1 @@
+"""Shared memory on one node: slot files, control pages, journals and process liveness."""

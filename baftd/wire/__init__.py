@@ -1,0 +1,1 @@
+"""The control protocol: messages, their encoding and the ZeroMQ transport."""

@@ -1,4 +1,4 @@
-"""The house rules that can be checked: names, imports, no pickle, warnings are errors, cheap imports."""
+"""Check repository-wide rules: top-level names, imports, no pickle, warnings as errors and fast startup."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def test_no_paths_of_one_machine() -> None:
     wrong = []
     for name in tracked():
         path = ROOT / name
-        if path.suffix in (".py", ".c", ".h", ".sh", ".md", ".toml", ".txt", "") and name != "tests/test_house.py":
+        if path.suffix in (".py", ".c", ".h", ".sh", ".md", ".toml", ".txt", "") and name != "tests/test_repository.py":
             text = path.read_text(errors="replace")
             wrong += [f"{name}: {match[0]}" for match in re.finditer(r"/(?:work|farm|root|home/\w+)/\w+", text)]
     assert wrong == []
@@ -99,10 +99,16 @@ def test_the_import_contracts_are_there() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())
     contracts = {contract["id"] for contract in project["tool"]["importlinter"]["contracts"]}
     wanted = {
-        "purity", "formats", "rooms", "rooms-above", "daemon", "cli", "client", "adapters", "frameworks", "no-code"
+        "purity", "formats", "libraries", "libraries-below", "daemon", "cli", "client", "adapters", "frameworks",
+        "no-code", "acyclic", "daemon-layers", "checkpoint-layers", "storage-layers", "cli-layers", "client-layers",
     }  # fmt: skip
     assert contracts >= wanted
     assert project["tool"]["mypy"]["strict"] is True
+
+
+def test_every_package_says_what_belongs_in_it() -> None:
+    packages = [path for path in python_files("baftd", "clients", "adapters") if path.name == "__init__.py"]
+    assert [path for path in packages if not ast.get_docstring(ast.parse(path.read_text()))] == []
 
 
 @pytest.mark.parametrize("module", ["baftd", "baftd.daemon.service", "baft_torch.adapter", "baft_client.session"])
