@@ -332,7 +332,7 @@ def _connect(url: str, endpoint: str, *, seconds: float) -> ObjectStore:
     except ImportError as error:
         raise UsageError(
             f"durable_url is {url}, but the object store library is not installed.",
-            hint="pip install 'baftd[object]'",
+            hint="Run `pip install '.[object]'` in the baftd checkout.",
         ) from error
     _start_library()
     scheme, _, path = url.partition("://")

@@ -10,7 +10,7 @@ from baftd.storage.base.interface import ChunkTable, Sink
 from baftd.storage.io.reader import damaged, describe_damage, runs_of
 from baftd.storage.io.writer import Bounds
 from baftd.storage.objectstore.client import ObjectStoreAt, run_until
-from baftd.storage.objectstore.errors import is_missing, translate
+from baftd.storage.objectstore.errors import is_invalid_range, is_missing, translate
 from baftd.storage.objectstore.upload import STALL, Patience
 
 __all__ = ["Download"]
@@ -80,7 +80,7 @@ class Download:
         except Exception as error:  # obstore's exceptions have no common base class
             if is_missing(error):
                 raise VerificationFailed(f"{self.what} was deleted while it was being read.") from error
-            if "InvalidRange" in str(error) or "416" in str(error):
+            if is_invalid_range(error):
                 return memoryview(b"")  # the object is truncated, so these chunks count as damaged
             raise translate(error, self.store.what, f"{self.store.url}/{name}") from error
 

@@ -9,7 +9,7 @@ import re
 
 from baftd.errors import BaftError, Degraded, NoRoom
 
-__all__ = ["is_answer", "is_missing", "is_silence", "translate"]
+__all__ = ["is_answer", "is_invalid_range", "is_missing", "is_silence", "translate"]
 
 _CODE = re.compile(r"<Code>([^<]{1,100})</Code>")
 _STATUS = re.compile(r"status code: ([0-9]{3} [A-Za-z ]{1,40})")
@@ -31,6 +31,11 @@ _KEYS = {
 def is_missing(error: Exception) -> bool:
     """Return whether the error means a missing object, as opposed to a missing bucket."""
     return isinstance(error, FileNotFoundError) and not _NO_BUCKET.search(str(error))
+
+
+def is_invalid_range(error: Exception) -> bool:
+    """Return whether the store rejected a range that starts beyond the end of the object."""
+    return re.search(r"<Code>InvalidRange</Code>|status code: 416\b", str(error)) is not None
 
 
 def is_silence(error: Exception) -> bool:

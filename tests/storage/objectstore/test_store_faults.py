@@ -10,12 +10,14 @@ from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import obstore
 import pytest
 
 from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.errors import Degraded, Fenced, UsageError, VerificationFailed
 from baftd.storage.base.interface import BufferSink
 from baftd.storage.objectstore import client, download, upload
+from baftd.storage.objectstore.errors import is_invalid_range
 from baftd.storage.objectstore.tier import ObjectTier
 from tests.support.fakes.faulty_proxy import BadWire
 from tests.support.images import PLAN, Slot, make_slot, save, token
@@ -261,3 +263,17 @@ def test_a_long_listing_may_take_as_long_as_it_goes_on(tmp_path: Path, monkeypat
     pause = 3.0
     with pytest.raises(Degraded, match="the store has not responded for 1 s"):
         store.below("gpt/")
+
+
+def test_only_a_rejected_range_counts_as_truncation(object_server: ObjectServer) -> None:
+    """Errors quote the URL and the elapsed time, so "416" alone must not turn an outage into damage."""
+    name = "gpt/step-416.e1/rank-00416.safetensors"
+    options = {"endpoint": object_server.endpoint, "client_options": {"allow_http": True}}
+    store = obstore.store.from_url(object_server.fresh_url(), **options)
+    obstore.put(store, name, b"short")
+    with pytest.raises(Exception, match="416") as truncated:
+        obstore.get_range(store, name, start=100, length=10)
+    with pytest.raises(Exception, match="416") as other:
+        obstore.get_range(obstore.store.from_url("s3://no-such-bucket", **options), name, start=0, length=10)
+    assert is_invalid_range(truncated.value)
+    assert not is_invalid_range(other.value)
