@@ -218,10 +218,10 @@ class TornSnapshot(BaftError):
     code = "torn_snapshot"
 
 
-def _walk(cls: type[BaftError]) -> dict[str, type[BaftError]]:
+def _classes_by_code(cls: type[BaftError]) -> dict[str, type[BaftError]]:
     found = {cls.code: cls}
     for child in cls.__subclasses__():
-        found.update(_walk(child))
+        found.update(_classes_by_code(child))
     return found
 
 
@@ -234,4 +234,4 @@ def error_class(code: str) -> type[BaftError]:
     Returns:
         The class, or `BaftError` for an unknown code, such as one from a newer daemon.
     """
-    return _walk(BaftError).get(code, BaftError)
+    return _classes_by_code(BaftError).get(code, BaftError)

@@ -29,16 +29,16 @@ if TYPE_CHECKING:
 
 __all__ = ["BaftCallback", "Checkpointer", "EventKind", "attach"]
 
-_PLACES = {"BaftCallback": "_callback", "Checkpointer": "_checkpointer", "attach": "_attach"}
+_LAZY_EXPORTS = {"BaftCallback": "_callback", "Checkpointer": "_checkpointer", "attach": "_attach"}
 
 
 def __dir__() -> list[str]:
-    return [*globals(), *_PLACES]
+    return [*globals(), *_LAZY_EXPORTS]
 
 
 def __getattr__(name: str) -> object:
     """Import on first use, so that incompatible package versions are reported before importing MindSpore fails."""
-    module = _PLACES.get(name)
+    module = _LAZY_EXPORTS.get(name)
     if module is None:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     from importlib import import_module

@@ -35,7 +35,7 @@ PINNED = 0x10000000
 """ACL_HOST_REG_PINNED."""
 STREAM_SYNC_TIMEOUT = 507046
 """ACL_ERROR_RT_STREAM_SYNC_TIMEOUT."""
-LOCKS_ABOVE = (5, 10)
+LAST_KERNEL_WITHOUT_PINNING = (5, 10)
 """The newest kernel version that cannot page-lock memory that the runtime did not allocate."""
 
 FUNCTIONS: dict[str, Sequence[type]] = {
@@ -88,9 +88,9 @@ class AscendRuntime(Library):
             self.call("aclrtSetDevice", device)
             self._context = self._current_context()
 
-    def explained(self, code: int) -> str:
+    def error_message(self, code: int) -> str:
         """See `Library`."""
-        return self.text()
+        return self.read_error_text()
 
     @contextmanager
     def current(self) -> Iterator[None]:
@@ -107,8 +107,8 @@ class AscendRuntime(Library):
     def _current_context(self) -> int:
         """Return the thread's context, or 0 if it has none, which the runtime reports as an error."""
         context = c_void_p()
-        if self.code("aclrtGetCurrentContext", byref(context)):
-            self.text()  # clear the message so that it is not attributed to a later error
+        if self.call_unchecked("aclrtGetCurrentContext", byref(context)):
+            self.read_error_text()  # clear the message so that it is not attributed to a later error
             return 0
         return context.value or 0
 
@@ -116,7 +116,7 @@ class AscendRuntime(Library):
 
     def create_stream(self) -> int:
         """See `DeviceRuntime`."""
-        return self.made("aclrtCreateStream")
+        return self.call_for_handle("aclrtCreateStream")
 
     def destroy_stream(self, stream: int) -> None:
         """See `DeviceRuntime`."""
@@ -125,16 +125,16 @@ class AscendRuntime(Library):
     def synchronize(self, stream: int, seconds: float) -> bool:
         """See `DeviceRuntime`."""
         milliseconds = max(1, min(int(seconds * 1e3), 0x7FFFFFFF))
-        code = self.code("aclrtSynchronizeStreamWithTimeout", stream, milliseconds)
+        code = self.call_unchecked("aclrtSynchronizeStreamWithTimeout", stream, milliseconds)
         if code == STREAM_SYNC_TIMEOUT:
-            self.text()  # a timeout is expected here, so clear the error message
+            self.read_error_text()  # a timeout is expected here, so clear the error message
         elif code:
-            raise self.refusal("aclrtSynchronizeStreamWithTimeout", code)
+            raise self.make_error("aclrtSynchronizeStreamWithTimeout", code)
         return code == 0
 
     def create_event(self) -> int:
         """See `DeviceRuntime`."""
-        return self.made("aclrtCreateEventExWithFlag", SYNC | TIME_LINE)
+        return self.call_for_handle("aclrtCreateEventExWithFlag", SYNC | TIME_LINE)
 
     def destroy_event(self, event: int) -> None:
         """See `DeviceRuntime`."""
@@ -177,7 +177,7 @@ class AscendRuntime(Library):
     def register_host(self, address: int, nbytes: int) -> None:
         """See `DeviceRuntime`. Also raises Degraded if the kernel is too old."""
         found = re.match(r"(\d+)\.(\d+)", self._kernel)
-        if found is None or (int(found[1]), int(found[2])) <= LOCKS_ABOVE:
+        if found is None or (int(found[1]), int(found[2])) <= LAST_KERNEL_WITHOUT_PINNING:
             raise Degraded(
                 f"Linux {self._kernel} cannot page-lock slot memory for an Ascend device.",
                 hint="Use a kernel newer than 5.10.",
@@ -190,7 +190,7 @@ class AscendRuntime(Library):
 
     def allocate_host(self, nbytes: int) -> int:
         """See `DeviceRuntime`."""
-        return self.made("aclrtMallocHost", nbytes)
+        return self.call_for_handle("aclrtMallocHost", nbytes)
 
     def free_host(self, address: int) -> None:
         """See `DeviceRuntime`."""

@@ -15,12 +15,12 @@ from baft_client.session import Session
 from baft_mindspore._checkpointer import Checkpointer
 from baft_mindspore._framework import SCHEDULERS
 from baft_mindspore._group import identify
-from baft_mindspore._layout import Parts, lives_here, parts_of
+from baft_mindspore._layout import RankLayout, is_local, rank_layout
 from baft_mindspore._optimizers import check_optimizer
 from baft_mindspore._parallel import GRAPH_PARALLEL, parallel_of
-from baft_mindspore._parameters import Named, Parameters, parameters_in
+from baft_mindspore._parameters import NamedParameter, Parameters, parameters_in
 from baft_mindspore._registry import StateRegistry
-from baft_mindspore._schedule import idle_of_profile, schedule_of
+from baft_mindspore._schedule import profiled_idle_fraction, schedule_of
 from baft_mindspore._transport import transport_for
 from baft_mindspore._values import from_tree, to_tree
 from baftd.checkpoint.serialization.state_tree import validate
@@ -122,8 +122,8 @@ def attach(
         parallel = parallel_of(network)
         device = transport.copier is not None
 
-        def layout(found: Sequence[Named]) -> Parts:
-            return parts_of(
+        def layout(found: Sequence[NamedParameter]) -> RankLayout:
+            return rank_layout(
                 {one.name: tuple(one.parameter.shape) for one in found},
                 session.rank,
                 session.world,
@@ -133,14 +133,14 @@ def attach(
                 strategy=_paths(strategy),
             )
 
-        def register(found: Sequence[Named]) -> Parameters:
+        def register(found: Sequence[NamedParameter]) -> Parameters:
             local = [
                 one
                 for one in found
-                if not (one.passing and parallel.mode in GRAPH_PARALLEL)
-                and (not isinstance(one.parameter, ms.Parameter) or lives_here(one.parameter, parallel, graph=graph))
+                if not (one.is_transient and parallel.mode in GRAPH_PARALLEL)
+                and (not isinstance(one.parameter, ms.Parameter) or is_local(one.parameter, parallel, graph=graph))
             ]
-            return Parameters(local, stable=stable, held=layout(found).held, device=device)
+            return Parameters(local, stable=stable, shards=layout(found).shards, device=device)
 
         registry = StateRegistry(network, optimizers, others, by_value, register, device=device)
         validate(registry.state_dict())
@@ -148,7 +148,7 @@ def attach(
         parts = layout(found)
         session.device = transport.copier
         session.stages, session.coordinates = parts.stages, dict(parts.coordinates)
-        idle = 0.0 if profile is None else idle_of_profile(Path(profile), session.rank)
+        idle = 0.0 if profile is None else profiled_idle_fraction(Path(profile), session.rank)
         session.schedule = schedule_of(parallel, session.rank, session.world, idle)
         return Checkpointer(
             session,

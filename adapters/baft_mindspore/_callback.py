@@ -14,7 +14,7 @@ from baft_client.source import Counters
 from baft_mindspore import _seeds
 from baft_mindspore._attach import attach, scalers_of
 from baft_mindspore._checkpointer import Checkpointer
-from baft_mindspore._counting import CountingCallbacks
+from baft_mindspore._counting import CallbackCounters
 from baft_mindspore._framework import OPTIMIZERS
 from baft_mindspore._gate import insert_gates, remove_gates
 from baft_mindspore._hyperparameters import parse_keep
@@ -93,8 +93,8 @@ class BaftCallback(Callback):  # type: ignore[misc]
         }  # fmt: skip
         self._resume = {"fresh": fresh, "takeover": takeover, "reshard": reshard}
         self._keep = parse_keep(keep)
-        self._finishes = finish
-        self._over = False
+        self._auto_finish = finish
+        self._finished = False
         self._counters = Counters()
         self._calls = 0
         """Number of `train` calls so far, including those skipped because an earlier run completed them."""
@@ -102,31 +102,31 @@ class BaftCallback(Callback):  # type: ignore[misc]
         """The job's batch count at the start and at the planned end of the current call."""
         self._epoch_offset = 0
         """Batches of the call's first epoch that the script skipped with `set_init_step`."""
-        self._seen = 0
+        self._last_step_num = 0
         """`cur_step_num` at the last step boundary."""
-        self._unbegun: Callable[[], list[str]] | None = None
+        self._undo_begin_hooks: Callable[[], list[str]] | None = None
         """Reverts the parameter changes that other callbacks make when training begins, which a resumed run must
         skip.
         """
         self._on_first_batch: Callable[[], None] | None = None
         self._network: Any = None
         self._log = get_logger("mindspore").bind(job=job)
-        self._runs = model is not None
+        self._has_model = model is not None
         if model is not None:
-            _watch(model, self)
+            _patch_model(model, self)
 
     # ------------------------------------------------------------ hooks called by Model
 
     def on_train_begin(self, run_context: Any) -> None:
         """Attach to the daemon, unless the patched `model` has already done so."""
         params = run_context.original_args()
-        if self._runs:
+        if self._has_model:
             if self._on_first_batch is None:
                 raise UsageError(
                     f"the BaftCallback of job {self.job} was created for another Model and cannot save this one.",
                     hint="Pass the Model that calls train() as model=. Give each Model its own callback and job name.",
                 )
-            self._unbegin()
+            self._undo_startup_changes()
             return
         first_call = self.ckpt is None
         self.begin_run(params)
@@ -146,9 +146,9 @@ class BaftCallback(Callback):  # type: ignore[misc]
     def on_train_epoch_begin(self, run_context: Any) -> None:
         """Revert other callbacks' epoch-begin changes if the run resumes in the middle of an epoch."""
         params = run_context.original_args()
-        if self._unbegun is not None and not self._between_epochs(params):
-            self._unbegin()
-        self._unbegun = None
+        if self._undo_begin_hooks is not None and not self._between_epochs(params):
+            self._undo_startup_changes()
+        self._undo_begin_hooks = None
 
     def on_train_step_begin(self, run_context: Any) -> None:
         """Record that the step is being launched."""
@@ -166,26 +166,26 @@ class BaftCallback(Callback):  # type: ignore[misc]
         """
         params = run_context.original_args()
         if not self._between_epochs(params):
-            self._pass(params)
+            self._step_boundary(params)
 
     def on_train_epoch_end(self, run_context: Any) -> None:
         """Mark the step boundary of the epoch's last step."""
-        self._pass(run_context.original_args())
+        self._step_boundary(run_context.original_args())
 
     def _between_epochs(self, params: Any) -> bool:
         # batch_num is the requested sink size, even where data sinking is unavailable (CPU).
         steps = 0 if self.ckpt is None else self.ckpt.epoch_steps
         return (self._epoch_offset + int(params.cur_step_num)) % (steps or int(params.batch_num)) == 0
 
-    def _pass(self, params: Any) -> None:
+    def _step_boundary(self, params: Any) -> None:
         now = int(params.cur_step_num)
-        if self.ckpt is not None and now > self._seen:
-            self.ckpt.step(now - self._seen)
-        self._seen = now
+        if self.ckpt is not None and now > self._last_step_num:
+            self.ckpt.step(now - self._last_step_num)
+        self._last_step_num = now
 
     def on_train_end(self, run_context: Any) -> None:
         """Finish the job, unless the callback was created with `finish=False`."""
-        if self._finishes:
+        if self._auto_finish:
             self.finish()
 
     def __exit__(self, *error: Any) -> None:
@@ -210,7 +210,7 @@ class BaftCallback(Callback):  # type: ignore[misc]
             remove_gates(self._network)
             self._network = None
         if ckpt is not None:
-            self._over = True
+            self._finished = True
             try:
                 ckpt.__exit__(kind, value, trace)
             finally:
@@ -218,8 +218,8 @@ class BaftCallback(Callback):  # type: ignore[misc]
 
     def begin_run(self, params: Any) -> None:
         """Start a `train()` call. The first call attaches and resumes. `params` is MindSpore's callback parameters."""
-        self._seen = int(params.cur_step_num)
-        if self._over:
+        self._last_step_num = int(params.cur_step_num)
+        if self._finished:
             raise UsageError(
                 f"job {self.job} was already finished by the previous call of train().",
                 hint="To call train() several times, use BaftCallback(..., finish=False).",
@@ -235,9 +235,9 @@ class BaftCallback(Callback):  # type: ignore[misc]
                 for number, optimizer in enumerate(optimizers):
                     insert_gates(network, optimizer, ckpt.gate(number))
                 self._network = network
-            ckpt.callbacks = CountingCallbacks(params.list_callback)
+            ckpt.callbacks = CallbackCounters(params.list_callback)
             if ckpt.resume(keep=self._keep, **self._resume):
-                self._unbegun = ckpt.remember()
+                self._undo_begin_hooks = ckpt.remember()
             if _seeds.fix_data_seed(ckpt.incarnation):
                 note = "the datasets had no seed, so one was set to let a resumed run reproduce the shuffle order"
                 self._log.info("data_seed", note=note)
@@ -250,10 +250,10 @@ class BaftCallback(Callback):  # type: ignore[misc]
         """Handle a `train()` call whose epochs were all trained by earlier runs."""
         step = 0 if self.ckpt is None else self.ckpt.steps
         note = "all epochs are trained"
-        if self._finishes:
+        if self._auto_finish:
             note += ". If the script calls train() several times, share one BaftCallback(..., finish=False)"
         self._log.warning("nothing_left", step=step, note=note)
-        if self._finishes:
+        if self._auto_finish:
             self.finish()
 
     def say_sinks(self, steps: int) -> None:
@@ -287,19 +287,19 @@ class BaftCallback(Callback):  # type: ignore[misc]
         self._call_start, self._call_end = self._call_end, self._call_end + length
         done = data.trained - self._call_start
         if done >= length:
-            self._unbegin()
+            self._undo_startup_changes()
             return epochs
         self._on_first_batch = data.seek(dataset, start, done, steps)
         if done:
-            self._seen = params.cur_step_num = done
+            self._last_step_num = params.cur_step_num = done
             initial_epoch += (self._epoch_offset + done) // steps
             params.epoch_num = epochs - initial_epoch
         else:
-            self._unbegun = None
+            self._undo_begin_hooks = None
         return initial_epoch
 
-    def _unbegin(self) -> None:
-        if self._unbegun is not None and (names := self._unbegun()):
+    def _undo_startup_changes(self) -> None:
+        if self._undo_begin_hooks is not None and (names := self._undo_begin_hooks()):
             note = "the script or a callback changed these after the resume; they were reset to the checkpoint's values"
             self._log.warning("put_back", names=",".join(names), note=note)
 
@@ -317,16 +317,18 @@ def _optimizers(given: Any, network: Any) -> list[Any]:
     return found
 
 
-def _watch(model: Any, callback: BaftCallback) -> None:
+def _patch_model(model: Any, callback: BaftCallback) -> None:
     """Patch `model` to call `callback` before it creates the data iterator, whose position cannot be set later."""
     for name in ("_train_process", "_train_dataset_sink_process"):
         process = getattr(model, name, None)
         if process is None:
             raise UsageError(f"invalid model: expected a mindspore.train.Model, got {type(model).__name__}.")
-        setattr(model, name, _placed(model, process, callback, sinks=name == "_train_dataset_sink_process"))
+        setattr(model, name, _wrap_train_process(model, process, callback, sinks=name == "_train_dataset_sink_process"))
 
 
-def _placed(model: Any, process: Callable[..., None], callback: BaftCallback, *, sinks: bool) -> Callable[..., None]:
+def _wrap_train_process(
+    model: Any, process: Callable[..., None], callback: BaftCallback, *, sinks: bool
+) -> Callable[..., None]:
     """Wrap one of `model`'s training methods so that it starts at the job's saved position."""
 
     def resuming_process(

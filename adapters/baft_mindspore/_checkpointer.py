@@ -12,17 +12,25 @@ from typing import Any
 import numpy as np
 
 from baft_client.adapter.extra import ExtraState
-from baft_client.adapter.loading import Put, check_same, copy_tensor, in_host_memory, load_parts, load_same, smalls_of
+from baft_client.adapter.loading import (
+    Put,
+    check_entries_match,
+    copy_tensor,
+    in_host_memory,
+    load_own_shard,
+    load_resharded,
+    read_aux_states,
+)
 from baft_client.loop import LoopCheckpointer
-from baft_client.restore.checkpoint_reader import SavedShards, split_small
+from baft_client.restore.checkpoint_reader import SavedShards, split_aux_state
 from baft_client.session import Session
-from baft_client.snapshot.controller import ScheduleSaid
+from baft_client.snapshot.controller import ScheduleInfo
 from baft_client.source import Outcome, Resumed, Source
 from baft_mindspore import _seeds
-from baft_mindspore._counting import CountingCallbacks
+from baft_mindspore._counting import CallbackCounters
 from baft_mindspore._data import DataPosition
 from baft_mindspore._device import StreamCopier
-from baft_mindspore._framework import settle
+from baft_mindspore._framework import wait_for_device
 from baft_mindspore._hyperparameters import Hyperparameters, parse_keep
 from baft_mindspore._parameters import Parameters
 from baft_mindspore._registry import StateRegistry
@@ -104,17 +112,17 @@ class Checkpointer(LoopCheckpointer):
         """Names of saved tensors that a restart may lack."""
         self._extra = extra
         self._strategy = strategy
-        self._alike = "\n".join(sorted(alike))
-        self._put = in_host_memory if copier is None else _through(copier)
+        self._interchangeable = "\n".join(sorted(alike))
+        self._put = in_host_memory if copier is None else _device_writer(copier)
         self._launches = launches
         self._thread = get_ident()
-        self._looked = False
+        self._addresses_current = False
         """True if the addresses were already read at this step boundary. Reading them takes 0.6 us per parameter."""
-        self._seen: list[tuple[int, ...]] = []
+        self._launch_identities: list[tuple[int, ...]] = []
         """Identities of the stable sources when the step was launched."""
         self._count = 1
         self.data = DataPosition(self._log)
-        self.callbacks = CountingCallbacks()
+        self.callbacks = CallbackCounters()
         """Counters of MindSpore's own callbacks. Saved with each snapshot and restored by `resume()`."""
         for name, nbytes in self._parameters.large_volatile:
             self._log.warning(
@@ -179,7 +187,7 @@ class Checkpointer(LoopCheckpointer):
             TryAgain: A temporary failure, such as a previous run of the job that is still training.
         """
         if self._step is None:
-            settle()
+            wait_for_device()
             self._registry.refresh()
             self._restorable = {source.entry.name: source.entry for source in self._parameters.sources}
             self._hyperparameters = Hyperparameters(self._optimizers, self._parameters.named, parse_keep(keep))
@@ -243,7 +251,7 @@ class Checkpointer(LoopCheckpointer):
         if not 0 <= stage < stages:
             raise UsageError(f"invalid pipeline stage: expected 0 <= stage < {stages}, got {stage}.")
         self._session.stages = (stage,)
-        self._session.schedule = ScheduleSaid(
+        self._session.schedule = ScheduleInfo(
             name=schedule, ranks=stages, place=stage, stages=stages, own=[stage], micro=micro
         )
 
@@ -263,8 +271,10 @@ class Checkpointer(LoopCheckpointer):
         """Mark the start of the next step. Needed only with `attach(launches=False)`. Never raises."""
         if self._since_resume:
             # Read the identities again if other code may have run since the step boundary.
-            self._seen = self._parameters.known() if self._launches else self._parameters.identities()
-            if self._hooks.uncounted:
+            self._launch_identities = (
+                self._parameters.cached_identities() if self._launches else self._parameters.identities()
+            )
+            if self._hooks.lacks_counter:
                 self._session.clock_windows.distrust("an optimizer does not count its updates")
             self._session.clock_windows.step_begin()
 
@@ -273,7 +283,7 @@ class Checkpointer(LoopCheckpointer):
 
         The callback may run on any thread and never raises.
         """
-        return lambda: self._hooks.begins(optimizer)
+        return lambda: self._hooks.on_update_begin(optimizer)
 
     def remember(self) -> Callable[[], list[str]]:
         """Capture the volatile parameters, `extra` and the callback counters, so that changes to them can be undone.
@@ -283,15 +293,15 @@ class Checkpointer(LoopCheckpointer):
         Returns:
             A function that restores the captured values and returns the names of the parameters that had changed.
         """
-        settle()
+        wait_for_device()
         restore_parameters, extra, callback_state = (
-            self._parameters.remember(self._put),
+            self._parameters.capture_volatile(self._put),
             self._extra.state(),
             self.callbacks.state(),
         )
 
         def undo() -> list[str]:
-            settle()
+            wait_for_device()
             self._extra.load(extra)
             self.callbacks.load(callback_state)
             return restore_parameters()
@@ -314,15 +324,15 @@ class Checkpointer(LoopCheckpointer):
         super().step()
 
     def _pass(self, step: int) -> None:
-        settle()
+        wait_for_device()
         self._hooks.refresh()
         if not self._since_resume:  # not at attach(): a scheduler may be created later
             for event, note in self._registry.find_misuse():
                 self._log.warning(event, note=note)
         self.data.step(self._count)
         step += self._count - 1
-        self._hooks.learn(self._updates_at_boundary)
-        if self._hooks.twice:
+        self._hooks.check_counter(self._updates_at_boundary)
+        if self._hooks.fired_twice:
             self._session.clock_windows.distrust("an optimizer started two updates in one step")
         super()._pass(step)
         if self._launches:
@@ -335,9 +345,9 @@ class Checkpointer(LoopCheckpointer):
         self._session.clock_windows.gate_fired(self._hooks.updates)
 
     def _end_copy(self) -> Outcome:
-        self._looked = False
+        self._addresses_current = False
         updates = self._hooks.updates
-        if self._hooks.counting and updates == self._updates_at_boundary:
+        if self._hooks.counter_trusted and updates == self._updates_at_boundary:
             # No update ran (an overflow, or save() right after step()), so a gate that did not fire is not a failure.
             self._session.clock_windows.called_off()
         return self._session.fence(updates)
@@ -346,7 +356,7 @@ class Checkpointer(LoopCheckpointer):
         self._registry.refresh()
         if self._compared is not self._parameters:
             self._compare_with_resume()
-        self._looked = True
+        self._addresses_current = True
         return self._parameters.sources
 
     def _compare_with_resume(self) -> None:
@@ -361,7 +371,7 @@ class Checkpointer(LoopCheckpointer):
         ]
         names = (entries.keys() | self._restorable.keys()) - self._registry.large_buffers.keys()
         if changed := sorted(name for name in names if entries.get(name) != self._restorable.get(name)):
-            self._say_once(
+            self._warn_once(
                 "parameters_changed",
                 f"parameters were added, removed or reshaped after resume(): {', '.join(changed)}. Checkpoints hold "
                 "the new set; to load it, a restart must make the same change before it calls resume()",
@@ -369,20 +379,20 @@ class Checkpointer(LoopCheckpointer):
 
     def _identities(self) -> Iterable[tuple[int, ...]]:
         # Reading addresses from inside a launch would deadlock on that launch. Parameters cannot be reallocated there.
-        return self._parameters.identities() if get_ident() == self._thread else self._seen
+        return self._parameters.identities() if get_ident() == self._thread else self._launch_identities
 
     def _marks_now(self) -> object:
-        if self._looked:
-            self._looked = False
+        if self._addresses_current:
+            self._addresses_current = False
             return self._parameters.addresses
-        return self._parameters.marks()
+        return self._parameters.read_addresses()
 
     def _small(self) -> dict[str, object]:
         return {
             "format": FORMAT,
             "framework": "mindspore",
             **({"strategy": self._strategy} if self._strategy else {}),
-            "alike": self._alike,
+            "alike": self._interchangeable,
             "epoch_steps": self.epoch_steps,
             "data": self.data.state_dict(),
             "cells": self._registry.state_dict(),
@@ -403,38 +413,38 @@ class Checkpointer(LoopCheckpointer):
         shards, image = resumed.shards, resumed.image
         if shards is not None and shards.world == self.world:
             own_shard = shards.image(self.rank)
-            sources, ignored = self._select(_known(own_shard.small), own_shard.entries)
+            sources, ignored = self._select(_check_format(own_shard.small), own_shard.entries)
             saved = {name: entry for name, entry in own_shard.entries.items() if name not in ignored}
             if {name: source.entry for name, source in sources.items()} == saved:
                 image = own_shard
         if image is not None:
-            aux_state = _known(image.small)
+            aux_state = _check_format(image.small)
             sources, ignored = self._select(aux_state, image.entries)
             saved = {name: entry for name, entry in image.entries.items() if name not in ignored}
-            check_same({name: source.entry for name, source in sources.items()}, saved, image.step)
-            load_same(image, sources, self._put, partly=True)
+            check_entries_match({name: source.entry for name, source in sources.items()}, saved, image.step)
+            load_own_shard(image, sources, self._put, allow_unexpected=True)
             self._report_unloaded(aux_state, sources, ignored)
-            self._load_small(aux_state, resumed.step)
+            self._load_aux_state(aux_state, resumed.step)
             return
         assert shards is not None
-        self._load_shards(shards)
+        self._load_resharded(shards)
 
-    def _load_shards(self, shards: SavedShards) -> None:
+    def _load_resharded(self, shards: SavedShards) -> None:
         """Load from the shards of all saved ranks, resharding them for this rank."""
-        aux_states = smalls_of(shards)
-        first = _known(aux_states[0])
+        aux_states = read_aux_states(shards)
+        first = _check_format(aux_states[0])
         interchangeable = set(str(first.get("alike", "")).split("\n"))
         saved = {name: entry for rank in range(shards.world) for name, entry in shards.entries(rank).items()}
         selected, ignored = self._select(first, saved)
         sources = list(selected.values())
-        load_parts(shards, [one for one in sources if one.entry.name not in interchangeable], self.rank, self._put)
+        load_resharded(shards, [one for one in sources if one.entry.name not in interchangeable], self.rank, self._put)
         source_shard = shards.image(self.rank % shards.world)
         for source in sources:
             name, nbytes = source.entry.name, source.entry.nbytes
             if name in interchangeable:
                 self._put(source.address, nbytes, partial(copy_tensor, source_shard, name, nbytes))
         self._report_unloaded(first, selected, ignored)
-        carried, dropped = split_small({rank: _flat(aux_state) for rank, aux_state in aux_states.items()})
+        carried, dropped = split_aux_state({rank: _flatten_extra(aux_state) for rank, aux_state in aux_states.items()})
         aux_state: dict[str, Any] = {"imported": first.get("imported", False), "extra": {}}
         for name, value in carried.items():
             if name.startswith("extra."):
@@ -451,25 +461,27 @@ class Checkpointer(LoopCheckpointer):
                 note=f"not restored when resharding from {shards.world} to {self.world} ranks: the value differs "
 "between the ranks that saved it",
             )  # fmt: skip
-        self._load_small(aux_state, shards.step, partly=True)
+        self._load_aux_state(aux_state, shards.step, partly=True)
 
-    def _select(self, small: Mapping[str, Any], saved: Mapping[str, TensorEntry]) -> tuple[dict[str, Source], set[str]]:
+    def _select(
+        self, aux_state: Mapping[str, Any], saved: Mapping[str, TensorEntry]
+    ) -> tuple[dict[str, Source], set[str]]:
         """Return the sources that must be loaded, by stored name, and the saved names that may be left unused."""
-        parameters, imported = self._parameters, small.get("imported")
-        kept = self._hyperparameters.select_kept(small.get("hyperparameters", {}))
+        parameters, imported = self._parameters, aux_state.get("imported")
+        kept = self._hyperparameters.select_kept(aux_state.get("hyperparameters", {}))
         optional = {one.name for one in parameters.named if one.optional}
         sources = {
             name: source
-            for name, source in (parameters.found_in(saved) if imported else parameters.stored).items()
+            for name, source in (parameters.sources_for_import(saved) if imported else parameters.stored).items()
             if source.entry.name not in kept
             and (source.entry.name not in optional or (name in saved and saved[name].shape == source.entry.shape))
         }
-        dispensable = {*kept, *small.get("optional", ())}
+        dispensable = {*kept, *aux_state.get("optional", ())}
         return sources, {name for name in saved.keys() - sources.keys() if imported or saved[name].name in dispensable}
 
-    def _report_unloaded(self, small: Mapping[str, Any], loaded: Collection[str], ignored: set[str]) -> None:
-        kept = self._hyperparameters.select_kept(small.get("hyperparameters", {}))
-        missing = self._parameters.stored.keys() - {*loaded, *kept, *small.get("cells", ())}
+    def _report_unloaded(self, aux_state: Mapping[str, Any], loaded: Collection[str], ignored: set[str]) -> None:
+        kept = self._hyperparameters.select_kept(aux_state.get("hyperparameters", {}))
+        missing = self._parameters.stored.keys() - {*loaded, *kept, *aux_state.get("cells", ())}
         for event, names, note in (
             ("begins_anew", missing, "not in the checkpoint; these keep their initial values"),
             ("not_taken", ignored - kept, "in the checkpoint, but the job has no matching parameter"),
@@ -477,21 +489,21 @@ class Checkpointer(LoopCheckpointer):
             if names:
                 self._log.warning(event, names=",".join(sorted(names)), note=note)
 
-    def _load_small(self, small: Mapping[str, Any], step: int, *, partly: bool = False) -> None:
-        self.data.load(small, step)
-        if small.get("imported"):
+    def _load_aux_state(self, aux_state: Mapping[str, Any], step: int, *, partly: bool = False) -> None:
+        self.data.load(aux_state, step)
+        if aux_state.get("imported"):
             self._log.warning("imported", note="an imported checkpoint has no random state; the script's seeds apply")
             return
-        self._extra.load(small.get("extra", {}), partly=partly)
-        self.callbacks.load(small.get("callbacks", {}))
-        if unexpected := self._registry.load_state_dict(small.get("cells", {})):
+        self._extra.load(aux_state.get("extra", {}), allow_missing=partly)
+        self.callbacks.load(aux_state.get("callbacks", {}))
+        if unexpected := self._registry.load_state_dict(aux_state.get("cells", {})):
             note = "in the checkpoint, but the job has no matching buffer"
             self._log.warning("not_taken", names=",".join(unexpected), note=note)
-        if "rng" in small:
-            _seeds.restore(small["rng"])
+        if "rng" in aux_state:
+            _seeds.restore(aux_state["rng"])
 
 
-def _through(copier: StreamCopier) -> Put:
+def _device_writer(copier: StreamCopier) -> Put:
     """Return a writer that reads and verifies each tensor in host memory, and then copies it to the device."""
 
     def put(address: int, nbytes: int, read: Callable[[int], None]) -> None:
@@ -502,17 +514,17 @@ def _through(copier: StreamCopier) -> Put:
     return put
 
 
-def _flat(small: Mapping[str, Any]) -> dict[str, object]:
+def _flatten_extra(aux_state: Mapping[str, Any]) -> dict[str, object]:
     """Return the auxiliary state with each value of `extra` as a top-level item."""
-    rest = {name: value for name, value in small.items() if name != "extra"}
-    return rest | {f"extra.{name}": value for name, value in small.get("extra", {}).items()}
+    rest = {name: value for name, value in aux_state.items() if name != "extra"}
+    return rest | {f"extra.{name}": value for name, value in aux_state.get("extra", {}).items()}
 
 
-def _known(small: Any) -> dict[str, Any]:
+def _check_format(aux_state: Any) -> dict[str, Any]:
     """Return the auxiliary state. Raise ModelMismatch or FormatError if this adapter cannot read it."""
-    if not isinstance(small, dict) or small.get("framework") != "mindspore":
+    if not isinstance(aux_state, dict) or aux_state.get("framework") != "mindspore":
         raise ModelMismatch("the checkpoint was not saved by a MindSpore program.", hint="Use another job name.")
-    if small.get("format") != FORMAT:
-        actual = small.get("format")
+    if aux_state.get("format") != FORMAT:
+        actual = aux_state.get("format")
         raise FormatError(f"unsupported auxiliary state in the checkpoint: expected format {FORMAT}, got {actual!r}.")
-    return small
+    return aux_state

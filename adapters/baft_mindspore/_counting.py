@@ -9,13 +9,13 @@ import numpy as np
 from mindspore import Tensor
 from mindspore.train import EarlyStopping, ReduceLROnPlateau
 
-__all__ = ["CountingCallbacks"]
+__all__ = ["CallbackCounters"]
 
-COUNTED = ("best", "wait", "cooldown_counter", "stopped_epoch")
+COUNTER_ATTRIBUTES = ("best", "wait", "cooldown_counter", "stopped_epoch")
 """Numeric attributes of `EarlyStopping` and `ReduceLROnPlateau` that change between epochs."""
 
 
-class CountingCallbacks:
+class CallbackCounters:
     """The counters of a run's `EarlyStopping` and `ReduceLROnPlateau` callbacks."""
 
     def __init__(self, callbacks: Iterable[Any] = ()) -> None:
@@ -25,7 +25,7 @@ class CountingCallbacks:
     def state(self) -> dict[str, object]:
         """Return the counters as plain data."""
         return {
-            name: {key: _plain(getattr(callback, key)) for key in COUNTED if hasattr(callback, key)}
+            name: {key: _plain(getattr(callback, key)) for key in COUNTER_ATTRIBUTES if hasattr(callback, key)}
             for name, callback in self._callbacks.items()
         }
 

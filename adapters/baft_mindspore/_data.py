@@ -48,17 +48,17 @@ class DataPosition:
             "surplus": self._surplus,
         }
 
-    def load(self, small: Mapping[str, Any], step: int) -> None:
+    def load(self, aux_state: Mapping[str, Any], step: int) -> None:
         """Load the position from a checkpoint's auxiliary state. Without a saved position, each step was one batch."""
-        saved = small.get("data", {})
-        origin = {"init_step": 0, "initial_epoch": 0} if small.get("imported") else {"init_step": 0}
+        saved = aux_state.get("data", {})
+        origin = {"init_step": 0, "initial_epoch": 0} if aux_state.get("imported") else {"init_step": 0}
         self.trained = int(saved.get("trained", step))
         self.origin = dict(saved.get("origin", origin))
         self.stopped = dict(saved.get("stopped", {}))
-        self.epoch_steps = int(small.get("epoch_steps", 0))
-        self.initial_rng = dict(small.get("data_random", {}))
+        self.epoch_steps = int(aux_state.get("epoch_steps", 0))
+        self.initial_rng = dict(aux_state.get("data_random", {}))
         self._prefetch = saved.get("prefetch")
-        self._imported = small.get("epoch_and_batch")
+        self._imported = aux_state.get("epoch_and_batch")
         self._resuming = True
         if surplus := saved.get("surplus"):
             self._log.warning(
@@ -103,14 +103,14 @@ class DataPosition:
         replay = None
         if not done:
             self.initial_rng = rng.capture()
-        elif self.initial_rng and _seeds.rereads():
-            replay = _seeds.Replay(self.initial_rng)
+        elif self.initial_rng and _seeds.rereads_data():
+            replay = _seeds.RngReplay(self.initial_rng)
         dataset.set_init_step(start + done)
 
         def arrived() -> None:
             dataset.set_init_step(start)
             if replay is not None:
-                replay.arrived()
+                replay.on_first_batch()
 
         return arrived
 
@@ -118,7 +118,7 @@ class DataPosition:
         if self.epoch_steps not in (0, epoch_steps):
             note = "the dataset's length differs from the checkpoint's; the position is counted in batches"
             self._log.warning("other_data", epoch_steps=epoch_steps, saved=self.epoch_steps, note=note)
-        if not _seeds.drawn_alike(dataset):
+        if not _seeds.is_reproducible(dataset):
             self._log.warning(
                 "other_draws", step=done, note="random transforms and Python samplers draw different numbers after a "
                 "restart. To reproduce them, call mindspore.dataset.config.set_fast_recovery(False), which reads the "

@@ -27,23 +27,23 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
-from baft_client.adapter.device_budget import PIECE, Gaps, Remainder
+from baft_client.adapter.device_budget import PIECE, GapEstimator, RemainingBytes
 from baft_client.source import Source
-from baft_mindspore._runtime import Computing, DeviceRuntime
+from baft_mindspore._runtime import ComputeStream, DeviceRuntime
 from baftd.errors import Degraded
 from baftd.telemetry import get_logger
 
 __all__ = ["StreamCopier"]
 
-SAMPLED = 16
+SAMPLE_SIZE = 16
 """Number of elements per tensor sampled for the mutation check."""
-POLL = 0.0002
+POLL_INTERVAL = 0.0002
 """Seconds between event queries when the host has to wait."""
-PATIENCE = 60.0
+COPY_TIMEOUT = 60.0
 """Seconds to wait for enqueued copies of volatile tensors, or for those of a canceled snapshot."""
-BLOCK = 64
+PIECES_PER_BLOCK = 64
 """Number of pieces copied between deadline checks when copies block the calling thread."""
-MOST_GAPS = 1024
+MAX_PENDING_GAPS = 1024
 """Maximum number of gaps whose timing has not been read yet. Older ones are dropped."""
 INSIDE, OUTSIDE, LATE = range(3)
 """Indices of the byte counters: copied in windows, outside windows, and at the staging barrier."""
@@ -66,7 +66,7 @@ class StreamCopier:
     def __init__(
         self,
         runtime: DeviceRuntime,
-        computing: Computing,
+        computing: ComputeStream,
         *,
         piece: int = PIECE,
         clock: Callable[[], float] = time.monotonic,
@@ -81,10 +81,10 @@ class StreamCopier:
             clock: Returns monotonic time in seconds.
             pause: Sleeps for a number of seconds.
         """
-        self.lost = ""
+        self.lost_reason = ""
         """Why the device might still be writing to a slot, or "" if its state is known."""
         self._runtime = runtime
-        self._computing = computing
+        self._compute = computing
         self._piece = piece
         self._clock = clock
         self._pause = pause
@@ -92,25 +92,25 @@ class StreamCopier:
         self._locked = False
         """True if all slot memory is page-locked."""
         self._stream = 0
-        self._spare: list[int] = []
+        self._free_events: list[int] = []
         """Events that can be reused."""
-        self._memory = self._room = 0
+        self._sample_buffer = self._sample_capacity = 0
         """Address of the sample buffer, and the size in bytes of each half (before and after the copy)."""
         self._stable: list[tuple[Source, int]] = []
-        self._remainder = Remainder((), piece)
+        self._remainder = RemainingBytes((), piece)
         self._samples: list[_Sample] = []
-        self._marks: dict[int, int] = {}
+        self._last_events: dict[int, int] = {}
         """Maps each stream with possibly unfinished copies to the event after them, or 0 if none was recorded yet."""
         self._copied = [0, 0, 0]
-        self._at_fence = True
-        self._open: list[tuple[int, int, int]] = []
+        self._at_barrier = True
+        self._open_gaps: list[tuple[int, int, int]] = []
         """(ordinal, start event, compute stream) of the gaps that have started."""
-        self._passed: deque[tuple[int, int, int]] = deque()
+        self._closed_gaps: deque[tuple[int, int, int]] = deque()
         """(ordinal, start event, end event) of the gaps whose duration has not been read."""
-        self._gaps = Gaps()
-        self._windows = self._timed = True
+        self._gaps = GapEstimator()
+        self._windows_enabled = self._timing_enabled = True
         """Whether copy windows and gap timing are enabled. A device error disables each of them."""
-        self._said: set[str] = set()
+        self._warned: set[str] = set()
         self._log = get_logger("mindspore")
 
     # ------------------------------------------------------------ slots
@@ -118,7 +118,7 @@ class StreamCopier:
     def slots(self, ranges: Sequence[tuple[int, int]]) -> None:
         """Page-lock the mapped slots, and release the resources of the previous ones. Never raises."""
         self.cancel()
-        if self.lost:  # keep memory locked while the device might still write to it
+        if self.lost_reason:  # keep memory locked while the device might still write to it
             return
         try:
             with self._runtime.current():
@@ -127,13 +127,13 @@ class StreamCopier:
                 self._locked = not failed
         except Degraded as error:
             self._locked = False
-            self._say("no_device", error, "device tensors cannot be snapshotted")
+            self._warn_once("no_device", error, "device tensors cannot be snapshotted")
 
     def _register(self, address: int, nbytes: int) -> bool:
         try:
             self._runtime.register_host(address, nbytes)
         except Degraded as error:
-            self._say(
+            self._warn_once(
                 "not_registered",
                 error,
                 "device tensors are copied just before the optimizer update, which blocks training",
@@ -145,23 +145,23 @@ class StreamCopier:
     def _release(self) -> None:
         """Release all runtime resources. Failures are logged and skipped."""
         runtime = self._runtime
-        for _, start_event, end_event in self._passed:
-            self._spare += start_event, end_event
-        self._passed.clear()
+        for _, start_event, end_event in self._closed_gaps:
+            self._free_events += start_event, end_event
+        self._closed_gaps.clear()
         resources: list[tuple[Callable[[int], None], int]] = []
         resources += ((runtime.unregister_host, address) for address in self._registered)
-        resources += ((runtime.destroy_event, event) for event in self._spare)
+        resources += ((runtime.destroy_event, event) for event in self._free_events)
         if self._stream:
             resources.append((runtime.destroy_stream, self._stream))
-        if self._memory:
-            resources.append((runtime.free_host, self._memory))
-        self._registered, self._spare = [], []
-        self._stream = self._memory = self._room = 0
+        if self._sample_buffer:
+            resources.append((runtime.free_host, self._sample_buffer))
+        self._registered, self._free_events = [], []
+        self._stream = self._sample_buffer = self._sample_capacity = 0
         for release, handle in resources:
             try:
                 release(handle)
             except Degraded as error:
-                self._say("not_released", error, "the resource stays allocated until this process exits")
+                self._warn_once("not_released", error, "the resource stays allocated until this process exits")
 
     # ------------------------------------------------------------ from step boundary to staging barrier
 
@@ -174,30 +174,30 @@ class StreamCopier:
             Degraded: A device call failed, or an earlier copy is not known to have finished.
         """
         self.cancel()
-        if self.lost:
-            raise Degraded(self.lost, hint="Restart the training process to take snapshots again.")
+        if self.lost_reason:
+            raise Degraded(self.lost_reason, hint="Restart the training process to take snapshots again.")
         self._copied = [0, 0, 0]
         with self._runtime.current():
             self._read_gaps()
-            compute_stream = self._computing.stream()
+            compute_stream = self._compute.stream()
             if not compute_stream:
-                self._computing.synchronize()
+                self._compute.synchronize()
             if not self._stream:
                 self._stream = self._runtime.create_stream()
             stable = [job for job in jobs if job[0].entry.kind == "stable"]
-            self._place_samples(source for source, _ in stable)
+            self._plan_samples(source for source, _ in stable)
             stream = compute_stream or self._stream
             for source, address in jobs:
                 if source.entry.kind == "volatile":
                     self._copy(address, source.address, source.entry.nbytes, stream)
             self._sample(0, stream)
-            complete = self._mark(stream)
+            complete = self._record_last_event(stream)
             if compute_stream:
                 self._runtime.wait(self._stream, complete)
-            elif not self._await([complete], self._clock() + PATIENCE):
-                raise Degraded(f"The device did not finish copying the volatile tensors within {PATIENCE:.0f} s.")
-            self._stable, self._remainder = stable, Remainder([job[0].entry.nbytes for job in stable], self._piece)
-            self._at_fence = False
+            elif not self._await([complete], self._clock() + COPY_TIMEOUT):
+                raise Degraded(f"The device did not finish copying the volatile tensors within {COPY_TIMEOUT:.0f} s.")
+            self._stable, self._remainder = stable, RemainingBytes([job[0].entry.nbytes for job in stable], self._piece)
+            self._at_barrier = False
             if self._locked and not gated:
                 self._enqueue(None, OUTSIDE)
 
@@ -206,19 +206,19 @@ class StreamCopier:
 
         A device error is logged once and defers the copy to the staging barrier.
         """
-        if self._at_fence or not (self._locked and self._windows):
+        if self._at_barrier or not (self._locked and self._windows_enabled):
             return
         try:
             with self._runtime.current():
                 self._anchor(ordinal, budget)
         except Degraded as error:
-            self._refuse(error)
+            self._disable_windows(error)
 
     def _anchor(self, ordinal: int, budget: int) -> None:
-        compute_stream, start_event = self._computing.stream(), 0
+        compute_stream, start_event = self._compute.stream(), 0
         if compute_stream:
-            start_event = self._event(compute_stream)
-            self._open.append((ordinal, start_event, compute_stream))
+            start_event = self._record_event(compute_stream)
+            self._open_gaps.append((ordinal, start_event, compute_stream))
             share = self._gaps.share(ordinal, self._remainder.left, self._piece)
             budget = budget if share is None else share
         if self._remainder.left and budget > 0:
@@ -228,22 +228,22 @@ class StreamCopier:
 
     def passed(self, ordinal: int) -> None:
         """Record the end of a gap, after the awaited operation has been launched. Never raises."""
-        ended = [gap for gap in self._open if gap[0] == ordinal]
-        if not (ended and self._timed and self._windows):
+        ended = [gap for gap in self._open_gaps if gap[0] == ordinal]
+        if not (ended and self._timing_enabled and self._windows_enabled):
             return
         try:
             with self._runtime.current():
-                self._computing.stream()  # called for its side effect of launching pending operations
+                self._compute.stream()  # called for its side effect of launching pending operations
                 for gap in ended:
                     _, start_event, compute_stream = gap
-                    self._passed.append((ordinal, start_event, self._event(compute_stream)))
-                    self._open.remove(gap)
+                    self._closed_gaps.append((ordinal, start_event, self._record_event(compute_stream)))
+                    self._open_gaps.remove(gap)
         except Degraded as error:
-            self._refuse(error)
+            self._disable_windows(error)
 
-    def _refuse(self, error: Degraded) -> None:
-        self._windows = False
-        self._say(
+    def _disable_windows(self, error: Degraded) -> None:
+        self._windows_enabled = False
+        self._warn_once(
             "no_windows", error, "copy windows are disabled: device tensors are copied just before the optimizer update"
         )
 
@@ -252,18 +252,18 @@ class StreamCopier:
 
         Without a compute stream handle or page-locked memory, only `flush` provides this ordering. Raises Degraded.
         """
-        if self._at_fence:
+        if self._at_barrier:
             return
-        self._at_fence = True
+        self._at_barrier = True
         if self._locked:
             with self._runtime.current():
                 self._finish()
 
     def _finish(self) -> None:
         self._enqueue(None, LATE)
-        self._sample(self._room, self._stream)
-        last = self._mark(self._stream)
-        if compute_stream := self._computing.stream():
+        self._sample(self._sample_capacity, self._stream)
+        last = self._record_last_event(self._stream)
+        if compute_stream := self._compute.stream():
             self._runtime.wait(compute_stream, last)
 
     def flush(self, deadline: float) -> bool:
@@ -275,12 +275,12 @@ class StreamCopier:
                 while self._remainder.left:
                     if self._clock() > until:
                         return False
-                    self._enqueue(BLOCK * self._piece, LATE)
+                    self._enqueue(PIECES_PER_BLOCK * self._piece, LATE)
                 self._finish()
-            if not self._await(self._marks.values(), until):
+            if not self._await(self._last_events.values(), until):
                 return False
-        self._spare += self._marks.values()
-        self._marks.clear()
+        self._free_events += self._last_events.values()
+        self._last_events.clear()
         return True
 
     def copied(self) -> tuple[int, int, int]:
@@ -292,7 +292,9 @@ class StreamCopier:
         """Return the name of a tensor whose sampled elements changed between `start` and `flush`, or None."""
         if not self._samples:
             return None
-        before, after = (ctypes.string_at(self._memory + half, self._room) for half in (0, self._room))
+        before, after = (
+            ctypes.string_at(self._sample_buffer + half, self._sample_capacity) for half in (0, self._sample_capacity)
+        )
         for sample in self._samples:
             kept = slice(sample.offset, sample.offset + sample.width * sample.rows)
             if before[kept] != after[kept]:
@@ -304,26 +306,30 @@ class StreamCopier:
 
         If the device does not confirm this within COPY_TIMEOUT, this process takes no further snapshots.
         """
-        if self._marks and not self.lost:
+        if self._last_events and not self.lost_reason:
             try:
                 with self._runtime.current():
-                    running = [stream for stream, event in self._marks.items() if not self._over(stream, event)]
+                    running = [
+                        stream
+                        for stream, event in self._last_events.items()
+                        if not self._wait_for_stream(stream, event)
+                    ]
                 finished = not running
-                reason = f"the device did not finish its copies within {PATIENCE:.0f} s"
+                reason = f"the device did not finish its copies within {COPY_TIMEOUT:.0f} s"
             except Degraded as error:
                 finished, reason = False, error.message
             if not finished:
-                self.lost = f"The device may still be writing to a slot: {reason}"
+                self.lost_reason = f"The device may still be writing to a slot: {reason}"
                 self._log.error("copies_lost", why=reason, note="this process takes no further snapshots")
-        self._forget()
+        self._reset()
 
-    def _over(self, stream: int, event: int) -> bool:
+    def _wait_for_stream(self, stream: int, event: int) -> bool:
         if event:
             try:
-                return self._await([event], self._clock() + PATIENCE)
+                return self._await([event], self._clock() + COPY_TIMEOUT)
             except Degraded as error:
-                self._say("event_failed", error, "synchronizing the whole stream instead")
-        return self._runtime.synchronize(stream, PATIENCE)
+                self._warn_once("event_failed", error, "synchronizing the whole stream instead")
+        return self._runtime.synchronize(stream, COPY_TIMEOUT)
 
     # ------------------------------------------------------------ restore
 
@@ -337,7 +343,7 @@ class StreamCopier:
         Raises:
             Degraded: A device call failed or timed out. The tensors may then be partly loaded.
         """
-        self._computing.synchronize()  # no kernel may use the tensors during the load
+        self._compute.synchronize()  # no kernel may use the tensors during the load
         with self._runtime.current():
             stream = self._runtime.create_stream()
             try:
@@ -351,20 +357,20 @@ class StreamCopier:
 
     # ------------------------------------------------------------ internals
 
-    def _forget(self) -> None:
+    def _reset(self) -> None:
         """Clear the state of the current snapshot: pending copies, samples and open gaps."""
-        self._spare += (event for event in self._marks.values() if event)
-        self._spare += (begins for _, begins, _ in self._open)
-        self._marks.clear()
-        self._open.clear()
-        self._samples, self._stable, self._remainder = [], [], Remainder((), self._piece)
-        self._at_fence = True
+        self._free_events += (event for event in self._last_events.values() if event)
+        self._free_events += (begins for _, begins, _ in self._open_gaps)
+        self._last_events.clear()
+        self._open_gaps.clear()
+        self._samples, self._stable, self._remainder = [], [], RemainingBytes((), self._piece)
+        self._at_barrier = True
 
     def _copy(self, host: int, device: int, nbytes: int, stream: int) -> None:
-        self._unmark(stream)
+        self._invalidate_last_event(stream)
         self._runtime.copy_to_host(host, device, nbytes, stream)
 
-    def _enqueue(self, budget: int | None, how: int) -> None:
+    def _enqueue(self, budget: int | None, counter: int) -> None:
         """Enqueue up to `budget` of the remaining bytes (all if None). Count the enqueued bytes even after an error."""
         before = self._remainder.left
         try:
@@ -372,55 +378,55 @@ class StreamCopier:
                 source, address = self._stable[index]
                 self._copy(address + begin, source.address + begin, end - begin, self._stream)
             if self._remainder.left < before:
-                self._mark(self._stream)
+                self._record_last_event(self._stream)
         finally:
-            self._copied[how] += before - self._remainder.left
+            self._copied[counter] += before - self._remainder.left
 
-    def _place_samples(self, sources: Iterable[Source]) -> None:
+    def _plan_samples(self, sources: Iterable[Source]) -> None:
         samples, end = [], 0
         for source in sources:
             width = source.itemsize
             elements = source.entry.nbytes // width
-            stride = max(1, elements // SAMPLED)
-            rows = min(SAMPLED, -(-elements // stride))
+            stride = max(1, elements // SAMPLE_SIZE)
+            rows = min(SAMPLE_SIZE, -(-elements // stride))
             samples.append(_Sample(source.entry.name, source.address, width, stride * width, rows, end))
             end += width * rows
-        if end > self._room:
-            if self._memory:
-                memory, self._memory, self._room = self._memory, 0, 0
+        if end > self._sample_capacity:
+            if self._sample_buffer:
+                memory, self._sample_buffer, self._sample_capacity = self._sample_buffer, 0, 0
                 self._runtime.free_host(memory)
-            self._memory = self._runtime.allocate_host(2 * end)
-            self._room = end
+            self._sample_buffer = self._runtime.allocate_host(2 * end)
+            self._sample_capacity = end
         self._samples = samples
 
     def _sample(self, half: int, stream: int) -> None:
-        self._unmark(stream)
+        self._invalidate_last_event(stream)
         for sample in self._samples:
-            destination = self._memory + half + sample.offset
+            destination = self._sample_buffer + half + sample.offset
             self._runtime.copy_rows_to_host(
                 destination, sample.address, sample.width, sample.pitch, sample.rows, stream
             )
 
-    def _event(self, stream: int) -> int:
+    def _record_event(self, stream: int) -> int:
         """Record and return an event after all work that is now on the stream."""
-        event = self._spare.pop() if self._spare else self._runtime.create_event()
+        event = self._free_events.pop() if self._free_events else self._runtime.create_event()
         try:
             self._runtime.record(event, stream)
         except Degraded:
-            self._spare.append(event)
+            self._free_events.append(event)
             raise
         return event
 
-    def _unmark(self, stream: int) -> None:
+    def _invalidate_last_event(self, stream: int) -> None:
         """Note that the stream is getting copies that no recorded event covers."""
-        if event := self._marks.get(stream, 0):
-            self._spare.append(event)
-        self._marks[stream] = 0
+        if event := self._last_events.get(stream, 0):
+            self._free_events.append(event)
+        self._last_events[stream] = 0
 
-    def _mark(self, stream: int) -> int:
-        event = self._event(stream)
-        self._unmark(stream)
-        self._marks[stream] = event
+    def _record_last_event(self, stream: int) -> int:
+        event = self._record_event(stream)
+        self._invalidate_last_event(stream)
+        self._last_events[stream] = event
         return event
 
     def _await(self, events: Iterable[int], until: float) -> bool:
@@ -429,31 +435,31 @@ class StreamCopier:
             while not self._runtime.passed(event):
                 if self._clock() > until:
                     return False
-                self._pause(POLL)
+                self._pause(POLL_INTERVAL)
         return True
 
     def _read_gaps(self) -> None:
         """Read the durations of the gaps that have completed."""
         durations = []
         try:
-            while self._passed and self._timed:
-                number, start_event, end_event = self._passed[0]
+            while self._closed_gaps and self._timing_enabled:
+                number, start_event, end_event = self._closed_gaps[0]
                 if not self._runtime.passed(end_event):
                     break
                 durations.append((number, self._runtime.milliseconds(start_event, end_event)))
-                self._passed.popleft()
-                self._spare += start_event, end_event
+                self._closed_gaps.popleft()
+                self._free_events += start_event, end_event
         except Degraded as error:
-            self._timed = False
-            self._say(
+            self._timing_enabled = False
+            self._warn_once(
                 "gaps_unknown", error, "gap durations cannot be measured, so each gap uses the copy plan's budget"
             )
-        while len(self._passed) > (MOST_GAPS if self._timed else 0):
-            self._spare += self._passed.popleft()[1:]
-        self._gaps.learn(durations)
+        while len(self._closed_gaps) > (MAX_PENDING_GAPS if self._timing_enabled else 0):
+            self._free_events += self._closed_gaps.popleft()[1:]
+        self._gaps.record(durations)
 
-    def _say(self, event: str, error: Degraded, note: str) -> None:
+    def _warn_once(self, event: str, error: Degraded, note: str) -> None:
         """Log a device error once per event name."""
-        if event not in self._said:
-            self._said.add(event)
+        if event not in self._warned:
+            self._warned.add(event)
             self._log.warning(event, why=str(error), note=note)

@@ -16,14 +16,14 @@ try:
 except ImportError:  # before 2.9
     from mindspore.common.api import _pynative_executor
 
-__all__ = ["OPTIMIZERS", "SCHEDULERS", "in_compiled", "settle"]
+__all__ = ["OPTIMIZERS", "SCHEDULERS", "is_compiling", "wait_for_device"]
 
 OPTIMIZERS = (nn.Optimizer, experimental.Optimizer)
 """The optimizer base classes of `mindspore.nn`, `mindspore.experimental.optim` and `mindspore.mint.optim`."""
 SCHEDULERS = (lr_scheduler.LRScheduler, lr_scheduler.SequentialLR, lr_scheduler.ReduceLROnPlateau)
 
 
-def settle() -> None:
+def wait_for_device() -> None:
     """Wait for all launched operations, since an update may still be running after its call returns."""
     _pynative_executor.sync()
     if _on_device():
@@ -47,7 +47,7 @@ def _is_none(value: Any) -> bool:
     return value is None
 
 
-def in_compiled() -> Any:
+def is_compiling() -> Any:
     """Return True while MindSpore is compiling the caller.
 
     Write `if is_compiling():  # @jit.cond: True`, and the compiler omits the other branch. This works because the

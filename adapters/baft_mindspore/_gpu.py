@@ -22,7 +22,7 @@ NON_BLOCKING = 1
 """cudaStreamNonBlocking: the stream does not synchronize with the default stream."""
 NOT_READY = 600
 """cudaErrorNotReady."""
-POLL = 0.0002
+POLL_INTERVAL = 0.0002
 """Seconds between stream queries."""
 
 FUNCTIONS: dict[str, Sequence[type]] = {
@@ -66,10 +66,10 @@ class CudaRuntime(Library):
         super().__init__(libraries, FUNCTIONS, explain="cudaGetErrorString", text=[c_int])
         self._device = device
 
-    def explained(self, code: int) -> str:
+    def error_message(self, code: int) -> str:
         """See `Library`."""
-        self.code("cudaGetLastError")
-        return self.text(code)
+        self.call_unchecked("cudaGetLastError")
+        return self.read_error_text(code)
 
     @contextmanager
     def current(self) -> Iterator[None]:
@@ -88,7 +88,7 @@ class CudaRuntime(Library):
 
     def create_stream(self) -> int:
         """See `DeviceRuntime`."""
-        return self.made("cudaStreamCreateWithFlags", NON_BLOCKING)
+        return self.call_for_handle("cudaStreamCreateWithFlags", NON_BLOCKING)
 
     def destroy_stream(self, stream: int) -> None:
         """See `DeviceRuntime`."""
@@ -100,12 +100,12 @@ class CudaRuntime(Library):
         while not self._ready("cudaStreamQuery", stream):
             if time.monotonic() > until:
                 return False
-            time.sleep(POLL)
+            time.sleep(POLL_INTERVAL)
         return True
 
     def create_event(self) -> int:
         """See `DeviceRuntime`."""
-        return self.made("cudaEventCreateWithFlags", 0)
+        return self.call_for_handle("cudaEventCreateWithFlags", 0)
 
     def destroy_event(self, event: int) -> None:
         """See `DeviceRuntime`."""
@@ -153,7 +153,7 @@ class CudaRuntime(Library):
 
     def allocate_host(self, nbytes: int) -> int:
         """See `DeviceRuntime`."""
-        return self.made("cudaMallocHost", nbytes)
+        return self.call_for_handle("cudaMallocHost", nbytes)
 
     def free_host(self, address: int) -> None:
         """See `DeviceRuntime`."""
@@ -161,9 +161,9 @@ class CudaRuntime(Library):
 
     def _ready(self, name: str, handle: int) -> bool:
         """Call a query function, and return True if the stream or event has completed."""
-        code = self.code(name, handle)
+        code = self.call_unchecked(name, handle)
         if code == NOT_READY:
-            self.code("cudaGetLastError")
+            self.call_unchecked("cudaGetLastError")
         elif code:
-            raise self.refusal(name, code)
+            raise self.make_error(name, code)
         return code == 0

@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 
-from baft_client.process.group import GroupIdentity, agree
+from baft_client.process.group import GroupIdentity, agree_on_identity
 
 __all__ = ["identify"]
 
@@ -21,10 +21,10 @@ def identify(rank: int | None = None, world: int | None = None) -> GroupIdentity
 
     if not GlobalComm.INITED:
         return GroupIdentity(rank, world, None)
-    return agree(int(get_rank()), int(get_group_size()), _share, rank=rank, world=world)
+    return agree_on_identity(int(get_rank()), int(get_group_size()), _broadcast_bytes, rank=rank, world=world)
 
 
-def _share(own: bytes) -> bytes:
+def _broadcast_bytes(own: bytes) -> bytes:
     from mindspore import Tensor, ops
 
     # Use int32, which every backend supports.

@@ -13,7 +13,7 @@ from typing import Any
 from mindspore import Parameter, nn, ops
 
 from baft_mindspore._optimizers import unwrap
-from baft_mindspore._parameters import Named
+from baft_mindspore._parameters import NamedParameter
 from baftd.errors import UsageError
 
 __all__ = ["Hyperparameters", "parse_keep"]
@@ -36,7 +36,7 @@ def parse_keep(keep: str | Iterable[str]) -> frozenset[str]:
 class Hyperparameters:
     """The hyperparameters of some optimizers. Create it before a checkpoint is loaded."""
 
-    def __init__(self, optimizers: Sequence[Any], named: Sequence[Named], keep: Collection[str] = ()) -> None:
+    def __init__(self, optimizers: Sequence[Any], named: Sequence[NamedParameter], keep: Collection[str] = ()) -> None:
         unwrapped = [inner for outer in optimizers for inner in unwrap(outer)]
         options = {id(one): option for optimizer in unwrapped for option, one in _find(optimizer)}
         groups = [group for optimizer in unwrapped for group in getattr(optimizer, "param_groups", ())]

@@ -14,21 +14,21 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from baft_mindspore._parallel import GRAPH_PARALLEL, Parallel
-from baftd.checkpoint.sharding.ranges import Box, whole
+from baft_mindspore._parallel import GRAPH_PARALLEL, ParallelConfig
+from baftd.checkpoint.sharding.ranges import Box, full_box
 from baftd.errors import UsageError
 from baftd.formats.mindspore_cuts import Cut
 from baftd.formats.mindspore_layout import devices_of_stage
 from baftd.formats.mindspore_rank import File, check_redundancy, cuts_of_rank
 
-__all__ = ["Parts", "lives_here", "parts_of"]
+__all__ = ["RankLayout", "is_local", "rank_layout"]
 
 
 @dataclass(frozen=True)
-class Parts:
+class RankLayout:
     """The shards that one rank holds, and its position in the job."""
 
-    held: Mapping[str, tuple[tuple[int, ...], Box]] = field(default_factory=dict)
+    shards: Mapping[str, tuple[tuple[int, ...], Box]] = field(default_factory=dict)
     """(`global_shape`, `ranges`) of each parameter's `TensorEntry`, by name. Missing parameters are rank-local."""
     cuts: Mapping[str, Cut] = field(default_factory=dict)
     """The same sharding in MindSpore's terms, for the auxiliary state."""
@@ -38,18 +38,18 @@ class Parts:
     """The rank's coordinate on each named axis."""
 
 
-def parts_of(
+def rank_layout(
     parameters: Mapping[str, Sequence[int]],
     rank: int,
     world: int,
-    parallel: Parallel,
+    parallel: ParallelConfig,
     *,
     updated: Collection[str],
     layouts: Mapping[str, Sequence[object]] | None = None,
     strategy: Path | Sequence[Path] | None = None,
     groups: Path | None = None,
     redundancy: Mapping[str, Sequence[Sequence[int]]] | None = None,
-) -> Parts:
+) -> RankLayout:
     """Return this rank's shards of the job's parameters.
 
     `layouts`, `strategy`, `groups` and `redundancy` apply only to (semi-)auto parallel jobs, and are checked against
@@ -74,11 +74,11 @@ def parts_of(
         UsageError: A file cannot be read, or the number of strategy files is invalid.
     """
     if world == 1:
-        return Parts()
+        return RankLayout()
     if parallel.mode == "data_parallel":
         return _data_parallel(parameters, rank, world, () if parallel.optimizer_shared else updated)
     if parallel.mode not in GRAPH_PARALLEL:
-        return Parts()
+        return RankLayout()
     devices = devices_of_stage(world, parallel.stages)
     stage, device = divmod(rank, devices)
     cuts = cuts_of_rank(
@@ -87,20 +87,20 @@ def parts_of(
         world,
         parallel.stages,
         layouts=layouts,
-        strategy=_read(_own(strategy, rank, stage, world, parallel.stages)),
+        strategy=_read(_select_strategy_file(strategy, rank, stage, world, parallel.stages)),
         groups=_read(groups),
     )
     if redundancy:
         check_redundancy(cuts, redundancy, rank, world, parallel.stages)
-    return Parts(
-        held={name: (cut.shape or (), cut.box(device, tensor=name, rank=rank)) for name, cut in cuts.items()},
+    return RankLayout(
+        shards={name: (cut.shape or (), cut.box(device, tensor=name, rank=rank)) for name, cut in cuts.items()},
         cuts=cuts,
         stages=(stage,) if parallel.stages > 1 else (),
         coordinates={"pp": stage, "device": device},
     )
 
 
-def lives_here(parameter: Any, parallel: Parallel, *, graph: bool) -> bool:
+def is_local(parameter: Any, parallel: ParallelConfig, *, graph: bool) -> bool:
     """Return True if this rank holds the parameter.
 
     In a pipeline that MindSpore partitions, the network lists the parameters of all stages. Those of other stages are
@@ -111,21 +111,25 @@ def lives_here(parameter: Any, parallel: Parallel, *, graph: bool) -> bool:
     return not (graph and parallel.mode in GRAPH_PARALLEL) or bool(parameter.sliced and not parameter.has_init)
 
 
-def _data_parallel(parameters: Mapping[str, Sequence[int]], rank: int, world: int, equal: Collection[str]) -> Parts:
+def _data_parallel(
+    parameters: Mapping[str, Sequence[int]], rank: int, world: int, equal: Collection[str]
+) -> RankLayout:
     """Return a layout in which the parameters named in `equal` are replicated.
 
     With a parallel optimizer (Lamb, AdamWeightDecay on Ascend), each rank has only its own moments and zeros for the
     rest, under the same names. The caller then passes no names, since nothing is certain to be equal.
     """
     shapes = {name: tuple(shape) for name, shape in parameters.items() if name in equal}
-    return Parts(
-        held={name: (shape, whole(shape)) for name, shape in shapes.items()},
+    return RankLayout(
+        shards={name: (shape, full_box(shape)) for name, shape in shapes.items()},
         cuts={name: Cut((world,), ((),) * len(shape), shape) for name, shape in shapes.items()},
         coordinates={"dp": rank},
     )
 
 
-def _own(strategy: Path | Sequence[Path] | None, rank: int, stage: int, world: int, stages: int) -> Path | None:
+def _select_strategy_file(
+    strategy: Path | Sequence[Path] | None, rank: int, stage: int, world: int, stages: int
+) -> Path | None:
     """Return the strategy file for this rank."""
     if strategy is None or isinstance(strategy, Path):
         return strategy

@@ -71,15 +71,15 @@ class Library(ABC):
         )
 
     @abstractmethod
-    def explained(self, code: int) -> str:
+    def error_message(self, code: int) -> str:
         """Return the message for the call that just failed on this thread, and clear the error state."""
 
-    def text(self, *arguments: Argument) -> str:
+    def read_error_text(self, *arguments: Argument) -> str:
         """Call the library's error message function, and return one line of at most 300 characters."""
         assert self._text is not None
         return " ".join((self._text(*arguments) or b"").decode(errors="replace").split())[:300]
 
-    def code(self, name: str, *arguments: Argument) -> int:
+    def call_unchecked(self, name: str, *arguments: Argument) -> int:
         """Call a function and return its error code. Raise Degraded if this version of the library lacks it."""
         function = self._functions.get(name)
         if function is None:
@@ -88,16 +88,16 @@ class Library(ABC):
 
     def call(self, name: str, *arguments: Argument) -> None:
         """Call a function. Raise Degraded if it fails."""
-        if code := self.code(name, *arguments):
-            raise self.refusal(name, code)
+        if code := self.call_unchecked(name, *arguments):
+            raise self.make_error(name, code)
 
-    def made(self, name: str, *arguments: Argument) -> int:
+    def call_for_handle(self, name: str, *arguments: Argument) -> int:
         """Call a function, and return the handle or address that it stores in its first argument. Raises Degraded."""
         handle = ctypes.c_void_p()
         self.call(name, ctypes.byref(handle), *arguments)
         return handle.value or 0
 
-    def refusal(self, name: str, code: int) -> Degraded:
+    def make_error(self, name: str, code: int) -> Degraded:
         """Return the exception for an error code that the function `name` just returned."""
-        detail = self.explained(code)
+        detail = self.error_message(code)
         return Degraded(f"{self.device} failed in {name}: code {code}{': ' if detail else ''}{detail.rstrip('.')}.")

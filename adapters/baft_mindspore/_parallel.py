@@ -6,14 +6,14 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-__all__ = ["GRAPH_PARALLEL", "Parallel", "chunks_of", "parallel_of"]
+__all__ = ["GRAPH_PARALLEL", "ParallelConfig", "chunks_of", "parallel_of"]
 
 GRAPH_PARALLEL = ("semi_auto_parallel", "auto_parallel")
 """Modes in which MindSpore shards the network itself."""
 
 
 @dataclass(frozen=True)
-class Parallel:
+class ParallelConfig:
     """A job's parallel configuration, in MindSpore's terms."""
 
     mode: str = "stand_alone"
@@ -33,7 +33,7 @@ class Parallel:
     """True if the optimizer's work is sharded across ranks (`enable_parallel_optimizer`)."""
 
 
-def parallel_of(network: Any) -> Parallel:
+def parallel_of(network: Any) -> ParallelConfig:
     """Return the configuration of the train network, or of any cell that contains the `PipelineCell`.
 
     An `AutoParallel` cell takes precedence over the context, which reflects the cell only during compilation.
@@ -43,11 +43,11 @@ def parallel_of(network: Any) -> Parallel:
     cells = [cell for _, cell in network.cells_and_names()]
     for cell in cells:
         if type(cell).__name__ == "AutoParallel":
-            found = _of_auto_parallel(cell)
+            found = _from_auto_parallel(cell)
             break
     else:
         get = mindspore.get_auto_parallel_context
-        found = Parallel(
+        found = ParallelConfig(
             mode=str(get("parallel_mode")),
             stages=int(get("pipeline_stages")),
             scheduler=str(get("pipeline_scheduler")),
@@ -72,10 +72,10 @@ def chunks_of(numbers: Iterable[int]) -> int:
     return min(runs.values(), default=1)
 
 
-def _of_auto_parallel(cell: Any) -> Parallel:
+def _from_auto_parallel(cell: Any) -> ParallelConfig:
     if cell._device_num == 1:
-        return Parallel()
-    return Parallel(
+        return ParallelConfig()
+    return ParallelConfig(
         mode="semi_auto_parallel" if cell._parallel_mode == "semi_auto" else "auto_parallel",
         stages=int(cell._pipeline_stages),
         scheduler=str(cell._pipeline_scheduler),
@@ -84,7 +84,7 @@ def _of_auto_parallel(cell: Any) -> Parallel:
     )
 
 
-def _with_network(found: Parallel, cells: Sequence[Any]) -> Parallel:
+def _with_network(found: ParallelConfig, cells: Sequence[Any]) -> ParallelConfig:
     """Add the values that only the network's cells provide.
 
     `MicroBatchInterleaved` is ignored, because its pieces of a micro-batch pass through a stage together.
@@ -94,7 +94,7 @@ def _with_network(found: Parallel, cells: Sequence[Any]) -> Parallel:
     micro = next((cell.micro_size for cell in cells if isinstance(getattr(cell, "micro_size", None), int)), 0)
     pieces = next((cell.split_num for cell in cells if type(cell).__name__ == "SequenceSplit"), 1)
     numbers = [getattr(cell, "pipeline_stage", None) for cell in cells]
-    return Parallel(
+    return ParallelConfig(
         mode=found.mode,
         stages=found.stages,
         scheduler=found.scheduler,

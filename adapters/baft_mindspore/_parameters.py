@@ -19,14 +19,14 @@ from baft_client.adapter.loading import Put
 from baft_client.source import Source
 from baft_mindspore._framework import OPTIMIZERS
 from baft_mindspore._optimizers import unwrap
-from baftd.checkpoint.serialization.shard import Kind, TensorEntry, check_entries
+from baftd.checkpoint.serialization.shard import TensorEntry, TensorKind, check_entries
 from baftd.checkpoint.sharding.ranges import Box
 from baftd.errors import UnsupportedTensor, UsageError
 from baftd.formats.mindspore_types import tag_of
 
-__all__ = ["LEFT_OUT", "Named", "Parameters", "find_parameters", "parameters_in"]
+__all__ = ["TRANSIENT_PATTERNS", "NamedParameter", "Parameters", "find_parameters", "parameters_in"]
 
-LEFT_OUT = (
+TRANSIENT_PATTERNS = (
     "accu_grads.*", "fi_parameter*", "zeros_k_pe*", "zeros_k_nope*", "zeros_value_states*", "*_cache",
     "*_device_local_norm*", "*_device_local_loss*", "*max_logits_val*",
 )  # fmt: skip
@@ -36,18 +36,18 @@ These are accumulated gradients, inference caches, and per-step norms and losses
 Parameters that an optimizer updates are never excluded. Other jobs exclude nothing, because gradients that a user's
 cell accumulates over several steps are state.
 """
-SMALL = 256
+SMALL_PARAMETER_BYTES = 256
 """Parameters of at most this many bytes are copied at the step boundary.
 
 The optimizer writes counters, learning rates and Adam's beta powers without waiting for gradients, so a gate may fire
 too late for them.
 """
-LARGE = 16 << 20
+LARGE_PARAMETER_BYTES = 16 << 20
 """Size in bytes from which a volatile parameter causes a warning."""
 
 
 @dataclass(frozen=True)
-class Named:
+class NamedParameter:
     """A parameter and its saved name."""
 
     name: str
@@ -60,9 +60,9 @@ class Named:
     """`get_parameters()` does not list it, so imported checkpoints and those of earlier versions lack it."""
 
     @property
-    def passing(self) -> bool:
+    def is_transient(self) -> bool:
         """Return True if its name indicates that it holds no state at a step boundary."""
-        return not self.updated and _matches(self.name, LEFT_OUT)
+        return not self.updated and _matches(self.name, TRANSIENT_PATTERNS)
 
 
 def find_parameters(
@@ -70,7 +70,7 @@ def find_parameters(
     optimizers: Sequence[Any],
     others: Mapping[str, Mapping[str, Any]] | None = None,
     names: Mapping[int, str] | None = None,
-) -> list[Named]:
+) -> list[NamedParameter]:
     """Return every parameter once, in a deterministic order.
 
     Args:
@@ -79,7 +79,7 @@ def find_parameters(
         others: Parameters that belong to no cell, by owner and name. They are saved as "<owner>.<name>".
         names: Names to keep, by `id` of the parameter.
     """
-    found: dict[int, Named] = {}
+    found: dict[int, NamedParameter] = {}
     taken: set[str] = set()
 
     def add(name: str, parameter: Any, updated: bool, owner: str) -> None:
@@ -90,7 +90,7 @@ def find_parameters(
             name = f"{owner}.{name}"
         taken.add(name)
         weight = id(parameter) in trained if updated else owner == "network"
-        found[id(parameter)] = Named(name, parameter, updated, weight)
+        found[id(parameter)] = NamedParameter(name, parameter, updated, weight)
 
     updated = {id(parameter) for optimizer in optimizers for parameter in _parameters_of(optimizer)}
     trained = {id(parameter) for outer in optimizers for inner in unwrap(outer) for parameter in inner.parameters}
@@ -145,10 +145,10 @@ class Parameters:
 
     def __init__(
         self,
-        found: Sequence[Named],
+        found: Sequence[NamedParameter],
         *,
         stable: Sequence[str] = (),
-        held: Mapping[str, tuple[tuple[int, ...], Box]] | None = None,
+        shards: Mapping[str, tuple[tuple[int, ...], Box]] | None = None,
         device: bool = False,
     ) -> None:
         """Create a source for each parameter.
@@ -169,11 +169,11 @@ class Parameters:
         self.named = list(found)
         self._device = device
         self._parameters = [one.parameter for one in found]
-        held = held or {}
+        shards = shards or {}
         self.sources: list[Source] = []
         for one in found:
             constant = one.updated or _matches(one.name, stable)
-            self.sources.append(_source(one, held.get(one.name), constant=constant, device=device))
+            self.sources.append(_source(one, shards.get(one.name), constant=constant, device=device))
         self.stored: dict[str, Source] = dict(
             zip(check_entries([source.entry for source in self.sources]), self.sources, strict=True)
         )
@@ -188,20 +188,24 @@ class Parameters:
     def large_volatile(self) -> list[tuple[str, int]]:
         """Return the name and size in bytes of large volatile parameters, whose copies stall training."""
         entries = (source.entry for source in self.sources)
-        return [(entry.name, entry.nbytes) for entry in entries if entry.kind == "volatile" and entry.nbytes >= LARGE]
+        return [
+            (entry.name, entry.nbytes)
+            for entry in entries
+            if entry.kind == "volatile" and entry.nbytes >= LARGE_PARAMETER_BYTES
+        ]
 
-    def found_in(self, saved: Collection[str]) -> dict[str, Source]:
+    def sources_for_import(self, saved: Collection[str]) -> dict[str, Source]:
         """Return the sources to load from an imported checkpoint: all weights, and the other state that it has."""
         weights = {one.name for one in self.named if one.weight}
         return {name: source for name, source in self.stored.items() if name in saved or source.entry.name in weights}
 
-    def marks(self) -> list[int]:
+    def read_addresses(self) -> list[int]:
         """Return the current addresses of all parameters."""
         return [parameter._data_ptr() for parameter in self._parameters]
 
     def refresh(self) -> list[Source]:
         """Update the sources' addresses and return the sources."""
-        addresses = self.marks()
+        addresses = self.read_addresses()
         if addresses != self.addresses:
             before = self.addresses or [0] * len(addresses)
             for source, parameter, old, new in zip(self.sources, self._parameters, before, addresses, strict=True):
@@ -216,7 +220,7 @@ class Parameters:
             self.addresses = addresses
         return self.sources
 
-    def known(self) -> list[tuple[int, ...]]:
+    def cached_identities(self) -> list[tuple[int, ...]]:
         """Return the identities of all stable sources at the last `refresh`."""
         return [self.sources[index].identity for index in self._stable]
 
@@ -224,7 +228,7 @@ class Parameters:
         """Return the current identities of all stable sources."""
         return [(self._parameters[index]._data_ptr(),) for index in self._stable]
 
-    def remember(self, put: Put) -> Callable[[], list[str]]:
+    def capture_volatile(self, put: Put) -> Callable[[], list[str]]:
         """Capture the volatile parameters for `Checkpointer.remember`. `put` writes bytes to a parameter."""
         captured = [
             (source, parameter, parameter.get_bytes())
@@ -249,17 +253,19 @@ def _describes(entry: TensorEntry, parameter: Any) -> bool:
     return same and bool(parameter._data_ptr() or not entry.nbytes)
 
 
-def _source(one: Named, part: tuple[tuple[int, ...], Box] | None, *, constant: bool, device: bool) -> Source:
-    parameter = one.parameter
+def _source(
+    named: NamedParameter, shard: tuple[tuple[int, ...], Box] | None, *, constant: bool, device: bool
+) -> Source:
+    parameter = named.parameter
     shape, nbytes = tuple(int(size) for size in parameter.shape), int(parameter.nbytes)
     if nbytes and not parameter._data_ptr():
         raise UnsupportedTensor(
-            f"parameter {one.name!r} has no memory yet.", hint="Call model.build(...) or init_data() first."
+            f"parameter {named.name!r} has no memory yet.", hint="Call model.build(...) or init_data() first."
         )
-    global_shape, ranges = part if part is not None else (None, None)
-    kind: Kind = "stable" if constant and nbytes > SMALL else "volatile"
+    global_shape, ranges = shard if shard is not None else (None, None)
+    kind: TensorKind = "stable" if constant and nbytes > SMALL_PARAMETER_BYTES else "volatile"
     entry = TensorEntry(
-        one.name, tag_of(str(parameter.dtype)), shape, nbytes, kind, global_shape=global_shape, ranges=ranges
+        named.name, tag_of(str(parameter.dtype)), shape, nbytes, kind, global_shape=global_shape, ranges=ranges
     )  # fmt: skip
     return Source(entry, 0, None, int(parameter.itemsize), device=device and nbytes > 0)
 

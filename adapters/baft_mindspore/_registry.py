@@ -8,7 +8,7 @@ from typing import Any
 from mindspore import Tensor, nn
 
 from baft_mindspore._optimizers import find_unsaved
-from baft_mindspore._parameters import Named, Parameters, find_parameters, parameters_in
+from baft_mindspore._parameters import NamedParameter, Parameters, find_parameters, parameters_in
 from baft_mindspore._values import from_tree, to_tree
 from baft_mindspore._walk import StateWalk
 
@@ -37,7 +37,7 @@ class StateRegistry:
         optimizers: Sequence[Any],
         extra: Mapping[str, Any],
         by_value: Mapping[str, Any],
-        register: Callable[[list[Named]], Parameters],
+        register: Callable[[list[NamedParameter]], Parameters],
         *,
         device: bool,
     ) -> None:
@@ -51,7 +51,7 @@ class StateRegistry:
         self._roots |= {"network": network} | {f"extra.{name}": value for name, value in extra.items()}
         self._walk = StateWalk(self._roots)
         self.parameters: Parameters
-        self.found: list[Named] = []
+        self.found: list[NamedParameter] = []
         self.large_buffers = {
             path: (buffer.shape, buffer.dtype)
             for path, buffer in _buffers(self._walk.cells)
@@ -120,7 +120,7 @@ class StateRegistry:
         unlisted = {path: one for path, one in walk.parameters.items() if id(one) not in listed and one._data_ptr()}
         by_pointer = {path: buffer for path, buffer in _buffers(walk.cells) if self._can_point_at(path, buffer)}
         found += [
-            Named(path, tensor, updated=False, weight=False, optional=True)
+            NamedParameter(path, tensor, updated=False, weight=False, optional=True)
             for path, tensor in (unlisted | by_pointer).items()
         ]
         if not self.found or self.parameters.stale or _identify(found) != _identify(self.found):
@@ -138,7 +138,7 @@ class StateRegistry:
         return on_host != self._device and _is_dense(buffer) and bool(buffer._data_ptr())
 
 
-def _identify(found: Sequence[Named]) -> list[tuple[str, int, bool]]:
+def _identify(found: Sequence[NamedParameter]) -> list[tuple[str, int, bool]]:
     return [(one.name, id(one.parameter), one.updated) for one in found]
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from contextlib import AbstractContextManager
 from typing import Protocol
 
-__all__ = ["Computing", "DeviceRuntime"]
+__all__ = ["ComputeStream", "DeviceRuntime"]
 
 
 class DeviceRuntime(Protocol):
@@ -76,7 +76,7 @@ class DeviceRuntime(Protocol):
         """Free memory from `allocate_host`."""
 
 
-class Computing(Protocol):
+class ComputeStream(Protocol):
     """Access to the stream on which the framework computes."""
 
     def stream(self) -> int:

@@ -21,19 +21,19 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from baft_client.snapshot.controller import ScheduleSaid
-from baft_mindspore._parallel import GRAPH_PARALLEL, Parallel
+from baft_client.snapshot.controller import ScheduleInfo
+from baft_mindspore._parallel import GRAPH_PARALLEL, ParallelConfig
 from baftd.errors import UsageError
 from baftd.formats.mindspore_layout import devices_of_stage
 from baftd.formats.step_trace import idle_share, parse_step_trace
 from baftd.pipeline.schedules import looped, v_shaped
 
-__all__ = ["idle_of_profile", "schedule_of"]
+__all__ = ["profiled_idle_fraction", "schedule_of"]
 
 _SEQUENCES = {"seqpipe": "SeqPipe", "seqvpp": "SeqVPP", "seqsmartvpp": "SeqSmartVPP"}
 
 
-def schedule_of(parallel: Parallel, rank: int, world: int, idle: float = 0.0) -> ScheduleSaid | None:
+def schedule_of(parallel: ParallelConfig, rank: int, world: int, idle: float = 0.0) -> ScheduleInfo | None:
     """Return a rank's schedule, or None if there is no MindSpore pipeline or its micro-batch count is unknown.
 
     `idle` is the fraction of a step that the rank waits for other stages (see `profiled_idle_fraction`), or 0 if
@@ -43,9 +43,9 @@ def schedule_of(parallel: Parallel, rank: int, world: int, idle: float = 0.0) ->
     if parallel.mode not in GRAPH_PARALLEL or ranks == 1 or not parallel.micro:
         return None
     pipeline_rank = rank // devices_of_stage(world, ranks)
-    name, chunks = _model(parallel)
+    name, chunks = _schedule_model(parallel)
     stage_ranks = v_shaped(ranks) if name in ("DualPipeV", "ZBV") else looped(ranks, chunks)
-    return ScheduleSaid(
+    return ScheduleInfo(
         name=name,
         ranks=ranks,
         place=pipeline_rank,
@@ -57,7 +57,7 @@ def schedule_of(parallel: Parallel, rank: int, world: int, idle: float = 0.0) ->
     )
 
 
-def idle_of_profile(path: Path, rank: int) -> float:
+def profiled_idle_fraction(path: Path, rank: int) -> float:
     """Return the fraction of a step that a rank waits for other stages, from MindSpore profiler output.
 
     The result is 0 if the profile has no sends or receives.
@@ -87,7 +87,7 @@ def idle_of_profile(path: Path, rank: int) -> float:
     return idle_share(parse_step_trace(data, str(path)))
 
 
-def _model(parallel: Parallel) -> tuple[str, int]:
+def _schedule_model(parallel: ParallelConfig) -> tuple[str, int]:
     """Return the name of the schedule that models the pipeline, and the number of stages per rank."""
     ranks, micro, chunks = parallel.stages, parallel.micro, parallel.chunks
     if not parallel.interleave:

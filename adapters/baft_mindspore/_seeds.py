@@ -18,7 +18,7 @@ from baft_client.adapter import rng
 from baftd.checkpoint.serialization import state_tree
 from baftd.errors import FormatError
 
-__all__ = ["DEFAULT_SEED", "Replay", "capture", "drawn_alike", "fix_data_seed", "rereads", "restore"]
+__all__ = ["DEFAULT_SEED", "RngReplay", "capture", "fix_data_seed", "is_reproducible", "rereads_data", "restore"]
 
 DEFAULT_SEED = 5489
 """The value of the dataset seed if none was set. Each iterator then draws its own seed."""
@@ -46,53 +46,53 @@ def restore(state: Mapping[str, Any]) -> None:
         raise FormatError(f"cannot restore the saved RNG state: {error}.") from error
 
 
-def rereads() -> bool:
+def rereads_data() -> bool:
     """Return True if MindSpore reaches a position by reading all the data before it."""
     return not dataset.config.get_fast_recovery()
 
 
-def drawn_alike(data: Any) -> bool:
+def is_reproducible(data: Any) -> bool:
     """Return True if a dataset's random operations and Python samplers repeat their draws after a resume.
 
     MindSpore skips the data that was already read, unless `set_fast_recovery(False)` makes it read everything again.
     """
-    return rereads() or not _computes(data)
+    return rereads_data() or not _runs_user_code(data)
 
 
-def _computes(data: Any) -> bool:
+def _runs_user_code(data: Any) -> bool:
     """Return True if the data pipeline applies functions to the data or uses a Python sampler."""
     own = isinstance(data, MapDataset) or getattr(data, "per_batch_map", None) is not None
     if isinstance(data, dataset.GeneratorDataset):
         own = not isinstance(data, dataset.NumpySlicesDataset)
     ordered = isinstance(getattr(data, "sampler", None), dataset.Sampler)
-    return own or ordered or any(_computes(child) for child in data.children)
+    return own or ordered or any(_runs_user_code(child) for child in data.children)
 
 
-class Replay:
+class RngReplay:
     """Rewinds the Python and NumPy RNGs to their initial state while a dataset is read again from its start.
 
     Either the data pipeline's threads or the training loop draw from these RNGs. The first batch shows which: if
     loading it drew nothing, the checkpoint's RNG state is put back.
     """
 
-    def __init__(self, begun: Mapping[str, Any]) -> None:
+    def __init__(self, initial_state: Mapping[str, Any]) -> None:
         """Rewind the RNGs to `initial_state`, the result of `rng.capture()` when the data was first read."""
-        self._now = rng.capture()
-        rng.restore(begun)
-        self._begun = state_tree.encode(rng.capture())
+        self._checkpoint_state = rng.capture()
+        rng.restore(initial_state)
+        self._initial_encoded = state_tree.encode(rng.capture())
 
-    def arrived(self) -> None:
+    def on_first_batch(self) -> None:
         """Restore the checkpoint's RNG state if loading the first batch drew no random numbers."""
-        if state_tree.encode(rng.capture()) == self._begun:
-            rng.restore(self._now)
+        if state_tree.encode(rng.capture()) == self._initial_encoded:
+            rng.restore(self._checkpoint_state)
 
 
-def fix_data_seed(incarnation: str) -> bool:
+def fix_data_seed(attempt_id: str) -> bool:
     """Set the dataset seed from the attempt ID if it is unset, so that a resumed run can reproduce the shuffle.
 
     All ranks get the same seed. Return True if the seed was unset.
     """
     if int(dataset.config.get_seed()) != DEFAULT_SEED:
         return False
-    dataset.config.set_seed(int(incarnation[:7], 16))
+    dataset.config.set_seed(int(attempt_id[:7], 16))
     return True

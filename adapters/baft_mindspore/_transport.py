@@ -24,10 +24,10 @@ from baft_mindspore._device import StreamCopier
 from baft_mindspore._gpu import CudaRuntime
 from baftd.errors import Degraded, UsageError
 
-__all__ = ["Launched", "Span", "Transport", "transport_for"]
+__all__ = ["MindSporeComputeStream", "ReadSpan", "Transport", "transport_for"]
 
 
-class Span(str, Enum):
+class ReadSpan(str, Enum):
     """How long after a step boundary the tensors may be read."""
 
     UNTIL_UPDATE = "until_update"
@@ -45,14 +45,14 @@ class Transport:
 
     It is None if the tensors are in host memory, where the session copies them itself.
     """
-    span: Span
+    span: ReadSpan
     own_snapshot: bool = False
     """True if MindSpore also copies the trainable parameters to the host during the next step. baftd ignores that
     copy.
     """
 
 
-class Launched:
+class MindSporeComputeStream:
     """Implements `ComputeStream` for MindSpore. With `graph` it has no handle, since a graph may use several
     streams.
     """
@@ -61,7 +61,7 @@ class Launched:
         self._graph = graph
 
     def stream(self) -> int:
-        """See `Computing`."""
+        """See `ComputeStream`."""
         if self._graph:
             return 0
         from mindspore import _c_expression as native
@@ -72,19 +72,19 @@ class Launched:
             current.query()  # waits until pending operations are launched, not until they finish
             return int(current.stream_ptr()) if hasattr(current, "stream_ptr") else 0
         except RuntimeError as error:
-            raise _refusal(error) from error
+            raise _device_error(error) from error
 
     def synchronize(self) -> None:
-        """See `Computing`."""
+        """See `ComputeStream`."""
         from mindspore import runtime
 
         try:
             runtime.synchronize()
         except RuntimeError as error:
-            raise _refusal(error) from error
+            raise _device_error(error) from error
 
 
-def _refusal(error: RuntimeError) -> Degraded:
+def _device_error(error: RuntimeError) -> Degraded:
     first = str(error).strip().partition("\n")[0].rstrip(".")
     return Degraded(f"MindSpore cannot query or synchronize its compute stream: {first}.")
 
@@ -106,15 +106,15 @@ def transport_for(
         Degraded: The device's library or one of its functions is missing, or a device call fails.
     """
     if device_target == "CPU":
-        return Transport(None, Span.UNTIL_UPDATE)
+        return Transport(None, ReadSpan.UNTIL_UPDATE)
     if device_target not in ("GPU", "Ascend"):
         raise UsageError(f"unsupported device_target: expected CPU, GPU or Ascend, got {device_target!r}.")
-    computing = Launched(graph=graph)
+    computing = MindSporeComputeStream(graph=graph)
     computing.synchronize()  # this sets MindSpore's context on the calling thread
     runtime = AscendRuntime(device) if device_target == "Ascend" else CudaRuntime(device)
     return Transport(
         StreamCopier(runtime, computing),
-        Span.STEP_END if graph else Span.UNTIL_UPDATE,
+        ReadSpan.STEP_END if graph else ReadSpan.UNTIL_UPDATE,
         own_snapshot=graph and device_target == "Ascend" and has_snapshot_operation(optimizer, environ),
     )
 

@@ -11,12 +11,12 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from baft_mindspore._framework import in_compiled
+from baft_mindspore._framework import is_compiling
 from baft_mindspore._optimizers import unwrap
 
 __all__ = ["OptimizerUpdates"]
 
-COUNTS = ("global_step", "state_step", "step_t")
+STEP_ATTRIBUTES = ("global_step", "state_step", "step_t")
 """Names that optimizers use for their update counter. Each has at most one of them."""
 
 
@@ -30,25 +30,25 @@ class OptimizerUpdates:
         device.
         """
         self.hooked = False
-        self.twice = False
+        self.fired_twice = False
         """True if a gate fired twice in this step, so it is unknown which update it guards.
 
         This does not apply to hooks: they fire before every update, so a step may have any number of updates.
         """
         self._fence = fence
         inner = [one for optimizer in optimizers for one in unwrap(optimizer)]
-        counts = [getattr(one, name) for one in inner for name in COUNTS if hasattr(one, name)]
+        counts = [getattr(one, name) for one in inner for name in STEP_ATTRIBUTES if hasattr(one, name)]
         self._steps = list({id(count): count for count in counts}.values())  # a wrapper may share its optimizer's
         self._device = device
         self._views: list[Any] = []
         """NumPy views of the counters. Reading a parameter waits for all launched work, which deadlocks inside a
         launch.
         """
-        self.uncounted = not counts or len(counts) < len(inner)
+        self.lacks_counter = not counts or len(counts) < len(inner)
         """True if some optimizer has no counter. A step without an update then looks like one whose update no hook
         saw.
         """
-        self.counting = not self.uncounted and all(_of_mindspore(optimizer) for optimizer in optimizers)
+        self.counter_trusted = not self.lacks_counter and all(_is_builtin(optimizer) for optimizer in optimizers)
         """True if the counters work: they increased in the last step in which an update was seen.
 
         MindSpore's own optimizers are trusted from the start, which matters if loss scaling begins with overflows.
@@ -66,7 +66,7 @@ class OptimizerUpdates:
     @property
     def updates(self) -> int:
         """Return the number of updates started since the job began, summed over all optimizers."""
-        if self.uncounted:
+        if self.lacks_counter:
             return self._counted
         views = [step.asnumpy() for step in self._steps] if self._device else self._views
         return sum(int(view.reshape(-1)[0]) for view in views)
@@ -81,14 +81,14 @@ class OptimizerUpdates:
         """Return True if an update has started but not finished."""
         return bool(self._open)
 
-    def learn(self, before: int) -> None:
+    def check_counter(self, before: int) -> None:
         """Check at a step boundary that the counters increased. `before` is `updates` at the previous boundary."""
         if self.hooked:
-            self.counting = not self.uncounted and self.updates > before
+            self.counter_trusted = not self.lacks_counter and self.updates > before
 
     def forget(self) -> None:
         """Reset the per-step flags at a step boundary."""
-        self.hooked = self.twice = False
+        self.hooked = self.fired_twice = False
         self._fired.clear()
         self._open.clear()
 
@@ -100,10 +100,10 @@ class OptimizerUpdates:
         """Set the update count to that of the loaded checkpoint."""
         self._counted = updates
 
-    def begins(self, optimizer: int) -> None:
+    def on_update_begin(self, optimizer: int) -> None:
         """Handle the start of an update by the optimizer with this index. It runs inside a step and never raises."""
         self._fence()
-        self.twice |= optimizer in self._fired and not self._handles
+        self.fired_twice |= optimizer in self._fired and not self._handles
         self._fired.add(optimizer)
         self.hooked = True
         self._counted += 1
@@ -116,19 +116,19 @@ class OptimizerUpdates:
 
     def _before(self, number: int) -> Callable[..., None]:
         def before(cell: Any, inputs: Any) -> None:
-            if in_compiled():  # @jit.cond: True
+            if is_compiling():  # @jit.cond: True
                 return  # MindSpore also compiles the hooks of cells that a compiled function calls
             begins()
 
         def begins() -> None:
-            self.begins(number)
+            self.on_update_begin(number)
             self._open.add(number)
 
         return before
 
     def _after(self, number: int) -> Callable[..., None]:
         def after(cell: Any, inputs: Any, outputs: Any) -> None:
-            if in_compiled():  # @jit.cond: True
+            if is_compiling():  # @jit.cond: True
                 return
             ends()
 
@@ -138,6 +138,6 @@ class OptimizerUpdates:
         return after
 
 
-def _of_mindspore(optimizer: Any) -> bool:
+def _is_builtin(optimizer: Any) -> bool:
     """Return True if the optimizer's update is MindSpore's own code and not a subclass's override."""
     return str(type(optimizer).construct.__module__).startswith("mindspore.nn.optim.")

@@ -6,9 +6,9 @@ from importlib import metadata
 
 from baftd.errors import UsageError
 
-__all__ = ["OLDEST", "check_versions", "installed"]
+__all__ = ["MIN_VERSION", "check_versions", "installed_version"]
 
-OLDEST = (2, 8)
+MIN_VERSION = (2, 8)
 """The oldest MindSpore version that the adapter was tested with. Version 2.7 stores parameters differently."""
 
 
@@ -17,24 +17,24 @@ def check_versions(mindspore: str | None = None, numpy: str | None = None) -> No
 
     The arguments are version strings and default to the installed versions. Neither package is imported.
     """
-    mindspore = installed("mindspore") if mindspore is None else mindspore
-    numpy = installed("numpy") if numpy is None else numpy
+    mindspore = installed_version("mindspore") if mindspore is None else mindspore
+    numpy = installed_version("numpy") if numpy is None else numpy
     if not mindspore:
         raise UsageError("MindSpore is not installed.", hint="Run `pip install '.[mindspore]'` in the baftd checkout.")
-    if _numbers(mindspore) < OLDEST:
-        oldest = ".".join(map(str, OLDEST))
+    if _parse_version(mindspore) < MIN_VERSION:
+        oldest = ".".join(map(str, MIN_VERSION))
         raise UsageError(
             f"MindSpore {mindspore} is too old: baft_mindspore needs {oldest} or newer.",
             hint=f"pip install 'mindspore>={oldest}'",
         )
-    if _numbers(numpy) >= (2,):
+    if _parse_version(numpy) >= (2,):
         raise UsageError(
             f"MindSpore {mindspore} does not work with numpy {numpy}: datasets and bfloat16 fail.",
             hint="pip install 'numpy<2'",
         )
 
 
-def installed(package: str) -> str:
+def installed_version(package: str) -> str:
     """Return the version of an importable package, or "". Its distribution name may differ (`mindspore-dev`)."""
     try:
         return metadata.version(package)
@@ -43,7 +43,7 @@ def installed(package: str) -> str:
         return metadata.version(names[0]) if names else ""
 
 
-def _numbers(version: str) -> tuple[int, ...]:
+def _parse_version(version: str) -> tuple[int, ...]:
     """Return the leading numeric components: "2.7.1.post1" -> (2, 7, 1)."""
     found = []
     for part in version.split("."):

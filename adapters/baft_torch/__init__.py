@@ -121,11 +121,11 @@ def attach(
         job, **identity._asdict(), settings=settings, strict=strict, framework="torch", audit=audit
     )  # fmt: skip
     try:
-        job_layout = JobLayout(session.rank, session.world, _degrees(parallel, session), names, layout)
+        job_layout = JobLayout(session.rank, session.world, _resolve_parallel(parallel, session), names, layout)
         models = ModelTree(model, schedule, world=session.world, layout=job_layout)
         state = TrainingState(models, optimizers.optimizers, stable)
         session.stages, session.coordinates = models.stages, models.coordinates()
-        for name, remark, count in state.remarks():
+        for name, remark, count in state.rank_local_warnings():
             get_logger("torch").bind(job=session.job, rank=session.rank).warning(
                 "own_tensors", name=name, tensors=count, note=f"saved as rank-local: {remark}"
             )
@@ -137,7 +137,7 @@ def attach(
         raise
 
 
-def _degrees(parallel: str | ParallelDescription | None, session: Session) -> ParallelDescription | None:
+def _resolve_parallel(parallel: str | ParallelDescription | None, session: Session) -> ParallelDescription | None:
     """Parse `attach(parallel=)` or the setting. Raise UsageError if it is invalid or does not match the world size."""
     given = session.settings.parallel if parallel is None else parallel
     if isinstance(given, ParallelDescription):

@@ -10,10 +10,10 @@ import torch
 
 from baftd.errors import TryAgain
 
-__all__ = ["Agreement"]
+__all__ = ["FlagReducer"]
 
 
-class Agreement:
+class FlagReducer:
     """Reduces Boolean flags over a process group.
 
     Without an initialized group, or in a group of one, each call returns this rank's own flags.
@@ -30,9 +30,9 @@ class Agreement:
         self._group = group
         self._timeout = timedelta(seconds=timeout)
         dist = torch.distributed
-        self.alone = not dist.is_available() or not dist.is_initialized() or dist.get_world_size(group) == 1
+        self.is_local = not dist.is_available() or not dist.is_initialized() or dist.get_world_size(group) == 1
         """True if there is no other rank to communicate with."""
-        self.complete = world == 1 or not self.alone
+        self.covers_all_ranks = world == 1 or not self.is_local
         """True if the results include every rank of the job."""
 
     def any(self, flags: Sequence[bool]) -> list[bool]:
@@ -41,7 +41,7 @@ class Agreement:
         Raises:
             TryAgain: The reduction timed out or failed, which means that another rank has failed.
         """
-        if self.alone:
+        if self.is_local:
             return list(flags)
         dist = torch.distributed
         device = torch.device("cpu")

@@ -14,8 +14,8 @@ from baft_client.restore.checkpoint_reader import SavedShards
 from baft_client.session import Session
 from baft_client.source import Resumed, Source
 from baft_torch import _rng
-from baft_torch._agreement import Agreement
-from baft_torch._common import Common
+from baft_torch._agreement import FlagReducer
+from baft_torch._common import SharedState
 from baft_torch._custom_state import CustomState
 from baft_torch._data import DataState
 from baft_torch._extra import ExtraState
@@ -24,12 +24,12 @@ from baft_torch._hyperparameters import Hyperparameters
 from baft_torch._observe import PipelineObserver
 from baft_torch._reshard import plan_reshard
 from baft_torch._restart_checks import RestartChecks
-from baft_torch._restore import differences, load
+from baft_torch._restore import find_mismatches, load
 from baft_torch._schedulers import saved_schedulers
 from baft_torch._state import TrainingState
 from baft_torch._tensors import is_dtensor
 from baft_torch._unwrap import OptimizerSet, merges_states
-from baft_torch._waits import Waits
+from baft_torch._waits import WaitTracker
 from baftd.errors import FormatError, ModelMismatch, UsageError
 
 __all__ = ["Checkpointer"]
@@ -76,8 +76,8 @@ class Checkpointer(LoopCheckpointer):
             tree.is_wrapper = tree.optimizer in optimizers.wrappers
             given = optimizers.given[tree.index : tree.index + 1]
             tree.attached_as = type(given[0]).__name__ if given else None
-        self._data = DataState(loader, self._say_once)
-        self._custom = CustomState(state, optimizers, self._say_once)
+        self._data = DataState(loader, self._warn_once)
+        self._custom = CustomState(state, optimizers, self._warn_once)
         self._hooks: UpdateHooks = UpdateHooks(optimizers.optimizers, self._before_update, optimizers.wrappers)
         super().__init__(session, self._hooks, framework="torch")
         self._state = state
@@ -91,8 +91,8 @@ class Checkpointer(LoopCheckpointer):
         self._check_extras = False
         self._saved_hyperparameters: bytes | None = None
         self._resume_step = 0
-        self._agreement = Agreement(group, world=session.world, timeout=session.settings.rendezvous_timeout)
-        self.waits = Waits(
+        self._reducer = FlagReducer(group, world=session.world, timeout=session.settings.rendezvous_timeout)
+        self.waits = WaitTracker(
             session.windows,
             session.recorder,
             modules=state.models.given,
@@ -151,8 +151,8 @@ class Checkpointer(LoopCheckpointer):
         """
         if self._step is not None:
             raise UsageError("resume() was called twice.")
-        self._state.models.shard()
-        self._state.follow()
+        self._state.models.reshard_fsdp()
+        self._state.track_changes()
         extra, optimizers = self._extra.objects, [*self._optimizers, *self._wrappers]
         self._hyperparameters = Hyperparameters(self._optimizers, saved_schedulers(extra, optimizers), extra, keep)
         self._checks = RestartChecks(self._state, extra, optimizers)
@@ -194,7 +194,7 @@ class Checkpointer(LoopCheckpointer):
 
     def _report(self, findings: Iterable[tuple[str, str]]) -> None:
         for event, message in findings:
-            self._say_once(event, message)
+            self._warn_once(event, message)
 
     def _detach(self) -> None:
         if self._observer is not None:
@@ -233,19 +233,19 @@ class Checkpointer(LoopCheckpointer):
         return self._state.identities()
 
     def _marks_now(self) -> object:
-        return self._state.marks()
+        return self._state.fingerprint()
 
     def _unready(self) -> str:
         if self._hooks.updates == 0 and self._optimizers:
             return "the optimizer has not run yet, so its state tensors are unknown"
-        if not self._moved and self._gradients_alive():
+        if not self._updated_last_step and self._has_nonzero_gradients():
             return (
                 "gradient accumulation is in progress (nonzero gradients, no update): call ckpt.step() after "
                 "zero_grad()"
             )
         return ""
 
-    def _gradients_alive(self) -> bool:
+    def _has_nonzero_gradients(self) -> bool:
         """Return True if any gradient is nonzero.
 
         After an update this is harmless, because the loop may clear gradients at the start of the next step. Without an
@@ -253,10 +253,10 @@ class Checkpointer(LoopCheckpointer):
         """
         groups = [group for each in self._optimizers for group in each.param_groups]
         grads = [param.grad for group in groups for param in group["params"] if param.grad is not None]
-        return any(_holds_something(grad) for grad in grads)
+        return any(_is_nonzero(grad) for grad in grads)
 
     def _small(self) -> dict[str, object]:
-        aux_state = self._state.small()
+        aux_state = self._state.aux_state()
         aux_state["format"] = FORMAT
         # Read the loader before the RNGs: some loaders draw random numbers in state_dict().
         aux_state.update(self._data.state())
@@ -284,16 +284,16 @@ class Checkpointer(LoopCheckpointer):
     def _load(self, resumed: Resumed) -> None:
         if resumed.shards is not None:
             with self._optimizers_as_saved(resumed.shards.small(0)):
-                self._load_shards(resumed.shards)
+                self._load_resharded(resumed.shards)
         elif resumed.image is not None:
             with self._optimizers_as_saved(resumed.image.small):
-                self._load_image(resumed.image)
+                self._load_own_shard(resumed.image)
 
     @contextmanager
-    def _optimizers_as_saved(self, small: Any) -> Iterator[None]:
+    def _optimizers_as_saved(self, aux_state: Any) -> Iterator[None]:
         """Load through the outer objects if release 0.1.0 saved a container's merged state as one optimizer."""
         state = self._state
-        if "hyperparameters" in _known_format(small) or not any(map(merges_states, self._given)):
+        if "hyperparameters" in _check_format(aux_state) or not any(map(merges_states, self._given)):
             yield
             return
         self._state = TrainingState(state.models, self._given)
@@ -305,9 +305,9 @@ class Checkpointer(LoopCheckpointer):
             tree.walk()
         state.rebuild()
 
-    def _load_image(self, image: Any) -> None:
+    def _load_own_shard(self, image: Any) -> None:
         """Load the shard that this rank saved, without resharding."""
-        aux_state = _known_format(image.small)
+        aux_state = _check_format(image.small)
         if not self._data.matches(aux_state):
             had = "a" if "loader" in aux_state else "no"
             raise ModelMismatch(
@@ -317,20 +317,24 @@ class Checkpointer(LoopCheckpointer):
         load(image, self._state, aux_state)
         for tree in self._state.optimizers[len(aux_state["optimizers"]) :]:
             if not tree.state:
-                self._say_once("state_not_loaded", f"the checkpoint has no state for the wrapped {tree.kind}")
+                self._warn_once("state_not_loaded", f"the checkpoint has no state for the wrapped {tree.kind}")
         self._custom.load(aux_state.get("custom", {}))
         self._saved_hyperparameters = aux_state.get("hyperparameters")
         self._extra.load(aux_state.get("extra", {}))
-        self._data.load(aux_state, self._put_back(aux_state["rng"]))
+        self._data.load(aux_state, self._rng_restorer(aux_state["rng"]))
         image.verify_rest()
 
-    def _load_shards(self, shards: SavedShards) -> None:
+    def _load_resharded(self, shards: SavedShards) -> None:
         """Load from the shards of all saved ranks, resharding them unless every rank's layout is unchanged."""
-        aux_states = {rank: _known_format(shards.small(rank)) for rank in range(shards.world)}
+        aux_states = {rank: _check_format(shards.small(rank)) for rank in range(shards.world)}
         own_state = aux_states.get(self.rank)
-        same = shards.world == self.world and own_state is not None and self._fits(shards.image(self.rank), own_state)
-        if self._agreement.all(same):
-            self._load_image(shards.image(self.rank))
+        same = (
+            shards.world == self.world
+            and own_state is not None
+            and self._matches_layout(shards.image(self.rank), own_state)
+        )
+        if self._reducer.all(same):
+            self._load_own_shard(shards.image(self.rank))
             return
         plan = plan_reshard(
             shards,
@@ -339,33 +343,33 @@ class Checkpointer(LoopCheckpointer):
             rank=self.rank,
             extra=self._extra.names,
             loader=self._data.attached is not None,
-            agreement=self._agreement,
+            reducer=self._reducer,
         )
         self._custom.prepare_load({name for aux_state in aux_states.values() for name in aux_state.get("custom", {})})
         plan.apply(self._state)
         self._custom.load(plan.common.custom)
         nearest = aux_states[self.rank % shards.world]
-        if [each["params"] for each in nearest["optimizers"]] == [t.names_of_groups for t in self._state.optimizers]:
+        if [each["params"] for each in nearest["optimizers"]] == [t.group_param_names for t in self._state.optimizers]:
             self._saved_hyperparameters = nearest.get("hyperparameters")
         if "batches" in nearest:
             self._data.cursor.load(nearest["batches"], None)
-        for message in plan.said:
-            self._say_once("reshard", message)
+        for message in plan.notes:
+            self._warn_once("reshard", message)
         self._load_common(plan.common)
-        self._say_not_carried(shards, plan.common)
+        self._log_not_carried(shards, plan.common)
 
-    def _fits(self, image: Any, small: Mapping[str, Any]) -> bool:
+    def _matches_layout(self, image: Any, aux_state: Mapping[str, Any]) -> bool:
         """Return True if this rank has the same layout as the rank that saved the given shard."""
         self._state.rebuild()
         return (
-            self._data.matches(small)
-            and set(small.get("extra", {})) == self._extra.names
-            and not differences(image, self._state, small)
+            self._data.matches(aux_state)
+            and set(aux_state.get("extra", {})) == self._extra.names
+            and not find_mismatches(image, self._state, aux_state)
         )
 
-    def _load_common(self, common: Common) -> None:
+    def _load_common(self, common: SharedState) -> None:
         """Load the auxiliary state that was identical on all saved ranks."""
-        self._extra.load(common.extra, partly=True)
+        self._extra.load(common.extra, allow_missing=True)
 
         def restore_rng() -> None:
             # Generators that are not restored keep their current state.
@@ -373,15 +377,15 @@ class Checkpointer(LoopCheckpointer):
             carried = {**common.rng}
             if "generators" in carried:
                 carried["generators"] = {**now.get("generators", {}), **carried["generators"]}
-            self._put_back({**now, **carried})()
+            self._rng_restorer({**now, **carried})()
 
         self._data.load({} if common.loader is None else {"loader": common.loader, "extra": common.extra}, restore_rng)
 
-    def _say_not_carried(self, shards: SavedShards, common: Common) -> None:
+    def _log_not_carried(self, shards: SavedShards, common: SharedState) -> None:
         self._not_carried = common.not_carried
         reasons = defaultdict(list)
         for name in common.not_carried:
-            reasons[common.why[name]].append(name)
+            reasons[common.reasons[name]].append(name)
         for why, names in reasons.items():
             # Every rank finds the same items, so only rank 0 warns. Module states are the exception: they vary by rank.
             shared = self.rank != 0 and not any(name.startswith("modules.") for name in names)
@@ -392,23 +396,23 @@ class Checkpointer(LoopCheckpointer):
                 note=f"not restored when resharding from {shards.world} to {self.world} ranks: {why}",
             )
 
-    def _put_back(self, saved: Mapping[str, Any]) -> Callable[[], None]:
+    def _rng_restorer(self, saved: Mapping[str, Any]) -> Callable[[], None]:
         def restore_rng() -> None:
             for message in _rng.restore(dict(saved), self._generators):
-                self._say_once("random_numbers", message)
+                self._warn_once("random_numbers", message)
 
         return restore_rng
 
 
-def _known_format(small: Any) -> dict[str, Any]:
+def _check_format(aux_state: Any) -> dict[str, Any]:
     """Return the auxiliary state, or raise FormatError if this adapter cannot read its version."""
-    if not isinstance(small, dict) or small.get("format") != FORMAT:
-        actual = small.get("format") if isinstance(small, dict) else type(small).__name__
+    if not isinstance(aux_state, dict) or aux_state.get("format") != FORMAT:
+        actual = aux_state.get("format") if isinstance(aux_state, dict) else type(aux_state).__name__
         raise FormatError(f"unsupported auxiliary state in the checkpoint: expected format {FORMAT}, got {actual!r}.")
-    return small
+    return aux_state
 
 
-def _holds_something(grad: torch.Tensor) -> bool:
+def _is_nonzero(grad: torch.Tensor) -> bool:
     """Return True if this rank's shard of a gradient has a nonzero element. Does not communicate."""
     local = grad._local_tensor if is_dtensor(grad) else grad
     return local.layout is not torch.strided or bool(local.count_nonzero())

@@ -13,11 +13,11 @@ from typing import Any
 
 from baftd.checkpoint.serialization.state_tree import encode
 
-__all__ = ["Common", "agreed", "common_state"]
+__all__ = ["SharedState", "all_equal", "select_shared_state"]
 
 
 @dataclass
-class Common:
+class SharedState:
     """Auxiliary state to load after resharding. Values are in their saved form (state trees)."""
 
     extra: dict[str, Any] = field(default_factory=dict)
@@ -29,29 +29,29 @@ class Common:
     loader: Mapping[str, Any] | None = None
     not_carried: tuple[str, ...] = ()
     """Sorted names of what is not restored: "extra.<name>", "modules.<name>", "rng.<generator>", "dataloader"."""
-    why: dict[str, str] = field(default_factory=dict)
+    reasons: dict[str, str] = field(default_factory=dict)
     """A short reason for each name in `not_carried`."""
 
-    def leave(self, name: str, why: str) -> None:
+    def mark_not_carried(self, name: str, reason: str) -> None:
         """Record an item that is not restored, and the reason."""
-        self.why[name] = why
-        self.not_carried = tuple(sorted(self.why))
+        self.reasons[name] = reason
+        self.not_carried = tuple(sorted(self.reasons))
 
 
-def agreed(values: Mapping[int, Any]) -> bool:
+def all_equal(values: Mapping[int, Any]) -> bool:
     """Return True if the values of all ranks have identical encodings."""
     encoded = iter(values.values())
     first = encode(next(encoded))
     return all(encode(value) == first for value in encoded)
 
 
-def common_state(
-    smalls: Mapping[int, Mapping[str, Any]],
+def select_shared_state(
+    aux_states: Mapping[int, Mapping[str, Any]],
     *,
     modules: Mapping[str, str],
     saved_modules: Mapping[int, Mapping[str, Any]],
-    same_data: str,
-) -> Common:
+    data_mismatch: str,
+) -> SharedState:
     """Split the auxiliary state of all saved ranks into what is restored and what is not.
 
     Args:
@@ -60,36 +60,40 @@ def common_state(
         saved_modules: Extra states of modules, by rank and base name.
         data_mismatch: Why the saved data position is invalid in the new layout, or "" if it is valid.
     """
-    shared = Common()
-    _each(shared, "extra", shared.extra, {rank: aux_state.get("extra", {}) for rank, aux_state in smalls.items()})
-    _each(shared, "custom", shared.custom, {rank: aux_state.get("custom", {}) for rank, aux_state in smalls.items()})
+    shared = SharedState()
+    _merge_equal(
+        shared, "extra", shared.extra, {rank: aux_state.get("extra", {}) for rank, aux_state in aux_states.items()}
+    )
+    _merge_equal(
+        shared, "custom", shared.custom, {rank: aux_state.get("custom", {}) for rank, aux_state in aux_states.items()}
+    )
     states: dict[str, Any] = {}
     wanted = {rank: {k: v for k, v in items.items() if k in modules} for rank, items in saved_modules.items()}
-    _each(shared, "modules", states, wanted)
+    _merge_equal(shared, "modules", states, wanted)
     shared.modules = {modules[name]: state for name, state in states.items()}
-    rng = {rank: dict(aux_state.get("rng", {})) for rank, aux_state in smalls.items()}
+    rng = {rank: dict(aux_state.get("rng", {})) for rank, aux_state in aux_states.items()}
     generators = {rank: items.pop("generators", {}) for rank, items in rng.items()}
-    _each(shared, "rng", shared.rng, rng)
+    _merge_equal(shared, "rng", shared.rng, rng)
     named: dict[str, Any] = {}
-    _each(shared, "rng", named, generators)
+    _merge_equal(shared, "rng", named, generators)
     if named:
         shared.rng["generators"] = named
-    loaders = {rank: aux_state["loader"] for rank, aux_state in smalls.items() if "loader" in aux_state}
+    loaders = {rank: aux_state["loader"] for rank, aux_state in aux_states.items() if "loader" in aux_state}
     if loaders:
-        if not agreed(loaders):
-            shared.leave("dataloader", "the value differs between the ranks that saved it")
-        elif same_data:
-            shared.leave("dataloader", same_data)
+        if not all_equal(loaders):
+            shared.mark_not_carried("dataloader", "the value differs between the ranks that saved it")
+        elif data_mismatch:
+            shared.mark_not_carried("dataloader", data_mismatch)
         else:
             shared.loader = next(iter(loaders.values()))
     return shared
 
 
-def _each(found: Common, kind: str, into: dict[str, Any], items: Mapping[int, Mapping[str, Any]]) -> None:
+def _merge_equal(shared: SharedState, kind: str, into: dict[str, Any], items: Mapping[int, Mapping[str, Any]]) -> None:
     """Store each item that is equal on all ranks that saved it in `into`, and mark the others as not carried."""
     for name in dict.fromkeys(name for named in items.values() for name in named):
         values = {rank: named[name] for rank, named in items.items() if name in named}
-        if agreed(values):
+        if all_equal(values):
             into[name] = next(iter(values.values()))
         else:
-            found.leave(f"{kind}.{name}", "the value differs between the ranks that saved it")
+            shared.mark_not_carried(f"{kind}.{name}", "the value differs between the ranks that saved it")

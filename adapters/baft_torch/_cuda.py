@@ -27,17 +27,17 @@ from typing import Any
 import numpy as np
 import torch
 
-from baft_client.adapter.device_budget import PIECE, Gaps, Remainder
+from baft_client.adapter.device_budget import PIECE, GapEstimator, RemainingBytes
 from baft_client.source import Source
 from baftd.telemetry import get_logger
 
 __all__ = ["CudaCopier"]
 
-SAMPLED = 16
+SAMPLE_SIZE = 16
 """Number of elements per tensor sampled for the mutation check."""
-POLL = 0.0002
+POLL_INTERVAL = 0.0002
 """Seconds between event queries when the host has to wait."""
-GAPS = 4096
+MAX_PENDING_GAPS = 4096
 """Maximum number of gaps whose timing has not been read yet. Older ones are dropped."""
 
 _CUDA: Any = torch.cuda
@@ -45,14 +45,14 @@ _CUDA: Any = torch.cuda
 
 
 @dataclass
-class _Device:
+class _DeviceCopy:
     """The state of one snapshot on one device."""
 
     stream: Any
     """The copy stream."""
     stable: list[tuple[torch.Tensor, torch.Tensor]]
     """(source, destination) byte views for each stable tensor."""
-    remainder: Remainder
+    remainder: RemainingBytes
     """The bytes of `stable` that are not enqueued yet."""
     sampled: list[tuple[str, torch.Tensor]]
     """The stable tensors with their names, for the mutation check."""
@@ -71,12 +71,12 @@ class CudaCopier:
         self._registered: list[int] = []
         self._views: dict[tuple[int, int], torch.Tensor] = {}
         self._streams: dict[torch.device, Any] = {}
-        self._devices: dict[torch.device, _Device] = {}
-        self._inside = self._outside = self._late = 0
-        self._at_fence = self._refused = False
-        self._open: list[tuple[int, Any, Any]] = []
-        self._gaps: deque[tuple[int, Any, Any]] = deque(maxlen=GAPS)
-        self._lengths = Gaps()
+        self._devices: dict[torch.device, _DeviceCopy] = {}
+        self._window_bytes = self._background_bytes = self._barrier_bytes = 0
+        self._at_barrier = self._windows_disabled = False
+        self._open_gaps: list[tuple[int, Any, Any]] = []
+        self._gaps: deque[tuple[int, Any, Any]] = deque(maxlen=MAX_PENDING_GAPS)
+        self._gap_lengths = GapEstimator()
         self._log = get_logger("torch")
 
     def slots(self, ranges: Sequence[tuple[int, int]]) -> None:
@@ -107,10 +107,10 @@ class CudaCopier:
 
         If `gated`, enqueue only the volatile sources and leave the stable ones to the copy windows.
         """
-        self._forget()
+        self._reset()
         self._read_gaps()
-        self._inside = self._outside = self._late = 0
-        self._at_fence = False
+        self._window_bytes = self._background_bytes = self._barrier_bytes = 0
+        self._at_barrier = False
         by_device: dict[torch.device, list[tuple[Source, torch.Tensor, torch.Tensor]]] = {}
         for source, address in jobs:
             tensor = self._tensor_of(source)
@@ -118,7 +118,7 @@ class CudaCopier:
         for device, work in by_device.items():
             self._start_on(device, work)
             if not gated:
-                self._outside += self._enqueue(device, None)
+                self._background_bytes += self._enqueue(device, None)
 
     def _start_on(self, device: torch.device, work: list[tuple[Source, torch.Tensor, torch.Tensor]]) -> None:
         compute = _CUDA.current_stream(device)
@@ -127,15 +127,15 @@ class CudaCopier:
             copy_stream = self._streams[device] = _CUDA.Stream(device)
         stable = [(_bytes_of(tensor), view) for source, tensor, view in work if source.entry.kind == "stable"]
         sampled = [(source.entry.name, tensor) for source, tensor, _ in work if source.entry.kind == "stable"]
-        remainder = Remainder([tensor.numel() for tensor, _ in stable], PIECE)
-        copy = self._devices[device] = _Device(copy_stream, stable, remainder, sampled)
+        remainder = RemainingBytes([tensor.numel() for tensor, _ in stable], PIECE)
+        copy = self._devices[device] = _DeviceCopy(copy_stream, stable, remainder, sampled)
         with torch.no_grad(), _CUDA.device(device):
             for source, tensor, view in work:
                 if source.entry.kind == "volatile":
                     view.copy_(_bytes_of(tensor), non_blocking=True)
             copy.before = [_sample(tensor) for _, tensor in copy.sampled]
             copy_stream.wait_stream(compute)
-            copy.event = _recorded(copy_stream)
+            copy.event = _record_event(copy_stream)
 
     def anchor(self, ordinal: int, budget: int) -> None:
         """Enqueue up to `budget` bytes for the gap after the last launched kernel. Never blocks or raises.
@@ -143,16 +143,16 @@ class CudaCopier:
         Nothing is enqueued during graph capture, because the copy would become part of the graph. A CUDA error is
         logged once and defers the copy to the staging barrier. If it fails there too, the snapshot counts as torn.
         """
-        if self._at_fence or self._refused:
+        if self._at_barrier or self._windows_disabled:
             return
         try:
             if not _CUDA.is_current_stream_capturing():
                 self._anchor(ordinal, budget)
         except RuntimeError as error:
-            self._refuse(error)
+            self._disable_windows(error)
 
-    def _refuse(self, error: RuntimeError) -> None:
-        self._refused = True
+    def _disable_windows(self, error: RuntimeError) -> None:
+        self._windows_disabled = True
         self._log.warning(
             "no_windows",
             why=str(error),
@@ -164,21 +164,21 @@ class CudaCopier:
             compute = _CUDA.current_stream(device)
             start_event = _CUDA.Event(enable_timing=True)
             start_event.record(compute)
-            self._open.append((ordinal, start_event, compute))
-            share = self._lengths.share(ordinal, copy.remainder.left, PIECE)
+            self._open_gaps.append((ordinal, start_event, compute))
+            share = self._gap_lengths.share(ordinal, copy.remainder.left, PIECE)
             limit = budget if share is None else share
             if copy.remainder.left and limit > 0:
                 copy.stream.wait_event(start_event)
                 enqueued = self._enqueue(device, limit)
-                self._inside += enqueued
+                self._window_bytes += enqueued
                 if share is None:
                     budget -= enqueued
 
     def passed(self, ordinal: int) -> None:
         """Record the end of a gap, after the awaited operation has been launched. Never raises."""
         still_open = []
-        for number, start_event, compute in self._open:
-            if number != ordinal or self._refused:
+        for number, start_event, compute in self._open_gaps:
+            if number != ordinal or self._windows_disabled:
                 still_open.append((number, start_event, compute))
                 continue
             try:
@@ -187,8 +187,8 @@ class CudaCopier:
                     end_event.record(compute)
                     self._gaps.append((number, start_event, end_event))
             except RuntimeError as error:
-                self._refuse(error)
-        self._open = still_open
+                self._disable_windows(error)
+        self._open_gaps = still_open
 
     def _read_gaps(self) -> None:
         """Read the durations of the gaps that have completed."""
@@ -196,19 +196,19 @@ class CudaCopier:
         while self._gaps and self._gaps[0][2].query():
             number, start_event, end_event = self._gaps.popleft()
             durations.append((number, start_event.elapsed_time(end_event)))
-        self._lengths.learn(durations)
+        self._gap_lengths.record(durations)
 
     def rest(self) -> None:
         """Run the staging barrier: enqueue the remaining bytes and order later kernels after them. Never blocks."""
-        if self._at_fence:
+        if self._at_barrier:
             return
-        self._at_fence = True
-        self._open.clear()
+        self._at_barrier = True
+        self._open_gaps.clear()
         for device, copy in self._devices.items():
-            self._late += self._enqueue(device, None)
+            self._barrier_bytes += self._enqueue(device, None)
             with torch.no_grad(), _CUDA.device(device), _CUDA.stream(copy.stream):
                 copy.after = [_sample(tensor) for _, tensor in copy.sampled]
-                copy.event = _recorded(copy.stream)
+                copy.event = _record_event(copy.stream)
             _CUDA.current_stream(device).wait_event(copy.event)
 
     def arrived(self) -> bool:
@@ -217,7 +217,7 @@ class CudaCopier:
 
     def copied(self) -> tuple[int, int, int]:
         """Return the stable bytes enqueued since `start`: in windows, outside windows, and at the staging barrier."""
-        return self._inside, self._outside, self._late
+        return self._window_bytes, self._background_bytes, self._barrier_bytes
 
     def flush(self, deadline: float) -> bool:
         """Run the staging barrier and wait for the copies. Return False if that takes over `deadline` seconds."""
@@ -226,14 +226,14 @@ class CudaCopier:
         while not self.arrived():
             if time.monotonic() > until:
                 return False
-            time.sleep(POLL)
+            time.sleep(POLL_INTERVAL)
         return True
 
     def cancel(self) -> None:
         """Wait until nothing writes to the slot, since an enqueued copy cannot be canceled."""
         for copy in self._devices.values():
             copy.event.synchronize()
-        self._forget()
+        self._reset()
 
     def check(self) -> str | None:
         """Return the name of a tensor whose sampled elements changed during the copy. Waits for the copy stream."""
@@ -246,9 +246,9 @@ class CudaCopier:
 
     # ------------------------------------------------------------ internals
 
-    def _forget(self) -> None:
+    def _reset(self) -> None:
         self._devices.clear()
-        self._open.clear()
+        self._open_gaps.clear()
 
     def _enqueue(self, device: torch.device, budget: int | None) -> int:
         """Enqueue up to `budget` of the remaining bytes (all if None), and return the number enqueued."""
@@ -259,7 +259,7 @@ class CudaCopier:
                 view[begin:end].copy_(tensor[begin:end], non_blocking=True)
                 enqueued += end - begin
             if enqueued:
-                copy.event = _recorded(copy.stream)
+                copy.event = _record_event(copy.stream)
         return enqueued
 
     def _view(self, address: int, nbytes: int) -> torch.Tensor:
@@ -271,7 +271,7 @@ class CudaCopier:
         return view
 
 
-def _recorded(stream: Any) -> Any:
+def _record_event(stream: Any) -> Any:
     """Record and return an event after all work enqueued on the stream."""
     event = _CUDA.Event()
     event.record(stream)
@@ -290,5 +290,5 @@ def _bytes_of(tensor: torch.Tensor) -> torch.Tensor:
 def _sample(tensor: torch.Tensor) -> torch.Tensor:
     """Return the bytes of up to SAMPLE_SIZE evenly spaced elements."""
     flat = _flat(tensor)
-    taken = flat[:: max(1, flat.numel() // SAMPLED)][:SAMPLED]
+    taken = flat[:: max(1, flat.numel() // SAMPLE_SIZE)][:SAMPLE_SIZE]
     return taken.clone(memory_format=torch.contiguous_format).view(torch.uint8)

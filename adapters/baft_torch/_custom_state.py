@@ -13,7 +13,7 @@ from typing import Any
 
 import torch
 
-from baft_torch._restore import keep_exact, preserve_containers
+from baft_torch._restore import preserve_containers, undo_casts
 from baft_torch._small import from_tree, to_tree, walk_values
 from baft_torch._state import LARGE_BUFFER, TrainingState
 from baft_torch._tensors import is_dtensor, is_sparse
@@ -47,7 +47,7 @@ class CustomState:
         """Find the `state_dict()` entries that the registered tensors omit. Call after every registration."""
         self._registered = {_storage(item.local) for item in self._state.items}
         for tree in self._state.optimizers:
-            self._registered.update(_storage(t) for t in _tensors(tree.state) if tree.whole or is_sparse(t))
+            self._registered.update(_storage(t) for t in _tensors(tree.state) if tree.is_opaque or is_sparse(t))
         self._skipped_keys = {}
         for name in self._objects:
             entries = self._try_state_dict(name)
@@ -183,7 +183,7 @@ class CustomState:
                 stack.enter_context(preserve_containers(tree.optimizer))
             self._objects[name].load_state_dict(entries.get(None, entries))
         for tree, values in zip(trees, exact, strict=True):
-            keep_exact(tree.state, values)
+            undo_casts(tree.state, values)
 
     def _load_attribute(self, wrapper: Any, key: str, saved: Mapping[str, Any]) -> None:
         live = getattr(wrapper, key, None)

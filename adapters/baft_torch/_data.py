@@ -14,7 +14,7 @@ from baft_torch._small import walk_values
 from baftd.errors import UsageError
 
 if TYPE_CHECKING:
-    from baft_torch._waits import Waits
+    from baft_torch._waits import WaitTracker
 
 __all__ = ["DataState"]
 
@@ -35,7 +35,7 @@ class DataState:
         self._resumed_step = 0
         self._unwatch: dict[bool, Callable[[], None]] = {}
 
-    def watch(self, waits: Waits, loader: Any = None) -> None:
+    def watch(self, waits: WaitTracker, loader: Any = None) -> None:
         """Copy snapshots while training waits for `loader`, by default the attached one."""
         attached = loader is None or loader is self._loader
         if attached in self._unwatch:
@@ -46,19 +46,19 @@ class DataState:
         """Remove all hooks from the loaders."""
         self.cursor.close()
         if self.attached is not None:
-            self.attached.disarm()
+            self.attached.remove_iter_hook()
             self.attached.skip_empty_pass = None
         while self._unwatch:
             self._unwatch.popitem()[1]()
         self.attached = self._loader = None  # do not keep the loader's workers alive
 
-    def batches(self, loader: Any, epochs: int, waits: Waits) -> Iterator[Any]:
+    def batches(self, loader: Any, epochs: int, waits: WaitTracker) -> Iterator[Any]:
         """Validate the arguments of `ckpt.batches()` and return its iterator."""
         self.cursor.validate(loader, epochs)
         saved = None
         if loader is self._loader:
             if self.attached is not None:
-                self.attached.disarm()
+                self.attached.remove_iter_hook()
                 saved = self._loaded.get("loader", {}).get("position")
             self.attached, self._needs_batches = None, False
         if self._resumed_step and not self.cursor.has_position:
@@ -120,19 +120,19 @@ class DataState:
             found["batches"] = self.cursor.state()
         return found
 
-    def matches(self, small: Mapping[str, Any]) -> bool:
+    def matches(self, aux_state: Mapping[str, Any]) -> bool:
         """Return True if the checkpoint and this run agree on whether a loader is attached."""
-        return self.attached is not None if "loader" in small else self.attached is None or "batches" in small
+        return self.attached is not None if "loader" in aux_state else self.attached is None or "batches" in aux_state
 
-    def load(self, small: Mapping[str, Any], restore_rng: Callable[[], None]) -> None:
+    def load(self, aux_state: Mapping[str, Any], restore_rng: Callable[[], None]) -> None:
         """Load the entries of `state()`, and call `restore_rng` at the point where the loader needs it."""
-        self._loaded = small
-        if self.attached is not None and "loader" in small:
-            self.attached.load(small["loader"], restore_rng)
+        self._loaded = aux_state
+        if self.attached is not None and "loader" in aux_state:
+            self.attached.load(aux_state["loader"], restore_rng)
         else:
             restore_rng()
-        if "batches" in small:
-            self.cursor.load(small["batches"], small.get("rng"))
+        if "batches" in aux_state:
+            self.cursor.load(aux_state["batches"], aux_state.get("rng"))
 
     def resumed(self, step: int) -> int:
         """Finish `resume()` and return its result, which is a `ResumeStep` at an epoch's last batch."""

@@ -26,11 +26,11 @@ _TAGS: dict[torch.dtype, str] = {
     torch.complex64: "C64",
     torch.complex128: "C128",
 }
-_QUANTISED = frozenset({torch.qint8, torch.quint8, torch.qint32, torch.quint4x2, torch.quint2x4})
+_QUANTIZED = frozenset({torch.qint8, torch.quint8, torch.qint32, torch.quint4x2, torch.quint2x4})
 
 for _name in dir(torch):
     _value = getattr(torch, _name)
-    if isinstance(_value, torch.dtype) and _value not in _QUANTISED:
+    if isinstance(_value, torch.dtype) and _value not in _QUANTIZED:
         # "float8_e4m3fnuz" -> "FLOAT8_E4M3FNUZ"; aliases such as torch.float are already in the table
         _TAGS.setdefault(_value, str(_value).removeprefix("torch.").upper())
 

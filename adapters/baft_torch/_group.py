@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 
-from baft_client.process.group import GroupIdentity, agree
+from baft_client.process.group import GroupIdentity, agree_on_identity
 from baftd.errors import RankError, UsageError
 
 __all__ = ["identify"]
@@ -38,10 +38,10 @@ def identify(group: Any = None, rank: int | None = None, world: int | None = Non
                     f"rank mismatch: the launcher set {variable}={value}, but the process group reports {expected}.",
                     hint="Pass the group whose ranks are the job's ranks as attach(group=).",
                 )
-    return agree(group_rank, size, partial(_share, dist, group), rank=rank, world=world)
+    return agree_on_identity(group_rank, size, partial(_broadcast_bytes, dist, group), rank=rank, world=world)
 
 
-def _share(dist: Any, group: Any, own: bytes) -> bytes:
+def _broadcast_bytes(dist: Any, group: Any, own: bytes) -> bytes:
     device = torch.device("cpu")
     if dist.get_backend(group) == "nccl":
         device = torch.device("cuda", torch.cuda.current_device())

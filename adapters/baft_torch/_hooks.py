@@ -86,14 +86,14 @@ class UpdateHooks:
         if id(optimizer) not in self._ids:
             return None
         if callable(kwargs.get("closure")):
-            return args, {**kwargs, "closure": self._first_return(id(optimizer), kwargs["closure"])}
+            return args, {**kwargs, "closure": self._wrap_closure(id(optimizer), kwargs["closure"])}
         # args[0] is the optimizer itself
         if len(args) > 1 and callable(args[1]):
-            return (args[0], self._first_return(id(optimizer), args[1]), *args[2:]), kwargs
+            return (args[0], self._wrap_closure(id(optimizer), args[1]), *args[2:]), kwargs
         self._begin(id(optimizer))
         return None
 
-    def _first_return(self, optimizer: int, closure: Callable[[], Any]) -> Callable[[], Any]:
+    def _wrap_closure(self, optimizer: int, closure: Callable[[], Any]) -> Callable[[], Any]:
         begun = False
 
         def wrapped() -> Any:

@@ -24,22 +24,22 @@ from typing import Any, TypeAlias
 
 import torch
 
-from baft_torch._placements import Part, Runs, parts_of, runs_of, strided_runs
-from baft_torch._tensors import is_dtensor, plain
+from baft_torch._placements import Chunk, Runs, chunks_of, runs_of, strided_runs
+from baft_torch._tensors import is_dtensor, local_tensor
 from baftd.checkpoint.sharding.mesh import ParallelDescription
-from baftd.checkpoint.sharding.ranges import Box, flat_boxes, outside, said, said_all, volume
+from baftd.checkpoint.sharding.ranges import Box, flat_boxes, format_box, format_boxes, is_out_of_bounds, volume
 from baftd.errors import FormatError, LayoutError, UsageError
 
 __all__ = [
     "Declared",
-    "Held",
     "JobLayout",
     "LayoutSource",
-    "Origin",
+    "ShardSpec",
+    "TensorOrigin",
     "base_name",
-    "held_of_dtensor",
-    "parts_of_small",
-    "whole",
+    "dtensor_shard_spec",
+    "unregistered_chunks",
+    "unsharded",
 ]
 
 Declared: TypeAlias = "str | tuple[Sequence[int], Sequence[Any]] | None"
@@ -79,7 +79,7 @@ def base_name(name: str, stages: Collection[int]) -> str:
 
 
 @dataclass(frozen=True)
-class Held:
+class ShardSpec:
     """The shard of one tensor that a rank holds.
 
     It is computed for every tensor, since resharding needs to know what to read. `registered` tells whether the ranges
@@ -88,9 +88,9 @@ class Held:
 
     shape: tuple[int, ...]
     """Shape of the global tensor."""
-    parts: tuple[Part, ...]
+    chunks: tuple[Chunk, ...]
     """The rank's chunks in local order, or one empty chunk if it holds nothing."""
-    declared: bool
+    registered: bool
     """True if the ranges go into the tensor entries, so that equal names and ranges imply equal elements.
 
     If False, the tensor is saved as rank-local, and `shape` and `chunks` only describe what this rank needs to load.
@@ -101,37 +101,37 @@ class Held:
     """Why a tensor that looks sharded is saved as rank-local, as a clause for a message."""
     flat: tuple[int, int] | None = None
     """The range in the flattened global tensor, if the local tensor is a 1-D slice of it."""
-    cut: bool = False
+    is_sharded: bool = False
     """True if some rank holds only part of the tensor. With uneven sharding, another may still hold all of it."""
 
     @property
     def box(self) -> Box | None:
         """Return the box of the only chunk, or None if there are several."""
-        return self.parts[0].box if len(self.parts) == 1 else None
+        return self.chunks[0].box if len(self.chunks) == 1 else None
 
     @property
-    def bound(self) -> str:
+    def reshard_blocker(self) -> str:
         """Return why the saved tensor cannot be resharded: `problem`, or else `remark` for an unregistered shard."""
-        return self.problem or (self.remark if self.cut and not self.declared else "")
+        return self.problem or (self.remark if self.is_sharded and not self.registered else "")
 
     @property
-    def told(self) -> list[Any]:
+    def serialized_chunks(self) -> list[Any]:
         """Return the global shape and the chunk boxes as plain data. See `unregistered_chunks`."""
-        return [list(self.shape), [[list(span) for span in part.box] for part in self.parts]]
+        return [list(self.shape), [[list(span) for span in part.box] for part in self.chunks]]
 
-    def own(self, *, problem: str = "", remark: str = "") -> Held:
+    def as_rank_local(self, *, problem: str = "", remark: str = "") -> ShardSpec:
         """Return a copy that is saved as rank-local."""
-        return replace(self, declared=False, problem=problem or self.problem, remark=remark or self.remark)
+        return replace(self, registered=False, problem=problem or self.problem, remark=remark or self.remark)
 
 
-def whole(shape: Sequence[int], *, declared: bool) -> Held:
+def unsharded(shape: Sequence[int], *, registered: bool) -> ShardSpec:
     """Return the spec of a tensor that the rank holds in full."""
     box = tuple((0, int(size)) for size in shape)
-    return Held(tuple(int(size) for size in shape), (Part(box, box),), declared)
+    return ShardSpec(tuple(int(size) for size in shape), (Chunk(box, box),), registered)
 
 
 @dataclass(frozen=True)
-class Origin:
+class TensorOrigin:
     """What the module that owns a tensor implies about its replication."""
 
     stage: int | None = None
@@ -181,7 +181,7 @@ class JobLayout:
 
     # ------------------------------------------------------------ names
 
-    def name(self, prefix: str, path: str, tensor: torch.Tensor, origin: Origin) -> str:
+    def name(self, prefix: str, path: str, tensor: torch.Tensor, origin: TensorOrigin) -> str:
         """Return the saved name of a tensor. `prefix` is "model." followed by the stage or the model's key.
 
         With expert parallelism (`allreduce=False` on a parameter), each rank numbers its experts from 0. Without
@@ -200,7 +200,7 @@ class JobLayout:
             )
         return name
 
-    def _expert_prefix(self, tensor: torch.Tensor, origin: Origin) -> str:
+    def _expert_prefix(self, tensor: torch.Tensor, origin: TensorOrigin) -> str:
         if self.parallel is None or self.parallel.ep == 1 or not _is_expert(tensor):
             return ""
         if is_dtensor(tensor) and tensor.device_mesh.size() == origin.stage_ranks:
@@ -209,75 +209,77 @@ class JobLayout:
 
     # ------------------------------------------------------------ shards
 
-    def held(self, name: str, tensor: torch.Tensor, origin: Origin) -> Held:
+    def shard_spec(self, name: str, tensor: torch.Tensor, origin: TensorOrigin) -> ShardSpec:
         """Return this rank's shard of a parameter or buffer.
 
         Raises:
             LayoutError: The described sharding does not match the tensor.
             UnsupportedTensor: The tensor cannot be saved.
         """
-        plain(tensor, name)
-        explicit = self._by_hand(name, tensor)
+        local_tensor(tensor, name)
+        explicit = self._from_user_layout(name, tensor)
         if explicit is not None:
             return explicit
         if is_dtensor(tensor):
-            return self._of_dtensor(name, tensor, origin)
+            return self._from_dtensor(name, tensor, origin)
         if self.parallel is not None:
-            spec = self._of_attributes(name, tensor, origin)
+            spec = self._from_megatron_attributes(name, tensor, origin)
             if spec is not None:
                 return spec
         replicated = origin.replicated and not _is_expert(tensor)
-        return whole(tensor.shape, declared=replicated)
+        return unsharded(tensor.shape, registered=replicated)
 
-    def held_of_state(self, name: str, tensor: torch.Tensor, param: Held, param_shape: Sequence[int]) -> Held:
+    def state_shard_spec(
+        self, name: str, tensor: torch.Tensor, param: ShardSpec, param_shape: Sequence[int]
+    ) -> ShardSpec:
         """Return this rank's shard of an optimizer state tensor. `param` is the spec of its parameter."""
-        plain(tensor, name)
-        explicit = self._by_hand(name, tensor)
+        local_tensor(tensor, name)
+        explicit = self._from_user_layout(name, tensor)
         if explicit is not None:
             return explicit
         if is_dtensor(tensor):
-            spec = held_of_dtensor(name, tensor)
-            return spec if param.declared else spec.own(remark=param.remark)
+            spec = dtensor_shard_spec(name, tensor)
+            return spec if param.registered else spec.as_rank_local(remark=param.remark)
         if tensor.dim() and tuple(tensor.shape) == tuple(param_shape):
             return param
-        return self.derived(tensor.shape, param)
+        return self.derived_state_spec(tensor.shape, param)
 
-    def held_of_stray(self, name: str, tensor: torch.Tensor) -> Held:
+    def unattached_shard_spec(self, name: str, tensor: torch.Tensor) -> ShardSpec:
         """Return this rank's shard of an optimizer parameter that no attached module owns. Its name is not global."""
-        plain(tensor, name)
-        explicit = self._by_hand(name, tensor)
+        local_tensor(tensor, name)
+        explicit = self._from_user_layout(name, tensor)
         if explicit is not None:
             return explicit
         if not is_dtensor(tensor):
-            return whole(tensor.shape, declared=False)
-        spec = held_of_dtensor(name, tensor)
+            return unsharded(tensor.shape, registered=False)
+        spec = dtensor_shard_spec(name, tensor)
         remark = "it belongs to no attached module, so its name does not identify it across ranks"
-        return spec.own(remark=remark if spec.cut else "")
+        return spec.as_rank_local(remark=remark if spec.is_sharded else "")
 
     @staticmethod
-    def derived(shape: Sequence[int], param: Held) -> Held:
+    def derived_state_spec(shape: Sequence[int], param: ShardSpec) -> ShardSpec:
         """Return the spec of a plain optimizer state tensor whose `shape` differs from its parameter's."""
-        if not param.cut or not len(shape):
-            return whole(shape, declared=param.declared and not param.cut)
+        if not param.is_sharded or not len(shape):
+            return unsharded(shape, registered=param.registered and not param.is_sharded)
         return replace(
-            whole(shape, declared=False),
+            unsharded(shape, registered=False),
             problem=f"its shape {list(shape)} differs from that of its sharded parameter, so its sharding is unknown",
         )
 
-    def _of_dtensor(self, name: str, tensor: Any, origin: Origin) -> Held:
-        spec = held_of_dtensor(name, tensor)
+    def _from_dtensor(self, name: str, tensor: Any, origin: TensorOrigin) -> ShardSpec:
+        spec = dtensor_shard_spec(name, tensor)
         ranks = int(tensor.device_mesh.size())
-        if not spec.declared or self.parallel is not None or self.names is not None:
+        if not spec.registered or self.parallel is not None or self.names is not None:
             return spec
         if origin.stage_ranks is None or ranks == origin.stage_ranks:
             return spec
         where = "" if origin.stage is None else " of its stage"
-        return spec.own(
+        return spec.as_rank_local(
             remark=f"its device mesh covers {ranks} of the {origin.stage_ranks} ranks{where}, so other ranks may use "
             "its name for a different tensor (pass attach(parallel=) or attach(names=) to resolve this)"
         )
 
-    def _of_attributes(self, name: str, tensor: torch.Tensor, origin: Origin) -> Held | None:
+    def _from_megatron_attributes(self, name: str, tensor: torch.Tensor, origin: TensorOrigin) -> ShardSpec | None:
         """Infer the shard from the parallelism degrees and Megatron's attributes. Return None if they do not apply."""
         parallel = self.parallel
         assert parallel is not None
@@ -289,7 +291,7 @@ class JobLayout:
         if degree > 1 and is_sharded is None:
             return None
         if not is_sharded or degree == 1:
-            return whole(tensor.shape, declared=True)
+            return unsharded(tensor.shape, registered=True)
         dim, stride = int(getattr(tensor, "partition_dim", -1)), int(getattr(tensor, "partition_stride", 1))
         if not 0 <= dim < tensor.dim() or stride < 1 or tensor.shape[dim] % stride:
             raise LayoutError(
@@ -304,12 +306,12 @@ class JobLayout:
         index = coordinates["etp"] if expert and "etp" in coordinates else coordinates["tp"]
         runs: list[Runs] = [((0, size),) if size else () for size in shape]
         runs[dim] = strided_runs(runs[dim], stride, degree, index)
-        spec = Held(tuple(shape), parts_of(runs), declared=True, cut=True)
-        return _split(spec, frozenset({dim} if stride > 1 else ()))
+        spec = ShardSpec(tuple(shape), chunks_of(runs), registered=True, is_sharded=True)
+        return _check_strided(spec, frozenset({dim} if stride > 1 else ()))
 
     # ------------------------------------------------------------ explicit layout
 
-    def _by_hand(self, name: str, tensor: torch.Tensor) -> Held | None:
+    def _from_user_layout(self, name: str, tensor: torch.Tensor) -> ShardSpec | None:
         source = self.source
         given: Any = None
         if isinstance(source, Mapping):
@@ -320,13 +322,13 @@ class JobLayout:
                     break
         elif source is not None:
             given = source(name, tensor)
-        return None if given is None else self._declared(name, tensor, given)
+        return None if given is None else self._parse_user_spec(name, tensor, given)
 
-    def _declared(self, name: str, tensor: torch.Tensor, given: Any) -> Held:
+    def _parse_user_spec(self, name: str, tensor: torch.Tensor, given: Any) -> ShardSpec:
         local = tensor._local_tensor if is_dtensor(tensor) else tensor
         size = [int(each) for each in local.shape]
         if given in ("replicated", "own"):
-            return whole(size, declared=given == "replicated")
+            return unsharded(size, registered=given == "replicated")
         try:
             shape, ranges = given
             shape = tuple(int(each) for each in shape)
@@ -344,38 +346,42 @@ class JobLayout:
                 rank=self.rank,
             ) from error
         for box in boxes:
-            if outside(box, shape):
-                raise self._unfit(name, boxes, f"the range {said(box)} is outside the global shape {list(shape)}")
+            if is_out_of_bounds(box, shape):
+                raise self._range_error(
+                    name, boxes, f"the range {format_box(box)} is outside the global shape {list(shape)}"
+                )
         runs = [tuple(box[0] for box in boxes), *((each,) for each in boxes[0][1:])] if shape else []
         fits = [sum(stop - start for start, stop in each) for each in runs]
         if fits != size or any(box[1:] != boxes[0][1:] for box in boxes):
-            raise self._unfit(name, boxes, f"they do not match the local shape {size}")
-        parts = parts_of(runs if all(map(volume, boxes)) else [(each,) for each in boxes[0]])
-        return Held(shape, parts, declared=True, cut=sum(map(volume, boxes)) < prod(shape))
+            raise self._range_error(name, boxes, f"they do not match the local shape {size}")
+        parts = chunks_of(runs if all(map(volume, boxes)) else [(each,) for each in boxes[0]])
+        return ShardSpec(shape, parts, registered=True, is_sharded=sum(map(volume, boxes)) < prod(shape))
 
-    def _flat(self, name: str, shape: tuple[int, ...], span: tuple[int, int], size: list[int]) -> Held:
+    def _flat(self, name: str, shape: tuple[int, ...], span: tuple[int, int], size: list[int]) -> ShardSpec:
         start, stop = span
         if not 0 <= start <= stop <= prod(shape) or size != [stop - start]:
-            raise self._unfit(
+            raise self._range_error(
                 name,
                 [(span,)],
                 f"as a slice of the flattened shape {list(shape)}, they do not match the local shape {size}",
             )
         parts, offset = [], 0
         for box in flat_boxes(shape, start, stop):
-            parts.append(Part(box, ((offset, offset + volume(box)),)))
+            parts.append(Chunk(box, ((offset, offset + volume(box)),)))
             offset += volume(box)
-        empty = (Part(tuple((0, 0) for _ in shape), ((0, 0),)),)
-        return Held(shape, tuple(parts) or empty, declared=True, flat=span, cut=stop - start < prod(shape))
+        empty = (Chunk(tuple((0, 0) for _ in shape), ((0, 0),)),)
+        return ShardSpec(
+            shape, tuple(parts) or empty, registered=True, flat=span, is_sharded=stop - start < prod(shape)
+        )
 
-    def _unfit(self, name: str, boxes: Sequence[Box], why: str) -> LayoutError:
+    def _range_error(self, name: str, boxes: Sequence[Box], reason: str) -> LayoutError:
         return LayoutError(
-            f"invalid ranges {said_all(boxes)} in attach(layout=) for tensor {name!r} on rank {self.rank}: {why}.",
+            f"invalid ranges {format_boxes(boxes)} in attach(layout=) for tensor {name!r} on rank {self.rank}: {reason}.",
             hint="Multiple ranges of one tensor are concatenated along dimension 0 and must be equal in all other "
             "dimensions.",
             tensor=name,
             rank=self.rank,
-            ranges=said_all(boxes),
+            ranges=format_boxes(boxes),
         )
 
     def check_used(self, names: Sequence[str]) -> None:
@@ -389,10 +395,10 @@ class JobLayout:
                     )
 
 
-def parts_of_small(small: Mapping[str, Any]) -> dict[str, Any]:
+def unregistered_chunks(aux_state: Mapping[str, Any]) -> dict[str, Any]:
     """Return the `ShardSpec.serialized_chunks` of the shards that a rank saved as rank-local, by tensor name."""
     try:
-        found = json.loads(small.get("parts", "{}"))
+        found = json.loads(aux_state.get("parts", "{}"))
     except (TypeError, ValueError) as error:
         raise FormatError(f"invalid shard ranges in the auxiliary state: {error}.") from error
     if not isinstance(found, dict):
@@ -400,12 +406,12 @@ def parts_of_small(small: Mapping[str, Any]) -> dict[str, Any]:
     return found
 
 
-def held_of_dtensor(name: str, tensor: Any) -> Held:
+def dtensor_shard_spec(name: str, tensor: Any) -> ShardSpec:
     """Return this rank's shard of a DTensor. Raise LayoutError if the local shape contradicts the placements."""
     found = runs_of(tensor)
     local = tuple(int(size) for size in tensor._local_tensor.shape)
     if isinstance(found, str):
-        return replace(whole(local, declared=False), problem=found, remark=found)
+        return replace(unsharded(local, registered=False), problem=found, remark=found)
     expected = tuple(sum(stop - start for start, stop in each) for each in found.runs)
     if expected != local:
         raise LayoutError(
@@ -415,22 +421,24 @@ def held_of_dtensor(name: str, tensor: Any) -> Held:
             tensor=name,
         )
     shape = tuple(int(size) for size in tensor.shape)
-    return _split(Held(shape, parts_of(found.runs), declared=True, cut=found.cut), found.irregular)
+    return _check_strided(
+        ShardSpec(shape, chunks_of(found.runs), registered=True, is_sharded=found.is_sharded), found.irregular
+    )
 
 
-def _split(held: Held, irregular: frozenset[int]) -> Held:
+def _check_strided(spec: ShardSpec, irregular: frozenset[int]) -> ShardSpec:
     """Return the spec, marked as rank-local if ranks hold several ranges along a dimension other than 0.
 
     Ranges along dimension 0 are contiguous in the local tensor. Ranges along an inner dimension interleave in memory,
     and would need one entry per row.
     """
     if irregular <= {0}:
-        return held
+        return spec
     reason = (
         f"ranks hold several disjoint ranges of it along dimension {max(irregular)}, which is supported only for "
         "dimension 0"
     )
-    return held.own(problem=reason, remark=reason)
+    return spec.as_rank_local(problem=reason, remark=reason)
 
 
 def _is_expert(tensor: torch.Tensor) -> bool:

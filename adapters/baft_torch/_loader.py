@@ -23,7 +23,7 @@ from baftd.errors import UsageError
 from baftd.pipeline.events import EventKind
 
 if TYPE_CHECKING:
-    from baft_torch._waits import Waits
+    from baft_torch._waits import WaitTracker
 
 __all__ = [
     "USE_BATCHES", "LoaderState", "base_loader", "components", "generators_of", "has_state", "length_of",
@@ -40,7 +40,7 @@ class LoaderState:
     def __init__(self, loader: Any) -> None:
         """Wrap the loader. Raise UsageError if it cannot save and load its position."""
         self._loader = loader
-        self._disarm: Callable[[], None] | None = None
+        self._undo_iter_hook: Callable[[], None] | None = None
         self._base = base_loader(loader)
         self._yielded = 0
         self._batches_per_step = 1
@@ -60,7 +60,7 @@ class LoaderState:
 
     def state(self) -> dict[str, object]:
         """Return the loader's position, counting only the batches that it has yielded."""
-        if _is_untouched(self._loader):
+        if _has_no_iterator(self._loader):
             # state_dict() would create the iterator, which draws random numbers that training would not draw.
             state = getattr(self._loader, "next_iter_state", None)
             return {"iterated": False, "position": None if state is None else to_tree(state, "dataloader")}
@@ -74,7 +74,7 @@ class LoaderState:
 
     def step(self) -> None:
         """Record a step boundary."""
-        self.disarm()
+        self.remove_iter_hook()
         yielded = getattr(getattr(self._base, "_iterator", None), "_num_yielded", 0)
         self._batches_per_step = max(self._batches_per_step, yielded - self._yielded)
         self._yielded = yielded
@@ -100,7 +100,7 @@ class LoaderState:
         state = getattr(self._loader, "next_iter_state", None) or {}
         return self._yielded == length and not state.get("_iterator_finished")
 
-    def load(self, saved: Mapping[str, Any], put_back: Callable[[], None]) -> None:
+    def load(self, saved: Mapping[str, Any], restore_rng: Callable[[], None]) -> None:
         """Restore the position.
 
         `restore_rng` is called now. If the loader had an iterator when it was saved, it is called again after the next
@@ -120,17 +120,17 @@ class LoaderState:
         self._batches_per_step = saved.get("batches_per_step", 1)
         if "iteration" in saved:
             self._loader.iteration = saved["iteration"]
-        put_back()
+        restore_rng()
         if saved["iterated"]:
-            self._arm(put_back)
+            self._install_iter_hook(restore_rng)
 
-    def disarm(self) -> None:
+    def remove_iter_hook(self) -> None:
         """Stop restoring the RNGs on `iter()`. Once training has begun, new iterators are part of the run."""
-        if self._disarm is not None:
-            self._disarm()
-            self._disarm = None
+        if self._undo_iter_hook is not None:
+            self._undo_iter_hook()
+            self._undo_iter_hook = None
 
-    def _arm(self, put_back: Callable[[], None]) -> None:
+    def _install_iter_hook(self, restore_rng: Callable[[], None]) -> None:
         loader = self._base
         if isinstance(loader, DataLoader):
             # `DataLoader.__iter__` calls self._get_iterator(). StatefulDataLoader calls it twice if the saved epoch had
@@ -138,14 +138,14 @@ class LoaderState:
             original_get_iterator = loader._get_iterator
 
             def get_iterator() -> Any:
-                self.disarm()
+                self.remove_iter_hook()
                 iterator = original_get_iterator()
-                put_back()
+                restore_rng()
                 if self.skip_empty_pass is not None and self.skip_empty_pass():
                     next(iterator, None)  # StatefulDataLoader.__iter__ replaces a finished iterator
                 return iterator
 
-            self._disarm = _override(loader, "_get_iterator", get_iterator)
+            self._undo_iter_hook = _override(loader, "_get_iterator", get_iterator)
             return
         loader_type = type(loader)
         original_iter = getattr(loader_type, "__iter__", None)
@@ -155,9 +155,9 @@ class LoaderState:
         def iterate(instance: Any) -> Any:
             if instance is not loader:
                 return original_iter(instance)
-            self.disarm()
+            self.remove_iter_hook()
             iterator = original_iter(instance)
-            put_back()
+            restore_rng()
             if self.skip_empty_pass is not None and self.skip_empty_pass():
                 return _first_nonempty_pass(iterator, loader)
             return iterator
@@ -174,7 +174,7 @@ class LoaderState:
             loader_type.__iter__ = iterate
         except (AttributeError, TypeError):  # a type that cannot be patched
             return
-        self._disarm = disarm
+        self._undo_iter_hook = disarm
 
 
 def base_loader(loader: Any) -> Any:
@@ -233,15 +233,15 @@ def stream_is_stateless(loader: Any, state: object) -> bool:
     return all(item is None for path, item in walk_values(state) if path.endswith(_STREAM_KEYS))
 
 
-def watch_loader(loader: Any, waits: Waits) -> Callable[[], None]:
+def watch_loader(loader: Any, waits: WaitTracker) -> Callable[[], None]:
     """Report waits for the loader's workers to `waits`. Return a function that undoes this for future iterators."""
     loader = base_loader(loader)
     if not isinstance(loader, DataLoader):  # other loaders may be computing instead of waiting
         return lambda: None
     make = loader._get_iterator
     if getattr(loader, "_iterator", None) is not None:
-        _watched(loader._iterator, waits)
-    return _override(loader, "_get_iterator", lambda: _watched(make(), waits))
+        _watch_iterator(loader._iterator, waits)
+    return _override(loader, "_get_iterator", lambda: _watch_iterator(make(), waits))
 
 
 def _batches_yielded(state: Mapping[str, Any]) -> int:
@@ -260,7 +260,7 @@ def _first_nonempty_pass(iterator: Iterator[Any], loader: Any) -> Iterator[Any]:
         yield from loader
 
 
-def _is_untouched(loader: Any) -> bool:
+def _has_no_iterator(loader: Any) -> bool:
     """Return True for a StatefulDataLoader that has not created an iterator yet."""
     return hasattr(loader, "next_iter_state") and getattr(loader, "_iterator", 0) is None
 
@@ -279,7 +279,7 @@ def _override(owner: Any, name: str, method: Callable[..., Any]) -> Callable[[],
     return undo
 
 
-def _watched(iterator: Any, waits: Waits) -> Any:
+def _watch_iterator(iterator: Any, waits: WaitTracker) -> Any:
     """Instrument the iterator in place to report when it waits for its workers, and return it."""
     fetch = getattr(type(iterator), "_next_data", None)
     if fetch is None or not getattr(iterator, "_num_workers", 0):
@@ -288,7 +288,7 @@ def _watched(iterator: Any, waits: Waits) -> Any:
     reference = weakref.ref(iterator)
 
     def next_data() -> Any:
-        began = waits.begin_here(EventKind.WAIT_DATA)
+        began = waits.begin_if_training(EventKind.WAIT_DATA)
         try:
             return fetch(reference())
         finally:

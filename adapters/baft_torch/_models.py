@@ -10,12 +10,12 @@ from typing import Any, TypeAlias
 import torch
 from torch import nn
 
-from baft_torch._layout import JobLayout, Origin
+from baft_torch._layout import JobLayout, TensorOrigin
 from baft_torch._pipeline import Pipeline
 from baft_torch._tensors import is_dtensor
 from baftd.errors import UsageError
 
-__all__ = ["ModelLike", "ModelTree", "Named"]
+__all__ = ["ModelLike", "ModelTree", "NamedTensor"]
 
 ModelLike: TypeAlias = "nn.Module | Sequence[nn.Module] | Mapping[str, nn.Module]"
 
@@ -24,19 +24,19 @@ _WRAPPERS = ("_orig_mod", "_checkpoint_wrapped_module")
 
 
 @dataclass
-class Named:
+class NamedTensor:
     """A model tensor and its saved name."""
 
     name: str
     tensor: torch.Tensor
-    origin: Origin
+    origin: TensorOrigin
 
 
 @dataclass
 class _Root:
     prefix: str
     module: nn.Module
-    origin: Origin
+    origin: TensorOrigin
     """Origin of the module's parameters."""
     ignored: frozenset[str]
     """Parameters that DistributedDataParallel ignores."""
@@ -47,7 +47,7 @@ class _Root:
     """Data-parallel degree according to DistributedDataParallel or `fully_shard`, or None if unknown."""
 
     @property
-    def alone(self) -> Origin:
+    def unreplicated_origin(self) -> TensorOrigin:
         """Return the origin of buffers and ignored parameters, which are not kept equal across ranks."""
         return replace(self.origin, replicated=False)
 
@@ -69,23 +69,23 @@ class ModelTree:
         """
         self.layout = layout if layout is not None else JobLayout(world=world)
         modules = _modules(models)
-        self.pipeline = Pipeline.of([module for _, module in modules], schedule, self.layout)
+        self.pipeline = Pipeline.from_modules([module for _, module in modules], schedule, self.layout)
         self.given = [module for _, module in modules]
         """The modules passed to attach(), including their wrappers."""
         self._roots = [self._root(prefix, module) for prefix, module in modules]
-        self._parameters: dict[str, Named] = {}
+        self._parameters: dict[str, NamedTensor] = {}
         self._holders: list[tuple[dict[str, Any], int]] = []
         self._slots: list[tuple[dict[str, Any], str, object]] = []
         self._extra: list[tuple[str, nn.Module]] = []
-        self._buffers: list[tuple[str, dict[str, Any], str, Origin]] = []
+        self._buffers: list[tuple[str, dict[str, Any], str, TensorOrigin]] = []
         self.broadcast_buffers: list[str] = []
         """Buffers that DistributedDataParallel broadcasts from its first rank before each forward pass."""
         self._holder_columns: list[list[Any]] = []
         self._slot_columns: list[list[Any]] = []
-        self.shard()
+        self.reshard_fsdp()
         self.walk()
 
-    def shard(self) -> None:
+    def reshard_fsdp(self) -> None:
         """Free the unsharded parameters that an earlier forward pass, such as an evaluation, left in FSDP2 modules.
 
         They are not part of the state and would not reflect values loaded into the shards. Call this outside the
@@ -110,7 +110,7 @@ class ModelTree:
         self._holder_columns = [[each[i] for each in self._holders] for i in range(2)]
         self._slot_columns = [[each[i] for each in self._slots] for i in range(3)]
 
-    def _visit(self, root: _Root, path: str, module: nn.Module, before: dict[str, Named]) -> None:
+    def _visit(self, root: _Root, path: str, module: nn.Module, before: dict[str, NamedTensor]) -> None:
         inner = ".".join(part for part in path.split(".") if part and part not in _WRAPPERS)
         inner = f"{inner}." if inner else ""
         for holder in (module._parameters, module._buffers, module._modules):
@@ -128,7 +128,7 @@ class ModelTree:
             else:
                 self._slots.append((module._parameters, key, parameter))
             ignored = f"{path}.{key}".lstrip(".") in root.ignored
-            self._parameters[name] = Named(name, parameter, root.alone if ignored else root.origin)
+            self._parameters[name] = NamedTensor(name, parameter, root.unreplicated_origin if ignored else root.origin)
         for key, buffer in module._buffers.items():
             if key in module._non_persistent_buffers_set:
                 continue
@@ -136,7 +136,7 @@ class ModelTree:
                 self._slots.append((module._buffers, key, None))
             else:
                 name = self._name(root, inner + key, buffer)
-                self._buffers.append((name, module._buffers, key, root.alone))
+                self._buffers.append((name, module._buffers, key, root.unreplicated_origin))
                 if root.broadcast and f"{path}.{key}".lstrip(".") not in root.ignored:
                     self.broadcast_buffers.append(name)
         if type(module).get_extra_state is not nn.Module.get_extra_state:
@@ -184,16 +184,16 @@ class ModelTree:
         path = ".".join([root, *(part for part in key.split(".") if part not in _WRAPPERS)])
         return path in self._local_paths
 
-    def parameters(self) -> list[Named]:
+    def parameters(self) -> list[NamedTensor]:
         """Return every parameter once per name. Tied parameters have several names."""
         return list(self._parameters.values())
 
-    def buffers(self) -> Iterator[Named]:
+    def buffers(self) -> Iterator[NamedTensor]:
         """Yield the current persistent buffers. The forward pass may replace them."""
         for name, holder, key, origin in self._buffers:
             tensor = holder.get(key)
             if tensor is not None:
-                yield Named(name, tensor, origin)
+                yield NamedTensor(name, tensor, origin)
 
     def extra_states(self) -> dict[str, Any]:
         """Return the result of `get_extra_state()` by module name, for the modules that define it."""
@@ -212,7 +212,7 @@ class ModelTree:
         return tuple(sorted(self.pipeline.stages.values()))
 
     @property
-    def prefixed(self) -> tuple[int, ...]:
+    def prefixed_stages(self) -> tuple[int, ...]:
         """Return the stages that appear as "stage<k>." in tensor names. There are none if `names` is given."""
         return self.stages if self.layout.names is None else ()
 
@@ -238,7 +238,7 @@ class ModelTree:
             return self.layout.coordinates
         for named in (*self._parameters.values(), *self.buffers()):
             if is_dtensor(named.tensor):
-                mesh = _root_of(named.tensor.device_mesh)
+                mesh = _root_mesh(named.tensor.device_mesh)
                 names, coordinate = mesh.mesh_dim_names, mesh.get_coordinate()
                 if names and coordinate is not None and mesh.size() == self.layout.world:
                     return {name: int(index) for name, index in zip(names, coordinate, strict=True)}
@@ -264,11 +264,11 @@ class ModelTree:
             elif isinstance(getattr(module, "_orig_mod", None), nn.Module):
                 module = module._orig_mod  # type: ignore[assignment]
             else:
-                origin = Origin(stage, replicated, ranks)
+                origin = TensorOrigin(stage, replicated, ranks)
                 return _Root(prefix, module, origin, ignored, broadcast, replicas or _fsdp_replicas(module))
 
 
-def _root_of(mesh: Any) -> Any:
+def _root_mesh(mesh: Any) -> Any:
     """Return the root of a sub-mesh, or `mesh` itself if it has none or torch does not expose it."""
     root = getattr(mesh, "_get_root_mesh", None)
     return root() if callable(root) else mesh

@@ -24,7 +24,7 @@ from threading import get_ident
 from time import monotonic_ns
 from typing import TYPE_CHECKING, Any, ClassVar
 
-from baft_torch._pipeline import schedule_said, stages_of
+from baft_torch._pipeline import describe_schedule, stages_of
 from baftd.pipeline.events import EventKind
 from baftd.telemetry import get_logger
 
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from baft_client.session import Session
     from baft_client.windows.recorder import Recorder
     from baft_client.windows.tracker import Windows
-    from baft_torch._waits import Waits
+    from baft_torch._waits import WaitTracker
 
 __all__ = ["PipelineObserver"]
 
@@ -55,7 +55,7 @@ LOSS = "_maybe_compute_loss"
 """The schedule method that computes the loss after each forward on the last stage. It counts toward that forward."""
 
 
-class _Covers:
+class _NullWaitTracker:
     """Stand-in for `WaitTracker` when the observer has none."""
 
     covered = False
@@ -73,8 +73,8 @@ class PipelineObserver:
         recorder: Recorder,
         windows: Windows,
         *,
-        waits: Waits | None = None,
-        say: Callable[[str], None] | None = None,
+        waits: WaitTracker | None = None,
+        warn: Callable[[str], None] | None = None,
     ) -> None:
         """Install the patches.
 
@@ -86,51 +86,51 @@ class PipelineObserver:
             warn: Is called once with a message if the pipeline's waits cannot be traced.
         """
         self.add, self.enter, self.waited = recorder.add, windows.enter, windows.waited
-        self.covers = _Covers() if waits is None else waits
+        self.wait_tracker = _NullWaitTracker() if waits is None else waits
         """Its `covered` flag is set while this observer handles a wait, so that the wait is not counted twice."""
-        self.plain = False
+        self.infers_waits = False
         """True if waits cannot be traced, so that gaps between operations are used instead."""
-        self.trained = True
+        self.has_backward = True
         """True if the current step has backward passes."""
-        self._waits, self._windows, self._say = waits, windows, say
+        self._waits, self._windows, self._warn = waits, windows, warn
         self.pending = False
         """True if a forward or a gap (see below) must be closed before the next operation."""
-        self.awaits = False
+        self.expects_wait = False
         """True if the pipeline has other ranks and no wait has been seen yet."""
         self._forward: tuple[int, int, int, int] | None = None
         """(stage, micro-batch, begin, end) of a last-stage forward whose loss is not computed yet."""
-        self._gap = 0
+        self._gap_start = 0
         """End time of the last operation when waits are inferred from gaps, or 0 outside a gap."""
         self._patches: list[_Patch] = []
         stages = stages_of(schedule)
         try:
-            with _patching:
+            with _patch_lock:
                 self._install(schedule, stages)
         except BaseException:
             self.detach()
             raise
         if any(getattr(stage, "group_size", 1) > 1 for stage in stages):
-            self.awaits = True
+            self.expects_wait = True
             windows.register("pipeline")
 
     @classmethod
-    def attach(cls, schedule: Any, session: Session, waits: Waits | None = None) -> PipelineObserver:
+    def attach(cls, schedule: Any, session: Session, waits: WaitTracker | None = None) -> PipelineObserver:
         """Create an observer for a session and register the schedule with it. Call before the first step boundary."""
         log = get_logger("torch").bind(job=session.job, rank=session.rank)
-        session.schedule = schedule_said(schedule)
+        session.schedule = describe_schedule(schedule)
         return cls(
             schedule,
             session.recorder,
             session.windows,
             waits=waits,
-            say=lambda message: log.warning("plain_observation", note=message),
+            warn=lambda message: log.warning("plain_observation", note=message),
         )
 
     def detach(self) -> None:
         """Remove the patches. This is idempotent and safe during a step."""
-        with _patching:
+        with _patch_lock:
             while self._patches:
-                self._patches.pop().give_back(self)
+                self._patches.pop().release(self)
         self._windows.unregister("pipeline")
 
     def _install(self, schedule: Any, stages: list[Any]) -> None:
@@ -140,55 +140,57 @@ class PipelineObserver:
             for name, kind in OPERATIONS.items():
                 if callable(getattr(stage, name, None)):
                     loss = last and kind is FORWARD
-                    self._patch(stage, name, functools.partial(_operation, kind, int(stage.stage_index), loss))
+                    self._patch(stage, name, functools.partial(_wrap_operation, kind, int(stage.stage_index), loss))
             if last:
-                self._patch(schedule, LOSS, _loss)
+                self._patch(schedule, LOSS, _wrap_loss)
         modules = list(_modules_with_waits(type(schedule)))
         for module in modules:
-            self._patch(module, BATCH, _batch)
-            self._patch(module, WAIT, _wait)
+            self._patch(module, BATCH, _wrap_batch)
+            self._patch(module, WAIT, _wrap_wait)
         if not modules:
-            self._observe_plainly(f"{type(schedule).__module__} has no {BATCH} and {WAIT}")
+            self._fall_back_to_gaps(f"{type(schedule).__module__} has no {BATCH} and {WAIT}")
         # Patch step() last: it enables tracing, so other threads must find all the other wrappers in place.
-        self._patch(schedule, "step", functools.partial(_step, schedule))
+        self._patch(schedule, "step", functools.partial(_wrap_step, schedule))
 
-    def _patch(self, owner: Any, name: str, make: Make) -> None:
-        self._patches.append(_Patch.take(self, owner, name, make))
+    def _patch(self, owner: Any, name: str, make: WrapperFactory) -> None:
+        self._patches.append(_Patch.acquire(self, owner, name, make))
 
-    def _observe_plainly(self, why: str) -> None:
-        self.plain = True
-        if self._say is not None:
-            self._say(f"{why}: pipeline waits cannot be traced, so the gaps between operations are treated as waits.")
+    def _fall_back_to_gaps(self, reason: str) -> None:
+        self.infers_waits = True
+        if self._warn is not None:
+            self._warn(
+                f"{reason}: pipeline waits cannot be traced, so the gaps between operations are treated as waits."
+            )
 
     # ------------------------------------------------------------ called by the wrappers, in the training thread
 
-    def entered(self, now: int, trained: bool) -> None:
+    def on_step_begin(self, now: int, has_backward: bool) -> None:
         """Handle the start of a schedule step."""
-        self.trained, self._forward, self._gap, self.pending = trained, None, 0, False
+        self.has_backward, self._forward, self._gap_start, self.pending = has_backward, None, 0, False
         if self._waits is not None:
-            self._waits.schedule_entered()
-        if self.plain:
-            self._gap_begins(now)
+            self._waits.on_schedule_begin()
+        if self.infers_waits:
+            self._begin_gap(now)
 
-    def left(self, begin: int, end: int, returned: bool) -> None:
+    def on_step_end(self, begin: int, end: int, returned: bool) -> None:
         """Handle the end of a schedule step. `returned` is False if it raised."""
         if self.pending:
             self.end_pending(end)
-        self.add(SCHEDULE, -1, -1, begin, end, 0 if self.trained else 1)
-        if not (returned and self.trained):
+        self.add(SCHEDULE, -1, -1, begin, end, 0 if self.has_backward else 1)
+        if not (returned and self.has_backward):
             return
-        if self.awaits:
-            self.awaits = False
-            if not self.plain:
-                self._observe_plainly(f"the schedule does not call {WAIT}")
+        if self.expects_wait:
+            self.expects_wait = False
+            if not self.infers_waits:
+                self._fall_back_to_gaps(f"the schedule does not call {WAIT}")
         if self._waits is not None:
-            self._waits.schedule_returned()
+            self._waits.on_schedule_end()
 
     def end_pending(self, now: int) -> None:
         """Close the open gap, or a forward that no loss followed, because an operation or a wait begins."""
         self.pending = False
-        if self._gap:
-            self._gap_ends(now)
+        if self._gap_start:
+            self._end_gap(now)
         if self._forward is not None:
             stage, micro, begin, end = self._forward
             self._forward = None
@@ -204,24 +206,24 @@ class PipelineObserver:
             stage, micro, begin, _ = self._forward
             self._forward, self.pending = None, False
             self.add(FORWARD, stage, micro, begin, now)
-            if self.plain:
-                self._gap_begins(now)
+            if self.infers_waits:
+                self._begin_gap(now)
 
-    def _gap_begins(self, now: int) -> None:
-        self._gap, self.pending = now, True
-        self.covers.covered = True
+    def _begin_gap(self, now: int) -> None:
+        self._gap_start, self.pending = now, True
+        self.wait_tracker.covered = True
         self.enter(WAIT_MIXED)
 
-    def _gap_ends(self, now: int) -> None:
-        begin, self._gap = self._gap, 0
+    def _end_gap(self, now: int) -> None:
+        begin, self._gap_start = self._gap_start, 0
         self._windows.leave()
-        self.covers.covered = False
+        self.wait_tracker.covered = False
         self.add(WAIT_MIXED, -1, -1, begin, now)
 
     def operation_ended(self, kind: EventKind, stage: int, micro: int, begin: int, end: int) -> None:
         """Record an operation and start a gap. Used when waits are inferred from gaps."""
         self.add(kind, stage, micro, begin, end)
-        self._gap_begins(end)
+        self._begin_gap(end)
 
 
 def _modules_with_waits(kind: type) -> Iterator[Any]:
@@ -243,17 +245,17 @@ def _modules_with_waits(kind: type) -> Iterator[Any]:
 
 _running: dict[int, tuple[PipelineObserver, ...]] = {}
 """Observers of the schedule whose step() is running, by thread ID. Calls outside step() are not traced."""
-_patching = threading.RLock()
+_patch_lock = threading.RLock()
 
 
-class _Works(list[Any]):
+class _TaggedWorks(list[Any]):
     """A list of `Work` objects, tagged with the kind of wait."""
 
     __slots__ = ("kind",)
     kind: EventKind
 
 
-Make = Callable[[Callable[..., Any], list[PipelineObserver]], Callable[..., Any]]
+WrapperFactory = Callable[[Callable[..., Any], list[PipelineObserver]], Callable[..., Any]]
 """Builds a wrapper from the wrapped function and the list of observers that use it."""
 
 
@@ -265,19 +267,19 @@ class _Patch:
 
     _all: ClassVar[dict[tuple[int, str], _Patch]] = {}
 
-    def __init__(self, owner: Any, name: str, make: Make) -> None:
+    def __init__(self, owner: Any, name: str, make: WrapperFactory) -> None:
         self._owner, self._name = owner, name
         self._users: list[PipelineObserver] = []
-        self._own = name in vars(owner)
-        self._before = getattr(owner, name)
+        self._was_own_attribute = name in vars(owner)
+        self._original = getattr(owner, name)
         # A module imported while torch's function was patched holds our wrapper instead of the original.
-        inner = self._before.__wrapped__ if self._before in _wrappers else self._before
+        inner = self._original.__wrapped__ if self._original in _wrappers else self._original
         self._wrapper = functools.wraps(inner)(make(inner, self._users))
         _wrappers.add(self._wrapper)
         setattr(owner, name, self._wrapper)
 
     @classmethod
-    def take(cls, user: PipelineObserver, owner: Any, name: str, make: Make) -> _Patch:
+    def acquire(cls, user: PipelineObserver, owner: Any, name: str, make: WrapperFactory) -> _Patch:
         """Return the existing patch, or install one, and add `user` to its users."""
         patch = cls._all.get((id(owner), name))
         if patch is None:
@@ -285,7 +287,7 @@ class _Patch:
         patch._users.append(user)
         return patch
 
-    def give_back(self, user: PipelineObserver) -> None:
+    def release(self, user: PipelineObserver) -> None:
         """Remove `user`, and uninstall the wrapper if it was the last.
 
         If other code has wrapped the wrapper since, it stays as a pass-through and is reused by the next observer.
@@ -294,13 +296,13 @@ class _Patch:
         if self._users or vars(self._owner).get(self._name) is not self._wrapper:
             return
         del self._all[id(self._owner), self._name]
-        if self._own:
-            setattr(self._owner, self._name, self._before)
+        if self._was_own_attribute:
+            setattr(self._owner, self._name, self._original)
         else:
             delattr(self._owner, self._name)
 
 
-def _step(schedule: Any, inner: Callable[..., Any], users: list[PipelineObserver]) -> Callable[..., Any]:
+def _wrap_step(schedule: Any, inner: Callable[..., Any], users: list[PipelineObserver]) -> Callable[..., Any]:
     """Wrap `schedule.step()`, which `schedule.eval()` also calls."""
 
     def step(*args: Any, **kwargs: Any) -> Any:
@@ -314,7 +316,7 @@ def _step(schedule: Any, inner: Callable[..., Any], users: list[PipelineObserver
         _running[thread] = observers
         try:
             for observer in observers:
-                observer.entered(begin, has_backward)
+                observer.on_step_begin(begin, has_backward)
             result = inner(*args, **kwargs)
             returned = True
             return result
@@ -325,19 +327,19 @@ def _step(schedule: Any, inner: Callable[..., Any], users: list[PipelineObserver
             else:
                 _running[thread] = outer
             for observer in observers:
-                observer.left(begin, end, returned)
+                observer.on_step_end(begin, end, returned)
 
     return step
 
 
-def _operation(
+def _wrap_operation(
     kind: EventKind, stage: int, loss: bool, inner: Callable[..., Any], _: list[PipelineObserver]
 ) -> Callable[..., Any]:
     """Wrap a stage method. If `loss` is True, the operation ends only after the loss is computed."""
 
     def operation(*args: Any, **kwargs: Any) -> Any:
         observers = _running.get(get_ident())
-        if observers is None or (kind is not FORWARD and not observers[0].trained):
+        if observers is None or (kind is not FORWARD and not observers[0].has_backward):
             return inner(*args, **kwargs)  # Evaluation steps also call the backward methods, which do nothing there.
         begin = monotonic_ns()
         for observer in observers:
@@ -354,16 +356,16 @@ def _operation(
         for observer in observers:
             if loss:
                 observer.forward_ended(stage, micro, begin, end)
-            elif observer.plain:
+            elif observer.infers_waits:
                 observer.operation_ended(what, stage, micro, begin, end)
             else:
                 observer.add(what, stage, micro, begin, end)
         return result
 
-    return _by_position(inner, operation)
+    return _with_positional_args(inner, operation)
 
 
-def _by_position(inner: Callable[..., Any], operation: Callable[..., Any]) -> Callable[..., Any]:
+def _with_positional_args(inner: Callable[..., Any], operation: Callable[..., Any]) -> Callable[..., Any]:
     """Return a wrapper that passes keyword arguments to `operation` by position, since `**` costs 0.5 us per call.
 
     Return `operation` itself unless `inner` has the same signature as the method of torch's stages.
@@ -387,7 +389,7 @@ def _parameters(function: Callable[..., Any]) -> list[tuple[str, Any, Any]]:
     return [(each.name, each.kind, each.default) for each in found]
 
 
-def _loss(inner: Callable[..., Any], _: list[PipelineObserver]) -> Callable[..., Any]:
+def _wrap_loss(inner: Callable[..., Any], _: list[PipelineObserver]) -> Callable[..., Any]:
     """Wrap the schedule's loss computation."""
 
     def loss(*args: Any, **kwargs: Any) -> Any:
@@ -400,7 +402,7 @@ def _loss(inner: Callable[..., Any], _: list[PipelineObserver]) -> Callable[...,
     return loss
 
 
-def _batch(inner: Callable[..., Any], _: list[PipelineObserver]) -> Callable[..., Any]:
+def _wrap_batch(inner: Callable[..., Any], _: list[PipelineObserver]) -> Callable[..., Any]:
     """Wrap `_batch_p2p` to tag the returned works as sends, receives or both."""
 
     def batch(p2p_ops: Any, desc: Any = None, **more: Any) -> Any:
@@ -410,7 +412,7 @@ def _batch(inner: Callable[..., Any], _: list[PipelineObserver]) -> Callable[...
             works = inner(p2p_ops) if desc is None else inner(p2p_ops, desc=desc)
         if not works or type(works) is not list or get_ident() not in _running:
             return works
-        tagged = _Works(works)
+        tagged = _TaggedWorks(works)
         first = p2p_ops[0].op.__name__
         tagged.kind = _DIRECTIONS.get(first, WAIT_MIXED)
         if len(p2p_ops) > 1 and any(other.op.__name__ != first for other in p2p_ops):
@@ -423,26 +425,26 @@ def _batch(inner: Callable[..., Any], _: list[PipelineObserver]) -> Callable[...
 _DIRECTIONS = {"irecv": WAIT_RECV, "isend": WAIT_SEND}
 
 
-def _wait(inner: Callable[..., Any], _: list[PipelineObserver]) -> Callable[..., Any]:
+def _wrap_wait(inner: Callable[..., Any], _: list[PipelineObserver]) -> Callable[..., Any]:
     """Wrap `_wait_batch_p2p` in a copy window."""
 
     def wait(work: Any, *args: Any, **kwargs: Any) -> Any:
         observers = _running.get(get_ident())
         if observers is None or not work:
             return inner(work, *args, **kwargs)
-        kind = work.kind if type(work) is _Works else WAIT_MIXED
+        kind = work.kind if type(work) is _TaggedWorks else WAIT_MIXED
         began = 0
         for observer in observers:
             if observer.pending:
                 observer.end_pending(monotonic_ns())
-            observer.awaits = False
-            observer.covers.covered = True
+            observer.expects_wait = False
+            observer.wait_tracker.covered = True
             began = observer.enter(kind)
         try:
             return inner(work, *args, **kwargs) if args or kwargs else inner(work)
         finally:
             for observer in observers:
                 observer.waited(kind, began)
-                observer.covers.covered = False
+                observer.wait_tracker.covered = False
 
     return wait

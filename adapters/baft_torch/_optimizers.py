@@ -15,13 +15,13 @@ from typing import Any
 import torch
 
 from baft_torch._small import KIND, to_tree
-from baft_torch._tensors import is_dtensor, is_sparse, plain
+from baft_torch._tensors import is_dtensor, is_sparse, local_tensor
 from baft_torch._unwrap import inner_optimizers, is_zero
 from baftd.errors import UsageError
 
-__all__ = ["MOVING", "OptimizerTree", "StateTensor", "placement_of"]
+__all__ = ["MAX_STRUCTURE_CHANGES", "OptimizerTree", "StateTensor", "placement_of"]
 
-MOVING = 5
+MAX_STRUCTURE_CHANGES = 5
 """Number of consecutive step boundaries with a changed set of state tensors after which an optimizer is saved
 opaquely.
 """
@@ -47,7 +47,7 @@ class OptimizerTree:
     def __init__(self, index: int, optimizer: Any, name_of: Callable[[torch.Tensor, int, int], str]) -> None:
         self.index = index
         self.optimizer = optimizer
-        self.whole = isinstance(optimizer, torch.optim.LBFGS)
+        self.is_opaque = isinstance(optimizer, torch.optim.LBFGS)
         """True if the entire state is saved as auxiliary state, because its set of tensors changes from step to
         step.
         """
@@ -63,12 +63,12 @@ class OptimizerTree:
         self._groups: list[list[str]] = []
         self._dicts: list[tuple[dict[Any, Any], int]] = []
         self._slots: list[tuple[dict[Any, Any], Any, Any]] = []
-        self._others: list[tuple[str, dict[Any, Any], Any]] = []
+        self._non_tensors: list[tuple[str, dict[Any, Any], Any]] = []
         self._nested: list[torch.Tensor] = []
-        self._odd: dict[str, Any] = {}
+        self._placement_overrides: dict[str, Any] = {}
         self._ids: list[int] = []
         self._state_ids: list[int] = []
-        self._moved = 0
+        self._consecutive_changes = 0
         self._zero = is_zero(optimizer)
         if self._zero and getattr(optimizer, "_overlap_with_ddp", False):
             raise UsageError(
@@ -96,7 +96,7 @@ class OptimizerTree:
         return not self._zero or bool(self.optimizer._param_to_rank[param] == self.optimizer.rank)
 
     @property
-    def names_of_groups(self) -> list[list[str]]:
+    def group_param_names(self) -> list[list[str]]:
         """Return the parameter names of each group."""
         return self._groups
 
@@ -110,19 +110,19 @@ class OptimizerTree:
         before = [each.name for each in self.tensors]
         state = self.state
         self.params, self.tensors, self._groups = [], [], []
-        self._dicts, self._slots, self._others, self._nested, self._odd = [], [], [], [], {}
+        self._dicts, self._slots, self._non_tensors, self._nested, self._placement_overrides = [], [], [], [], {}
         for g, group in enumerate(self.optimizer.param_groups):
             names = [self._name_of(param, g, i) for i, param in enumerate(group["params"])]
             self._groups.append(names)
             self.params += zip(names, group["params"], strict=True)
         self._ids = self._param_ids()
         self._state_ids = list(map(id, state.values()))
-        if self.whole:
+        if self.is_opaque:
             return
         for name, param in self.params:
             if param in state:  # state is a defaultdict, so indexing would create the entry
                 self._walk_param(name, param, state[param])
-        self._judge(before, [each.name for each in self.tensors])
+        self._track_structure_change(before, [each.name for each in self.tensors])
 
     def _walk_param(self, name: str, param: torch.Tensor, state: dict[Any, Any]) -> None:
         self._dicts.append((state, len(state)))
@@ -132,9 +132,9 @@ class OptimizerTree:
                 self._add(path, value, param, name)
                 self._slots.append((state, key, value))
                 continue
-            self._others.append((name, state, key))
+            self._non_tensors.append((name, state, key))
             if isinstance(key, str):
-                for inner, tensor in _inside(value, path):
+                for inner, tensor in _nested_tensors(value, path):
                     self._add(inner, tensor, param, name)
                     self._nested.append(tensor)
 
@@ -142,19 +142,26 @@ class OptimizerTree:
         self.tensors.append(StateTensor(path, tensor, param, param_name))
         override = placement_of(tensor, param)
         if override:
-            self._odd[path] = override
+            self._placement_overrides[path] = override
 
-    def _judge(self, before: list[str], after: list[str]) -> None:
-        self._moved = self._moved + 1 if before and before != after else 0
-        if self._moved >= MOVING:
-            self.whole = True
-            self.tensors, self._slots, self._others, self._dicts, self._nested, self._odd = [], [], [], [], [], {}
+    def _track_structure_change(self, before: list[str], after: list[str]) -> None:
+        self._consecutive_changes = self._consecutive_changes + 1 if before and before != after else 0
+        if self._consecutive_changes >= MAX_STRUCTURE_CHANGES:
+            self.is_opaque = True
+            self.tensors, self._slots, self._non_tensors, self._dicts, self._nested, self._placement_overrides = (
+                [],
+                [],
+                [],
+                [],
+                [],
+                {},
+            )
 
     def changed(self) -> bool:
         """Return True if a tensor or parameter was added, removed or replaced since `walk()`."""
         if self._ids != self._param_ids():
             return True
-        if self.whole:
+        if self.is_opaque:
             return False
         for state, count in self._dicts:  # plain loops: this runs at every snapshot, and generators are slower
             if len(state) != count:
@@ -164,13 +171,13 @@ class OptimizerTree:
                 return True
         if list(map(id, self.state.values())) != self._state_ids and self._dicts_replaced():
             return True
-        if not self._others:
-            self._moved = 0
+        if not self._non_tensors:
+            self._consecutive_changes = 0
             return False
-        nested = [t for name, state, key in self._others for _, t in _inside(state.get(key), "")]
+        nested = [t for name, state, key in self._non_tensors for _, t in _nested_tensors(state.get(key), "")]
         same = len(nested) == len(self._nested) and all(a is b for a, b in zip(nested, self._nested, strict=True))
         if same:
-            self._moved = 0
+            self._consecutive_changes = 0
         return not same
 
     def _dicts_replaced(self) -> bool:
@@ -186,7 +193,7 @@ class OptimizerTree:
     def _param_ids(self) -> list[int]:
         return [id(param) for group in self.optimizer.param_groups for param in group["params"]]
 
-    def small(self) -> dict[str, Any]:
+    def aux_state(self) -> dict[str, Any]:
         """Return the group options and the non-tensor state as plain data.
 
         These keys of the result are part of the checkpoint format: "whole" is the entire state of an opaque optimizer,
@@ -205,7 +212,7 @@ class OptimizerTree:
         }
         if self.is_wrapper:
             found["wrapper"] = "stateless" if self._only_delegates() else "stateful"
-        if self.whole:
+        if self.is_opaque:
             names: dict[Any, str] = dict(enumerate(name for name, _ in self.params))
             if self.is_wrapper:
                 packed = {name: self.state[param] for name, param in self.params if param in self.state}
@@ -214,7 +221,7 @@ class OptimizerTree:
             found["whole"] = {names.get(key, key): to_tree(v, f"{where}.state.{key}") for key, v in packed.items()}
             return found
         other: dict[str, dict[Any, Any]] = {}
-        for name, state, key in self._others:
+        for name, state, key in self._non_tensors:
             value = state[key]
             if value is not None and type(value) not in (int, float, bool, str):
                 if isinstance(key, str):
@@ -226,7 +233,7 @@ class OptimizerTree:
             for key, value in self.state.items()
             if not isinstance(key, torch.Tensor)
         } if len(self.state) != len(self._dicts) else {}  # fmt: skip
-        for field, value in (("other", other), ("free", free), ("odd", self._odd)):
+        for field, value in (("other", other), ("free", free), ("odd", self._placement_overrides)):
             if value:
                 found[field] = value
         return found
@@ -242,17 +249,17 @@ def placement_of(tensor: torch.Tensor, param: torch.Tensor) -> dict[str, Any] | 
         override["device"] = tensor.device.type
     same_shape = is_dtensor(param) and tensor.dim() > 0 and tensor.shape == param.shape
     if is_dtensor(tensor):
-        placements = [_spell(each) for each in tensor.placements]
-        usual = same_shape and placements == [_spell(each) for each in param.placements]  # type: ignore[attr-defined]
+        placements = [_encode_placement(each) for each in tensor.placements]
+        usual = same_shape and placements == [_encode_placement(each) for each in param.placements]  # type: ignore[attr-defined]
         if not usual:
             override["placements"] = placements
             override["shape"] = list(tensor.shape)
-    elif is_dtensor(param) and tensor.dim() > 0 and tensor.shape == plain(param, "").shape:
+    elif is_dtensor(param) and tensor.dim() > 0 and tensor.shape == local_tensor(param, "").shape:
         override["plain"] = True
     return override or None
 
 
-def _spell(placement: Any) -> list[Any]:
+def _encode_placement(placement: Any) -> list[Any]:
     """Encode a DTensor placement as plain data: kind, dimension and split factor."""
     if placement.is_replicate():
         return ["replicate"]
@@ -261,17 +268,17 @@ def _spell(placement: Any) -> list[Any]:
     return ["shard", placement.dim, getattr(placement, "split_factor", 1)]
 
 
-def _inside(value: object, path: str) -> Iterator[tuple[str, torch.Tensor]]:
+def _nested_tensors(value: object, path: str) -> Iterator[tuple[str, torch.Tensor]]:
     """Yield (name, tensor) for the dense tensors nested in a container."""
     if isinstance(value, torch.Tensor):
         if not is_sparse(value):
             yield path, value
     elif isinstance(value, dict):
         for key, item in value.items():
-            yield from _inside(item, f"{path}.{key}")
+            yield from _nested_tensors(item, f"{path}.{key}")
     elif isinstance(value, list | tuple):
         for i, item in enumerate(value):
-            yield from _inside(item, f"{path}.{i}")
+            yield from _nested_tensors(item, f"{path}.{i}")
 
 
 def _with_references(value: object, path: str) -> object:

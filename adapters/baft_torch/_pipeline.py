@@ -8,12 +8,12 @@ from typing import Any
 
 from torch import nn
 
-from baft_client.snapshot.controller import ScheduleSaid
+from baft_client.snapshot.controller import ScheduleInfo
 from baft_torch._layout import JobLayout
 from baftd.errors import UsageError
 from baftd.pipeline.events import EventKind, pack_order
 
-__all__ = ["Pipeline", "schedule_said", "stages_of"]
+__all__ = ["Pipeline", "describe_schedule", "stages_of"]
 
 KINDS = {
     "F": EventKind.FORWARD,
@@ -25,7 +25,7 @@ KINDS = {
 """Event kinds by the value of torch's `_ComputationType`."""
 TRANSFERS = frozenset({"SEND_F", "RECV_F", "SEND_B", "RECV_B", "UNSHARD", "RESHARD"})
 """Values of `_ComputationType` that are communication, not computation."""
-LONGEST_ORDER = 1 << 20
+MAX_ORDER_BYTES = 1 << 20
 """Maximum size in bytes of a packed operation order in one message."""
 
 
@@ -44,10 +44,10 @@ class Pipeline:
         return self.stages.get(id(module))
 
     @classmethod
-    def of(cls, modules: Sequence[nn.Module], schedule: Any, layout: JobLayout) -> Pipeline:
+    def from_modules(cls, modules: Sequence[nn.Module], schedule: Any, layout: JobLayout) -> Pipeline:
         """Find this rank's stages. Raise UsageError if the schedule has none or they conflict with `parallel`."""
         if schedule is not None:
-            return cls._of_schedule(schedule, layout)
+            return cls._from_schedule(schedule, layout)
         parallel = layout.parallel
         if parallel is None or parallel.pp == 1:
             return cls(stage_ranks=layout.world)
@@ -62,7 +62,7 @@ class Pipeline:
         return cls(stages, parallel.virtual_stages, layout.world // parallel.pp)
 
     @classmethod
-    def _of_schedule(cls, schedule: Any, layout: JobLayout) -> Pipeline:
+    def _from_schedule(cls, schedule: Any, layout: JobLayout) -> Pipeline:
         stages = [stage for stage in stages_of(schedule) if isinstance(getattr(stage, "submod", None), nn.Module)]
         if not stages:
             raise UsageError(
@@ -91,7 +91,7 @@ def stages_of(schedule: Any) -> list[Any]:
     return [stage for stage in found if hasattr(stage, "stage_index")]
 
 
-def schedule_said(schedule: Any) -> ScheduleSaid | None:
+def describe_schedule(schedule: Any) -> ScheduleInfo | None:
     """Describe a schedule for the daemon, or return None if it has no stages.
 
     `order` is empty if torch has no operation table or an inconsistent one. The order is then derived from the
@@ -103,7 +103,7 @@ def schedule_said(schedule: Any) -> ScheduleSaid | None:
     own = [int(stage.stage_index) for stage in stages]
     micro = int(getattr(schedule, "_n_microbatches", 0) or 0)
     pipeline_rank = int(getattr(stages[0], "group_rank", 0) or 0)
-    return ScheduleSaid(
+    return ScheduleInfo(
         name=type(schedule).__name__,
         ranks=int(getattr(stages[0], "group_size", 0) or 0),
         place=pipeline_rank,
@@ -114,17 +114,17 @@ def schedule_said(schedule: Any) -> ScheduleSaid | None:
     )
 
 
-def _order(schedule: Any, place: int, own: Sequence[int], micro: int) -> bytes:
+def _order(schedule: Any, pipeline_rank: int, own: Sequence[int], micro: int) -> bytes:
     table = getattr(schedule, "pipeline_order_with_comms", None) or getattr(schedule, "pipeline_order", None)
-    row = table.get(place) if isinstance(table, Mapping) else None
+    row = table.get(pipeline_rank) if isinstance(table, Mapping) else None
     operations = None if row is None else _operations(row)
     if not operations or {stage for _, stage, _ in operations} != set(own):
         return b""
     operations = _numbered_from_zero(operations, micro)
-    if not _is_whole(operations, own, micro):
+    if not _is_complete(operations, own, micro):
         return b""
     packed = pack_order(operations)
-    return packed if len(packed) <= LONGEST_ORDER else b""
+    return packed if len(packed) <= MAX_ORDER_BYTES else b""
 
 
 def _operations(row: Sequence[Any]) -> list[tuple[EventKind, int, int]] | None:
@@ -160,7 +160,7 @@ def _numbered_from_zero(found: list[tuple[EventKind, int, int]], micro: int) -> 
     return [(kind, stage, number - (kind is EventKind.FORWARD)) for kind, stage, number in found]
 
 
-def _is_whole(found: list[tuple[EventKind, int, int]], own: Sequence[int], micro: int) -> bool:
+def _is_complete(found: list[tuple[EventKind, int, int]], own: Sequence[int], micro: int) -> bool:
     """Return True if each micro-batch has one forward and one backward (full or split) on every local stage."""
     all_micro_batches = list(range(micro))
 

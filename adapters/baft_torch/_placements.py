@@ -16,13 +16,13 @@ from typing import Any, NamedTuple, TypeAlias
 
 from baftd.checkpoint.sharding.ranges import Box
 
-__all__ = ["Cutting", "Part", "Runs", "parts_of", "runs_of", "strided_runs"]
+__all__ = ["Chunk", "Runs", "Sharding", "chunks_of", "runs_of", "strided_runs"]
 
 Runs: TypeAlias = tuple[tuple[int, int], ...]
 
 
 @dataclass(frozen=True)
-class Part:
+class Chunk:
     """A rectangular block of a global tensor, and its position in the local tensor."""
 
     box: Box
@@ -31,7 +31,7 @@ class Part:
     """Position in the local tensor. It has the extents of `box`, or is 1-D if the rank holds a flattened range."""
 
     @property
-    def where(self) -> tuple[slice, ...]:
+    def slices(self) -> tuple[slice, ...]:
         """Return `local` as an index, so that `tensor[chunk.slices]` is a view of the chunk."""
         return tuple(slice(start, stop) for start, stop in self.local)
 
@@ -41,21 +41,21 @@ class Part:
         return tuple(stop - start for start, stop in self.box)
 
 
-def parts_of(runs: Sequence[Runs]) -> tuple[Part, ...]:
+def chunks_of(runs: Sequence[Runs]) -> tuple[Chunk, ...]:
     """Return the Cartesian product of each dimension's runs as chunks, in local order.
 
     If a dimension has no run, the rank holds nothing and the result is one empty chunk.
     """
     if not all(runs):
         empty = tuple(each[0] if len(each) == 1 else (0, sum(stop - start for start, stop in each)) for each in runs)
-        return (Part(empty, tuple((0, stop - start) for start, stop in empty)),)
+        return (Chunk(empty, tuple((0, stop - start) for start, stop in empty)),)
     found = []
-    for pieces in product(*(tuple(_placed(each)) for each in runs)):
-        found.append(Part(tuple(piece for piece, _ in pieces), tuple(local for _, local in pieces)))
+    for pieces in product(*(tuple(_with_local_ranges(each)) for each in runs)):
+        found.append(Chunk(tuple(piece for piece, _ in pieces), tuple(local for _, local in pieces)))
     return tuple(found)
 
 
-def _placed(runs: Runs) -> Iterator[tuple[tuple[int, int], tuple[int, int]]]:
+def _with_local_ranges(runs: Runs) -> Iterator[tuple[tuple[int, int], tuple[int, int]]]:
     """Yield each run with its range in the local tensor."""
     offset = 0
     for start, stop in runs:
@@ -63,34 +63,34 @@ def _placed(runs: Runs) -> Iterator[tuple[tuple[int, int], tuple[int, int]]]:
         offset += stop - start
 
 
-class _Cut(NamedTuple):
+class _Split(NamedTuple):
     """The effect of one placement: tensor dimension `dim` is sharded over mesh dimension `mesh_dim`."""
 
     mesh_dim: int
     dim: int
     factor: int
     parts: int
-    mine: int
+    coordinate: int
 
 
-class Cutting(NamedTuple):
+class Sharding(NamedTuple):
     """The sharding of a DTensor."""
 
     runs: list[Runs]
     """This rank's runs in each dimension."""
     irregular: frozenset[int]
     """Dimensions in which some rank holds several runs."""
-    cut: bool
+    is_sharded: bool
     """True if some rank holds only part of the tensor."""
 
 
-def runs_of(tensor: Any) -> Cutting | str:
+def runs_of(tensor: Any) -> Sharding | str:
     """Return this rank's share of a DTensor or, if it is not a shard of a global tensor, a clause that explains why."""
     mesh = tensor.device_mesh
     coordinate = mesh.get_coordinate()
     if coordinate is None:
         return "this rank is not in its device mesh"
-    splits: list[_Cut] = []
+    splits: list[_Split] = []
     shape = tuple(int(size) for size in tensor.shape)
     for mesh_dim, placement in enumerate(tensor.placements):
         if placement.is_replicate() or (placement.is_partial() and mesh.size(mesh_dim) == 1):
@@ -101,13 +101,13 @@ def runs_of(tensor: Any) -> Cutting | str:
         if not isinstance(dim, int) or not 0 <= dim < len(shape) or type(placement).__name__ not in _SHARDS:
             return f"the placement {placement} over {_axis(mesh, mesh_dim)} is not supported"
         factor = int(getattr(placement, "split_factor", 1))
-        splits.append(_Cut(mesh_dim, dim, factor, int(mesh.size(mesh_dim)), int(coordinate[mesh_dim])))
+        splits.append(_Split(mesh_dim, dim, factor, int(mesh.size(mesh_dim)), int(coordinate[mesh_dim])))
     runs: list[Runs] = [((0, size),) if size else () for size in shape]
     order = _order(tensor, splits)
     for split in order:
-        runs[split.dim] = strided_runs(runs[split.dim], split.factor, split.parts, split.mine)
+        runs[split.dim] = strided_runs(runs[split.dim], split.factor, split.parts, split.coordinate)
     strided_dims = frozenset(split.dim for split in order if split.factor > 1 and split.parts > 1)
-    return Cutting(runs, strided_dims, any(split.parts > 1 for split in splits))
+    return Sharding(runs, strided_dims, any(split.parts > 1 for split in splits))
 
 
 _SHARDS = ("Shard", "_StridedShard")
@@ -118,7 +118,7 @@ def _axis(mesh: Any, mesh_dim: int) -> str:
     return f"mesh axis {names[mesh_dim]!r}" if names else f"mesh axis {mesh_dim}"
 
 
-def _order(tensor: Any, cuts: list[_Cut]) -> list[_Cut]:
+def _order(tensor: Any, splits: list[_Split]) -> list[_Split]:
     """Return the splits in the order in which they apply: by `DTensorSpec.shard_order`, or else left to right.
 
     A `_StridedShard` on an outer mesh axis means that the inner axes were sharded first, as with `fully_shard` over
@@ -128,18 +128,18 @@ def _order(tensor: Any, cuts: list[_Cut]) -> list[_Cut]:
     explicit = getattr(getattr(tensor, "_spec", None), "shard_order", None)
     if explicit is not None:
         order = [mesh_dim for entry in explicit for mesh_dim in entry.mesh_dims]
-        return sorted(cuts, key=lambda split: order.index(split.mesh_dim))
-    return _decoded(cuts) or cuts
+        return sorted(splits, key=lambda split: order.index(split.mesh_dim))
+    return _decode_strided_order(splits) or splits
 
 
-def _decoded(cuts: list[_Cut]) -> list[_Cut] | None:
+def _decode_strided_order(splits: list[_Split]) -> list[_Split] | None:
     """Return the order of plain splits that the `_StridedShard`s encode, or None if they encode none.
 
     From right to left, each split is placed after the splits of its dimension whose part counts multiply to its factor
     (see `DTensorSpec._maybe_convert_StridedShard_to_shard_order`).
     """
-    orders: dict[int, list[_Cut]] = {}
-    for split in reversed(cuts):
+    orders: dict[int, list[_Split]] = {}
+    for split in reversed(splits):
         done = orders.setdefault(split.dim, [])
         for position in range(len(done) + 1):
             if prod(each.parts for each in done[:position]) == split.factor:
@@ -150,11 +150,11 @@ def _decoded(cuts: list[_Cut]) -> list[_Cut] | None:
     return [split for each in orders.values() for split in each]
 
 
-def strided_runs(runs: Runs, factor: int, parts: int, mine: int) -> Runs:
+def strided_runs(runs: Runs, factor: int, parts: int, index: int) -> Runs:
     """Return shard `index` of `parts`, after first splitting `runs` into `factor` pieces."""
     found: list[tuple[int, int]] = []
     for piece in (_chunk(runs, factor, i) for i in range(factor)):
-        for start, stop in _chunk(piece, parts, mine):
+        for start, stop in _chunk(piece, parts, index):
             if found and found[-1][1] == start:
                 found[-1] = (found[-1][0], stop)
             else:
@@ -162,14 +162,14 @@ def strided_runs(runs: Runs, factor: int, parts: int, mine: int) -> Runs:
     return tuple(found)
 
 
-def _chunk(runs: Runs, parts: int, mine: int) -> Runs:
+def _chunk(runs: Runs, parts: int, index: int) -> Runs:
     """Return piece `index` of `torch.chunk(parts)` applied to the concatenated runs."""
     length = sum(stop - start for start, stop in runs)
     size = -(-length // parts)
-    return _cut(runs, min(length, mine * size), min(length, (mine + 1) * size))
+    return _slice_runs(runs, min(length, index * size), min(length, (index + 1) * size))
 
 
-def _cut(runs: Runs, begin: int, end: int) -> Runs:
+def _slice_runs(runs: Runs, begin: int, end: int) -> Runs:
     """Return elements `begin` to `end` of the concatenated runs."""
     found = []
     offset = 0

@@ -14,24 +14,24 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from baft_torch._agreement import Agreement
-from baft_torch._common import Common, common_state
+from baft_torch._agreement import FlagReducer
+from baft_torch._common import SharedState, select_shared_state
 from baft_torch._layout import base_name
-from baft_torch._layout import whole as unsharded_spec
-from baft_torch._reshard_optimizers import TreePlan, plan_tree
+from baft_torch._layout import unsharded as unsharded_spec
+from baft_torch._reshard_optimizers import OptimizerPlan, plan_optimizer
 from baft_torch._restore import model_items
-from baft_torch._saved_state import SavedState, Shards, by_ranks
+from baft_torch._saved_state import SavedState, Shards, format_ranks
 from baft_torch._small import from_tree
-from baft_torch._state import Item, TrainingState
+from baft_torch._state import TensorItem, TrainingState
 from baft_torch._targets import Target
 from baft_torch._tensors import is_dtensor
 from baftd.checkpoint.planning.reshard import find_reads
-from baftd.checkpoint.sharding.ranges import whole
+from baftd.checkpoint.sharding.ranges import full_box
 from baftd.errors import ModelMismatch
 
 __all__ = ["ReshardPlan", "Shards", "plan_reshard"]
 
-MAX_NAMED = 20
+MAX_LISTED = 20
 """Maximum number of mismatches listed in one error. The rest are only counted."""
 
 
@@ -43,11 +43,11 @@ class ReshardPlan:
     saved: SavedState
     tensors: list[Target] = field(default_factory=list)
     """The parameters and buffers of the models."""
-    trees: list[TreePlan] = field(default_factory=list)
-    common: Common = field(default_factory=Common)
+    trees: list[OptimizerPlan] = field(default_factory=list)
+    common: SharedState = field(default_factory=SharedState)
     tied: set[str] = field(default_factory=set)
     """Base names of saved tensors that duplicate a loaded tensor."""
-    said: list[str] = field(default_factory=list)
+    notes: list[str] = field(default_factory=list)
     """Messages for the user about choices that the plan made."""
     hint: str = ""
     """Advice specific to the mismatches found, appended to the general hint."""
@@ -64,13 +64,13 @@ class ReshardPlan:
 
 def plan_reshard(
     shards: Shards,
-    smalls: Mapping[int, Mapping[str, Any]],
+    aux_states: Mapping[int, Mapping[str, Any]],
     state: TrainingState,
     *,
     rank: int,
     extra: Collection[str] = (),
     loader: bool = False,
-    agreement: Agreement | None = None,
+    reducer: FlagReducer | None = None,
 ) -> ReshardPlan:
     """Compare the saved state with the live state, and plan the reads.
 
@@ -89,20 +89,20 @@ def plan_reshard(
         TryAgain: Another rank failed before the cross-rank check.
     """
     state.rebuild()
-    saved = SavedState(shards, smalls, exact=_same_stages(smalls, state))
+    saved = SavedState(shards, aux_states, exact=_same_stages(aux_states, state))
     plan = ReshardPlan(shards, saved)
-    problems = [f"{what} was saved as opaque state, which cannot be resharded" for what in saved.whole[:4]]
+    problems = [f"{what} was saved as opaque state, which cannot be resharded" for what in saved.opaque_optimizers[:4]]
     problems += _plan_model(plan, state)
-    if not saved.whole:
+    if not saved.opaque_optimizers:
         for tree in state.optimizers:
             if tree.is_wrapper:  # a stateless one needs nothing; a stateful one is reported below
                 continue
-            planned, tree_problems = plan_tree(saved, state, tree)
+            planned, tree_problems = plan_optimizer(saved, state, tree)
             plan.trees.append(planned)
             problems += tree_problems
     problems += _plan_reads(plan, rank)
-    problems += _plan_small(plan, smalls, state, extra, loader)
-    problems += _unclaimed(plan, agreement, failed=bool(problems))
+    problems += _plan_aux_state(plan, aux_states, state, extra, loader)
+    problems += _find_unclaimed(plan, reducer, failed=bool(problems))
     if problems:
         raise _mismatch(problems, shards, rank, plan.hint)
     return plan
@@ -110,11 +110,11 @@ def plan_reshard(
 
 def _mismatch(problems: Sequence[str], shards: Shards, rank: int, hint: str) -> ModelMismatch:
     problems = list(dict.fromkeys(problems))
-    more = f"; and {len(problems) - MAX_NAMED} more" if len(problems) > MAX_NAMED else ""
+    more = f"; and {len(problems) - MAX_LISTED} more" if len(problems) > MAX_LISTED else ""
     ranks = "1 rank" if shards.world == 1 else f"{shards.world} ranks"
     return ModelMismatch(
         f"cannot reshard step {shards.step}, saved by {ranks}, for rank {rank} of this layout: "
-        f"{'; '.join(problems[:MAX_NAMED])}{more}.",
+        f"{'; '.join(problems[:MAX_LISTED])}{more}.",
         hint="Only the layout of the model and optimizers may differ from the checkpoint. If each pipeline stage "
         "numbers its layers from 0, give them global names with attach(names=...). Plain tensors that are "
         "replicated or sharded must be described with attach(parallel=...) or attach(layout=...) when they are "
@@ -122,9 +122,9 @@ def _mismatch(problems: Sequence[str], shards: Shards, rank: int, hint: str) -> 
     )
 
 
-def _same_stages(smalls: Mapping[int, Mapping[str, Any]], state: TrainingState) -> bool:
+def _same_stages(aux_states: Mapping[int, Mapping[str, Any]], state: TrainingState) -> bool:
     """Return True if both layouts have the same number of pipeline stages."""
-    stages = {stage for aux_state in smalls.values() for stage in aux_state.get("stages", ())}
+    stages = {stage for aux_state in aux_states.values() for stage in aux_state.get("stages", ())}
     return bool(stages) and len(stages) == state.stage_count
 
 
@@ -134,16 +134,16 @@ def _same_stages(smalls: Mapping[int, Mapping[str, Any]], state: TrainingState) 
 def _plan_model(plan: ReshardPlan, state: TrainingState) -> list[str]:
     problems: list[str] = []
     buffers = {named.name for named in state.models.buffers()}
-    broadcast = plan.saved.broadcast()
+    broadcast = plan.saved.broadcast_buffers()
     done: set[int] = set()
     chosen: dict[str, list[str]] = {}
     for name, item in model_items(state).items():
         if id(item) in done:
             continue
         done.add(id(item))
-        reason = plan.saved.kept_by(item.base)
-        if item.held.problem or reason:
-            problems.append(reason or f"tensor {name!r} cannot be resharded: {item.held.problem}")
+        reason = plan.saved.reshard_blocker(item.base)
+        if item.spec.problem or reason:
+            problems.append(reason or f"tensor {name!r} cannot be resharded: {item.spec.problem}")
             continue
         source: int | None = None
         if name in buffers:
@@ -157,30 +157,30 @@ def _plan_model(plan: ReshardPlan, state: TrainingState) -> list[str]:
         problems += _plan_tied(plan, item, state)
     for what, names in chosen.items():
         more = f" and {len(names) - 1} more" if len(names) > 1 else ""
-        plan.said.append(f"buffers differ between replicas ({names[0]}{more}): {what}")
+        plan.notes.append(f"buffers differ between replicas ({names[0]}{more}): {what}")
     return problems
 
 
-def _plan_tied(plan: ReshardPlan, item: Item, state: TrainingState) -> list[str]:
+def _plan_tied(plan: ReshardPlan, item: TensorItem, state: TrainingState) -> list[str]:
     """Check that the names of a tied tensor, which may have been saved separately, have equal contents."""
     problems = []
     for alias in item.entry.aliases:
         base = base_name(alias, state.stages)
         plan.tied.add(base)
-        if plan.saved.tensors.holders(base) and not plan.saved.same(item.base, base):
+        if plan.saved.tensors.holders(base) and not plan.saved.are_equal(item.base, base):
             problems.append(f"{item.base} and {base} are tied in this model, but differ in the checkpoint")
     return problems
 
 
-def _live_target(saved: SavedState, item: Item, from_rank: int | None) -> Target:
-    live, spec = item.live, item.held
+def _live_target(saved: SavedState, item: TensorItem, from_rank: int | None) -> Target:
+    live, spec = item.live, item.spec
     if tuple(item.local.shape) != item.extent.shape:  # expanded dimensions are saved as one element
-        spec = unsharded_spec(item.extent.shape, declared=False)
-    return Target.of(
+        spec = unsharded_spec(item.extent.shape, registered=False)
+    return Target.create(
         item.entry.name,
         lambda: live,
-        spec.parts,
-        asked=saved.wanted_name(item.entry.name, item.base),
+        spec.chunks,
+        saved_name=saved.wanted_name(item.entry.name, item.base),
         dtype=item.entry.dtype,
         shape=spec.shape,
         itemsize=item.local.element_size(),
@@ -188,7 +188,7 @@ def _live_target(saved: SavedState, item: Item, from_rank: int | None) -> Target
     )
 
 
-def _source_of_buffer(plan: ReshardPlan, item: Item, broadcast: Collection[int]) -> tuple[int | None, str]:
+def _source_of_buffer(plan: ReshardPlan, item: TensorItem, broadcast: Collection[int]) -> tuple[int | None, str]:
     """Choose the saved rank to load a buffer from.
 
     Returns:
@@ -199,24 +199,24 @@ def _source_of_buffer(plan: ReshardPlan, item: Item, broadcast: Collection[int])
     holders = [
         holder
         for holder in plan.saved.tensors.holders(item.base)
-        if (holder.entry.shape, holder.entry.dtype) == (item.held.shape, item.entry.dtype)
+        if (holder.entry.shape, holder.entry.dtype) == (item.spec.shape, item.entry.dtype)
         and (saved_name == item.base or saved_name in (holder.entry.name, *holder.entry.aliases))
     ]
     ranks = [holder.rank for holder in holders]
-    box = whole(item.held.shape)
+    box = full_box(item.spec.shape)
     if all(plan.shards.same_bytes(holders[0], other, box) for other in holders[1:]):
         return None, ""
     one_name = len({holder.entry.name for holder in holders}) == 1  # False if several stages have this base name
     if one_name and set(ranks) <= set(broadcast):
         return min(ranks), "which DistributedDataParallel would have broadcast at the next forward pass"
-    if one_name and item.held.declared and not item.held.cut and not is_dtensor(item.live):
+    if one_name and item.spec.registered and not item.spec.is_sharded and not is_dtensor(item.live):
         return min(ranks), "because attach(layout=) marks them as replicated"
     plan.hint = plan.hint or (
         f" For per-rank buffers such as running statistics, attach(layout={{{item.entry.name!r}: 'replicated'}}) "
         f"loads the values of rank {min(ranks)}."
     )
     return None, (
-        f"buffer {item.base!r} differs between {by_ranks(ranks)} in the checkpoint, and no rank takes precedence"
+        f"buffer {item.base!r} differs between {format_ranks(ranks)} in the checkpoint, and no rank takes precedence"
     )
 
 
@@ -236,14 +236,14 @@ def _plan_reads(plan: ReshardPlan, rank: int) -> list[str]:
     return []
 
 
-def _unclaimed(plan: ReshardPlan, agreement: Agreement | None, *, failed: bool) -> list[str]:
+def _find_unclaimed(plan: ReshardPlan, reducer: FlagReducer | None, *, failed: bool) -> list[str]:
     """Report saved tensors that no rank loads, which would otherwise be lost silently. This is a collective call."""
-    if agreement is None or not agreement.complete:
+    if reducer is None or not reducer.covers_all_ranks:
         return []
     names = plan.saved.tensors.names()
-    taken = {plan.saved.base(target.asked) for target in _targets(plan)}
+    taken = {plan.saved.base(target.saved_name) for target in _targets(plan)}
     taken |= plan.tied.union(*(tree.tied for tree in plan.trees))
-    *claims, other_failed = agreement.any([*(name in taken for name in names), failed])
+    *claims, other_failed = reducer.any([*(name in taken for name in names), failed])
     if other_failed and not failed:
         raise ModelMismatch(
             f"step {plan.shards.step} was not loaded: resharding failed on another rank. This rank's state is "
@@ -254,7 +254,7 @@ def _unclaimed(plan: ReshardPlan, agreement: Agreement | None, *, failed: bool) 
         return []  # the failed rank's claims are incomplete
     claimed = {name for name, claim in zip(names, claims, strict=True) if claim}
     return [
-        f"{name} was saved by {by_ranks(holder.rank for holder in plan.saved.tensors.holders(name))} but no rank of "
+        f"{name} was saved by {format_ranks(holder.rank for holder in plan.saved.tensors.holders(name))} but no rank of "
         "this layout has it"
         for name in names
         if name not in claimed and not claimed & plan.saved.other_names(name)
@@ -264,40 +264,40 @@ def _unclaimed(plan: ReshardPlan, agreement: Agreement | None, *, failed: bool) 
 # ---------------------------------------------------------------- auxiliary state
 
 
-def _plan_small(
+def _plan_aux_state(
     plan: ReshardPlan,
-    smalls: Mapping[int, Mapping[str, Any]],
+    aux_states: Mapping[int, Mapping[str, Any]],
     state: TrainingState,
     extra: Collection[str],
     loader: bool,
 ) -> list[str]:
     problems: list[str] = []
-    saved = {name for aux in smalls.values() for name in aux.get("extra", {})}
+    saved = {name for aux in aux_states.values() for name in aux.get("extra", {})}
     problems += [f"extra {name} was saved but is not attached" for name in sorted(saved - set(extra))]
     problems += [f"extra {name} is attached but was not saved" for name in sorted(set(extra) - saved)]
-    had = any("loader" in aux for aux in smalls.values())
-    if any(each.get("wrapper") == "stateful" for aux in smalls.values() for each in aux.get("optimizers", [])):
+    had = any("loader" in aux for aux in aux_states.values())
+    if any(each.get("wrapper") == "stateful" for aux in aux_states.values() for each in aux.get("optimizers", [])):
         problems.append("an optimizer wrapper with its own state or parameter groups cannot be resharded")
-    if had != loader and (had or not any("batches" in aux for aux in smalls.values())):
+    if had != loader and (had or not any("batches" in aux for aux in aux_states.values())):
         problems.append(
             f"the checkpoint was saved with {'a' if had else 'no'} data loader attached, but this run differs"
         )
     bases = {
         rank: {plan.saved.base_of(name, rank): value for name, value in aux.get("modules", {}).items()}
-        for rank, aux in smalls.items()
+        for rank, aux in aux_states.items()
     }
-    plan.common = common_state(
-        smalls,
+    plan.common = select_shared_state(
+        aux_states,
         modules={base_name(name, state.stages): name for name in state.models.extra_states()},
         saved_modules=bases,
-        same_data=_same_data(smalls, state),
+        data_mismatch=_data_position_mismatch(aux_states, state),
     )
     return problems
 
 
-def _same_data(smalls: Mapping[int, Mapping[str, Any]], state: TrainingState) -> str:
+def _data_position_mismatch(aux_states: Mapping[int, Mapping[str, Any]], state: TrainingState) -> str:
     """Return why the saved data position is invalid in the new layout, or "" if it is valid."""
-    counts = {aux.get("data_parallel") for aux in smalls.values()}
+    counts = {aux.get("data_parallel") for aux in aux_states.values()}
     if counts == {state.data_parallel} and state.data_parallel is not None:
         return ""
     known = [count for count in counts if count is not None]

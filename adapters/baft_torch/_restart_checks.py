@@ -38,7 +38,7 @@ class RestartChecks:
     def _read_structure(self) -> dict[str, str]:
         found = {name: f"{i.entry.dtype}{list(i.extent.shape)}" for name, i in model_items(self._state).items()}
         for tree in self._state.optimizers:
-            for g, names in enumerate(tree.names_of_groups):
+            for g, names in enumerate(tree.group_param_names):
                 found[f"{tree.prefix}param_groups[{g}]"] = f"{len(names)} parameters"
         return found
 

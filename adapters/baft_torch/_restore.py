@@ -18,23 +18,31 @@ import torch
 from torch.autograd.graph import increment_version
 
 from baft_torch._dtypes import dtype_of
-from baft_torch._layout import parts_of_small
+from baft_torch._layout import unregistered_chunks
 from baft_torch._optimizers import OptimizerTree
 from baft_torch._small import KIND, from_tree
-from baft_torch._state import Item, TrainingState
-from baft_torch._tensors import is_dtensor, plain, reduced
+from baft_torch._state import TensorItem, TrainingState
+from baft_torch._tensors import collapse_expanded, is_dtensor, local_tensor
 from baftd.checkpoint.serialization.shard import TensorEntry
-from baftd.checkpoint.sharding.ranges import row_major
+from baftd.checkpoint.sharding.ranges import row_major_strides
 from baftd.errors import FormatError, ModelMismatch
 
 __all__ = [
-    "Image", "differences", "install", "keep_exact", "load", "model_items", "owner_of", "placement",
-    "preserve_containers", "with_tensors",
+    "ShardSource",
+    "decode_placement",
+    "find_mismatches",
+    "install",
+    "load",
+    "model_items",
+    "owner_of",
+    "preserve_containers",
+    "undo_casts",
+    "with_tensors",
 ]  # fmt: skip
 
 
-class Image(Protocol):
-    """The part of `baft_client.restore.shard_reader.RestoredImage` that this module uses."""
+class ShardSource(Protocol):
+    """The part of `baft_client.restore.shard_reader.ShardReader` that this module uses."""
 
     @property
     def entries(self) -> Mapping[str, TensorEntry]:
@@ -52,7 +60,7 @@ class Image(Protocol):
 
 
 @dataclass(frozen=True)
-class _Rows:
+class _SavedChunks:
     """The saved entries of one tensor.
 
     There is usually one, and several if the rank held disjoint ranges of the global tensor. The local tensor
@@ -74,37 +82,39 @@ class _Rows:
             return self.first.shape
         return (sum(entry.shape[0] for _, entry in self.entries), *self.first.shape[1:])
 
-    def of(self, row: Item) -> tuple[str, TensorEntry]:
+    def entry_for(self, row: TensorItem) -> tuple[str, TensorEntry]:
         """Return the stored name and entry for one chunk of a live tensor that has the same chunks."""
         if len(self.entries) == 1:
             return self.entries[0]
         return next(each for each in self.entries if each[1].ranges == row.entry.ranges)
 
-    def like(self, param: Item | None) -> _Rows:
+    def ordered_like(self, param: TensorItem | None) -> _SavedChunks:
         """Return the entries in the order in which the parameter's local tensor stores the same ranges."""
-        order = [] if param is None else [row.entry.ranges for row in param.rows]
+        order = [] if param is None else [row.entry.ranges for row in param.siblings]
         if len(self.entries) == 1 or {entry.ranges for _, entry in self.entries} != set(order):
             return self
-        return _Rows(tuple(sorted(self.entries, key=lambda each: order.index(each[1].ranges))))
+        return _SavedChunks(tuple(sorted(self.entries, key=lambda each: order.index(each[1].ranges))))
 
 
 @dataclass(frozen=True)
-class _Saved:
+class _SavedTensors:
     """The saved model and optimizer tensors, by name and by alias."""
 
-    image: Image
-    tensors: dict[str, _Rows]
+    image: ShardSource
+    tensors: dict[str, _SavedChunks]
 
     @classmethod
-    def of(cls, image: Image) -> _Saved:
+    def from_shard(cls, image: ShardSource) -> _SavedTensors:
         found: dict[str, list[tuple[str, TensorEntry]]] = {}
         for stored, entry in image.entries.items():
             for name in (entry.name, *entry.aliases):
                 found.setdefault(name, []).append((stored, entry))
-        return cls(image, {n: _Rows(tuple(sorted(e, key=lambda each: each[1].ranges or ()))) for n, e in found.items()})
+        return cls(
+            image, {n: _SavedChunks(tuple(sorted(e, key=lambda each: each[1].ranges or ()))) for n, e in found.items()}
+        )
 
 
-def load(image: Image, state: TrainingState, small: Mapping[str, Any]) -> None:
+def load(image: ShardSource, state: TrainingState, aux_state: Mapping[str, Any]) -> None:
     """Load a shard's tensors, and the auxiliary state of the optimizers and modules.
 
     Raises:
@@ -114,26 +124,26 @@ def load(image: Image, state: TrainingState, small: Mapping[str, Any]) -> None:
         FormatError: The auxiliary state is malformed.
     """
     state.rebuild()
-    mismatches = differences(image, state, small)
+    mismatches = find_mismatches(image, state, aux_state)
     if mismatches:
         raise ModelMismatch(
             f"the checkpoint does not match this model and optimizer: {'; '.join(mismatches)}.",
             hint="Use the model that was saved. If only its layout has changed, call resume(reshard=True). To train "
             "from step 0, use a different job name.",
         )
-    saved = _Saved.of(image)
-    trees = small.get("optimizers", [])
+    saved = _SavedTensors.from_shard(image)
+    trees = aux_state.get("optimizers", [])
     live = model_items(state)
     done: set[int] = set()
     for name, item in live.items():
         if id(item) not in done and name in saved.tensors:
             done.add(id(item))
-            for row in item.rows:
-                _write(saved, *saved.tensors[name].of(row), row.target(), name)
-            _raise_versions(item.live, item.local)
+            for row in item.siblings:
+                _write(saved, *saved.tensors[name].entry_for(row), row.target(), name)
+            _bump_versions(item.live, item.local)
     for tree, saved_optimizer in zip(state.optimizers, trees, strict=False):
         _load_optimizer(saved, tree, saved_optimizer, live)
-    unknown = state.models.set_extra_states(from_tree(small.get("modules", {})))
+    unknown = state.models.set_extra_states(from_tree(aux_state.get("modules", {})))
     if unknown:
         raise ModelMismatch(
             f"the checkpoint has extra state for modules that are not in this model: {', '.join(unknown)}."
@@ -143,24 +153,24 @@ def load(image: Image, state: TrainingState, small: Mapping[str, Any]) -> None:
     state.rebuild()
 
 
-def differences(image: Image, state: TrainingState, small: Mapping[str, Any]) -> list[str]:
+def find_mismatches(image: ShardSource, state: TrainingState, aux_state: Mapping[str, Any]) -> list[str]:
     """Return a message for each mismatch that prevents loading without resharding. Call `state.rebuild()` first."""
-    saved = _Saved.of(image)
+    saved = _SavedTensors.from_shard(image)
     live = model_items(state)
     return (
         _model_differences(saved, live, state)
-        + _moved_parts(saved, live, parts_of_small(small))
-        + _optimizer_differences(small.get("optimizers", []), state)
+        + _unregistered_shard_differences(saved, live, unregistered_chunks(aux_state))
+        + _optimizer_differences(aux_state.get("optimizers", []), state)
     )
 
 
-def model_items(state: TrainingState) -> dict[str, Item]:
+def model_items(state: TrainingState) -> dict[str, TensorItem]:
     """Return all live tensors except optimizer state, by name and by alias."""
     states = {each.name for tree in state.optimizers for each in tree.tensors}
     return {name: item for name, item in state.by_name().items() if name not in states}
 
 
-def _model_differences(saved: _Saved, live: Mapping[str, Item], state: TrainingState) -> list[str]:
+def _model_differences(saved: _SavedTensors, live: Mapping[str, TensorItem], state: TrainingState) -> list[str]:
     found: list[str] = []
     prefixes = tuple(tree.prefix for tree in state.optimizers) or ("optim.",)
     for name in sorted(set(saved.tensors) - set(live)):
@@ -175,14 +185,14 @@ def _model_differences(saved: _Saved, live: Mapping[str, Item], state: TrainingS
     return found
 
 
-def _tensor_differences(name: str, rows: _Rows, item: Item) -> list[str]:
+def _tensor_differences(name: str, rows: _SavedChunks, item: TensorItem) -> list[str]:
     saved, live = rows.first, item.entry
     if saved.dtype != live.dtype:
         return [f"{name} was saved as {saved.dtype} but is now {live.dtype}"]
     saved_shape, live_shape = saved.global_shape, live.global_shape
     if saved_shape is not None and live_shape is not None and saved_shape != live_shape:
         return [f"{name} was saved with shape {list(saved_shape)} but now has {list(live_shape)}"]
-    if len(rows.entries) > 1 or len(item.rows) > 1:
+    if len(rows.entries) > 1 or len(item.siblings) > 1:
         saved_ranges, live_ranges = (
             [each.ranges for each in some] for some in ([e for _, e in rows.entries], _entries(item))
         )
@@ -197,7 +207,9 @@ def _tensor_differences(name: str, rows: _Rows, item: Item) -> list[str]:
     return []
 
 
-def _moved_parts(saved: _Saved, live: Mapping[str, Item], parts: Mapping[str, Any]) -> list[str]:
+def _unregistered_shard_differences(
+    saved: _SavedTensors, live: Mapping[str, TensorItem], parts: Mapping[str, Any]
+) -> list[str]:
     """Compare the ranges of shards that are rank-local in the checkpoint or in this run.
 
     Their entries have no ranges, and on a different mesh of the same size a rank may hold a different shard of the same
@@ -205,21 +217,21 @@ def _moved_parts(saved: _Saved, live: Mapping[str, Item], parts: Mapping[str, An
     """
     found: list[str] = []
     for name in sorted(set(live) & set(saved.tensors)):
-        rows, spec = saved.tensors[name], live[name].held
+        rows, spec = saved.tensors[name], live[name].spec
         previous = parts.get(rows.first.name)
-        if previous is None and not spec.declared and spec.cut and rows.first.global_shape is not None:
+        if previous is None and not spec.registered and spec.is_sharded and rows.first.global_shape is not None:
             boxes = [[list(span) for span in entry.ranges or ()] for _, entry in rows.entries]
             previous = [list(rows.first.global_shape), boxes]
-        if previous is not None and not spec.problem and spec.flat is None and previous != spec.told:
+        if previous is not None and not spec.problem and spec.flat is None and previous != spec.serialized_chunks:
             found.append(
                 f"{name} was saved with ranges {previous[1]} of {previous[0]} "
-                f"but now has {spec.told[1]} of {spec.told[0]}"
+                f"but now has {spec.serialized_chunks[1]} of {spec.serialized_chunks[0]}"
             )
     return found
 
 
-def _entries(item: Item) -> list[TensorEntry]:
-    return sorted((row.entry for row in item.rows), key=lambda entry: entry.ranges or ())
+def _entries(item: TensorItem) -> list[TensorEntry]:
+    return sorted((row.entry for row in item.siblings), key=lambda entry: entry.ranges or ())
 
 
 def _optimizer_differences(trees: Any, state: TrainingState) -> list[str]:
@@ -246,7 +258,7 @@ def _optimizer_differences(trees: Any, state: TrainingState) -> list[str]:
             f"{what} has the parameter {name}, which was not saved with it" for name in sorted(live_names - saved_names)
         ]
         if saved_names == live_names and len(saved["groups"]) == groups:
-            found += _moved_between_groups(what, tree.names_of_groups, saved["params"])
+            found += _moved_between_groups(what, tree.group_param_names, saved["params"])
     return found
 
 
@@ -264,9 +276,9 @@ def _moved_between_groups(what: str, now: Sequence[Sequence[str]], was: Sequence
 # ---------------------------------------------------------------- bytes
 
 
-def _write(saved: _Saved, stored: str, entry: TensorEntry, target: torch.Tensor, name: str) -> None:
+def _write(saved: _SavedTensors, stored: str, entry: TensorEntry, target: torch.Tensor, name: str) -> None:
     """Copy saved bytes into `target`, which may have any strides and be on any device."""
-    target = reduced(target, name)
+    target = collapse_expanded(target, name)
     if entry.nbytes == 0:
         return
     direct = target.device.type == "cpu" and not target.is_conj() and not target.is_neg()
@@ -274,10 +286,10 @@ def _write(saved: _Saved, stored: str, entry: TensorEntry, target: torch.Tensor,
         saved.image.copy_into(stored, target.data_ptr(), entry.nbytes)
     else:
         with torch.no_grad():
-            target.copy_(_fresh(saved, _Rows(((stored, entry),)), torch.device("cpu")))
+            target.copy_(_read_tensor(saved, _SavedChunks(((stored, entry),)), torch.device("cpu")))
 
 
-def _raise_versions(live: torch.Tensor, local: torch.Tensor) -> None:
+def _bump_versions(live: torch.Tensor, local: torch.Tensor) -> None:
     """Increment the version counters after a raw memory write, so that autograd and the mutation check see it."""
     for tensor in (live, local):  # a DTensor's local tensor has its own counter
         if not tensor.is_inference():
@@ -285,10 +297,10 @@ def _raise_versions(live: torch.Tensor, local: torch.Tensor) -> None:
 
 
 def _strides(entry: TensorEntry) -> tuple[int, ...]:
-    return entry.strides if entry.strides is not None else row_major(entry.shape)
+    return entry.strides if entry.strides is not None else row_major_strides(entry.shape)
 
 
-def _fresh(saved: _Saved, rows: _Rows, device: torch.device) -> torch.Tensor:
+def _read_tensor(saved: _SavedTensors, rows: _SavedChunks, device: torch.device) -> torch.Tensor:
     """Return a new tensor with the saved elements and strides."""
     first = rows.first
     dtype = dtype_of(first.dtype)
@@ -296,7 +308,7 @@ def _fresh(saved: _Saved, rows: _Rows, device: torch.device) -> torch.Tensor:
         raise FormatError(
             f"tensor {first.name!r} has dtype {first.dtype}, which torch {torch.__version__} does not support."
         )
-    strides = _strides(first) if len(rows.entries) == 1 else row_major(rows.shape)
+    strides = _strides(first) if len(rows.entries) == 1 else row_major_strides(rows.shape)
     tensor = torch.empty_strided(rows.shape, strides, dtype=dtype)
     address = tensor.data_ptr()
     for stored, entry in rows.entries:
@@ -309,37 +321,41 @@ def _fresh(saved: _Saved, rows: _Rows, device: torch.device) -> torch.Tensor:
 # ---------------------------------------------------------------- optimizers
 
 
-def _load_optimizer(saved: _Saved, tree: OptimizerTree, described: Mapping[str, Any], live: Mapping[str, Item]) -> None:
+def _load_optimizer(
+    saved: _SavedTensors, tree: OptimizerTree, saved_optimizer: Mapping[str, Any], live: Mapping[str, TensorItem]
+) -> None:
     """Load an optimizer's options and state. Existing state tensors are filled in place; missing ones are created."""
     state = tree.state
-    overrides = described.get("odd", {})
+    overrides = saved_optimizer.get("odd", {})
     params = dict(tree.params)
     values: dict[str, dict[Any, Any]] = {}
-    if "whole" in described:
-        tree.whole = True
-        values = {name: from_tree(value) for name, value in described["whole"].items()}
+    if "whole" in saved_optimizer:
+        tree.is_opaque = True
+        values = {name: from_tree(value) for name, value in saved_optimizer["whole"].items()}
     else:
-        nested = _referenced(described.get("other", {}))
+        nested = _referenced(saved_optimizer.get("other", {}))
         for name, rows in saved.tensors.items():
             owner = owner_of(name, tree.prefix, params)
             if owner is not None and name not in nested:
                 key = name[len(tree.prefix) + len(owner) + 1 :]
                 existing = state[params[owner]].get(key) if params[owner] in state else None
-                ordered = rows.like(live.get(f"model.{owner}"))
+                ordered = rows.ordered_like(live.get(f"model.{owner}"))
                 values.setdefault(owner, {})[key] = _tensor(
                     saved, ordered, params[owner], overrides.get(name), existing, name
                 )
-        for owner, others in described.get("other", {}).items():
+        for owner, others in saved_optimizer.get("other", {}).items():
             for key, value in others.items():
                 values.setdefault(owner, {})[key] = _resolve(value, saved, params[owner], overrides)
-    install(tree, values, [from_tree(options) for options in described["groups"]], described.get("free", {}))
+    install(
+        tree, values, [from_tree(options) for options in saved_optimizer["groups"]], saved_optimizer.get("free", {})
+    )
 
 
 def install(
     tree: OptimizerTree,
     values: Mapping[str, Mapping[Any, Any]],
     options: Sequence[Mapping[str, Any]],
-    free: Mapping[Any, Any],
+    global_state: Mapping[Any, Any],
 ) -> None:
     """Load state into an optimizer through its own `load_state_dict`.
 
@@ -357,18 +373,18 @@ def install(
     numbers = {name: number for number, (name, _) in enumerate(tree.params)}
     groups = _groups(optimizer, options)
     state: dict[Any, Any] = {numbers[owner]: dict(value) for owner, value in values.items() if owner in numbers}
-    state.update({key: from_tree(value) for key, value in free.items()})
+    state.update({key: from_tree(value) for key, value in global_state.items()})
     by_param = {params[owner]: dict(value) for owner, value in values.items() if owner in params}
     if tree.is_wrapper or tree.custom_format:  # CustomState calls load_state_dict() in the optimizer's own format
         tree.state.clear()
-        tree.state.update({**by_param, **{key: state[key] for key in free}})
+        tree.state.update({**by_param, **{key: state[key] for key in global_state}})
         for group, saved in zip(optimizer.param_groups, options, strict=True):
             group.update(saved)
     else:
         with preserve_containers(optimizer):
             optimizer.load_state_dict({"state": state, "param_groups": groups})
-        keep_exact(tree.state, by_param)
-    _keep_lent(optimizer, tensor_options)
+        undo_casts(tree.state, by_param)
+    _restore_tensor_options(optimizer, tensor_options)
 
 
 @contextmanager
@@ -413,13 +429,13 @@ def _referenced(value: object) -> set[str]:
     return set()
 
 
-def _resolve(value: object, saved: _Saved, param: torch.Tensor, odd: Mapping[str, Any]) -> object:
+def _resolve(value: object, saved: _SavedTensors, param: torch.Tensor, overrides: Mapping[str, Any]) -> object:
     """Return an auxiliary-state value with its references replaced by the saved tensors."""
 
     def tensor(name: str) -> torch.Tensor:
         if name not in saved.tensors:
             raise FormatError(f"the auxiliary state refers to tensor {name!r}, which is not in the shard.")
-        return _tensor(saved, saved.tensors[name], param, odd.get(name), None, name)
+        return _tensor(saved, saved.tensors[name], param, overrides.get(name), None, name)
 
     return with_tensors(value, tensor)
 
@@ -438,47 +454,55 @@ def with_tensors(value: object, tensor: Callable[[str], torch.Tensor]) -> object
 
 
 def _tensor(
-    saved: _Saved, rows: _Rows, param: torch.Tensor, odd: Mapping[str, Any] | None, existing: object, name: str
+    saved: _SavedTensors,
+    rows: _SavedChunks,
+    param: torch.Tensor,
+    override: Mapping[str, Any] | None,
+    existing: object,
+    name: str,
 ) -> torch.Tensor:
     """Load a state tensor into `existing` if it is compatible, or else into a new tensor with the saved placement."""
-    odd = odd or {}
-    if isinstance(existing, torch.Tensor) and is_dtensor(existing) == _was_dtensor(rows, param, odd):
-        local = reduced(plain(existing, name), name)
+    override = override or {}
+    if isinstance(existing, torch.Tensor) and is_dtensor(existing) == _was_dtensor(rows, param, override):
+        local = collapse_expanded(local_tensor(existing, name), name)
         if tuple(local.shape) == rows.shape and local.dtype == dtype_of(rows.first.dtype) and len(rows.entries) == 1:
             _write(saved, *rows.entries[0], local, name)
-            _raise_versions(existing, existing._local_tensor if is_dtensor(existing) else existing)
+            _bump_versions(existing, existing._local_tensor if is_dtensor(existing) else existing)
             return existing
-    device = torch.device("cpu") if odd.get("device") == "cpu" else plain(param, name).device
-    fresh = _fresh(saved, rows, device)
-    if not _was_dtensor(rows, param, odd):
+    device = torch.device("cpu") if override.get("device") == "cpu" else local_tensor(param, name).device
+    fresh = _read_tensor(saved, rows, device)
+    if not _was_dtensor(rows, param, override):
         return fresh
     from torch.distributed.tensor import DTensor
 
     mesh = param.device_mesh  # type: ignore[attr-defined]
-    placements = [placement(each) for each in odd["placements"]] if "placements" in odd else param.placements  # type: ignore[attr-defined]
-    shape = torch.Size(odd.get("shape", param.shape))
-    stride = row_major(shape) if "shape" in odd else param.stride()
+    if "placements" in override:
+        placements = [decode_placement(each) for each in override["placements"]]
+    else:
+        placements = param.placements  # type: ignore[attr-defined]
+    shape = torch.Size(override.get("shape", param.shape))
+    stride = row_major_strides(shape) if "shape" in override else param.stride()
     return DTensor.from_local(fresh, mesh, placements, run_check=False, shape=shape, stride=stride)
 
 
-def _was_dtensor(rows: _Rows, param: torch.Tensor, odd: Mapping[str, Any]) -> bool:
+def _was_dtensor(rows: _SavedChunks, param: torch.Tensor, override: Mapping[str, Any]) -> bool:
     """Return True if a state tensor was saved from a DTensor (see `_optimizers.placement_of`)."""
-    if not is_dtensor(param) or odd.get("plain"):
+    if not is_dtensor(param) or override.get("plain"):
         return False
-    return "placements" in odd or (len(rows.shape) > 0 and rows.shape == tuple(plain(param, "").shape))
+    return "placements" in override or (len(rows.shape) > 0 and rows.shape == tuple(local_tensor(param, "").shape))
 
 
-def placement(spelled: Any) -> Any:
+def decode_placement(encoded: Any) -> Any:
     """Decode a DTensor placement from plain data (see `_optimizers.placement_of`)."""
     from torch.distributed.tensor import Partial, Replicate, Shard
     from torch.distributed.tensor.placement_types import _StridedShard
 
-    kind = spelled[0]
+    kind = encoded[0]
     if kind == "replicate":
         return Replicate()
     if kind == "partial":
-        return Partial(spelled[1])
-    return Shard(spelled[1]) if spelled[2] == 1 else _StridedShard(spelled[1], split_factor=spelled[2])
+        return Partial(encoded[1])
+    return Shard(encoded[1]) if encoded[2] == 1 else _StridedShard(encoded[1], split_factor=encoded[2])
 
 
 def _groups(optimizer: Any, options: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
@@ -492,7 +516,7 @@ def _groups(optimizer: Any, options: Sequence[Mapping[str, Any]]) -> list[dict[s
     return groups
 
 
-def keep_exact(state: Mapping[Any, Any], values: Mapping[torch.Tensor, Mapping[Any, Any]]) -> None:
+def undo_casts(state: Mapping[Any, Any], values: Mapping[torch.Tensor, Mapping[Any, Any]]) -> None:
     """Undo the conversions made by `load_state_dict`.
 
     It casts floating-point state to the parameter's dtype, which truncates the fp32 state of a bf16 parameter. It also
@@ -507,26 +531,26 @@ def keep_exact(state: Mapping[Any, Any], values: Mapping[torch.Tensor, Mapping[A
             if isinstance(value, torch.Tensor) and isinstance(now, torch.Tensor) and now is not value:
                 if now.dtype != value.dtype or now.device != value.device:
                     loaded[key] = value
-            elif isinstance(value, dict | list | tuple | str) and _inexact(value, now):
+            elif isinstance(value, dict | list | tuple | str) and _was_cast(value, now):
                 loaded[key] = value
 
 
-def _inexact(given: object, now: object) -> bool:
+def _was_cast(given: object, now: object) -> bool:
     if isinstance(given, torch.Tensor) and isinstance(now, torch.Tensor):
         return given.dtype != now.dtype or given.device != now.device
     if isinstance(given, str):
         return given != now
     if isinstance(given, dict) and isinstance(now, dict):
-        return any(_inexact(value, now.get(key)) for key, value in given.items())
+        return any(_was_cast(value, now.get(key)) for key, value in given.items())
     if isinstance(given, list | tuple) and isinstance(now, list | tuple):
-        return any(_inexact(a, b) for a, b in zip(given, now, strict=False))
+        return any(_was_cast(a, b) for a, b in zip(given, now, strict=False))
     return False
 
 
-def _keep_lent(optimizer: Any, lent: list[dict[str, torch.Tensor]]) -> None:
+def _restore_tensor_options(optimizer: Any, tensor_options: list[dict[str, torch.Tensor]]) -> None:
     """Keep the identity of tensor-valued options, such as the learning rate of a compiled or captured step."""
     with torch.no_grad():
-        for group, tensors in zip(optimizer.param_groups, lent, strict=True):
+        for group, tensors in zip(optimizer.param_groups, tensor_options, strict=True):
             for key, tensor in tensors.items():
                 value = group.get(key)
                 if isinstance(value, torch.Tensor) and value.shape == tensor.shape:

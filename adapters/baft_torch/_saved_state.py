@@ -12,7 +12,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Protocol
 
-from baft_torch._layout import base_name, parts_of_small
+from baft_torch._layout import base_name, unregistered_chunks
 from baft_torch._restore import owner_of
 from baft_torch._small import KIND
 from baft_torch._targets import Reader
@@ -21,7 +21,7 @@ from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.checkpoint.sharding.ranges import Box, intersection
 from baftd.errors import FormatError
 
-__all__ = ["Place", "SavedParam", "SavedState", "Shards", "by_ranks"]
+__all__ = ["SavedGroup", "SavedParam", "SavedState", "Shards", "format_ranks"]
 
 _UNNAMED = re.compile(r"group\d+\.\d+")
 """Matches a parameter that no attached module owns, which is named by its position in the optimizer."""
@@ -49,7 +49,7 @@ class Shards(Reader, Protocol):
 
 
 @dataclass(frozen=True)
-class Place:
+class SavedGroup:
     """The optimizer parameter group that held a parameter on one saved rank."""
 
     rank: int
@@ -71,23 +71,23 @@ class SavedParam:
     name: str
     """The saved name, without "model."."""
     base: str
-    places: list[Place] = field(default_factory=list)
+    groups: list[SavedGroup] = field(default_factory=list)
     keys: dict[str, str] = field(default_factory=dict)
     """Maps the key of each state tensor ("exp_avg", "buf.0") to its base name."""
-    exact: dict[str, str] = field(default_factory=dict)
+    saved_names: dict[str, str] = field(default_factory=dict)
     """Maps the same keys to the name that the first rank saved."""
-    odd: dict[str, Mapping[str, Any]] = field(default_factory=dict)
+    placement_overrides: dict[str, Mapping[str, Any]] = field(default_factory=dict)
     """By key, how a tensor's placement differs from its parameter's (see `_optimizers.placement_of`)."""
     local: dict[str, bool] = field(default_factory=dict)
     """By key, True if every rank saved a plain tensor with the local shape and sharding of a DTensor parameter."""
-    others: dict[Any, dict[int, Any]] = field(default_factory=dict)
+    non_tensors: dict[Any, dict[int, Any]] = field(default_factory=dict)
     """Non-tensor state by key and rank. References contain the key of the tensor."""
 
 
 class SavedState:
     """The tensors, optimizers and auxiliary state of all saved ranks."""
 
-    def __init__(self, shards: Shards, smalls: Mapping[int, Mapping[str, Any]], *, exact: bool = False) -> None:
+    def __init__(self, shards: Shards, aux_states: Mapping[int, Mapping[str, Any]], *, exact: bool = False) -> None:
         """Index the saved state.
 
         Args:
@@ -100,9 +100,9 @@ class SavedState:
             FormatError: The saved optimizer descriptions are malformed.
         """
         self.shards = shards
-        self.smalls = smalls
+        self.aux_states = aux_states
         self.exact = exact
-        self.whole: list[str] = []
+        self.opaque_optimizers: list[str] = []
         """Descriptions of the optimizers that were saved opaquely."""
         self._bases: dict[str, str] = {}
         self._params: dict[str, dict[str, SavedParam]] = {}
@@ -110,16 +110,16 @@ class SavedState:
         """(rank, entry index, parameter, key, parameter name) of entries that may be sharded like their parameter."""
         self._owners: dict[str, str] = {}
         """Maps the base name of a state tensor to that of its parameter."""
-        self._kept: dict[str, str] | None = None
+        self._blockers: dict[str, str] | None = None
         self._tied: dict[str, set[str]] = {}
         """Maps the base name of a parameter to the other names of the same tensor."""
         self._equal: set[str] = set()
         """Names of unregistered shards whose overlapping ranges are equal on all saved ranks."""
-        entries = {rank: self._read_rank(rank, aux) for rank, aux in smalls.items()}
-        self._declare_equal(entries)
+        entries = {rank: self._read_rank(rank, aux) for rank, aux in aux_states.items()}
+        self._promote_equal_shards(entries)
         for rank, index, param, key, param_name in self._local:
             if param.local[key] and param_name not in self._equal:
-                self._cut(entries[rank], index, param_name)
+                self._copy_param_ranges(entries[rank], index, param_name)
         self.tensors = SavedSet.of(entries, shards.same_bytes, base=self.base, exact=exact)
 
     def base(self, name: str) -> str:
@@ -148,7 +148,7 @@ class SavedState:
         names = dict.fromkeys((*others, *sorted(self._tied.get(base, ()))))
         return [name for name in names if name != base and name in self._params]
 
-    def same(self, a: str, b: str) -> bool:
+    def are_equal(self, a: str, b: str) -> bool:
         """Return True if two base names refer to the same tensor or to byte-identical tensors.
 
         Return False if the saved ranks disagree about either of them.
@@ -167,7 +167,7 @@ class SavedState:
                     return False
         return True
 
-    def was_cut(self, name: str) -> bool:
+    def was_sharded(self, name: str) -> bool:
         """Return True if the parameter of an optimizer state tensor was sharded when it was saved."""
         return any(
             holder.entry.ranges is not None and holder.entry.shape != holder.entry.global_shape
@@ -176,34 +176,34 @@ class SavedState:
 
     def base_of(self, name: str, rank: int) -> str:
         """Return the base name of a model tensor or module that `rank` saved."""
-        return base_name(name, self.smalls[rank].get("stages", ()))
+        return base_name(name, self.aux_states[rank].get("stages", ()))
 
-    def kept_by(self, base: str) -> str:
+    def reshard_blocker(self, base: str) -> str:
         """Return why a saved tensor cannot be resharded regardless of its contents, or "" if it can."""
-        if self._kept is None:
-            self._kept = {}
-            for rank, aux in self.smalls.items():
+        if self._blockers is None:
+            self._blockers = {}
+            for rank, aux in self.aux_states.items():
                 for name, reason in aux.get("not_transferable", {}).items():
                     if name in self._equal:
                         continue
                     message = f"tensor {name!r} of rank {rank} cannot be resharded: {reason}"
-                    self._kept.setdefault(self.base(name), message)
-        return self._kept.get(base, "")
+                    self._blockers.setdefault(self.base(name), message)
+        return self._blockers.get(base, "")
 
-    def broadcast(self) -> dict[str, set[int]]:
+    def broadcast_buffers(self) -> dict[str, set[int]]:
         """Map the base name of each buffer that DistributedDataParallel broadcasts to the ranks that recorded this."""
         found: dict[str, set[int]] = {}
-        for rank, aux_state in self.smalls.items():
+        for rank, aux_state in self.aux_states.items():
             for name in aux_state.get("broadcast_buffers", ()):
                 found.setdefault(self.base_of(name, rank), set()).add(rank)
         return found
 
     # ------------------------------------------------------------ reading
 
-    def _read_rank(self, rank: int, small: Mapping[str, Any]) -> list[tuple[str, TensorEntry]]:
+    def _read_rank(self, rank: int, aux_state: Mapping[str, Any]) -> list[tuple[str, TensorEntry]]:
         """Index one rank's state, and return its (stored name, entry) pairs."""
-        optimizers = optimizers_of(small, rank)
-        stages = small.get("stages", ())
+        optimizers = optimizers_of(aux_state, rank)
+        stages = aux_state.get("stages", ())
         names = [{name for group in each["params"] for name in group} for each in optimizers]
         for i, optimizer in enumerate(optimizers):
             if optimizer.get("wrapper") != "stateless":
@@ -223,11 +223,11 @@ class SavedState:
                 key = name[len(prefix) + len(owner) + 1 :]
                 param = self._param(owner, number, stages)
                 self._bases[name] = param.keys[key] = f"optim.{param.base}.{key}"
-                param.exact.setdefault(key, name)
+                param.saved_names.setdefault(key, name)
                 self._owners[param.keys[key]] = param.base
                 override = optimizers[number].get("odd", {}).get(name, {})
                 if override:
-                    param.odd[key] = override
+                    param.placement_overrides[key] = override
                 param.local[key] = param.local.get(key, True) and bool(override.get("plain"))
                 if override.get("plain"):
                     self._local.append((rank, index, param, key, f"model.{owner}"))
@@ -237,27 +237,27 @@ class SavedState:
                     self._tied.setdefault(name, set()).update(all_names)
         return found
 
-    def _declare_equal(self, entries: Mapping[int, list[tuple[str, TensorEntry]]]) -> None:
+    def _promote_equal_shards(self, entries: Mapping[int, list[tuple[str, TensorEntry]]]) -> None:
         """Add ranges to entries that were saved as rank-local only because their names might not be global.
 
         Such shards form one global tensor if all overlapping elements are equal, which can only be checked at load
         time.
         """
-        parts = {rank: parts_of_small(aux) for rank, aux in self.smalls.items()}
+        parts = {rank: unregistered_chunks(aux) for rank, aux in self.aux_states.items()}
         found: dict[str, list[tuple[int, int]]] = {name: [] for each in parts.values() for name in each}
         for rank, saved in entries.items():
             for index, (_, entry) in enumerate(saved):
                 if entry.name in found:
                     found[entry.name].append((rank, index))
         for name, locations in found.items():
-            candidates = [_with_part(entries[rank][index], parts[rank], rank) for rank, index in locations]
+            candidates = [_as_shard(entries[rank][index], parts[rank], rank) for rank, index in locations]
             shards = [each for each in candidates if each is not None]
-            if len(shards) == len(candidates) and self._same_whole(shards):
+            if len(shards) == len(candidates) and self._overlaps_match(shards):
                 self._equal.add(name)
                 for (rank, index), each in zip(locations, shards, strict=True):
                     entries[rank][index] = (each.stored_name, each.entry)
 
-    def _same_whole(self, parts: Iterable[SavedTensor]) -> bool:
+    def _overlaps_match(self, parts: Iterable[SavedTensor]) -> bool:
         """Return True if shards with the same name can form one tensor: their overlaps are byte-identical."""
         seen: list[SavedTensor] = []
         for part in parts:
@@ -272,33 +272,33 @@ class SavedState:
         return True
 
     @staticmethod
-    def _cut(entries: list[tuple[str, TensorEntry]], at: int, like: str) -> None:
+    def _copy_param_ranges(entries: list[tuple[str, TensorEntry]], index: int, param_name: str) -> None:
         """Give an entry the ranges of the same rank's parameter `param_name`, if their local shapes are equal."""
-        stored, entry = entries[at]
-        param = next((e for _, e in entries if like in (e.name, *e.aliases)), None)
+        stored, entry = entries[index]
+        param = next((e for _, e in entries if param_name in (e.name, *e.aliases)), None)
         if entry.ranges is None and param is not None and param.ranges is not None and param.shape == entry.shape:
-            entries[at] = (stored, replace(entry, global_shape=param.global_shape, ranges=param.ranges))
+            entries[index] = (stored, replace(entry, global_shape=param.global_shape, ranges=param.ranges))
 
-    def _read_optimizer(self, rank: int, number: int, described: Mapping[str, Any], stages: Iterable[int]) -> None:
-        if "whole" in described:
-            self.whole.append(f"optimizer {number} of rank {rank} ({described['class']})")
+    def _read_optimizer(self, rank: int, number: int, optimizer: Mapping[str, Any], stages: Iterable[int]) -> None:
+        if "whole" in optimizer:
+            self.opaque_optimizers.append(f"optimizer {number} of rank {rank} ({optimizer['class']})")
             return
-        for g, (names, options) in enumerate(zip(described["params"], described["groups"], strict=True)):
+        for g, (names, options) in enumerate(zip(optimizer["params"], optimizer["groups"], strict=True)):
             for name in names:
-                group = Place(rank, number, g, described.get("inner", described["class"]), options)
-                self._param(name, number, stages).places.append(group)
+                group = SavedGroup(rank, number, g, optimizer.get("inner", optimizer["class"]), options)
+                self._param(name, number, stages).groups.append(group)
         prefix = f"optim.{number}."
-        for name, others in described.get("other", {}).items():
+        for name, others in optimizer.get("other", {}).items():
             param = self._param(name, number, stages)
             for key, value in others.items():
-                param.others.setdefault(key, {})[rank] = _keyed(value, f"{prefix}{name}.")
+                param.non_tensors.setdefault(key, {})[rank] = _relative_references(value, f"{prefix}{name}.")
 
     def _param(self, name: str, number: int, stages: Iterable[int]) -> SavedParam:
         base = param_base(name, number, tuple(stages))
         return self._params.setdefault(base, {}).setdefault(name, SavedParam(name, base))
 
 
-def _with_part(saved: tuple[str, TensorEntry], parts: Mapping[str, Any], rank: int) -> SavedTensor | None:
+def _as_shard(saved: tuple[str, TensorEntry], parts: Mapping[str, Any], rank: int) -> SavedTensor | None:
     """Return a rank-local tensor with the range that its rank recorded, or None unless there is exactly one."""
     stored, entry = saved
     shape, boxes = parts.get(entry.name, ((), ()))
@@ -315,15 +315,15 @@ def param_base(name: str, number: int, stages: tuple[int, ...]) -> str:
     return f"{number}.{name}" if _UNNAMED.fullmatch(name) else base_name(name, stages)
 
 
-def optimizers_of(small: Mapping[str, Any], rank: int) -> list[Mapping[str, Any]]:
+def optimizers_of(aux_state: Mapping[str, Any], rank: int) -> list[Mapping[str, Any]]:
     """Return the optimizer descriptions in a rank's auxiliary state."""
-    found = small.get("optimizers", [])
+    found = aux_state.get("optimizers", [])
     if not isinstance(found, list) or not all(isinstance(each, dict) for each in found):
         raise FormatError(f"the auxiliary state of rank {rank} has no valid list of optimizers.")
     return found
 
 
-def by_ranks(ranks: Iterable[int]) -> str:
+def format_ranks(ranks: Iterable[int]) -> str:
     """Format ranks for a message, listing at most eight."""
     ordered = sorted(set(ranks))
     some = ", ".join(map(str, ordered[:8])) + (f" and {len(ordered) - 8} more" if len(ordered) > 8 else "")
@@ -335,14 +335,14 @@ def _optimizer_of(name: str) -> int | None:
     return int(parts[1]) if len(parts) == 3 and parts[0] == "optim" and parts[1].isdigit() else None
 
 
-def _keyed(value: object, prefix: str) -> object:
+def _relative_references(value: object, prefix: str) -> object:
     """Return `value` with the full name in each tensor reference replaced by the tensor's key."""
     if isinstance(value, dict):
         if value.get(KIND) == "reference":
             return {KIND: "reference", "value": str(value["value"]).removeprefix(prefix)}
-        return {key: _keyed(item, prefix) for key, item in value.items()}
+        return {key: _relative_references(item, prefix) for key, item in value.items()}
     if isinstance(value, list):
-        return [_keyed(item, prefix) for item in value]
+        return [_relative_references(item, prefix) for item in value]
     if isinstance(value, tuple):
-        return tuple(_keyed(item, prefix) for item in value)
+        return tuple(_relative_references(item, prefix) for item in value)
     return value

@@ -16,7 +16,7 @@ import torch
 
 from baft_torch._dtypes import dtype_of, tag_of
 from baft_torch._resume_step import ResumeStep
-from baft_torch._tensors import is_sparse, plain
+from baft_torch._tensors import is_sparse, local_tensor
 from baftd.checkpoint.serialization.state_tree import MAX_DEPTH, TreeTensor
 from baftd.errors import FormatError, StateTreeError
 
@@ -162,7 +162,7 @@ def _unwrap(value: dict[Any, Any]) -> object:
 
 def tensor_to_tree(tensor: torch.Tensor, path: str) -> TreeTensor:
     """Copy a tensor into a row-major tree value. `path` names it in an UnsupportedTensor error."""
-    local = plain(tensor, path)
+    local = local_tensor(tensor, path)
     tag = tag_of(local.dtype)
     assert tag is not None, path  # an unsupported dtype was rejected above
     row_major = local.resolve_conj().resolve_neg().cpu().contiguous()

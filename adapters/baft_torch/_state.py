@@ -17,18 +17,18 @@ from typing import Any
 import torch
 
 from baft_client.source import Source
-from baft_torch._layout import Held, base_name
+from baft_torch._layout import ShardSpec, base_name
 from baft_torch._models import ModelTree
 from baft_torch._optimizers import OptimizerTree
-from baft_torch._rows import Item, rows_of
+from baft_torch._rows import TensorItem, items_of
 from baft_torch._small import to_tree
-from baft_torch._tensors import freeze_storage, is_dtensor, plain, reduced
+from baft_torch._tensors import collapse_expanded, freeze_storage, is_dtensor, local_tensor
 from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.errors import UsageError
 
-__all__ = ["LARGE_BUFFER", "Item", "TrainingState"]
+__all__ = ["LARGE_BUFFER", "TensorItem", "TrainingState"]
 
-MARKS = 32
+FINGERPRINT_TENSORS = 32
 """Number of tensors whose version counters are sampled at every step boundary. It is small because this also runs on
 steps without a snapshot.
 """
@@ -50,11 +50,11 @@ class TrainingState:
         """
         self.models = models
         self._patterns = tuple(stable)
-        self._known: dict[str, Item] = {}
+        self._known: dict[str, TensorItem] = {}
         self._names: dict[int, str] = {}
-        self._learn_names()
+        self._index_param_names()
         self.optimizers = [OptimizerTree(i, optimizer, self._name_of) for i, optimizer in enumerate(optimizers)]
-        self.items: list[Item] = []
+        self.items: list[TensorItem] = []
         self._aliases: list[tuple[torch.Tensor, torch.Tensor]] = []
         self.registrations = 0
         """Number of times the set of tensor names, types or shapes has changed."""
@@ -71,89 +71,93 @@ class TrainingState:
 
     # ------------------------------------------------------------ names
 
-    def _learn_names(self) -> None:
+    def _index_param_names(self) -> None:
         self._names = {}
         for named in self.models.parameters():
             self._names.setdefault(id(named.tensor), named.name)
 
-    def _name_of(self, param: torch.Tensor, group: int, place: int) -> str:
+    def _name_of(self, param: torch.Tensor, group: int, index: int) -> str:
         name = self._names.get(id(param))
         # A parameter that no attached module owns is named by its position in the optimizer.
-        return f"group{group}.{place}" if name is None else name.removeprefix("model.")
+        return f"group{group}.{index}" if name is None else name.removeprefix("model.")
 
     # ------------------------------------------------------------ registration
 
     def rebuild(self) -> None:
         """Register every tensor of the models and optimizers."""
-        self._items_by_place: dict[tuple[Any, ...], Item] = {}
+        self._items_by_memory: dict[tuple[Any, ...], TensorItem] = {}
         self._aliases = []
-        self._held: dict[int, Held] = {}
+        self._shard_specs: dict[int, ShardSpec] = {}
         known, self._known = self._known, {}
-        stable: list[Item] = []
-        volatile: list[Item] = []
+        stable: list[TensorItem] = []
+        volatile: list[TensorItem] = []
 
-        def add(items: Iterable[Item]) -> None:
+        def add(items: Iterable[TensorItem]) -> None:
             for item in items:
                 (stable if item.entry.kind == "stable" else volatile).append(item)
 
         layout = self.models.layout
         for named in self.models.parameters():
-            spec = layout.held(named.name, named.tensor, named.origin)
-            self._held.setdefault(id(named.tensor), spec)
-            add(self._place(known, named.name, named.tensor, spec, "stable"))
+            spec = layout.shard_spec(named.name, named.tensor, named.origin)
+            self._shard_specs.setdefault(id(named.tensor), spec)
+            add(self._register(known, named.name, named.tensor, spec, "stable"))
         for tree in self.optimizers:
             for name, param in tree.params:
-                if id(param) not in self._held:
-                    spec = layout.held_of_stray(f"{tree.prefix}{name}", param)
-                    self._held[id(param)] = spec
-                    add(self._place(known, f"{tree.prefix}{name}", param, spec, "stable"))
+                if id(param) not in self._shard_specs:
+                    spec = layout.unattached_shard_spec(f"{tree.prefix}{name}", param)
+                    self._shard_specs[id(param)] = spec
+                    add(self._register(known, f"{tree.prefix}{name}", param, spec, "stable"))
             for each in tree.tensors:
-                spec = layout.held_of_state(each.name, each.tensor, self._held[id(each.param)], each.param.shape)
-                add(self._place(known, each.name, each.tensor, spec, "stable"))
+                spec = layout.state_shard_spec(
+                    each.name, each.tensor, self._shard_specs[id(each.param)], each.param.shape
+                )
+                add(self._register(known, each.name, each.tensor, spec, "stable"))
         for named in self.models.buffers():
             kind = "stable" if any(fnmatchcase(named.name, p) for p in self._patterns) else "volatile"
-            spec = layout.held(named.name, named.tensor, named.origin)
-            add(self._place(known, named.name, named.tensor, spec, kind))
+            spec = layout.shard_spec(named.name, named.tensor, named.origin)
+            add(self._register(known, named.name, named.tensor, spec, kind))
         if [item.entry for item in self.items] != [item.entry for item in stable + volatile]:
             self.registrations += 1
         self.items = stable + volatile
         self._index(len(stable))
 
-    def _place(self, known: dict[str, Item], name: str, live: torch.Tensor, held: Held, kind: str) -> Sequence[Item]:
+    def _register(
+        self, known: dict[str, TensorItem], name: str, live: torch.Tensor, spec: ShardSpec, kind: str
+    ) -> Sequence[TensorItem]:
         """Return a tensor's items, or none if it is tied to a registered tensor and is recorded as its alias."""
-        base = base_name(name, self.models.prefixed)
-        items = rows_of(name, base, live, held, kind)
+        base = base_name(name, self.models.prefixed_stages)
+        items = items_of(name, base, live, spec, kind)
         head = items[0]
         if head.extent.nbytes and len(items) == 1:
             memory = (head.local.data_ptr(), head.extent)
-            tied = self._items_by_place.get(memory)
+            tied = self._items_by_memory.get(memory)
             if tied is not None:
                 if name not in (tied.entry.name, *tied.entry.aliases):
                     tied.source.entry = replace(tied.entry, aliases=(*tied.entry.aliases, name))
                     tied.source.entry = self._same_entry(known, tied)
                 self._aliases.append((head.local, tied.local))
                 return ()
-            self._items_by_place[memory] = head
+            self._items_by_memory[memory] = head
         for item in items:
             self._known[item.stored_name] = item
             item.source.entry = self._same_entry(known, item)
-            self._locate(item)
+            self._update_address(item)
         return items
 
     @staticmethod
-    def _same_entry(known: dict[str, Item], item: Item) -> TensorEntry:
+    def _same_entry(known: dict[str, TensorItem], item: TensorItem) -> TensorEntry:
         """Reuse the previous scan's entry if it is equal, since the session detects changes by entry identity."""
         old = known.get(item.stored_name)
         return old.entry if old is not None and old.entry == item.entry else item.entry
 
     @staticmethod
-    def _locate(item: Item) -> None:
+    def _update_address(item: TensorItem) -> None:
         source = item.source
-        source.device = item.holder.device.type != "cpu"
+        source.device = item.copy_source.device.type != "cpu"
         source.address = item.address() if item.entry.nbytes and not source.device else 0
-        source.keep = item.holder.untyped_storage()
+        source.keep = item.copy_source.untyped_storage()
         if item.entry.kind == "stable":
-            freeze_storage(item.holder)
+            freeze_storage(item.copy_source)
 
     def _index(self, stable: int) -> None:
         """Cache the accessors used at every step boundary: pointers, sizes, shapes, and versions of stable tensors."""
@@ -165,7 +169,10 @@ class TrainingState:
         # An inference tensor has no version counter, and cannot be written outside of inference mode.
         self._versioned = [_UNCHANGING if t.is_inference() else t for t in self._stable_locals]
         counters = [i for i in range(stable, len(locals_)) if not locals_[i].is_floating_point()]
-        self._marked = [*range(0, len(locals_), -(-len(locals_) // MARKS) or 1), *counters[:MARKS]]
+        self._fingerprint_indices = [
+            *range(0, len(locals_), -(-len(locals_) // FINGERPRINT_TENSORS) or 1),
+            *counters[:FINGERPRINT_TENSORS],
+        ]
         self._numel_of = [t.numel for t in self._stable_locals]
         self._stride_of = [t.stride for t in locals_]
         self._pointers = [read() for read in self._pointer_of]
@@ -174,12 +181,12 @@ class TrainingState:
         self._locals = locals_
         self._dtensors = [(item.live, item.local) for item in self.items if is_dtensor(item.live)]
         self._by_source = {id(item.source): item for item in self.items}
-        self._staged = [item for item in self.items if item.staging is not None and item is item.rows[0]]
+        self._staged = [item for item in self.items if item.staging is not None and item is item.siblings[0]]
         self._alias_pointers = [(a.data_ptr, b.data_ptr) for a, b in self._aliases]
         self._buffers = list(self.models.buffers())
         indices = {id(item): i for i, item in enumerate(self.items)}
-        self._places = {item.entry.name: indices[id(item)] for item in self.items}
-        self._facts = self._what_is_known()
+        self._item_indices = {item.entry.name: indices[id(item)] for item in self.items}
+        self._layout_metadata = self._build_layout_metadata()
 
     # ------------------------------------------------------------ at every step boundary
 
@@ -189,27 +196,27 @@ class TrainingState:
         The list and its sources are reused at the next step boundary. Volatile and staged contents are valid only until
         training continues. Raises UnsupportedTensor if a new tensor cannot be saved.
         """
-        self.follow()
+        self.track_changes()
         pointers = [read() for read in self._pointer_of]
         if pointers != self._pointers:
             for item, new, old in zip(self.items, pointers, self._pointers, strict=True):
                 if new != old:
-                    self._locate(item)
+                    self._update_address(item)
             self._pointers = pointers
         for source, identity in zip(self._sources, self.identities(pointers), strict=False):
             source.identity = identity
         for item in self._staged:
             assert item.staging is not None
-            item.staging.copy_(reduced(plain(item.live, item.entry.name), item.entry.name))
+            item.staging.copy_(collapse_expanded(local_tensor(item.live, item.entry.name), item.entry.name))
         return self._sources
 
-    def marks(self) -> tuple[tuple[int, int], ...]:
+    def fingerprint(self) -> tuple[tuple[int, int], ...]:
         """Return the address and version counter of a sample of tensors and of integer buffers, such as batch counters.
 
         The result changes when weights are averaged, loaded or replaced, and after a forward pass in training mode. It
         does not reflect writes through `.data`, or optimizer updates, which the hooks report.
         """
-        marked = [self._locals[i] for i in self._marked]
+        marked = [self._locals[i] for i in self._fingerprint_indices]
         return tuple([(t.data_ptr(), 0 if t.is_inference() else t._version) for t in marked])
 
     def identities(self, pointers: Iterable[int] | None = None) -> Iterator[tuple[int, ...]]:
@@ -220,14 +227,14 @@ class TrainingState:
         versions = [t._version for t in self._versioned]
         return zip(pointers, numels, versions, strict=False)
 
-    def follow(self) -> None:
+    def track_changes(self) -> None:
         """Rescan whatever has changed since the last step boundary."""
         models_changed = self._incomplete or self.models.changed()
         # If anything below raises, the trees look current although the items are not: start over next time.
         self._incomplete = True
         if models_changed:
             self.models.walk()
-            self._learn_names()
+            self._index_param_names()
         changed = [tree for tree in self.optimizers if models_changed or tree.changed()]
         for tree in changed:
             tree.walk()
@@ -241,14 +248,14 @@ class TrainingState:
         A buffer that was replaced by one with the same metadata counts as unchanged, and its item is updated.
         """
         return (
-            self._follow_buffers()
+            self._track_replaced_buffers()
             and all(live._local_tensor is local for live, local in self._dtensors)
             and all(a() == b() for a, b in self._alias_pointers)
             and [t.shape for t in self._locals] == self._shapes
             and [read() for read in self._stride_of] == self._strides
         )
 
-    def _follow_buffers(self) -> bool:
+    def _track_replaced_buffers(self) -> bool:
         """Update the items of buffers that the forward pass replaced. Return False if a full rescan is needed."""
         buffers = list(self.models.buffers())
         if len(buffers) != len(self._buffers):
@@ -256,11 +263,11 @@ class TrainingState:
         for i, (old, new) in enumerate(zip(self._buffers, buffers, strict=True)):
             if old.tensor is new.tensor:
                 continue
-            index = self._places.get(new.name, -1)
+            index = self._item_indices.get(new.name, -1)
             if old.name != new.name or index < self._stable_count or type(new.tensor) is not torch.Tensor:
                 return False
             item = self.items[index]
-            if item.entry.aliases or item.staging is not None or not _alike(item.local, new.tensor):
+            if item.entry.aliases or item.staging is not None or not _same_metadata(item.local, new.tensor):
                 return False
             item.live = item.local = self._locals[index] = new.tensor
             self._pointer_of[index], self._stride_of[index] = new.tensor.data_ptr, new.tensor.stride
@@ -270,40 +277,44 @@ class TrainingState:
 
     # ------------------------------------------------------------ auxiliary state and warnings
 
-    def small(self) -> dict[str, Any]:
+    def aux_state(self) -> dict[str, Any]:
         """Return the optimizers' options and scalars and the modules' extra states as plain data."""
-        found: dict[str, Any] = {"optimizers": [tree.small() for tree in self.optimizers]}
+        found: dict[str, Any] = {"optimizers": [tree.aux_state() for tree in self.optimizers]}
         extra = self.models.extra_states()
         if extra:
             found["modules"] = to_tree(extra, "model")
-        found.update(self._facts)
+        found.update(self._layout_metadata)
         return found
 
-    def _what_is_known(self) -> dict[str, Any]:
+    def _build_layout_metadata(self) -> dict[str, Any]:
         """Return the metadata that resharding needs in addition to the tensor entries."""
         metadata: dict[str, Any] = {}
-        if self.models.prefixed:
-            metadata["stages"] = list(self.models.prefixed)
+        if self.models.prefixed_stages:
+            metadata["stages"] = list(self.models.prefixed_stages)
         if self.data_parallel is not None:
             metadata["data_parallel"] = self.data_parallel
         if self.models.broadcast_buffers:
             metadata["broadcast_buffers"] = list(self.models.broadcast_buffers)
-        blockers = {item.entry.name: item.held.bound for item in self.items if item.held.bound}
+        blockers = {item.entry.name: item.spec.reshard_blocker for item in self.items if item.spec.reshard_blocker}
         if blockers:
             metadata["not_transferable"] = blockers
-        parts = {item.entry.name: item.held.told for item in self.items if item.held.bound and not item.held.problem}
+        parts = {
+            item.entry.name: item.spec.serialized_chunks
+            for item in self.items
+            if item.spec.reshard_blocker and not item.spec.problem
+        }
         if parts:
             metadata["parts"] = json.dumps(parts)  # one string is cheaper to encode at every step boundary
         return metadata
 
-    def remarks(self) -> list[tuple[str, str, int]]:
+    def rank_local_warnings(self) -> list[tuple[str, str, int]]:
         """Return (first tensor name, reason, tensor count) for tensors that look sharded but are saved as
         rank-local.
         """
         found: dict[str, list[str]] = {}
         for item in self.items:
-            if item.held.remark and item is item.rows[0]:
-                found.setdefault(item.held.remark, []).append(item.entry.name)
+            if item.spec.remark and item is item.siblings[0]:
+                found.setdefault(item.spec.remark, []).append(item.entry.name)
         return [(names[0], remark, len(names)) for remark, names in found.items()]
 
     # ------------------------------------------------------------ layout information for resharding
@@ -311,7 +322,7 @@ class TrainingState:
     @property
     def stages(self) -> tuple[int, ...]:
         """Return this rank's pipeline stages that appear as "stage<k>." in its tensor names."""
-        return self.models.prefixed
+        return self.models.prefixed_stages
 
     @property
     def stage_count(self) -> int:
@@ -323,14 +334,14 @@ class TrainingState:
         """Return the data-parallel degree, or None if it is unknown."""
         return self.models.data_parallel
 
-    def held_of(self, param: torch.Tensor) -> Held:
+    def shard_spec(self, param: torch.Tensor) -> ShardSpec:
         """Return this rank's shard of a parameter of an attached model or optimizer."""
-        return self._held[id(param)]
+        return self._shard_specs[id(param)]
 
-    def held_of_state(self, param: torch.Tensor, shape: Sequence[int]) -> Held:
+    def state_shard_spec(self, param: torch.Tensor, shape: Sequence[int]) -> ShardSpec:
         """Return the shard that this rank would hold of `param`'s state tensor with the saved global `shape`."""
-        spec = self.held_of(param)
-        return spec if len(shape) and tuple(shape) == spec.shape else self.models.layout.derived(shape, spec)
+        spec = self.shard_spec(param)
+        return spec if len(shape) and tuple(shape) == spec.shape else self.models.layout.derived_state_spec(shape, spec)
 
     def large_buffers(self) -> list[tuple[str, int]]:
         """Return the name and size in bytes of volatile tensors above LARGE_BUFFER, whose copies stall training."""
@@ -343,20 +354,20 @@ class TrainingState:
     def device_tensor(self, source: Source) -> torch.Tensor:
         """Return the device tensor behind a source."""
         item = self._by_source[id(source)]
-        return item.holder if item.part is None else item.holder[item.part.where]
+        return item.copy_source if item.chunk is None else item.copy_source[item.chunk.slices]
 
     @property
     def on_device(self) -> bool:
         """Return True if any tensor is outside host memory."""
         return any(item.source.device for item in self.items)
 
-    def by_name(self) -> dict[str, Item]:
+    def by_name(self) -> dict[str, TensorItem]:
         """Return the first item of every live tensor, by name and by alias. `siblings` holds its other items."""
-        heads = [item for item in self.items if item is item.rows[0]]
+        heads = [item for item in self.items if item is item.siblings[0]]
         return {name: item for item in heads for name in (item.entry.name, *item.entry.aliases)}
 
 
-def _alike(a: torch.Tensor, b: torch.Tensor) -> bool:
+def _same_metadata(a: torch.Tensor, b: torch.Tensor) -> bool:
     """Return True if two plain tensors would have the same entry."""
     return (
         type(a) is torch.Tensor

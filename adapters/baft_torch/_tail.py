@@ -18,29 +18,31 @@ from typing import Any
 import torch
 from torch import nn
 
-__all__ = ["BackwardEnd", "ForwardBegin"]
+__all__ = ["BackwardEndHook", "ForwardBeginHook"]
 
-PATIENCE = 64
+MAX_RETRY_STEPS = 64
 """Maximum number of steps between learning steps if no hook ever fires, because gradients arrive by other means."""
 
 _Hook = Any
 
 
-class BackwardEnd:
+class BackwardEndHook:
     """Calls `on_begin` at the first gradient of a backward pass and `on_end` when the pass is done.
 
     Both run in the thread that executes the pass, and must not raise.
     """
 
-    def __init__(self, params: Iterable[torch.Tensor], begins: Callable[[], None], ended: Callable[[], None]) -> None:
+    def __init__(
+        self, params: Iterable[torch.Tensor], on_begin: Callable[[], None], on_end: Callable[[], None]
+    ) -> None:
         self._params = [each for each in params if each.is_leaf]
-        self._begins, self._ended = begins, ended
+        self._on_begin, self._on_end = on_begin, on_end
         self._hooks: dict[int, _Hook] = {}
         self._first: dict[int, torch.Tensor] = {}
         self._running = False
         self._learning = False
         self._passes = 0
-        self._idle, self._patience = 0, 1
+        self._idle_steps, self._retry_steps = 0, 1
         if self._params:
             self._learn()
 
@@ -54,15 +56,15 @@ class BackwardEnd:
         if not self._params:
             return
         if passes:
-            self._idle, self._patience = 0, 1
+            self._idle_steps, self._retry_steps = 0, 1
             if self._learning:
                 self._keep_first()
             return
-        self._idle += 1
+        self._idle_steps += 1
         if self._learning:  # no hook fired at all: retry with exponential backoff
             self.remove()
-            self._patience = min(PATIENCE, 2 * self._patience)
-        elif self._idle >= self._patience:
+            self._retry_steps = min(MAX_RETRY_STEPS, 2 * self._retry_steps)
+        elif self._idle_steps >= self._retry_steps:
             self._learn()
 
     def remove(self) -> None:
@@ -74,39 +76,39 @@ class BackwardEnd:
 
     def _learn(self) -> None:
         self.remove()
-        self._learning, self._idle = True, 0
+        self._learning, self._idle_steps = True, 0
         self._first.clear()
         register: Any = torch.Tensor.register_post_accumulate_grad_hook
-        self._hooks = {id(each): register(each, self._gradient) for each in self._params if each.requires_grad}
+        self._hooks = {id(each): register(each, self._on_gradient) for each in self._params if each.requires_grad}
 
     def _keep_first(self) -> None:
         self._learning = False
         for key in [key for key in self._hooks if key not in self._first]:
             self._hooks.pop(key).remove()
 
-    def _gradient(self, param: torch.Tensor) -> None:
+    def _on_gradient(self, param: torch.Tensor) -> None:
         if self._running or torch.compiler.is_compiling():
             return
         self._running = True
-        self._begins()
+        self._on_begin()
         if self._learning:
             self._first[id(param)] = param
         try:
-            torch.autograd.Variable._execution_engine.queue_callback(self._over)
+            torch.autograd.Variable._execution_engine.queue_callback(self._on_pass_end)
         except RuntimeError:  # called by a framework's own code after the pass
-            self._over()
+            self._on_pass_end()
 
-    def _over(self) -> None:
+    def _on_pass_end(self) -> None:
         self._running = False
         self._passes += 1
-        self._ended()
+        self._on_end()
 
 
-class ForwardBegin:
+class ForwardBeginHook:
     """Calls `on_begin` before each module's forward pass, unless the module is compiled as a whole."""
 
-    def __init__(self, modules: Iterable[nn.Module], begins: Callable[[], None]) -> None:
-        self._handles = [each.register_forward_pre_hook(_ForwardHook(begins)) for each in modules]
+    def __init__(self, modules: Iterable[nn.Module], on_begin: Callable[[], None]) -> None:
+        self._handles = [each.register_forward_pre_hook(_ForwardHook(on_begin)) for each in modules]
 
     def remove(self) -> None:
         """Remove the hooks."""
@@ -121,12 +123,12 @@ class _ForwardHook:
     The copy gets `{}.get` instead, which returns the arguments unchanged when it is called as a hook.
     """
 
-    def __init__(self, begins: Callable[[], None]) -> None:
-        self._begins = begins
+    def __init__(self, on_begin: Callable[[], None]) -> None:
+        self._on_begin = on_begin
 
     def __call__(self, module: nn.Module, args: tuple[Any, ...]) -> None:
         if not torch.compiler.is_compiling():
-            self._begins()
+            self._on_begin()
 
     def __reduce__(self) -> tuple[Callable[..., Any], tuple[Any, ...]]:
         return getattr, ({}, "get")

@@ -10,9 +10,9 @@ from typing import Protocol
 import torch
 from torch.autograd.graph import increment_version
 
-from baft_torch._placements import Part
-from baft_torch._tensors import plain, reduced
-from baftd.checkpoint.planning.reshard import Fill, Wanted
+from baft_torch._placements import Chunk
+from baft_torch._tensors import collapse_expanded, local_tensor
+from baftd.checkpoint.planning.reshard import ReadPlan, ReadRequest
 from baftd.checkpoint.sharding.ranges import volume
 
 __all__ = ["Reader", "Target"]
@@ -21,7 +21,7 @@ __all__ = ["Reader", "Target"]
 class Reader(Protocol):
     """The part of `baft_client.restore.checkpoint_reader.SavedShards` that reads tensor data."""
 
-    def read(self, fill: Fill, address: int) -> None:
+    def read(self, fill: ReadPlan, address: int) -> None:
         """Copy the regions in `fill` into the row-major buffer for its box at `address`."""
 
 
@@ -30,54 +30,54 @@ class Target:
     """One tensor to fill. `make` returns or allocates it at load time, and `chunks` are regions of its local tensor."""
 
     name: str
-    asked: str
+    saved_name: str
     """The name to look up in the checkpoint."""
     make: Callable[[], torch.Tensor]
-    wanted: list[Wanted] = field(default_factory=list)
-    parts: list[Part] = field(default_factory=list)
+    wanted: list[ReadRequest] = field(default_factory=list)
+    chunks: list[Chunk] = field(default_factory=list)
     """One chunk for each element of `wanted`."""
-    fills: list[Fill] = field(default_factory=list)
+    fills: list[ReadPlan] = field(default_factory=list)
     """One read plan for each element of `wanted`, set during planning."""
 
     @classmethod
-    def of(
+    def create(
         cls,
         name: str,
         make: Callable[[], torch.Tensor],
-        parts: Iterable[Part],
+        chunks: Iterable[Chunk],
         *,
-        asked: str,
+        saved_name: str,
         dtype: str,
         shape: tuple[int, ...],
         itemsize: int,
         from_rank: int | None = None,
     ) -> Target:
-        """Create a target. `shape` is the global shape; see `Wanted` for `from_rank`."""
-        target = cls(name, asked, make)
-        for chunk in parts:
+        """Create a target. `shape` is the global shape; see `ReadRequest` for `from_rank`."""
+        target = cls(name, saved_name, make)
+        for chunk in chunks:
             if volume(chunk.box):
-                target.wanted.append(Wanted(asked, dtype, shape, chunk.box, itemsize, from_rank))
-                target.parts.append(chunk)
+                target.wanted.append(ReadRequest(saved_name, dtype, shape, chunk.box, itemsize, from_rank))
+                target.chunks.append(chunk)
         return target
 
     def fill(self, reader: Reader) -> torch.Tensor:
         """Copy the saved bytes into the tensor and return it."""
         tensor = self.make()
-        local = reduced(plain(tensor, self.name), self.name)
-        for fill, part in zip(self.fills, self.parts, strict=True):
-            _fill(reader, fill, local[part.where] if part.where else local)
+        local = collapse_expanded(local_tensor(tensor, self.name), self.name)
+        for fill, part in zip(self.fills, self.chunks, strict=True):
+            _fill(reader, fill, local[part.slices] if part.slices else local)
         if self.fills and not tensor.is_inference():
             increment_version(tensor)
             increment_version(local)  # a DTensor's local tensor has its own counter
         return tensor
 
 
-def _fill(reader: Reader, fill: Fill, view: torch.Tensor) -> None:
+def _fill(reader: Reader, fill: ReadPlan, view: torch.Tensor) -> None:
     if view.device.type == "cpu" and view.is_contiguous() and not view.is_conj() and not view.is_neg():
         reader.read(fill, view.data_ptr())
         return
     fresh = torch.empty(tuple(view.shape), dtype=view.dtype)
-    assert fresh.numel() == prod(stop - start for start, stop in fill.wanted.box), fill.wanted.name
+    assert fresh.numel() == prod(stop - start for start, stop in fill.request.box), fill.request.name
     reader.read(fill, fresh.data_ptr())
     with torch.no_grad():
         view.copy_(fresh)

@@ -18,7 +18,7 @@ from torch.utils._python_dispatch import is_traceable_wrapper_subclass
 from baft_torch._dtypes import tag_of
 from baftd.errors import UnsupportedTensor
 
-__all__ = ["Extent", "freeze_storage", "is_dense", "is_dtensor", "is_sparse", "plain", "reduced"]
+__all__ = ["MemoryLayout", "collapse_expanded", "freeze_storage", "is_dense", "is_dtensor", "is_sparse", "local_tensor"]
 
 
 def _dtensor() -> type[torch.Tensor] | None:
@@ -43,33 +43,33 @@ def is_sparse(tensor: torch.Tensor) -> bool:
     return tensor.layout in _SPARSE_LAYOUTS
 
 
-def plain(tensor: torch.Tensor, name: str) -> torch.Tensor:
+def local_tensor(tensor: torch.Tensor, name: str) -> torch.Tensor:
     """Return the detached strided tensor that stores `tensor` on this rank: itself, or a DTensor's local shard.
 
     Raises:
         UnsupportedTensor: The tensor is not a plain array of elements in memory. The message includes `name`.
     """
     if is_lazy(tensor):
-        raise _refused(name, "it has no shape yet (a lazy module)", "Run one forward pass before attach().")
+        raise _unsupported(name, "it has no shape yet (a lazy module)", "Run one forward pass before attach().")
     if is_dtensor(tensor):
         tensor = tensor._local_tensor
     if tensor.is_meta:
-        raise _refused(
+        raise _unsupported(
             name, "it is on the meta device and has no elements", "Materialize the model with to_empty() first."
         )
     if tensor.is_sparse or tensor.layout is not torch.strided:
-        raise _refused(name, f"its layout is {str(tensor.layout).removeprefix('torch.')}, not strided")
+        raise _unsupported(name, f"its layout is {str(tensor.layout).removeprefix('torch.')}, not strided")
     if tensor.is_nested:
-        raise _refused(name, "it is a nested tensor")
+        raise _unsupported(name, "it is a nested tensor")
     if tensor.is_quantized or tag_of(tensor.dtype) is None:
         kind = str(tensor.dtype).removeprefix("torch.")
-        raise _refused(name, f"its dtype {kind} is quantized, so its bytes alone do not define its values")
+        raise _unsupported(name, f"its dtype {kind} is quantized, so its bytes alone do not define its values")
     if is_traceable_wrapper_subclass(tensor):
-        raise _refused(name, f"it is a {type(tensor).__name__}, which wraps other tensors")
+        raise _unsupported(name, f"it is a {type(tensor).__name__}, which wraps other tensors")
     if tensor.device.type not in ("cpu", "cuda"):
-        raise _refused(name, f"it is on a {tensor.device.type} device")
+        raise _unsupported(name, f"it is on a {tensor.device.type} device")
     if tensor.numel() and tensor.untyped_storage().nbytes() == 0:
-        raise _refused(
+        raise _unsupported(
             name,
             "its storage has been resized to 0 bytes, as FSDP1 does between uses",
             "Use fully_shard (FSDP2).",
@@ -77,9 +77,9 @@ def plain(tensor: torch.Tensor, name: str) -> torch.Tensor:
     return tensor.detach()
 
 
-def _refused(name: str, why: str, hint: str = "") -> UnsupportedTensor:
+def _unsupported(name: str, reason: str, hint: str = "") -> UnsupportedTensor:
     return UnsupportedTensor(
-        f"tensor {name!r} cannot be saved as raw bytes: {why}.",
+        f"tensor {name!r} cannot be saved as raw bytes: {reason}.",
         hint=hint or "Store its components as plain tensors or, if it is constant, make it a non-persistent buffer.",
     )
 
@@ -98,7 +98,7 @@ def is_dense(tensor: torch.Tensor) -> bool:
     return True
 
 
-def reduced(tensor: torch.Tensor, name: str) -> torch.Tensor:
+def collapse_expanded(tensor: torch.Tensor, name: str) -> torch.Tensor:
     """Return `tensor` with each expanded dimension (stride 0) narrowed to one element.
 
     Raises UnsupportedTensor if elements still overlap, because writing them back would be undefined.
@@ -110,13 +110,13 @@ def reduced(tensor: torch.Tensor, name: str) -> torch.Tensor:
         reach = 0  # elements reachable by the dimensions so far, in order of stride
         for stride, size in sorted(zip(tensor.stride(), tensor.shape, strict=True)):
             if size > 1 and stride <= reach:
-                raise _refused(name, f"its elements overlap in memory (strides {tuple(tensor.stride())})")
+                raise _unsupported(name, f"its elements overlap in memory (strides {tuple(tensor.stride())})")
             reach += stride * (size - 1)
     return tensor
 
 
 @dataclass(frozen=True)
-class Extent:
+class MemoryLayout:
     """The layout of a tensor's elements in memory."""
 
     dtype: str
@@ -128,11 +128,11 @@ class Extent:
     """True if the tensor has gaps or a lazy conjugate or negative bit, and is copied via a row-major staging tensor."""
 
     @classmethod
-    def of(cls, tensor: torch.Tensor, name: str) -> Extent:
+    def from_tensor(cls, tensor: torch.Tensor, name: str) -> MemoryLayout:
         """Describe a result of `local_tensor`. Raise UnsupportedTensor if its elements overlap."""
         tag = tag_of(tensor.dtype)
         assert tag is not None, name  # local_tensor() rejects unsupported dtypes
-        view = reduced(tensor, name)
+        view = collapse_expanded(tensor, name)
         shape = tuple(view.shape)
         nbytes = prod(shape) * view.element_size()
         if view.is_conj() or view.is_neg() or not is_dense(view):

@@ -23,8 +23,8 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import nn
 
-from baft_client.windows.tracker import from_outside
-from baft_torch._tail import BackwardEnd, ForwardBegin
+from baft_client.windows.tracker import is_native_thread
+from baft_torch._tail import BackwardEndHook, ForwardBeginHook
 from baftd.pipeline.events import EventKind
 from baftd.telemetry import get_logger
 
@@ -32,18 +32,18 @@ if TYPE_CHECKING:
     from baft_client.windows.recorder import Recorder
     from baft_client.windows.tracker import Windows
 
-__all__ = ["Waits"]
+__all__ = ["WaitTracker"]
 
 _COLLECTIVE = EventKind.WAIT_COLLECTIVE
 _KINDS = {12: EventKind.WAIT_SEND, 13: EventKind.WAIT_RECV, 14: EventKind.WAIT_RECV}
 """Event kinds by the integer value of c10d's OpType: SEND, RECV and RECVANYSOURCE."""
 
-_attached: tuple[Waits, ...] = ()
+_attached: tuple[WaitTracker, ...] = ()
 """The trackers of all jobs attached in this process."""
 _undo: list[Callable[[], None]] = []
 
 
-class Waits:
+class WaitTracker:
     """Opens the copy windows of one attached job. All methods run on the training thread and never raise."""
 
     def __init__(
@@ -76,81 +76,81 @@ class Waits:
         self._windows = windows
         self._recorder = recorder
         self._device = device
-        self._fenced = self._closed = False
-        self._tail = 0
+        self._past_barrier = self._closed = False
+        self._tail_start = 0
         """Start time of the open tail in nanoseconds, or 0 if none is open."""
-        self._forward = ForwardBegin(() if pipeline else modules, self._model_called)
-        self._backward = BackwardEnd(() if pipeline else params, self.forward_begins, self._backward_ended)
+        self._forward = ForwardBeginHook(() if pipeline else modules, self._on_model_call)
+        self._backward = BackwardEndHook(() if pipeline else params, self.on_forward_begin, self._on_backward_end)
         _attach(self)
 
     # ------------------------------------------------------------ waits
 
-    def trains(self) -> bool:
+    def is_training_thread(self) -> bool:
         """Return True if the calling thread is the training thread."""
-        return get_ident() == self.thread or (self._device and from_outside())
+        return get_ident() == self.thread or (self._device and is_native_thread())
 
     def begin(self, kind: EventKind) -> int:
         """Mark the start of a wait. Return the timestamp to pass to `end`."""
-        return monotonic_ns() if self._fenced else self._windows.enter(kind)
+        return monotonic_ns() if self._past_barrier else self._windows.enter(kind)
 
-    def begin_here(self, kind: EventKind) -> int:
+    def begin_if_training(self, kind: EventKind) -> int:
         """Call `begin` on the training thread of an attached job. Otherwise return 0, and `end` must not be called."""
-        return self.begin(kind) if self.trains() and not self._closed else 0
+        return self.begin(kind) if self.is_training_thread() and not self._closed else 0
 
     def end(self, kind: EventKind, began: int) -> None:
         """Mark the end of a wait."""
-        if self._fenced:
+        if self._past_barrier:
             self._recorder.add(kind, -1, -1, began, monotonic_ns())
         else:
             self._windows.waited(kind, began)
 
     # ------------------------------------------------------------ the tail
 
-    def schedule_entered(self) -> None:
+    def on_schedule_begin(self) -> None:
         """Close the previous call's tail when `schedule.step()` is called."""
-        self.forward_begins()
+        self.on_forward_begin()
 
-    def schedule_returned(self) -> None:
+    def on_schedule_end(self) -> None:
         """Open the tail when `schedule.step()` returns with gradients."""
         self._open_tail()
 
-    def forward_begins(self) -> None:
+    def on_forward_begin(self) -> None:
         """Close the tail, if it is open, when a forward pass begins."""
-        if self._tail:
+        if self._tail_start:
             self._close_tail()
 
-    def _model_called(self) -> None:
-        if self.trains():
-            self.forward_begins()
+    def _on_model_call(self) -> None:
+        if self.is_training_thread():
+            self.on_forward_begin()
             self._backward.abandon()
 
-    def _backward_ended(self) -> None:
-        if self.trains():
+    def _on_backward_end(self) -> None:
+        if self.is_training_thread():
             self._open_tail()
 
     def _open_tail(self) -> None:
-        if not self._tail and not self._fenced:
-            self._tail = self.begin(EventKind.TAIL)
+        if not self._tail_start and not self._past_barrier:
+            self._tail_start = self.begin(EventKind.TAIL)
 
     def _close_tail(self) -> None:
-        began, self._tail = self._tail, 0
+        began, self._tail_start = self._tail_start, 0
         self.end(EventKind.TAIL, began)
 
     # ------------------------------------------------------------ steps
 
     def fence(self) -> None:
         """Close the tail before an update. No window opens until the next step boundary."""
-        if self._tail:
+        if self._tail_start:
             self._close_tail()
-        if not self._fenced:
-            self._fenced = True
+        if not self._past_barrier:
+            self._past_barrier = True
             self._backward.step_ended()
 
     def boundary(self) -> None:
         """Handle a step boundary: the calling thread's waits now open windows for the next step."""
-        if self._tail:
+        if self._tail_start:
             self._close_tail()
-        self._fenced = False
+        self._past_barrier = False
         self.thread = get_ident()
 
     def close(self) -> None:
@@ -159,21 +159,21 @@ class Waits:
         _detach(self)
         self._forward.remove()
         self._backward.remove()
-        if self._tail:
+        if self._tail_start:
             self._close_tail()
 
 
 # ------------------------------------------------------------ wrappers
 
 
-def _attach(waits: Waits) -> None:
+def _attach(waits: WaitTracker) -> None:
     global _attached
     if not _attached and torch.distributed.is_available():
         _undo.extend(wrap() for wrap in (_wrap_work, _wrap_functional))
     _attached = (*_attached, waits)
 
 
-def _detach(waits: Waits) -> None:
+def _detach(waits: WaitTracker) -> None:
     global _attached
     _attached = tuple(each for each in _attached if each is not waits)
     if not _attached:
@@ -181,12 +181,12 @@ def _detach(waits: Waits) -> None:
             _undo.pop()()
 
 
-def _mine() -> tuple[Waits, ...]:
+def _active_trackers() -> tuple[WaitTracker, ...]:
     """Return the trackers whose training thread is the caller and that are not already inside a wait."""
     if len(_attached) == 1:
         only = _attached[0]
-        return () if only.covered or not only.trains() else _attached
-    return tuple(each for each in _attached if not each.covered and each.trains())
+        return () if only.covered or not only.is_training_thread() else _attached
+    return tuple(each for each in _attached if not each.covered and each.is_training_thread())
 
 
 def _wrap_work() -> Callable[[], None]:
@@ -196,7 +196,7 @@ def _wrap_work() -> Callable[[], None]:
     kind_of = getattr(_distributed_c10d.Work, "_get_op_type", None)
 
     def wait(work: Any, *args: Any, **kwargs: Any) -> Any:
-        trackers = _mine()
+        trackers = _active_trackers()
         if not trackers:  # The usual case in a pipeline. A call with `**` is slower, even with an empty dict.
             return original(work, *args, **kwargs) if args or kwargs else original(work)
         kind = _kind(work, kind_of)
@@ -228,7 +228,7 @@ def _wrap_functional() -> Callable[[], None]:
     def wait_tensor(tensor: Any) -> Any:
         if torch.compiler.is_compiling():
             return original(tensor)
-        trackers = _mine()
+        trackers = _active_trackers()
         if not trackers:
             return original(tensor)
         began = _begin(trackers, _COLLECTIVE)
@@ -266,16 +266,16 @@ def _kind(work: Any, kind_of: Callable[[Any], int] | None) -> EventKind:
         return _COLLECTIVE
 
 
-def _begin(mine: tuple[Waits, ...], kind: EventKind) -> int:
+def _begin(trackers: tuple[WaitTracker, ...], kind: EventKind) -> int:
     """Begin a wait on these trackers. Nested waits, such as for a tensor that wraps another, are part of it."""
     began = 0
-    for each in mine:
+    for each in trackers:
         each.covered = True
         began = each.begin(kind)
     return began
 
 
-def _end(mine: tuple[Waits, ...], kind: EventKind, began: int) -> None:
-    for each in mine:
+def _end(trackers: tuple[WaitTracker, ...], kind: EventKind, began: int) -> None:
+    for each in trackers:
         each.end(kind, began)
         each.covered = False

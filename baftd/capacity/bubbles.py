@@ -26,7 +26,7 @@ __all__ = [
     "DEFAULT_SCHEDULES",
     "LOOPED_SCHEDULES",
     "NO_PIPELINE",
-    "Bubbles",
+    "BubbleEstimate",
     "PipelineRankLoad",
     "ScheduleBubbles",
     "StageBubbles",
@@ -36,12 +36,12 @@ __all__ = [
 ]
 
 DEFAULT_SCHEDULES = ("1F1B", "interleaved", "ZB-H1")
-_TWO_STAGES = ("ZBV", "DualPipeV", "Chimera", "ScheduleZBVZeroBubble", "ScheduleDualPipeV")
+_TWO_STAGE_SCHEDULES = ("ZBV", "DualPipeV", "Chimera", "ScheduleZBVZeroBubble", "ScheduleDualPipeV")
 LOOPED_SCHEDULES = (
     "interleaved", "UnevenInterleaved", "LoopedBFS", "InterleavedZeroBubble", "SeqPipe", "SeqVPP", "SeqSmartVPP",
     "ScheduleInterleaved1F1B", "ScheduleLoopedBFS", "ScheduleInterleavedZeroBubble",
 )  # fmt: skip
-_MOST_OPERATIONS = 400_000
+_MAX_OPERATIONS = 400_000
 """Maximum number of forward and backward operations to simulate. This many take a few seconds."""
 NO_PIPELINE = "no pipeline"
 """Used as the schedule name for a job without pipeline parallelism."""
@@ -58,10 +58,10 @@ class StageBubbles:
     bytes: int
     """The most bytes that any rank with these stages saves."""
     idle: float
-    kinds: dict[str, float]
-    fits: int
+    idle_by_kind: dict[str, float]
+    window_bytes: int
     """Bytes that can be copied in the usable share of the windows, at the copy rate."""
-    rung: str
+    strategy: str
     cost: float
     """Seconds that a snapshot is expected to add to the step."""
 
@@ -75,22 +75,22 @@ class ScheduleBubbles:
     problem: str = ""
     step: float = 0.0
     interval: int = 0
-    rung: str = ""
+    strategy: str = ""
     slowest: int = -1
     """Index of the pipeline rank that determines the interval."""
     overhead: float = 0.0
     stages: tuple[StageBubbles, ...] = ()
-    fits: bool = True
+    within_budget: bool = True
     """Whether the overhead is within the budget. An automatic interval exceeds it only at the maximum interval."""
 
     @property
-    def share(self) -> float:
+    def idle_fraction(self) -> float:
         """The idle fraction of all ranks' time."""
         return sum(one.idle for one in self.stages) / (len(self.stages) * self.step) if self.stages else 0.0
 
 
 @dataclass(frozen=True)
-class Bubbles:
+class BubbleEstimate:
     """The bubble estimates for all schedules, and the inputs and assumptions behind them."""
 
     micro: int
@@ -99,14 +99,14 @@ class Bubbles:
     backward: tuple[float, ...]
     rate: int
     rate_given: bool
-    spend: float
+    usable_share: float
     budget: float
-    inside: float
+    inside_cost: float
     """Step time added per second of copying inside windows. `outside_cost` is the same for copying outside them."""
-    outside: float
+    outside_cost: float
     interval: Every | None
     """The fixed interval, or None for the shortest one within the budget."""
-    held: float
+    stall_seconds: float
     """The longest stall per snapshot of any rank, in seconds, or 0 if it was not measured."""
     schedules: tuple[ScheduleBubbles, ...]
 
@@ -115,26 +115,28 @@ class PipelineRankLoad(NamedTuple):
     """The snapshot load of one pipeline rank: the maximum over all ranks that have its stages."""
 
     bytes: int = 0
-    held: float = 0.0
+    stall_seconds: float = 0.0
     """Stall time per snapshot, in seconds."""
 
 
 def pipeline_rank_loads(
-    layout: Layout, saved: Assignment, held: Mapping[int, float]
+    layout: Layout, saved: Assignment, stall_seconds: Mapping[int, float]
 ) -> dict[tuple[int, ...], PipelineRankLoad]:
     """Return the load of each pipeline rank, keyed and ordered by its stages. `stall_seconds` is keyed by rank."""
     loads: dict[tuple[int, ...], PipelineRankLoad] = {}
     for rank in range(layout.world):
         stages = stages_of(layout, rank)
         load = loads.get(stages, PipelineRankLoad())
-        loads[stages] = PipelineRankLoad(max(load.bytes, saved.bytes_of(rank)), max(load.held, held.get(rank, 0.0)))
+        loads[stages] = PipelineRankLoad(
+            max(load.bytes, saved.bytes_of(rank)), max(load.stall_seconds, stall_seconds.get(rank, 0.0))
+        )
     if () in loads and len(loads) > 1:
         raise UsageError("cannot estimate bubbles: some ranks have a pipeline stage and others do not.")
     return dict(sorted(loads.items()))
 
 
 @dataclass(frozen=True)
-class _Made:
+class _Candidate:
     name: str
     chunks: int
     schedule: Schedule | None
@@ -152,7 +154,7 @@ def estimate_bubbles(
     chunks: int | None = None,
     schedules: Sequence[str] = DEFAULT_SCHEDULES,
     copy_rate: int | None = None,
-) -> Bubbles:
+) -> BubbleEstimate:
     """Simulate each schedule, and estimate its bubbles, snapshot interval and overhead.
 
     Args:
@@ -169,58 +171,60 @@ def estimate_bubbles(
     Raises:
         UsageError: A schedule is unknown, none is valid for these values, or the times do not match the ranks.
     """
-    from baftd.pipeline.costs import Belief
-    from baftd.pipeline.pacing import ASSUMED_RATE, RankFacts
+    from baftd.pipeline.costs import CostEstimate
+    from baftd.pipeline.pacing import ASSUMED_RATE, RankStats
 
     chunks = chunks or max(2, max(len(stages) for stages in loads))
     names = (NO_PIPELINE,) if len(loads) == 1 else schedules
-    candidates = [_schedule(name, len(loads), micro, chunks) for name in names]
+    candidates = [_build_candidate(name, len(loads), micro, chunks) for name in names]
     if all(one.schedule is None for one in candidates):
         raise UsageError(candidates[0].problem)
     if step_ms is None:
-        forward = _each("--forward-ms", forward_ms or (), len(loads))
+        forward = _seconds_per_rank("--forward-ms", forward_ms or (), len(loads))
         backward = (
             tuple(2 * one for one in forward)
             if backward_ms is None
-            else _each("--backward-ms", backward_ms, len(loads))
+            else _seconds_per_rank("--backward-ms", backward_ms, len(loads))
         )
     else:
-        forward, backward = _times(step_ms, micro, len(loads), candidates[0])
-    costs = Belief().costs
-    inputs = Bubbles(
+        forward, backward = _times_from_step(step_ms, micro, len(loads), candidates[0])
+    costs = CostEstimate().costs
+    inputs = BubbleEstimate(
         micro=micro,
         forward=forward,
         backward=backward,
         rate=copy_rate or int(ASSUMED_RATE),
         rate_given=copy_rate is not None,
-        spend=RankFacts(rank=0, bytes=0).spend,
+        usable_share=RankStats(rank=0, bytes=0).spend,
         budget=pacing.budget,
-        inside=costs.inside,
-        outside=costs.outside,
+        inside_cost=costs.inside,
+        outside_cost=costs.outside,
         interval=pacing.interval,
-        held=max(pacing.held.values(), default=0.0),
+        stall_seconds=max(pacing.stall_seconds.values(), default=0.0),
         schedules=(),
     )
-    return replace(inputs, schedules=tuple(_looked_at(one, inputs, loads) for one in candidates))
+    return replace(inputs, schedules=tuple(_evaluate(one, inputs, loads) for one in candidates))
 
 
-def _schedule(name: str, ranks: int, micro: int, chunks: int) -> _Made:
+def _build_candidate(name: str, ranks: int, micro: int, chunks: int) -> _Candidate:
     """Build a schedule, or record why it is invalid for these values. Raise `UsageError` for an unknown name."""
     from baftd.pipeline.schedules import build
 
     if name == NO_PIPELINE:
-        return _Made(name, 1, build("1F1B", 1, 1, 1))
-    rank_stages = 2 if name in _TWO_STAGES else chunks if name in LOOPED_SCHEDULES else 1
+        return _Candidate(name, 1, build("1F1B", 1, 1, 1))
+    rank_stages = 2 if name in _TWO_STAGE_SCHEDULES else chunks if name in LOOPED_SCHEDULES else 1
     # Every known schedule accepts these values, so this raises only for an unknown name.
-    build(name, 4, 16, 2 if name in (*_TWO_STAGES, *LOOPED_SCHEDULES) else 1)
-    if 2 * ranks * micro * rank_stages > _MOST_OPERATIONS:
+    build(name, 4, 16, 2 if name in (*_TWO_STAGE_SCHEDULES, *LOOPED_SCHEDULES) else 1)
+    if 2 * ranks * micro * rank_stages > _MAX_OPERATIONS:
         size = f"{format_count(ranks, 'rank')} with {format_count(micro, 'micro-batch')}"
         size += f" and {format_count(rank_stages, 'stage')}"
-        return _Made(name, rank_stages, None, f"{size} exceed the simulation limit of {_MOST_OPERATIONS:,} operations.")
+        return _Candidate(
+            name, rank_stages, None, f"{size} exceed the simulation limit of {_MAX_OPERATIONS:,} operations."
+        )
     try:
-        return _Made(name, rank_stages, build(name, ranks, micro, rank_stages))
+        return _Candidate(name, rank_stages, build(name, ranks, micro, rank_stages))
     except UsageError as error:
-        return _Made(name, rank_stages, None, error.message)
+        return _Candidate(name, rank_stages, None, error.message)
 
 
 def format_count(count: int, what: str) -> str:
@@ -228,7 +232,9 @@ def format_count(count: int, what: str) -> str:
     return f"{count} {what}" if count == 1 else f"{count} {what}{'es' if what.endswith('ch') else 's'}"
 
 
-def _times(step_ms: float, micro: int, ranks: int, first: _Made) -> tuple[tuple[float, ...], tuple[float, ...]]:
+def _times_from_step(
+    step_ms: float, micro: int, ranks: int, first: _Candidate
+) -> tuple[tuple[float, ...], tuple[float, ...]]:
     """Derive the forward and backward seconds of each pipeline rank from the step time under schedule `first`."""
     if first.schedule is None:
         raise UsageError(f"--step-ms is the step time under {first.name}, but {first.problem}")
@@ -242,7 +248,7 @@ def _times(step_ms: float, micro: int, ranks: int, first: _Made) -> tuple[tuple[
     return (seconds,) * ranks, (2 * seconds,) * ranks
 
 
-def _each(flag: str, given: Sequence[float], ranks: int) -> tuple[float, ...]:
+def _seconds_per_rank(flag: str, given: Sequence[float], ranks: int) -> tuple[float, ...]:
     if len(given) not in (1, ranks):
         raise UsageError(
             f"{flag} has {format_count(len(given), 'value')}, but the pipeline has {format_count(ranks, 'rank')}."
@@ -250,7 +256,9 @@ def _each(flag: str, given: Sequence[float], ranks: int) -> tuple[float, ...]:
     return tuple(one / 1e3 for one in (list(given) * ranks if len(given) == 1 else given))
 
 
-def _stage_times(made: _Made, schedule: Schedule, forward: Sequence[float], backward: Sequence[float]) -> Times:
+def _stage_times(
+    candidate: _Candidate, schedule: Schedule, forward: Sequence[float], backward: Sequence[float]
+) -> Times:
     """Split each rank's times evenly among its stages, and each backward evenly into input and weight gradients.
 
     Every schedule ends with a barrier except ZB-H2, which is designed for steps without one.
@@ -258,7 +266,7 @@ def _stage_times(made: _Made, schedule: Schedule, forward: Sequence[float], back
     from baftd.pipeline.operations import StageTimes, Times
 
     # In Chimera, a rank's two stages are replicas, and a micro-batch passes through only one of them.
-    parts = 1 if made.name == "Chimera" else made.chunks
+    parts = 1 if candidate.name == "Chimera" else candidate.chunks
     times = []
     for rank in schedule.stage_rank:
         stage_forward, stage_backward = forward[rank] / parts, backward[rank] / parts
@@ -270,34 +278,38 @@ def _stage_times(made: _Made, schedule: Schedule, forward: Sequence[float], back
                 weight_grad=stage_backward / 2,
             )
         )
-    return Times(tuple(times), barrier=made.name != "ZB-H2")
+    return Times(tuple(times), barrier=candidate.name != "ZB-H2")
 
 
-def _looked_at(made: _Made, known: Bubbles, loads: Mapping[tuple[int, ...], PipelineRankLoad]) -> ScheduleBubbles:
+def _evaluate(
+    candidate: _Candidate, inputs: BubbleEstimate, loads: Mapping[tuple[int, ...], PipelineRankLoad]
+) -> ScheduleBubbles:
     """Simulate a schedule, then choose copy strategies and an interval as the daemon does before any measurement."""
-    if made.schedule is None:
-        return ScheduleBubbles(made.name, made.chunks, made.problem)
+    if candidate.schedule is None:
+        return ScheduleBubbles(candidate.name, candidate.chunks, candidate.problem)
     from baftd.pipeline.interval import LONGEST, Interval
     from baftd.pipeline.ladder import Budget, SecondCosts, choose
-    from baftd.pipeline.pacing import RankFacts, sure_bytes
+    from baftd.pipeline.pacing import RankStats, sure_bytes
     from baftd.pipeline.profile import WAKE
     from baftd.pipeline.simulate import simulate
 
-    timeline = simulate(made.schedule, _stage_times(made, made.schedule, known.forward, known.backward))
+    timeline = simulate(
+        candidate.schedule, _stage_times(candidate, candidate.schedule, inputs.forward, inputs.backward)
+    )
     # A single stage runs its micro-batches back to back, so only one was simulated.
-    step = timeline.period * (known.micro if made.name == NO_PIPELINE else 1)
+    step = timeline.period * (inputs.micro if candidate.name == NO_PIPELINE else 1)
     rank_infos = []
     for pipeline_rank, (nbytes, stall_seconds) in enumerate(loads.values()):
         windows = tuple(gap.seconds for gap in timeline.gaps(pipeline_rank))
         usable = sum(max(0.0, one - WAKE) for one in windows)
         rank_infos.append(
-            RankFacts(
-                rank=pipeline_rank, bytes=nbytes, step=step, windows=windows, usable=(usable,), spend=known.spend,
-                rate=known.rate, rate_outside=known.rate, rate_fence=known.rate, held=stall_seconds,
+            RankStats(
+                rank=pipeline_rank, bytes=nbytes, step=step, windows=windows, usable=(usable,), spend=inputs.usable_share,
+                rate=inputs.rate, rate_outside=inputs.rate, rate_fence=inputs.rate, held=stall_seconds,
             )
         )  # fmt: skip
-    fixed = Interval() if known.interval is None else Interval(known.interval.steps, known.interval.seconds)
-    choice = choose(rank_infos, Budget(known.budget), SecondCosts(known.inside, known.outside), fixed)
+    fixed = Interval() if inputs.interval is None else Interval(inputs.interval.steps, inputs.interval.seconds)
+    choice = choose(rank_infos, Budget(inputs.budget), SecondCosts(inputs.inside_cost, inputs.outside_cost), fixed)
     estimates = []
     for pipeline_rank, (stages, one) in enumerate(zip(loads, rank_infos, strict=True)):
         kinds = {kind.value: seconds for kind, seconds in timeline.idle_by_kind(pipeline_rank).items()}
@@ -308,13 +320,13 @@ def _looked_at(made: _Made, known: Bubbles, loads: Mapping[tuple[int, ...], Pipe
                 one.bytes,
                 timeline.idle(pipeline_rank),
                 kinds,
-                sure_bytes(one, known.spend),
+                sure_bytes(one, inputs.usable_share),
                 option.rung,
                 option.cost,
             )
         )
     overhead = choice.overhead(choice.interval)
     return ScheduleBubbles(
-        made.name, made.chunks, "", step, choice.interval, choice.rung, choice.slowest, overhead, tuple(estimates),
-        fits=(fixed.auto and choice.interval < LONGEST) or overhead <= known.budget,
+        candidate.name, candidate.chunks, "", step, choice.interval, choice.rung, choice.slowest, overhead, tuple(estimates),
+        within_budget=(fixed.auto and choice.interval < LONGEST) or overhead <= inputs.budget,
     )  # fmt: skip

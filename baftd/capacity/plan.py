@@ -9,18 +9,18 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from baftd.capacity.rows import SaverRow, StageRow, saver_rows, stage_rows
-from baftd.capacity.sources import Source
+from baftd.capacity.sources import LayoutSource
 from baftd.display import format_bytes
 from baftd.errors import NoRoom
 
 if TYPE_CHECKING:
     from baftd.checkpoint.planning.assignment import Assignment
     from baftd.checkpoint.planning.commit_plan import CommitPlan
-    from baftd.checkpoint.redundancy.modes import Choice, Offer, Redundancy
+    from baftd.checkpoint.redundancy.modes import ModeComparison, ModeEstimate, Redundancy
 
 
 __all__ = [
-    "Plan",
+    "CapacityPlan",
     "available_slot_memory",
     "broken_domains",
     "default_nodes",
@@ -31,43 +31,43 @@ __all__ = [
 
 
 @dataclass(frozen=True)
-class Plan:
+class CapacityPlan:
     """The checkpoint plan for a layout: the chosen redundancy mode, the limits that it was chosen for, and totals."""
 
-    source: Source
+    source: LayoutSource
     nodes: tuple[str, ...]
-    choice: Choice
+    choice: ModeComparison
     commit: CommitPlan
-    divided: Assignment
-    wanted: Redundancy
+    deduplicated: Assignment
+    requested_mode: Redundancy
     window_bytes: int | None
     network_bytes: int | None
     node_memory: int | None
-    lose: int
+    max_lost_nodes: int
     stages: list[StageRow]
     savers: list[SaverRow]
     domains: Mapping[str, str]
     """The failure domain of each node. Empty if nodes fail independently."""
-    nodes_are: str
+    nodes_note: str
     """Text to print after the number of nodes if that number is an assumption."""
 
     @staticmethod
     def of(
-        source: Source,
+        source: LayoutSource,
         nodes: tuple[str, ...],
         *,
-        wanted: Redundancy,
+        requested_mode: Redundancy,
         window_bytes: int | None,
         network_bytes: int | None,
         node_memory: int | None,
         durable: bool,
         copies: int,
         group: int,
-        lose: int,
+        max_lost_nodes: int,
         domains: Mapping[str, str] | None = None,
         slots: int | None = None,
-        nodes_are: str = "",
-    ) -> Plan:
+        nodes_note: str = "",
+    ) -> CapacityPlan:
         """Choose a redundancy mode, verify that it saves every byte, and compute the totals.
 
         Args:
@@ -85,16 +85,16 @@ class Plan:
             slots: Slots per rank, if the `slots` setting is a number.
             nodes_note: Text to print after the number of nodes.
         """
-        from baftd.checkpoint.planning.assignment import divide
+        from baftd.checkpoint.planning.assignment import assign_deduplicated
         from baftd.checkpoint.planning.commit_plan import CommitPlan
-        from baftd.checkpoint.redundancy.modes import choose
+        from baftd.checkpoint.redundancy.modes import compare_modes
 
         layout = source.layout
         windows = None if window_bytes is None else dict.fromkeys(range(layout.world), window_bytes)
-        choice = choose(
+        choice = compare_modes(
             layout,
             dict(enumerate(nodes)),
-            wanted=wanted,
+            wanted=requested_mode,
             window_bytes=windows,
             network_bytes=network_bytes,
             memory=node_memory,
@@ -102,38 +102,38 @@ class Plan:
             copies=copies,
             group=group,
             domains=domains,
-            small_room=max(source.small_bytes.values(), default=1 << 20),
-            most=max(1, lose),
+            aux_capacity=max(source.aux_bytes.values(), default=1 << 20),
+            max_failures=max(1, max_lost_nodes),
             slots=slots,
         )
-        divided = divide(layout, windows)
-        chosen = choice.offer.assignment
-        return Plan(
+        divided = assign_deduplicated(layout, windows)
+        chosen = choice.selected.assignment
+        return CapacityPlan(
             source=source,
             nodes=nodes,
             choice=choice,
             commit=CommitPlan.of(chosen),  # verifies that every byte is saved
-            divided=divided,
-            wanted=wanted,
+            deduplicated=divided,
+            requested_mode=requested_mode,
             window_bytes=window_bytes,
             network_bytes=network_bytes,
             node_memory=node_memory,
-            lose=lose,
+            max_lost_nodes=max_lost_nodes,
             stages=stage_rows(layout, divided, chosen),
             savers=saver_rows(layout, chosen),
             domains=domains or {},
-            nodes_are=nodes_are,
+            nodes_note=nodes_note,
         )
 
     @property
-    def offer(self) -> Offer:
+    def offer(self) -> ModeEstimate:
         """The chosen mode, with its costs."""
-        return self.choice.offer
+        return self.choice.selected
 
     @property
     def notes(self) -> list[str]:
         """Notes about features that the plan assumes but this version does not support."""
-        if _can_be_set(self.choice.mode):
+        if _is_supported(self.choice.mode):
             return []
         return [f'this version does not support redundancy = "{self.choice.mode}"; it is planned for a later one']
 
@@ -142,22 +142,22 @@ class Plan:
         memory = self.offer.memory
         return max(memory, key=lambda node: (memory[node].total, node))
 
-    def refusal(self) -> NoRoom | None:
+    def memory_error(self) -> NoRoom | None:
         """Return an error with suggestions if the slots do not fit into a node's memory, or None if they do."""
-        from baftd.checkpoint.redundancy.memory_estimate import room_problem
+        from baftd.checkpoint.redundancy.memory_estimate import describe_shortfall
 
         limit = self.node_memory
         if limit is None:
             return None
-        problem = room_problem(self.offer.memory, limit)
+        problem = describe_shortfall(self.offer.memory, limit)
         if not problem:
             return None
         need = self.offer.node_memory
         remedies = ["add shared memory", "spread the job over more nodes (--ranks-per-node)"]
-        fitting = [one for one in self.choice.offers if one.node_memory <= limit and _can_be_set(one.mode)]
+        fitting = [one for one in self.choice.estimates if one.node_memory <= limit and _is_supported(one.mode)]
         if fitting:
-            best = min(fitting, key=lambda one: (not one.survives, one.node_memory, one.mode))
-            caveat = "" if best.survives else ", which does not survive a node failure"
+            best = min(fitting, key=lambda one: (not one.survives_one_failure, one.node_memory, one.mode))
+            caveat = "" if best.survives_one_failure else ", which does not survive a node failure"
             remedies.append(f"use --redundancy {best.mode} ({format_bytes(best.node_memory)}{caveat})")
         advice = join_words(remedies, "or")
         return NoRoom(
@@ -167,7 +167,7 @@ class Plan:
         )
 
 
-def _can_be_set(mode: Redundancy) -> bool:
+def _is_supported(mode: Redundancy) -> bool:
     """Return True if the `redundancy` setting accepts `mode`."""
     from baftd.settings import SETTINGS
 
@@ -178,12 +178,12 @@ def _can_be_set(mode: Redundancy) -> bool:
     return True
 
 
-def broken_domains(plan: Plan) -> list[str]:
+def broken_domains(plan: CapacityPlan) -> list[str]:
     """Return the failure domains whose loss destroys the in-memory checkpoint."""
     members: dict[str, list[str]] = {}
-    for node in plan.offer.survival.nodes:
+    for node in plan.offer.tolerance.nodes:
         members.setdefault(plan.domains.get(node, node), []).append(node)
-    return [name for name, nodes in members.items() if plan.offer.survival.tier(nodes) in ("durable", None)]
+    return [name for name, nodes in members.items() if plan.offer.tolerance.tier(nodes) in ("durable", None)]
 
 
 def steps_per_snapshot(fill: float) -> int | None:

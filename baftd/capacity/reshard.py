@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from baftd.capacity.rows import Spread
-from baftd.capacity.sources import Source
+from baftd.capacity.sources import LayoutSource
 
 if TYPE_CHECKING:
     from baftd.checkpoint.planning.assignment import Assignment
@@ -18,14 +18,14 @@ if TYPE_CHECKING:
     from baftd.checkpoint.sharding.ranges import Box
 
 
-__all__ = ["Restore", "restore_onto"]
+__all__ = ["ReshardEstimate", "estimate_reshard"]
 
-_STAGE = re.compile(r"(model\.|optim\.\d+\.)?stage(\d+)\.")
+_STAGE_PREFIX = re.compile(r"(model\.|optim\.\d+\.)?stage(\d+)\.")
 """The prefix that the PyTorch adapter adds to the names of a pipeline stage's tensors."""
 
 
 @dataclass(frozen=True)
-class Restore:
+class ReshardEstimate:
     """The reads of a restore onto a different layout. All fields except `words` are keys of the `--json` output.
 
     Attributes:
@@ -48,9 +48,9 @@ class Restore:
     own: tuple[str, ...] = ()
 
 
-def restore_onto(saved: Assignment, target: Source) -> Restore:
+def estimate_reshard(saved: Assignment, target: LayoutSource) -> ReshardEstimate:
     """Plan all reads. Raise `LayoutError` with the tensor, rank and range of anything that no rank saved."""
-    from baftd.checkpoint.planning.reshard import reshard
+    from baftd.checkpoint.planning.reshard import plan_reshard
     from baftd.checkpoint.sharding.ranges import volume
 
     old, new = saved.layout, target.layout
@@ -61,18 +61,18 @@ def restore_onto(saved: Assignment, target: Source) -> Restore:
     own = tuple(sorted(name for name, number in owners.items() if number > 1 and base(name) in target_names))
     read, sources, whole = [], [], []
     given = Counter[int](dict.fromkeys(range(saved.layout.world), 0))
-    plan = reshard(old, saved, new, same_bytes=_supposed_equal, base=base, exact=exact)
+    plan = plan_reshard(old, saved, new, same_bytes=_assume_equal, base=base, exact=exact)
     for fills in plan.values():
         bytes_by_source = Counter[int]()
         for fill in fills:
             for one in fill.reads:
-                bytes_by_source[one.source.rank] += volume(one.box) * fill.wanted.itemsize
+                bytes_by_source[one.source.rank] += volume(one.box) * fill.request.itemsize
         given.update(bytes_by_source)
         read.append(bytes_by_source.total())
         sources.append(len(bytes_by_source))
         whole.append(sum(saved.bytes_of(rank) for rank in bytes_by_source))
-    return Restore(
-        target.words,
+    return ReshardEstimate(
+        target.description,
         new.world,
         read=Spread.of(read),
         sources=Spread.of(sources),
@@ -82,7 +82,7 @@ def restore_onto(saved: Assignment, target: Source) -> Restore:
     )
 
 
-def _supposed_equal(a: SavedTensor, b: SavedTensor, _: Box) -> bool:
+def _assume_equal(a: SavedTensor, b: SavedTensor, _: Box) -> bool:
     """Assume that rank-local tensors are equal if and only if they have the same name."""
     return a.entry.name == b.entry.name
 
@@ -101,7 +101,7 @@ def _base_names(*layouts: Layout) -> Callable[[str], str]:
     for layout in layouts:
         for tensor in layout.tensors:
             for name in (tensor.name, *tensor.aliases):
-                match = _STAGE.match(name)
+                match = _STAGE_PREFIX.match(name)
                 if match is None:
                     continue
                 place = layout.place(next(iter(tensor.held)))

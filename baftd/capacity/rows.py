@@ -99,7 +99,7 @@ def saver_rows(layout: Layout, assignment: Assignment) -> list[SaverRow]:
     groups: dict[tuple[tuple[tuple[int, ...], ...], tuple[str, ...], int], tuple[int, dict[int, int]]] = {}
     for one in assignment.classes:
         stages = tuple(sorted({tuple(sorted(stages_of(layout, rank))) for rank in one.holders}))
-        key = stages, _axes(one.holders, coordinates), len(one.holders)
+        key = stages, _replication_axes(one.holders, coordinates), len(one.holders)
         unique_bytes, bytes_by_rank = groups.setdefault(key, (0, {}))
         for rank, nbytes in one.taken.items():
             bytes_by_rank[rank] = bytes_by_rank.get(rank, 0) + nbytes
@@ -116,27 +116,27 @@ def saver_rows(layout: Layout, assignment: Assignment) -> list[SaverRow]:
 
 def share_rows(layout: Layout, assignment: Assignment, rank: int) -> list[tuple[str, str, int]]:
     """Return (tensor, range, bytes) for everything that `rank` saves."""
-    from baftd.checkpoint.sharding.ranges import said, volume
+    from baftd.checkpoint.sharding.ranges import format_box, volume
 
     rows = []
-    for share in assignment.of(rank):
+    for share in assignment.ranges_of(rank):
         tensor = layout.tensors[share.tensor]
-        rows.append((tensor.name, said(share.box), volume(share.box) * tensor.itemsize))
+        rows.append((tensor.name, format_box(share.box), volume(share.box) * tensor.itemsize))
     return rows
 
 
-def _axes(holders: Sequence[int], at: Sequence[Mapping[str, int]]) -> tuple[str, ...]:
+def _replication_axes(holders: Sequence[int], coordinates: Sequence[Mapping[str, int]]) -> tuple[str, ...]:
     """Return the fewest mesh axes along which `holders` form a full grid, or () if there are none."""
-    if len(holders) == 1 or not at[holders[0]]:
+    if len(holders) == 1 or not coordinates[holders[0]]:
         return ()
     # The expert axes are a second view of the same ranks. Use them only if the regular axes are not enough.
-    candidates = sorted(at[holders[0]], key=lambda axis: (axis in ("ep", "etp", "edp"), axis))
-    varying = [axis for axis in candidates if len({at[rank].get(axis) for rank in holders}) > 1]
+    candidates = sorted(coordinates[holders[0]], key=lambda axis: (axis in ("ep", "etp", "edp"), axis))
+    varying = [axis for axis in candidates if len({coordinates[rank].get(axis) for rank in holders}) > 1]
     for count in range(1, len(varying) + 1):
         for axes in combinations(varying, count):
             sizes = 1
             for axis in axes:
-                sizes *= len({at[rank].get(axis) for rank in holders})
-            if sizes == len(holders) == len({tuple(at[rank].get(axis) for axis in axes) for rank in holders}):
+                sizes *= len({coordinates[rank].get(axis) for rank in holders})
+            if sizes == len(holders) == len({tuple(coordinates[rank].get(axis) for axis in axes) for rank in holders}):
                 return axes
     return ()

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 __all__ = [
     "JobPacing",
-    "Source",
+    "LayoutSource",
     "layout_file",
     "read_shapes",
     "source_from_job",
@@ -40,12 +40,12 @@ class JobPacing:
     """The overhead budget, as a fraction of the step time."""
     interval: Every | None = None
     """The fixed interval, or None for the shortest one within the budget."""
-    held: Mapping[int, float] = field(default_factory=dict)
+    stall_seconds: Mapping[int, float] = field(default_factory=dict)
     """The measured stall time per snapshot in seconds, by rank."""
 
 
 @dataclass(frozen=True)
-class Source:
+class LayoutSource:
     """A layout to plan for, and what else is known about the job.
 
     Attributes:
@@ -60,34 +60,34 @@ class Source:
     """
 
     layout: Layout
-    words: str
+    description: str
     node_of_rank: tuple[str, ...] | None = None
     slots: int | None = None
     durable: bool | None = None
-    small_bytes: Mapping[int, int] = field(default_factory=dict)
+    aux_bytes: Mapping[int, int] = field(default_factory=dict)
     slot_bytes: int = 0
     pacing: JobPacing | None = None
 
 
-def source_from_job(reply: LayoutReply) -> Source:
+def source_from_job(reply: LayoutReply) -> LayoutSource:
     """Build a source from the layout that a daemon reports. Raise `BaftError` if the layout is incomplete."""
     from baftd.checkpoint.sharding.layout import Layout
 
     if reply.problem or not reply.layout:
         raise BaftError(
             f"job {reply.job} has no complete layout: {reply.problem or 'no tensors are registered yet'}",
-            hint=_who_is_missing(reply),
+            hint=_missing_ranks_hint(reply),
         )
     nodes = {rank.rank: rank.node for rank in reply.ranks}
     layout = Layout.decode(reply.layout)
     auto_slots = (4, 5) if reply.durable else (3, 4, 5)  # the values that "auto" can resolve to
-    return Source(
+    return LayoutSource(
         layout=layout,
-        words=f"job {reply.job}, epoch {reply.epoch}, {layout.world} rank{'s' * (layout.world != 1)}",
+        description=f"job {reply.job}, epoch {reply.epoch}, {layout.world} rank{'s' * (layout.world != 1)}",
         node_of_rank=tuple(nodes[rank] for rank in range(layout.world)) if len(nodes) == layout.world else None,
         slots=None if reply.slots in (0, *auto_slots) else reply.slots,
         durable=reply.durable,
-        small_bytes={rank.rank: rank.small_room for rank in reply.ranks},
+        aux_bytes={rank.rank: rank.small_room for rank in reply.ranks},
         slot_bytes=sum(rank.image_bytes * rank.slots for rank in reply.ranks),
         pacing=_pacing(reply),
     )
@@ -106,14 +106,14 @@ def _pacing(reply: LayoutReply) -> JobPacing | None:
     )
 
 
-def _who_is_missing(reply: LayoutReply) -> str:
+def _missing_ranks_hint(reply: LayoutReply) -> str:
     if not reply.missing:
         return ""
     ranks = ", ".join(str(rank) for rank in reply.missing[:8])
     return f"Ranks that have not registered here: {ranks}{' ...' if len(reply.missing) > 8 else ''}."
 
 
-def layout_file(path: Path) -> Source:
+def layout_file(path: Path) -> LayoutSource:
     """Load a layout declaration or a saved layout. Raise `UsageError`, `LayoutError` or `FormatError` if it is
     invalid.
     """
@@ -135,7 +135,7 @@ def layout_file(path: Path) -> Source:
                 f"{path}: {error.message}", hint="Declaration files must end with .toml or .json."
             ) from None
         kind = "layout"
-    return Source(layout, f"{kind} {path.name}, {layout.world} ranks", nodes_of(layout))
+    return LayoutSource(layout, f"{kind} {path.name}, {layout.world} ranks", nodes_of(layout))
 
 
 def nodes_of(layout: Layout) -> tuple[str, ...] | None:
@@ -147,11 +147,11 @@ def nodes_of(layout: Layout) -> tuple[str, ...] | None:
 
 def source_from_mindspore(
     folder: Path, *, shapes_file: Path | None, world: int | None, stages: int | None, dtype: str | None
-) -> Source:
+) -> LayoutSource:
     """Load a layout from MindSpore strategy and group files. `world` and `stages` default to what the files imply."""
     from baftd.formats.mindspore_layout import layout_from_merged_strategy, layout_from_strategy_files
 
-    strategy = find_strategy(folder, "--mindspore", other=shapes_file)
+    strategy = find_strategy(folder, "--mindspore", ignore=shapes_file)
     for flag, value in (("world", world), ("pp", stages)):
         if value == 0:
             raise UsageError(f"--{flag} 0: a job needs at least one rank and one stage.")
@@ -178,7 +178,7 @@ def source_from_mindspore(
     else:
         layout = layout_from_strategy_files(strategy.by_rank(), world=world, sources=strategy.sources(), **options)
     description = f"MindSpore strategy in {folder.name}, {layout.world} ranks, {stages} stage{'s' * (stages != 1)}"
-    return Source(layout, description)
+    return LayoutSource(layout, description)
 
 
 def read_shapes(path: Path | None) -> tuple[dict[str, list[int]] | None, dict[str, str] | None]:
@@ -208,7 +208,7 @@ def read_shapes(path: Path | None) -> tuple[dict[str, list[int]] | None, dict[st
     return shapes, dtypes
 
 
-def said_parallel(parallel: ParallelDescription) -> str:
+def _format_parallelism(parallel: ParallelDescription) -> str:
     """Format the parallelism degrees other than 1, and the number of ranks."""
     words = [f"{name} {getattr(parallel, name)}" for name in ("tp", "cp", "dp", "pp") if getattr(parallel, name) > 1]
     words = [" x ".join(words)] if words else []
@@ -219,7 +219,7 @@ def said_parallel(parallel: ParallelDescription) -> str:
     return ", ".join(words)
 
 
-def _parameters(elements: int) -> str:
+def _format_parameter_count(elements: int) -> str:
     for unit, scale in (("billion", 1e9), ("million", 1e6)):
         if elements >= scale:
             return f"{elements / scale:.1f} {unit}"
@@ -234,7 +234,7 @@ def source_from_model(
     dtype: str,
     optimizer_states: Sequence[str],
     stage_layers: Sequence[int] = (),
-) -> Source:
+) -> LayoutSource:
     """Build the Megatron layout of a transformer. Optimizer states are F32, with a master weight unless `dtype` is."""
     from baftd.formats.megatron import megatron_layout
 
@@ -242,4 +242,6 @@ def source_from_model(
     if states and dtype != "F32":
         states.insert(0, ("master", "F32"))
     layout = megatron_layout(shape, parallel, dtype=dtype, states=states, stage_layers=stage_layers)
-    return Source(layout, f"{name} ({_parameters(shape.elements)} parameters), {said_parallel(parallel)}")
+    return LayoutSource(
+        layout, f"{name} ({_format_parameter_count(shape.elements)} parameters), {_format_parallelism(parallel)}"
+    )

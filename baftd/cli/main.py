@@ -96,11 +96,11 @@ def main(argv: Sequence[str] | None = None) -> int:
         return _run(list(argv))
     code = _run(sys.argv[1:])
     if "obstore" in sys.modules:
-        _leave(code)
+        _exit_without_finalizing(code)
     return code
 
 
-def _leave(code: int) -> None:
+def _exit_without_finalizing(code: int) -> None:
     """Exit without finalizing the interpreter.
 
     An obstore thread that is still returning from a completed request would abort the process if the interpreter were

@@ -14,24 +14,25 @@ from functools import cached_property
 from math import prod
 
 from baftd.checkpoint.planning.tensor_index import (
+    GlobalTensor,
     Problem,
     SavedSet,
     SavedTensor,
-    WholeTensor,
     boxes_of,
     element_size,
     is_flat,
 )
-from baftd.checkpoint.serialization.header import ParsedImage
-from baftd.checkpoint.serialization.shard import NATIVE_DTYPES, Placement, TensorEntry
-from baftd.checkpoint.sharding.ranges import Box, tiling_problem, volume, whole
+from baftd.checkpoint.serialization.header import ShardHeader
+from baftd.checkpoint.serialization.shard import NATIVE_DTYPES, TensorEntry, TensorPlacement
+from baftd.checkpoint.sharding.overlap import tiling_problem
+from baftd.checkpoint.sharding.ranges import Box, full_box, volume
 from baftd.errors import UsageError
 
-__all__ = ["Merged", "Merger", "Piece", "alone"]
+__all__ = ["ConsolidatedTensor", "Consolidator", "TensorPiece", "as_local_tensor"]
 
 
 @dataclass(frozen=True)
-class Piece:
+class TensorPiece:
     """A saved tensor, or part of one, and its position in the global tensor."""
 
     rank: int
@@ -45,7 +46,7 @@ class Piece:
 
 
 @dataclass(frozen=True)
-class Merged:
+class ConsolidatedTensor:
     """A tensor to export, and the saved pieces that it consists of."""
 
     name: str
@@ -53,17 +54,12 @@ class Merged:
     """A safetensors dtype tag, or the name of a dtype that safetensors lacks."""
     shape: tuple[int, ...]
     itemsize: int
-    pieces: tuple[Piece, ...]
+    pieces: tuple[TensorPiece, ...]
 
     @property
     def nbytes(self) -> int:
         """Size of the tensor in bytes."""
         return prod(self.shape) * self.itemsize
-
-    @property
-    def grid(self) -> tuple[int, ...]:
-        """The shape that the boxes of the pieces refer to."""
-        return self.shape
 
     @property
     def native(self) -> bool:
@@ -72,71 +68,71 @@ class Merged:
 
 
 @dataclass
-class Merger:
+class Consolidator:
     """Consolidates the shards of one checkpoint.
 
     `digests_of(rank, placement)` returns the concatenated chunk digests of a saved tensor.
     """
 
-    images: Mapping[int, ParsedImage]
-    digests_of: Callable[[int, Placement], bytes]
+    shards: Mapping[int, ShardHeader]
+    digests_of: Callable[[int, TensorPlacement], bytes]
     notes: list[str] = field(default_factory=list)
     """Remarks about the result for the user, one sentence each."""
     aliases: dict[str, str] = field(default_factory=dict)
     """Maps each alias of a tied tensor to the name that it is stored under."""
 
-    def merge(self) -> list[Merged]:
+    def consolidate(self) -> list[ConsolidatedTensor]:
         """Return all tensors, ordered by saved name. Raise `UsageError` if two would get the same name."""
-        found: list[Merged] = []
+        found: list[ConsolidatedTensor] = []
         for name, saved in sorted(self.saved.items()):
-            found += self._one(name, saved)
+            found += self._consolidate_name(name, saved)
         self._check_names(found)
         return found
 
     @cached_property
-    def saved(self) -> Mapping[str, list[tuple[int, Placement]]]:
+    def saved(self) -> Mapping[str, list[tuple[int, TensorPlacement]]]:
         """The (rank, placement) pairs saved under each name, ordered by rank."""
-        by_name: dict[str, list[tuple[int, Placement]]] = defaultdict(list)
-        for rank in sorted(self.images):
-            for placement in self.images[rank].placements:
+        by_name: dict[str, list[tuple[int, TensorPlacement]]] = defaultdict(list)
+        for rank in sorted(self.shards):
+            for placement in self.shards[rank].placements:
                 by_name[placement.entry.name].append((rank, placement))
         return by_name
 
-    def whole(self, name: str) -> Merged | str:
+    def global_tensor(self, name: str) -> ConsolidatedTensor | str:
         """Return the global tensor for `name`, or the reason why it cannot be assembled.
 
         Rank-local tensors count as one tensor if all ranks saved the same bytes.
         """
-        return self._whole(name, self.saved.get(name, []))
+        return self._assemble(name, self.saved.get(name, []))
 
-    def own(self, rank: int, entry: TensorEntry) -> Merged | None:
+    def local_tensor(self, rank: int, entry: TensorEntry) -> ConsolidatedTensor | None:
         """Return `entry` as `rank` saved it, or None if it was deduplicated to other ranks."""
         for owner, placement in self.saved.get(entry.name, []):
             if owner == rank and placement.entry.ranges == entry.ranges:
-                return alone(entry.name, rank, placement)
+                return as_local_tensor(entry.name, rank, placement)
         return None
 
-    def _one(self, name: str, saved: list[tuple[int, Placement]]) -> list[Merged]:
+    def _consolidate_name(self, name: str, saved: list[tuple[int, TensorPlacement]]) -> list[ConsolidatedTensor]:
         ranged = [one for one in saved if one[1].entry.ranges is not None]
         local = [one for one in saved if one[1].entry.ranges is None]
-        found: list[Merged] = []
+        found: list[ConsolidatedTensor] = []
         if ranged:
-            assembled = self._whole(name, ranged)
-            if isinstance(assembled, Merged):
+            assembled = self._assemble(name, ranged)
+            if isinstance(assembled, ConsolidatedTensor):
                 found.append(assembled)
-                self._alias(assembled.name, (placement.entry for _, placement in ranged))
+                self._add_aliases(assembled.name, (placement.entry for _, placement in ranged))
             else:
                 self.notes.append(f"{name}: {assembled}; each rank's part is exported under its own name.")
-                found += self._apart(name, ranged)
+                found += self._keep_per_rank(name, ranged)
         if len(local) == 1 and not ranged:
             rank, placement = local[0]
-            found.append(alone(name, rank, placement))
-            self._alias(name, [placement.entry])
+            found.append(as_local_tensor(name, rank, placement))
+            self._add_aliases(name, [placement.entry])
         elif local:
-            found += self._apart(name, local)
+            found += self._keep_per_rank(name, local)
         return found
 
-    def _whole(self, name: str, saved: Sequence[tuple[int, Placement]]) -> Merged | str:
+    def _assemble(self, name: str, saved: Sequence[tuple[int, TensorPlacement]]) -> ConsolidatedTensor | str:
         """Assemble a tensor from its saved parts, or return the reason why that is impossible."""
         placements = {(rank, placement.stored_name): placement for rank, placement in saved}
         found = self._look_up(name, placements)
@@ -144,7 +140,7 @@ class Merger:
             return found.why
         ranges = [placement.entry.ranges for _, placement in saved if placement.entry.ranges is not None]
         if not ranges:
-            return alone(name, *saved[0])
+            return as_local_tensor(name, *saved[0])
         if found.parts and not found.itemsize:
             return f"the element size of dtype {found.dtype} is not a whole number of bytes"
         if len({is_flat(found.shape, one) for one in ranges}) > 1:
@@ -158,10 +154,10 @@ class Merger:
             boxes = boxes_of(found.shape, holder.entry.ranges or ())
             start = sum(map(volume, boxes[: boxes.index(part.box)]))
             offset = placements[holder.rank, holder.stored_name].offset
-            pieces.append(Piece(holder.rank, offset, holder.entry, part.box, start))
-        return Merged(name, found.dtype, found.shape, found.itemsize or 1, tuple(pieces))
+            pieces.append(TensorPiece(holder.rank, offset, holder.entry, part.box, start))
+        return ConsolidatedTensor(name, found.dtype, found.shape, found.itemsize or 1, tuple(pieces))
 
-    def _look_up(self, name: str, placements: Mapping[tuple[int, str], Placement]) -> WholeTensor | Problem:
+    def _look_up(self, name: str, placements: Mapping[tuple[int, str], TensorPlacement]) -> GlobalTensor | Problem:
         """Index `placements`, keyed by (rank, stored name), and compare all replicas by their chunk digests."""
 
         def content(tensor: SavedTensor) -> tuple[object, ...]:
@@ -174,20 +170,20 @@ class Merger:
             by_rank[rank].append((stored_name, placement.entry))
         return SavedSet.of(by_rank, lambda a, b, _: content(a) == content(b), compare_stable=True).look_up(name)
 
-    def _apart(self, name: str, saved: Iterable[tuple[int, Placement]]) -> list[Merged]:
+    def _keep_per_rank(self, name: str, saved: Iterable[tuple[int, TensorPlacement]]) -> list[ConsolidatedTensor]:
         found = []
         for rank, placement in saved:
             ranges = placement.entry.ranges
             suffix = "@" + ",".join(f"{start}:{stop}" for start, stop in ranges) if ranges is not None else ""
-            found.append(alone(f"rank{rank}.{name}{suffix}", rank, placement))
+            found.append(as_local_tensor(f"rank{rank}.{name}{suffix}", rank, placement))
         return found
 
-    def _alias(self, name: str, entries: Iterable[TensorEntry]) -> None:
+    def _add_aliases(self, name: str, entries: Iterable[TensorEntry]) -> None:
         for entry in entries:
             for alias in entry.aliases:
                 self.aliases[alias] = name
 
-    def _check_names(self, found: Sequence[Merged]) -> None:
+    def _check_names(self, found: Sequence[ConsolidatedTensor]) -> None:
         seen: set[str] = set()
         for one in found:
             if one.name in seen:
@@ -197,11 +193,11 @@ class Merger:
             del self.aliases[alias]
 
 
-def alone(name: str, rank: int, placement: Placement) -> Merged:
+def as_local_tensor(name: str, rank: int, placement: TensorPlacement) -> ConsolidatedTensor:
     """Wrap one rank's saved entry as a standalone tensor called `name`."""
     entry = placement.entry
     itemsize = element_size([entry])
     if not itemsize and 0 not in entry.shape:  # no whole element size: export raw bytes
         entry = TensorEntry(entry.name, entry.dtype, (placement.nbytes,), placement.nbytes, entry.kind)
-    piece = Piece(rank, placement.offset, entry, whole(entry.shape))
-    return Merged(name, entry.dtype, entry.shape, itemsize or 1, (piece,))
+    piece = TensorPiece(rank, placement.offset, entry, full_box(entry.shape))
+    return ConsolidatedTensor(name, entry.dtype, entry.shape, itemsize or 1, (piece,))

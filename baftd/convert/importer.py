@@ -14,12 +14,12 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from baftd.checkpoint.commit.events import plan_digest
-from baftd.checkpoint.model.ids import CheckpointId, Token
-from baftd.checkpoint.serialization.header import ImageLayout, plan_image
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken
+from baftd.checkpoint.serialization.header import ShardLayout, plan_shard
 from baftd.checkpoint.serialization.shard import CHUNK, DIGEST_BYTES, TensorEntry, digest
 from baftd.errors import BaftError
 from baftd.storage.base.interface import DurableCheckpoint, FileSink, ShardRecord, ShardWrite, Tier
-from baftd.storage.base.os_errors import explained
+from baftd.storage.base.os_errors import translating_os_errors
 
 __all__ = ["ForeignShard", "import_checkpoint"]
 
@@ -35,7 +35,7 @@ class ForeignShard:
 
     entries: Sequence[TensorEntry]
     fill: Callable[[int, int, memoryview], None]
-    small: bytes
+    aux_state: bytes
 
 
 def import_checkpoint(
@@ -45,7 +45,7 @@ def import_checkpoint(
     checkpoint: CheckpointId,
     shards: Sequence[ForeignShard],
     *,
-    token: Token,
+    token: FencingToken,
     parent: CheckpointId | None,
     progress: Callable[[int], None],
     updates: int | None = None,
@@ -67,12 +67,12 @@ def import_checkpoint(
     records: list[ShardRecord] = []
     try:
         for rank, shard in enumerate(shards):
-            layout = plan_image(shard.entries, len(shard.small), job=job, rank=rank, world=world)
-            length = layout.image_length(len(shard.small))
-            with explained(f"importing rank {rank}", directory):
+            layout = plan_shard(shard.entries, len(shard.aux_state), job=job, rank=rank, world=world)
+            length = layout.total_length(len(shard.aux_state))
+            with translating_os_errors(f"importing rank {rank}", directory):
                 os.makedirs(directory, exist_ok=True)
                 with tempfile.TemporaryFile(dir=directory) as file:
-                    digests = _build(file.fileno(), layout, shard, token, step, updates)
+                    digests = _serialize_shard(file.fileno(), layout, shard, token, step, updates)
                     request = ShardWrite(
                         job=job,
                         checkpoint=checkpoint,
@@ -81,7 +81,7 @@ def import_checkpoint(
                         fd=file.fileno(),
                         offset=0,
                         length=length,
-                        chunks=layout.chunks(len(shard.small)),
+                        chunks=layout.chunks(len(shard.aux_state)),
                         digests=digests,
                         token=token,
                         tree_digest=layout.tree_digest,
@@ -107,10 +107,12 @@ def import_checkpoint(
         raise
 
 
-def _build(fd: int, image: ImageLayout, shard: ForeignShard, token: Token, step: int, updates: int) -> bytes:
+def _serialize_shard(
+    fd: int, image: ShardLayout, shard: ForeignShard, token: FencingToken, step: int, updates: int
+) -> bytes:
     """Serialize a shard into an empty file and return its chunk digests."""
-    aux_length = len(shard.small)
-    length = image.image_length(aux_length)
+    aux_length = len(shard.aux_state)
+    length = image.total_length(aux_length)
     os.ftruncate(fd, length)  # padding stays zero
     sink = FileSink(fd, 0, length)
     digests = image.digest_table(aux_length)
@@ -125,8 +127,8 @@ def _build(fd: int, image: ImageLayout, shard: ForeignShard, token: Token, step:
             chunk = buffer[: min(CHUNK, placement.nbytes - start)]
             shard.fill(placement.index, start, chunk)
             put(number, placement.offset + start, chunk)
-    header = image.render_header(token, step=step, updates=updates, small_length=aux_length, saved_at=int(time.time()))
-    for first, offset, data in ((0, 0, header), (image.small_first_chunk, image.small_offset, shard.small)):
+    header = image.render_header(token, step=step, updates=updates, aux_length=aux_length, saved_at=int(time.time()))
+    for first, offset, data in ((0, 0, header), (image.aux_first_chunk, image.aux_offset, shard.aux_state)):
         for number, start in enumerate(range(0, len(data), CHUNK), first):
             put(number, offset + start, memoryview(data)[start : start + CHUNK])
     return bytes(digests)

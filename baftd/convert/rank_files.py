@@ -7,18 +7,18 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from baftd.checkpoint.sharding.ranges import Box, volume
-from baftd.convert.consolidate import Merged
-from baftd.convert.shard_files import Exporting
+from baftd.convert.consolidate import ConsolidatedTensor
+from baftd.convert.shard_files import ExportContext
 from baftd.convert.tensor_reader import TensorReader
 
-__all__ = ["Part", "PlannedFile", "write_files"]
+__all__ = ["PlannedFile", "TensorSlice", "write_files"]
 
 
 @dataclass(frozen=True)
-class Part:
+class TensorSlice:
     """A box of a tensor; its elements are written in row-major order."""
 
-    tensor: Merged
+    tensor: ConsolidatedTensor
     box: Box
 
     @property
@@ -37,27 +37,29 @@ class PlannedFile:
     """
 
     name: str
-    content: Sequence[bytes | Part]
-    ending: Callable[[int], bytes] | None = None
+    content: Sequence[bytes | TensorSlice]
+    trailer: Callable[[int], bytes] | None = None
 
     @property
     def nbytes(self) -> int:
         """Size of `content` in bytes."""
-        return sum(one.nbytes if isinstance(one, Part) else len(one) for one in self.content)
+        return sum(one.nbytes if isinstance(one, TensorSlice) else len(one) for one in self.content)
 
 
-def write_files(export: Exporting, files: Sequence[PlannedFile]) -> None:
+def write_files(export: ExportContext, files: Sequence[PlannedFile]) -> None:
     """Write `files` into the export directory."""
     export.count.total += sum(file.nbytes for file in files)
-    reader = TensorReader(export.images)
+    reader = TensorReader(export.shards)
     for file in files:
         with export.directory.file(file.name, file.nbytes) as output:
             crc = 0
             for item in file.content:
-                for block in reader.blocks(item.tensor, item.box) if isinstance(item, Part) else [memoryview(item)]:
-                    if file.ending is not None:
+                for block in (
+                    reader.blocks(item.tensor, item.box) if isinstance(item, TensorSlice) else [memoryview(item)]
+                ):
+                    if file.trailer is not None:
                         crc = zlib.crc32(block, crc)
                     output.write(block)
                     export.count.add(len(block))
-            if file.ending is not None:
-                output.write(memoryview(file.ending(crc)))
+            if file.trailer is not None:
+                output.write(memoryview(file.trailer(crc)))

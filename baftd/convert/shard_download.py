@@ -10,23 +10,23 @@ from functools import partial
 from pathlib import Path
 
 from baftd.checkpoint.model.ids import CheckpointId
-from baftd.convert.shard_files import ImageSource
+from baftd.convert.shard_files import ShardLocation
 from baftd.storage.base.interface import FileSink, Tier
-from baftd.storage.base.os_errors import explained
+from baftd.storage.base.os_errors import translating_os_errors
 from baftd.storage.base.paths import shard_name
 
-__all__ = ["local_images"]
+__all__ = ["local_shards"]
 
 
 @contextmanager
-def local_images(
-    images: Sequence[ImageSource],
+def local_shards(
+    images: Sequence[ShardLocation],
     tier: Callable[[], Tier],
     job: str,
     checkpoint: CheckpointId,
     near: Path,
     progress: Callable[[int, int], None],
-) -> Iterator[list[ImageSource]]:
+) -> Iterator[list[ShardLocation]]:
     """Yield `images` with every remote shard replaced by a local copy, which is deleted on exit.
 
     Errors from `Tier.fetch` propagate.
@@ -42,7 +42,7 @@ def local_images(
         return
     while not near.is_dir():
         near = near.parent
-    with explained("fetching shards", str(near), export=True):
+    with translating_os_errors("fetching shards", str(near), export=True):
         directory = tempfile.TemporaryDirectory(prefix=".baftd-export-", dir=near)
     with directory:
         downloaded = _fetch(remote, tier(), job, checkpoint, Path(directory.name), progress)
@@ -50,25 +50,28 @@ def local_images(
 
 
 def _fetch(
-    images: Sequence[ImageSource],
+    images: Sequence[ShardLocation],
     tier: Tier,
     job: str,
     checkpoint: CheckpointId,
     directory: Path,
     progress: Callable[[int, int], None],
-) -> dict[int, ImageSource]:
+) -> dict[int, ShardLocation]:
     """Download the shards and return their local sources by rank."""
     total, done = sum(image.length for image in images), 0
     downloaded = {}
     for image in images:
         path = str(directory / shard_name(image.rank))
-        on_progress = partial(_tell, progress, done, total)
-        with explained(f"fetching the shard of rank {image.rank}", path, export=True), open(path, "xb") as file:
+        on_progress = partial(_report_progress, progress, done, total)
+        with (
+            translating_os_errors(f"fetching the shard of rank {image.rank}", path, export=True),
+            open(path, "xb") as file,
+        ):
             tier.fetch(job, checkpoint, image.rank, FileSink(file.fileno(), 0, image.length), progress=on_progress)
         done += image.length
         downloaded[image.rank] = replace(image, path=path)
     return downloaded
 
 
-def _tell(progress: Callable[[int, int], None], before: int, total: int, done: int) -> None:
+def _report_progress(progress: Callable[[int, int], None], before: int, total: int, done: int) -> None:
     progress(before + done, total)

@@ -14,23 +14,31 @@ from pathlib import Path
 import xxhash
 
 from baftd.checkpoint.model.ids import CheckpointId
-from baftd.checkpoint.serialization.header import ParsedImage, header_length, parse_image_header
-from baftd.checkpoint.serialization.shard import CHUNK, DIGEST_BYTES, Placement, root_digest
-from baftd.convert.consolidate import Merger
+from baftd.checkpoint.serialization.header import ShardHeader, header_length, parse_shard_header
+from baftd.checkpoint.serialization.shard import CHUNK, DIGEST_BYTES, TensorPlacement, root_digest
+from baftd.convert.consolidate import Consolidator
 from baftd.errors import FormatError, UsageError, VerificationFailed
 from baftd.storage.base.interface import Tier
-from baftd.storage.base.os_errors import explained
-from baftd.storage.io.atomic_dir import NewDirectory, free_target, new_directory
+from baftd.storage.base.os_errors import translating_os_errors
+from baftd.storage.io.atomic_dir import NewDirectory, new_directory, resolve_target
 from baftd.storage.io.file_ops import FileOps, OsFiles
 
-__all__ = ["Count", "Exporting", "ImageFile", "ImageSource", "Progress", "durable_images", "exporting"]
+__all__ = [
+    "ExportContext",
+    "Progress",
+    "ProgressCounter",
+    "ShardFile",
+    "ShardLocation",
+    "durable_shards",
+    "open_export",
+]
 
 Progress = Callable[[int, int], None]
 """Called with (bytes done, total bytes)."""
 
 
 @dataclass(frozen=True)
-class ImageSource:
+class ShardLocation:
     """The location of a rank's serialized shard: a shard file (offset 0) or a slot (offset 4096)."""
 
     rank: int
@@ -38,11 +46,11 @@ class ImageSource:
     offset: int
     length: int
     root_digest: bytes
-    changing: bool = True
+    mutable: bool = True
     """Whether the file can be overwritten during the export, as a slot can. It is then verified again at the end."""
 
 
-def durable_images(tier: Tier, job: str, checkpoint: CheckpointId) -> list[ImageSource]:
+def durable_shards(tier: Tier, job: str, checkpoint: CheckpointId) -> list[ShardLocation]:
     """Return the shard locations of a durable checkpoint.
 
     Raises `UsageError` if it does not exist or has shards on other nodes, and `VerificationFailed` if it is incomplete
@@ -60,20 +68,22 @@ def durable_images(tier: Tier, job: str, checkpoint: CheckpointId) -> list[Image
             f"node {node}.",
             hint="Copy this checkpoint's directories from all nodes into one.",
         )
-    return [ImageSource(part.rank, part.path, 0, part.nbytes, part.root_digest, changing=False) for part in found.parts]
+    return [
+        ShardLocation(part.rank, part.path, 0, part.nbytes, part.root_digest, mutable=False) for part in found.parts
+    ]
 
 
-class ImageFile:
+class ShardFile:
     """An open serialized shard."""
 
-    def __init__(self, where: ImageSource, fd: int) -> None:
+    def __init__(self, where: ShardLocation, fd: int) -> None:
         self.where = where
         self._fd = fd
         first = self.read(0, 8)
-        self.image: ParsedImage = parse_image_header(self.read(0, header_length(bytes(first))))
+        self.image: ShardHeader = parse_shard_header(self.read(0, header_length(bytes(first))))
         if self.image.length != where.length:
             raise FormatError(f"{self}: shard size mismatch: expected {where.length} bytes, got {self.image.length}.")
-        self._chunks = self.image.chunks(self.image.small_length)
+        self._chunks = self.image.chunks(self.image.aux_length)
         self._digests = b""
 
     def __str__(self) -> str:
@@ -96,7 +106,7 @@ class ImageFile:
                 )
             done += got
 
-    def verify(self, count: Count) -> None:
+    def verify(self, count: ProgressCounter) -> None:
         """Hash all chunks and check the root digest."""
         buffer = memoryview(bytearray(min(CHUNK, self.where.length)))
         digests = bytearray()
@@ -111,14 +121,14 @@ class ImageFile:
             )
         self._digests = bytes(digests)
 
-    def digests_of(self, placement: Placement) -> bytes:
+    def digests_of(self, placement: TensorPlacement) -> bytes:
         """Return the concatenated chunk digests of a tensor, as computed by `verify`."""
         start = placement.first_chunk * DIGEST_BYTES
         return self._digests[start : start + placement.chunk_count * DIGEST_BYTES]
 
 
 @dataclass
-class Count:
+class ProgressCounter:
     """Counts processed bytes and reports them to a callback."""
 
     progress: Progress | None
@@ -134,23 +144,23 @@ class Count:
 
 
 @dataclass(frozen=True)
-class Exporting:
+class ExportContext:
     """An export in progress: the verified shards by rank, the output directory, progress and the consolidator."""
 
-    images: list[ImageFile]
+    shards: list[ShardFile]
     directory: NewDirectory
-    count: Count
-    merger: Merger
+    count: ProgressCounter
+    consolidator: Consolidator
 
 
 @contextmanager
-def exporting(
-    images: Sequence[ImageSource],
+def open_export(
+    images: Sequence[ShardLocation],
     out_dir: str | Path,
     *,
     progress: Progress | None = None,
     file_ops: FileOps | None = None,
-) -> Iterator[Exporting]:
+) -> Iterator[ExportContext]:
     """Verify the shards of one checkpoint and yield an export whose directory is renamed to `out_dir` on success.
 
     On error, `out_dir` is left unchanged.
@@ -167,38 +177,38 @@ def exporting(
     """
     ops = file_ops if file_ops is not None else OsFiles()
     out_path = os.path.abspath(out_dir)
-    with explained(f"exporting to {out_path}", out_path, export=True):
-        target = free_target(ops, out_path)
-        with _opened(images) as files:
-            count = Count(progress, sum(file.where.length for file in files))
+    with translating_os_errors(f"exporting to {out_path}", out_path, export=True):
+        target = resolve_target(ops, out_path)
+        with _open_shards(images) as files:
+            count = ProgressCounter(progress, sum(file.where.length for file in files))
             for file in files:
                 file.verify(count)
-            consolidator = Merger(
+            consolidator = Consolidator(
                 {file.where.rank: file.image for file in files}, lambda rank, one: files[rank].digests_of(one)
             )
             with new_directory(ops, target) as directory:
-                yield Exporting(files, directory, count, consolidator)
+                yield ExportContext(files, directory, count, consolidator)
                 for file in files:
-                    if file.where.changing:
+                    if file.where.mutable:
                         file.verify(count)
 
 
 @contextmanager
-def _opened(images: Sequence[ImageSource]) -> Iterator[list[ImageFile]]:
+def _open_shards(images: Sequence[ShardLocation]) -> Iterator[list[ShardFile]]:
     fds: list[int] = []
     try:
         files = []
         for where in sorted(images, key=lambda image: image.rank):
             fds.append(os.open(where.path, os.O_RDONLY | os.O_CLOEXEC))
-            files.append(ImageFile(where, fds[-1]))
-        _check_together(files)
+            files.append(ShardFile(where, fds[-1]))
+        _check_same_checkpoint(files)
         yield files
     finally:
         for fd in fds:
             os.close(fd)
 
 
-def _check_together(sources: Sequence[ImageFile]) -> None:
+def _check_same_checkpoint(sources: Sequence[ShardFile]) -> None:
     if not sources:
         raise UsageError("there are no shards to export")
     first = sources[0].image

@@ -14,12 +14,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from baftd.convert.consolidate import Merged
-from baftd.convert.shard_files import Exporting, ImageSource, Progress, exporting
+from baftd.convert.consolidate import ConsolidatedTensor
+from baftd.convert.shard_files import ExportContext, Progress, ShardLocation, open_export
 from baftd.convert.tensor_reader import TensorReader
 from baftd.storage.io.file_ops import FileOps
 
-__all__ = ["FILE_LIMIT", "ExportResult", "export_images"]
+__all__ = ["FILE_LIMIT", "ExportResult", "export_shards"]
 
 FILE_LIMIT = 5_000_000_000
 """Maximum tensor bytes per file, unless a single tensor is larger."""
@@ -39,8 +39,8 @@ class ExportResult:
     """Remarks for the user, one sentence each."""
 
 
-def export_images(
-    images: Sequence[ImageSource],
+def export_shards(
+    images: Sequence[ShardLocation],
     out_dir: str | Path,
     *,
     progress: Progress | None = None,
@@ -48,9 +48,9 @@ def export_images(
     file_ops: FileOps | None = None,
 ) -> ExportResult:
     """Export the consolidated tensors of one checkpoint. See `open_export` for the arguments and errors."""
-    with exporting(images, out_dir, progress=progress, file_ops=file_ops) as export:
-        consolidator = export.merger
-        tensors = consolidator.merge()
+    with open_export(images, out_dir, progress=progress, file_ops=file_ops) as export:
+        consolidator = export.consolidator
+        tensors = consolidator.consolidate()
         export.count.total += sum(tensor.nbytes for tensor in tensors)
         files = _split(tensors, file_limit)
         for name, part in files.items():
@@ -70,9 +70,9 @@ def export_images(
 # ---------------------------------------------------------------------------------------------- writing
 
 
-def _split(tensors: Sequence[Merged], limit: int) -> dict[str, list[Merged]]:
+def _split(tensors: Sequence[ConsolidatedTensor], limit: int) -> dict[str, list[ConsolidatedTensor]]:
     """Assign tensors to files in name order, and sort each file's tensors into write order."""
-    groups: list[list[Merged]] = [[]]
+    groups: list[list[ConsolidatedTensor]] = [[]]
     size = 0
     for tensor in tensors:
         if groups[-1] and size + tensor.nbytes > limit:
@@ -88,9 +88,11 @@ def _split(tensors: Sequence[Merged], limit: int) -> dict[str, list[Merged]]:
     return {f"model-{n:05d}-of-{len(groups):05d}.safetensors": group for n, group in enumerate(groups, 1)}
 
 
-def _write_file(export: Exporting, name: str, tensors: Sequence[Merged], aliases: dict[str, str]) -> None:
+def _write_file(
+    export: ExportContext, name: str, tensors: Sequence[ConsolidatedTensor], aliases: dict[str, str]
+) -> None:
     header = _header(tensors, aliases)
-    reader = TensorReader(export.images)
+    reader = TensorReader(export.shards)
     with export.directory.file(name, len(header) + sum(tensor.nbytes for tensor in tensors)) as file:
         file.write(memoryview(header))
         for tensor in tensors:
@@ -99,7 +101,7 @@ def _write_file(export: Exporting, name: str, tensors: Sequence[Merged], aliases
                 export.count.add(len(block))
 
 
-def _header(tensors: Sequence[Merged], aliases: dict[str, str]) -> bytes:
+def _header(tensors: Sequence[ConsolidatedTensor], aliases: dict[str, str]) -> bytes:
     names = {tensor.name for tensor in tensors}
     # Store the aliases of tied tensors as metadata, like `safetensors.torch.save_model`.
     metadata = {alias: name for alias, name in sorted(aliases.items()) if name in names}
@@ -121,7 +123,7 @@ def _header(tensors: Sequence[Merged], aliases: dict[str, str]) -> bytes:
     return len(text).to_bytes(8, "little") + text
 
 
-def _write_index(export: Exporting, files: dict[str, list[Merged]]) -> None:
+def _write_index(export: ExportContext, files: dict[str, list[ConsolidatedTensor]]) -> None:
     index = {
         "metadata": {"total_size": sum(tensor.nbytes for group in files.values() for tensor in group)},
         "weight_map": {tensor.name: name for name, group in files.items() for tensor in group},

@@ -20,7 +20,7 @@ class RecordLog(Protocol):
     """An append-only file of records."""
 
     @property
-    def wants_rewrite(self) -> bool:
+    def needs_rewrite(self) -> bool:
         """Return True if the file has grown enough to be worth compacting."""
         ...
 

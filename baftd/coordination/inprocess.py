@@ -17,24 +17,24 @@ from pathlib import Path
 from typing import TypeVar
 
 from baftd.checkpoint.commit.machine import (
-    CoordinatorInstruction,
+    CommitPolicy,
+    CoordinatorEvent,
     JobCoordinator,
-    Joined,
-    NotJoined,
-    Policy,
+    NodeJoined,
+    NodeNotJoined,
     WriteManifest,
 )
 from baftd.checkpoint.model.history import BadSource, History
-from baftd.checkpoint.model.ids import CheckpointId, Token, check_job_name
-from baftd.checkpoint.model.membership import NodeFacts, NodeLease
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken, check_job_name
+from baftd.checkpoint.model.membership import NodeInfo, NodeLease
 from baftd.checkpoint.model.metadata import (
-    Answer,
     CadenceProposal,
-    Inventory,
+    CoordinatorReply,
+    Effects,
     JobView,
-    Ready,
+    RankMessage,
     Record,
-    Said,
+    ShardInventory,
     needs_fsync,
     next_incarnation,
 )
@@ -54,7 +54,7 @@ T = TypeVar("T")
 
 @dataclass
 class _Job:
-    core: JobCoordinator
+    machine: JobCoordinator
     log: RecordLog | None
     """None until something is stored for this job."""
     store: str
@@ -71,7 +71,7 @@ class InProcessCoordinator:
         self,
         state_dir: Path,
         *,
-        policy: Policy,
+        policy: CommitPolicy,
         files: StateFiles,
         random_bits: Callable[[], int],
         clock: Callable[[], float],
@@ -85,7 +85,7 @@ class InProcessCoordinator:
         self._owner = Owner(state_dir, files, _KIND)
         self._jobs: dict[str, _Job] = {}
         self._opening = asyncio.Lock()
-        self._facts = NodeFacts("", "")
+        self._node_info = NodeInfo("", "")
         self._listener: Listener = lambda job, instruction: None
         self._log = get_logger("coordination")
 
@@ -95,24 +95,24 @@ class InProcessCoordinator:
         return _KIND
 
     @property
-    def several_nodes(self) -> bool:
+    def is_multi_node(self) -> bool:
         """Return False, because this coordinator sees only one node."""
         return False
 
     @property
     def _node(self) -> str:
-        return self._facts.name
+        return self._node_info.name
 
     @property
     def _incarnation(self) -> str:
-        return self._facts.incarnation
+        return self._node_info.incarnation
 
-    async def start(self, node: NodeFacts, listener: Listener, *, only: str | None = None) -> None:
+    async def start(self, node: NodeInfo, listener: Listener, *, only: str | None = None) -> None:
         """Register this node. Raise `UsageError` if another coordinator owns a job in the state directory.
 
         With `only`, check just that job, because no other will be accessed.
         """
-        self._facts, self._listener = node, listener
+        self._node_info, self._listener = node, listener
         for job in await self.jobs() if only is None else (only,):
             self._owner.check(job, self._node)
 
@@ -126,7 +126,7 @@ class InProcessCoordinator:
 
     async def nodes(self, *, sure: bool = False) -> Sequence[NodeLease]:
         """Return this node."""
-        return (NodeLease(self._facts, True, 0.0),)
+        return (NodeLease(self._node_info, True, 0.0),)
 
     def health(self) -> Health:
         """Report the coordinator as reachable, since it runs in this process."""
@@ -147,78 +147,80 @@ class InProcessCoordinator:
 
     async def history(self, job: str) -> History:
         """Return the live history. Callers must not modify or keep it."""
-        return (await self._job(job)).core.history
+        return (await self._job(job)).machine.history
 
     async def records(self, job: str) -> tuple[Record, ...]:
         """Return the records that another coordinator needs to take over the job."""
-        return (await self._job(job)).core.to_records()
+        return (await self._job(job)).machine.to_records()
 
     async def view(self, job: str) -> JobView:
         """Return the job's current view."""
-        return (await self._job(job)).core.view
+        return (await self._job(job)).machine.view
 
-    async def join(self, job: str, inventory: Inventory | None) -> Joined:
+    async def join(self, job: str, inventory: ShardInventory | None) -> NodeJoined:
         """See `Coordinator.join`."""
-        announced = await self._do(
+        announced = await self._apply(
             job, lambda machine: machine.join(self._node, self._incarnation, inventory, self._clock())
         )
-        return _one(announced, Joined)
+        return _first_of(announced, NodeJoined)
 
     # ------------------------------------------------------------------ every step
 
-    async def report(self, job: str, said: Sequence[Said]) -> Sequence[Answer]:
+    async def report(self, job: str, said: Sequence[RankMessage]) -> Sequence[CoordinatorReply]:
         """See `Coordinator.report`."""
         return [
-            _one(await self._do(job, lambda machine: machine.hear(message, self._clock())), Answer)  # noqa: B023
+            _first_of(await self._apply(job, lambda machine: machine.handle(message, self._clock())), CoordinatorReply)  # noqa: B023
             for message in said
         ]
 
     async def tick(self) -> float | None:
         """See `Coordinator.tick`."""
         for name, job in list(self._jobs.items()):
-            due = job.core.next_tick(self._clock())
+            due = job.machine.next_tick(self._clock())
             if due is not None and due <= 0:
-                await self._do(name, lambda machine: machine.tick(self._clock()))
-        waits = [job.core.next_tick(self._clock()) for job in self._jobs.values()]
+                await self._apply(name, lambda machine: machine.tick(self._clock()))
+        waits = [job.machine.next_tick(self._clock()) for job in self._jobs.values()]
         return min((wait for wait in waits if wait is not None), default=None)
 
     # ------------------------------------------------------------------ snapshot schedule
 
-    async def propose(self, job: str, token: Token, proposal: CadenceProposal) -> JobView:
+    async def propose(self, job: str, token: FencingToken, proposal: CadenceProposal) -> JobView:
         """See `Coordinator.propose`."""
-        announced = await self._do(job, lambda machine: machine.propose(token, self._incarnation, proposal))
-        if any(isinstance(event, NotJoined) for event in announced):
+        announced = await self._apply(job, lambda machine: machine.propose(token, self._incarnation, proposal))
+        if any(isinstance(event, NodeNotJoined) for event in announced):
             raise TryAgain(f"job {job}: node {proposal.node} has not joined, so it cannot propose an interval.")
         return await self.view(job)
 
     # ------------------------------------------------------------------ durable tier
 
-    async def want_durable(self, job: str, token: Token, step: int) -> None:
+    async def want_durable(self, job: str, token: FencingToken, step: int) -> None:
         """See `Coordinator.want_durable`."""
-        await self._do(job, lambda machine: machine.want_durable(token, step, self._clock()))
+        await self._apply(job, lambda machine: machine.want_durable(token, step, self._clock()))
 
     async def manifest_written(self, job: str, checkpoint: CheckpointId) -> None:
         """See `Coordinator.manifest_written`."""
-        await self._do(job, lambda machine: machine.manifest_written(checkpoint, self._clock()))
+        await self._apply(job, lambda machine: machine.manifest_written(checkpoint, self._clock()))
 
-    async def durable_failed(self, job: str, token: Token, step: int, rank: int, reason: str) -> None:
+    async def durable_failed(self, job: str, token: FencingToken, step: int, rank: int, reason: str) -> None:
         """See `Coordinator.durable_failed`."""
-        await self._do(job, lambda machine: machine.durable_failed(token, step, rank, reason, self._clock()))
+        await self._apply(job, lambda machine: machine.durable_failed(token, step, rank, reason, self._clock()))
 
-    async def copy_failed(self, job: str, token: Token, step: int, rank: int, reason: str, pause: float = 0.0) -> None:
+    async def copy_failed(
+        self, job: str, token: FencingToken, step: int, rank: int, reason: str, pause: float = 0.0
+    ) -> None:
         """See `Coordinator.copy_failed`."""
-        await self._do(job, lambda machine: machine.copy_failed(token, step, rank, reason, pause, self._clock()))
+        await self._apply(job, lambda machine: machine.copy_failed(token, step, rank, reason, pause, self._clock()))
 
-    async def finish(self, job: str, token: Token, rank: int, step: int) -> None:
+    async def finish(self, job: str, token: FencingToken, rank: int, step: int) -> None:
         """See `Coordinator.finish`."""
-        await self._do(job, lambda machine: machine.finish(token, rank, step, self._clock()))
+        await self._apply(job, lambda machine: machine.finish(token, rank, step, self._clock()))
 
     # ------------------------------------------------------------------ restore
 
     async def plan(
         self,
         job: str,
-        inventories: Sequence[Inventory],
+        inventories: Sequence[ShardInventory],
         *,
         world: int | None = None,
         step: int | None = None,
@@ -228,31 +230,31 @@ class InProcessCoordinator:
         prefer: Mapping[int, str] | None = None,
     ) -> RestorePlan:
         """See `Coordinator.plan`."""
-        machine = (await self._job(job)).core
+        machine = (await self._job(job)).machine
         return machine.plan(
             inventories, world=world, step=step, at_most=at_most, fresh=fresh, reshard=reshard, prefer=prefer
         )
 
     async def open_epoch(self, job: str, incarnation: str, plan: RestorePlan, *, world: int, expected: int) -> JobView:
         """See `Coordinator.open_epoch`."""
-        await self._do(
+        await self._apply(
             job,
             lambda machine: machine.open_epoch(incarnation, plan, world=world, expected=expected, now=self._clock()),
         )
         return await self.view(job)
 
-    async def source_failed(self, job: str, token: Token, bad: BadSource) -> None:
+    async def source_failed(self, job: str, token: FencingToken, bad: BadSource) -> None:
         """See `Coordinator.source_failed`."""
-        await self._do(job, lambda machine: machine.source_failed(token, bad))
+        await self._apply(job, lambda machine: machine.source_failed(token, bad))
 
-    async def reparent(self, job: str, token: Token, plan: RestorePlan) -> JobView:
+    async def reparent(self, job: str, token: FencingToken, plan: RestorePlan) -> JobView:
         """See `Coordinator.reparent`."""
-        await self._do(job, lambda machine: machine.reparent(token, plan))
+        await self._apply(job, lambda machine: machine.reparent(token, plan))
         return await self.view(job)
 
     async def quarantine(self, job: str, checkpoint: CheckpointId, reason: str) -> None:
         """See `Coordinator.quarantine`."""
-        await self._do(job, lambda machine: machine.quarantine(checkpoint, reason))
+        await self._apply(job, lambda machine: machine.quarantine(checkpoint, reason))
 
     async def lease(self, job: str, holder: str, seconds: float) -> None:
         """See `Coordinator.lease`."""
@@ -281,25 +283,25 @@ class InProcessCoordinator:
 
     # ------------------------------------------------------------------ state
 
-    async def _do(
-        self, name: str, change: Callable[[JobCoordinator], Ready[CoordinatorInstruction]]
-    ) -> tuple[CoordinatorInstruction, ...]:
+    async def _apply(
+        self, name: str, change: Callable[[JobCoordinator], Effects[CoordinatorEvent]]
+    ) -> tuple[CoordinatorEvent, ...]:
         """Apply a change to the state machine, persist its records, then announce its events. Serialized per job."""
         job = await self._job(name)
         async with job.lock:
-            ready = change(job.core)
+            ready = change(job.machine)
             job.unsaved += ready.records
             if job.unsaved:
-                await self._store(name, job)
-        for instruction in ready.announce:
-            if isinstance(instruction, Answer | Joined | NotJoined):
+                await self._persist(name, job)
+        for instruction in ready.actions:
+            if isinstance(instruction, CoordinatorReply | NodeJoined | NodeNotJoined):
                 continue
             if isinstance(instruction, WriteManifest) and instruction.node != self._node:
                 continue
             self._listener(name, instruction)
-        return ready.announce
+        return ready.actions
 
-    async def _store(self, name: str, job: _Job) -> None:
+    async def _persist(self, name: str, job: _Job) -> None:
         """Persist the pending records.
 
         Records from a failed write stay pending and are retried first, because the state machine has already advanced
@@ -309,8 +311,8 @@ class InProcessCoordinator:
         records = tuple(job.unsaved)
         sync = any(needs_fsync(record) for record in records)
         try:
-            if job.log is None or job.log.wants_rewrite:
-                await asyncio.to_thread(self._write_all, name, job)
+            if job.log is None or job.log.needs_rewrite:
+                await asyncio.to_thread(self._rewrite_log, name, job)
             elif sync:
                 await asyncio.to_thread(job.log.append, *records, sync=True)
             else:
@@ -322,12 +324,12 @@ class InProcessCoordinator:
             return
         job.unsaved.clear()
 
-    def _write_all(self, name: str, job: _Job) -> None:
+    def _rewrite_log(self, name: str, job: _Job) -> None:
         if job.log is None:
             directory = self._state_dir / name
             self._owner.claim(name, self._node, job.store)
             job.log = self._files.open_log(directory / "history").log
-        job.log.rewrite(job.core.to_records())
+        job.log.rewrite(job.machine.to_records())
 
     async def _job(self, name: str) -> _Job:
         job = self._jobs.get(name)
@@ -348,7 +350,7 @@ class InProcessCoordinator:
         opened = self._files.open_log(directory / "history")
         if opened.problem:
             self._log.warning("history_damaged", job=name, why=opened.problem)
-        records = self._sane(name, opened.records)
+        records = self._valid_records(name, opened.records)
         self._owner.claim(name, self._node, store)
         machine = JobCoordinator.replay(name, records, store=store, policy=self._policy, now=self._clock())
         if self._policy.interval_fixed:
@@ -357,7 +359,7 @@ class InProcessCoordinator:
                 opened.log.append(*change.records, sync=True)
         return _Job(machine, opened.log, store)
 
-    def _sane(self, name: str, records: Sequence[Record]) -> list[Record]:
+    def _valid_records(self, name: str, records: Sequence[Record]) -> list[Record]:
         """Return the records that the state machine can replay. Log and drop the others."""
         kept: list[Record] = []
         for record in records:
@@ -370,5 +372,5 @@ class InProcessCoordinator:
         return kept
 
 
-def _one(announced: tuple[CoordinatorInstruction, ...], kind: type[T]) -> T:
+def _first_of(announced: tuple[CoordinatorEvent, ...], kind: type[T]) -> T:
     return next(instruction for instruction in announced if isinstance(instruction, kind))

@@ -16,11 +16,11 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Protocol, TypeAlias
 
-from baftd.checkpoint.commit.machine import CoordinatorInstruction, Joined
+from baftd.checkpoint.commit.machine import CoordinatorEvent, NodeJoined
 from baftd.checkpoint.model.history import BadSource, History
-from baftd.checkpoint.model.ids import CheckpointId, Token
-from baftd.checkpoint.model.membership import NodeFacts, NodeLease
-from baftd.checkpoint.model.metadata import Answer, CadenceProposal, Inventory, JobView, Said
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken
+from baftd.checkpoint.model.membership import NodeInfo, NodeLease
+from baftd.checkpoint.model.metadata import CadenceProposal, CoordinatorReply, JobView, RankMessage, ShardInventory
 from baftd.checkpoint.recovery.planner import RestorePlan
 
 __all__ = ["Coordinator", "Health", "Listener"]
@@ -38,11 +38,11 @@ class Health:
     """Number of reports waiting for the store."""
 
 
-Listener: TypeAlias = Callable[[str, CoordinatorInstruction], None]
+Listener: TypeAlias = Callable[[str, CoordinatorEvent], None]
 """A callback that receives (job, event) on the event loop thread, in decision order. It must not block or raise.
 
-A daemon receives every `Publish`, `Committed`, `Dead`, `Withdrawn`, `Quarantined`, `GivenUp`, `Retain` and `Finished`
-for its jobs, and each `WriteManifest` addressed to its node. `Answer` and `Joined` are returned to the caller instead.
+A daemon receives every `PublishView`, `Committed`, `StepAborted`, `CommitWithdrawn`, `CheckpointQuarantined`, `TierAborted`, `ApplyRetention` and `JobFinished`
+for its jobs, and each `WriteManifest` addressed to its node. `Answer` and `NodeJoined` are returned to the caller instead.
 """
 
 
@@ -55,11 +55,11 @@ class Coordinator(Protocol):
         ...
 
     @property
-    def several_nodes(self) -> bool:
+    def is_multi_node(self) -> bool:
         """Return True if other nodes can join. If not, a job with more ranks than this node has can never start."""
         ...
 
-    async def start(self, node: NodeFacts, listener: Listener) -> None:
+    async def start(self, node: NodeInfo, listener: Listener) -> None:
         """Register this daemon. Raise `TryAgain` if a live daemon already has its node name."""
         ...
 
@@ -100,13 +100,13 @@ class Coordinator(Protocol):
         """Return the job state that nodes need."""
         ...
 
-    async def join(self, job: str, inventory: Inventory | None) -> Joined:
+    async def join(self, job: str, inventory: ShardInventory | None) -> NodeJoined:
         """Add this node to the job. `inventory`, from its slots and manifests, restores state that the store lost."""
         ...
 
     # ------------------------------------------------------------------ every step
 
-    async def report(self, job: str, said: Sequence[Said]) -> Sequence[Answer]:
+    async def report(self, job: str, said: Sequence[RankMessage]) -> Sequence[CoordinatorReply]:
         """Submit messages from this node's ranks in order, and return one answer for each.
 
         A message reports a shard verified at a tier, a skipped snapshot, or that a rank has loaded the checkpoint from
@@ -120,7 +120,7 @@ class Coordinator(Protocol):
 
     # ------------------------------------------------------------------ snapshot schedule
 
-    async def propose(self, job: str, token: Token, proposal: CadenceProposal) -> JobView:
+    async def propose(self, job: str, token: FencingToken, proposal: CadenceProposal) -> JobView:
         """Propose the snapshot interval that this node can afford, and return the updated view.
 
         The longest interval proposed by a live node applies to the job, from a step that no rank has reached. The
@@ -140,7 +140,7 @@ class Coordinator(Protocol):
 
     # ------------------------------------------------------------------ durable tier
 
-    async def want_durable(self, job: str, token: Token, step: int) -> None:
+    async def want_durable(self, job: str, token: FencingToken, step: int) -> None:
         """Request that the newest step committed in memory, at least `step`, be made durable as soon as possible.
 
         Raises:
@@ -153,21 +153,23 @@ class Coordinator(Protocol):
         """Report that a `WriteManifest` command has completed."""
         ...
 
-    async def durable_failed(self, job: str, token: Token, step: int, rank: int, reason: str) -> None:
+    async def durable_failed(self, job: str, token: FencingToken, step: int, rank: int, reason: str) -> None:
         """Report that a shard cannot be written. The durable write of this step is aborted; the next due step is
         used.
         """
         ...
 
-    async def copy_failed(self, job: str, token: Token, step: int, rank: int, reason: str, pause: float = 0.0) -> None:
+    async def copy_failed(
+        self, job: str, token: FencingToken, step: int, rank: int, reason: str, pause: float = 0.0
+    ) -> None:
         """Report that no peer holds a replica of the rank's shard.
 
         Replication of this step is aborted, and resumes with the first step committed after `pause` seconds.
         """
         ...
 
-    async def finish(self, job: str, token: Token, rank: int, step: int) -> None:
-        """Report that a rank has finished. `Finished` follows once all have. Raise `Fenced` for an outdated token."""
+    async def finish(self, job: str, token: FencingToken, rank: int, step: int) -> None:
+        """Report that a rank has finished. `JobFinished` follows once all have. Raise `Fenced` for an outdated token."""
         ...
 
     # ------------------------------------------------------------------ restore
@@ -175,7 +177,7 @@ class Coordinator(Protocol):
     async def plan(
         self,
         job: str,
-        inventories: Sequence[Inventory],
+        inventories: Sequence[ShardInventory],
         *,
         world: int | None = None,
         step: int | None = None,
@@ -199,11 +201,11 @@ class Coordinator(Protocol):
         """
         ...
 
-    async def source_failed(self, job: str, token: Token, bad: BadSource) -> None:
+    async def source_failed(self, job: str, token: FencingToken, bad: BadSource) -> None:
         """Mark one source of a planned shard as bad, so that it is not tried again. May raise `Fenced`."""
         ...
 
-    async def reparent(self, job: str, token: Token, plan: RestorePlan) -> JobView:
+    async def reparent(self, job: str, token: FencingToken, plan: RestorePlan) -> JobView:
         """Make the current epoch resume from an older checkpoint. Raise `Fenced`, or `UsageError` if it has trained."""
         ...
 

@@ -59,7 +59,7 @@ class Owner:
         for job in self._files.directories(self._state_dir):
             self.check(job, node)
 
-    def has(self, job: str) -> bool:
+    def owns(self, job: str) -> bool:
         """Return True if a coordinator of this kind owns the job."""
         record = self._read(job)
         return record is not None and record[0] == self._kind

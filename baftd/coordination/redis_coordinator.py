@@ -15,41 +15,48 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from baftd.checkpoint.commit.machine import Joined, NotJoined, Policy, Publish, WriteManifest, plan_digest
+from baftd.checkpoint.commit.machine import (
+    CommitPolicy,
+    NodeJoined,
+    NodeNotJoined,
+    PublishView,
+    WriteManifest,
+    plan_digest,
+)
 from baftd.checkpoint.model.history import BadSource, EpochConflict, History
-from baftd.checkpoint.model.ids import CheckpointId, Copied, Token, is_job_name
-from baftd.checkpoint.model.membership import NodeFacts, NodeLease, disagreement
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken, ReplicatedCheckpoint, is_job_name
+from baftd.checkpoint.model.membership import NodeInfo, NodeLease, describe_settings_mismatch
 from baftd.checkpoint.model.metadata import (
-    Answer,
     CadenceProposal,
-    Inventory,
+    CoordinatorReply,
     JobView,
+    RankMessage,
     Record,
-    Report,
-    RestoredRank,
-    Said,
+    RestoreReport,
+    ShardInventory,
+    ShardReport,
     Verdict,
-    checkpoint_from,
+    checkpoint_from_record,
 )
 from baftd.checkpoint.recovery.planner import RestorePlan, plan_restore
 from baftd.coordination import redis_wire as wire
 from baftd.coordination.interface import Health, Listener
 from baftd.coordination.owner import Owner
-from baftd.coordination.redis_jobs import Decided, RedisJobs
-from baftd.coordination.redis_link import Address, RedisLink, readable
-from baftd.coordination.redis_news import NewsReader
-from baftd.coordination.redis_nodes import BEATS, NodeRegistry
+from baftd.coordination.redis_jobs import CommandReply, RedisJobs
+from baftd.coordination.redis_link import Address, RedisLink, parsing_reply
+from baftd.coordination.redis_news import EventReader
+from baftd.coordination.redis_nodes import HEARTBEATS_PER_LEASE, NodeRegistry
 from baftd.errors import BaftError, Fenced, TryAgain, Unreachable, UsageError
 from baftd.telemetry import get_logger
 
 __all__ = ["RedisCoordinator"]
 
 _JOBS = "baft:jobs"
-_LEAVE_WITHIN = 1.0
+_LEAVE_TIMEOUT = 1.0
 """Seconds that a stopping daemon spends trying to deregister."""
-_SOON = 0.25
+_HEARTBEAT_RETRY = 0.25
 """Seconds between heartbeat retries while the server is unreachable."""
-_TRIES = 20
+_MAX_CAS_ATTEMPTS = 20
 """Compare-and-set attempts for one history change."""
 
 Change = Callable[[History], tuple[Record, ...]]
@@ -62,7 +69,7 @@ class RedisCoordinator:
         self,
         address: Address,
         *,
-        policy: Policy,
+        policy: CommitPolicy,
         lease: float,
         random_bits: Callable[[], int],
         clock: Callable[[], float],
@@ -86,15 +93,15 @@ class RedisCoordinator:
         self._link = RedisLink(address, clock=clock)
         self._jobs = RedisJobs(self._link, policy, random_bits=random_bits, time=time)
         self._nodes = NodeRegistry(self._link, lease=lease, time=time)
-        self._facts = NodeFacts("", "")
+        self._node_info = NodeInfo("", "")
         self._listener: Listener = lambda job, instruction: None
         self._owner = owner
         self._owned: set[str] = set()
         self._waiting = 0
         self._joined: set[str] = set()
         self._disagreement = ""
-        self._news: NewsReader | None = None
-        self._beat: asyncio.Task[None] | None = None
+        self._events: EventReader | None = None
+        self._heartbeat_task: asyncio.Task[None] | None = None
         self._log = get_logger("coordination")
 
     @property
@@ -103,18 +110,18 @@ class RedisCoordinator:
         return str(self._address)
 
     @property
-    def several_nodes(self) -> bool:
+    def is_multi_node(self) -> bool:
         """Return True."""
         return True
 
-    async def start(self, node: NodeFacts, listener: Listener) -> None:
+    async def start(self, node: NodeInfo, listener: Listener) -> None:
         """See `Coordinator.start`."""
-        self._facts, self._listener = node, listener
+        self._node_info, self._listener = node, listener
         if self._owner is not None:
             await asyncio.to_thread(self._owner.check_all, node.name)
         try:
             await self._nodes.register(node)
-            await self._compare()
+            await self._warn_if_settings_differ()
         except Unreachable as error:
             if self._link.unsupported:
                 raise UsageError(error.message, hint=error.hint) from None
@@ -122,18 +129,18 @@ class RedisCoordinator:
                 raise UsageError(str(error), hint="Check `redis` and `redis_password_file` in baftd.toml.") from None
             # Training and snapshots work without a coordinator. The heartbeat loop registers once it is reachable.
             self._log.warning("coordinator_away", why=str(error))
-        self._news = NewsReader(self._address, self._hear, clock=self._clock)
-        self._beat = asyncio.get_running_loop().create_task(self._live(), name="lease of this node")
+        self._events = EventReader(self._address, self._dispatch, clock=self._clock)
+        self._heartbeat_task = asyncio.get_running_loop().create_task(self._heartbeat_loop(), name="lease of this node")
 
     async def close(self) -> None:
         """See `Coordinator.close`."""
-        if self._beat is not None:
-            self._beat.cancel()
-            await asyncio.gather(self._beat, return_exceptions=True)
+        if self._heartbeat_task is not None:
+            self._heartbeat_task.cancel()
+            await asyncio.gather(self._heartbeat_task, return_exceptions=True)
             with contextlib.suppress(BaftError, asyncio.TimeoutError):
-                await asyncio.wait_for(self._nodes.leave(), _LEAVE_WITHIN)
-        if self._news is not None:
-            await self._news.close()
+                await asyncio.wait_for(self._nodes.leave(), _LEAVE_TIMEOUT)
+        if self._events is not None:
+            await self._events.close()
         await self._link.close()
 
     async def nodes(self, *, sure: bool = False) -> Sequence[NodeLease]:
@@ -146,53 +153,53 @@ class RedisCoordinator:
 
     async def lead(self, job: str) -> str:
         """See `Coordinator.lead`."""
-        name = self._facts.name
+        name = self._node_info.name
         leader = (await self._call(job, "lead", node=name)).decode()
         if leader == name:
             return str(leader)
-        if any(node.alive and node.facts.name == leader for node in await self.nodes(sure=True)):
+        if any(node.alive and node.info.name == leader for node in await self.nodes(sure=True)):
             return str(leader)
         return str((await self._call(job, "lead", node=name, instead=leader)).decode())
 
     async def jobs(self) -> Sequence[str]:
         """See `Coordinator.jobs`."""
-        names = (name.decode(errors="replace") for name in await self._link.ask("SMEMBERS", _JOBS))
+        names = (name.decode(errors="replace") for name in await self._link.request_async("SMEMBERS", _JOBS))
         return sorted(name for name in names if is_job_name(name))  # Job names become directory names.
 
     async def history(self, job: str) -> History:
         """See `Coordinator.history`."""
         await self._call(job, "view")
-        return self._jobs.known(job).history or History()
+        return self._jobs.cached(job).history or History()
 
     async def view(self, job: str) -> JobView:
         """See `Coordinator.view`."""
         await self._call(job, "view")
         return self._jobs.view(job)
 
-    async def join(self, job: str, inventory: Inventory | None) -> Joined:
+    async def join(self, job: str, inventory: ShardInventory | None) -> NodeJoined:
         """See `Coordinator.join`."""
-        node = self._facts
+        node = self._node_info
         # A server that lost its data no longer knows this node, so peers could not find it.
         await self._nodes.register(node)
-        await self._compare()
+        await self._warn_if_settings_differ()
         accepted = await self._call(job, "join", node=node.name, incarnation=node.incarnation)
         if accepted:
             self._joined.add(job)
             if inventory is not None:
-                await self._change(job, lambda history: _learn(history, inventory))
+                await self._update_history(job, lambda history: _merge_inventory(history, inventory))
                 if inventory.copied is not None:
-                    await self._teach(job, inventory.copied)
-            await self._own(job)
-        return Joined(node.name, node.incarnation, bool(accepted), self._jobs.view(job))
+                    await self._report_replicated(job, inventory.copied)
+            await self._claim_ownership(job)
+        return NodeJoined(node.name, node.incarnation, bool(accepted), self._jobs.view(job))
 
     # ------------------------------------------------------------------ every step
 
-    async def report(self, job: str, said: Sequence[Said]) -> Sequence[Answer]:
+    async def report(self, job: str, said: Sequence[RankMessage]) -> Sequence[CoordinatorReply]:
         """See `Coordinator.report`."""
-        answers: list[Answer] = []
+        answers: list[CoordinatorReply] = []
         self._waiting += len(said)
         try:
-            for count, group in wire.said(said):
+            for count, group in wire.pack_reports(said):
                 decided = await self._decide(job, "report", **group)
                 # Use this reply's view, not the latest: there may be a new store by now that never saw these reports.
                 for message, (verdict, detail) in zip(said[len(answers) :][:count], decided.result, strict=True):
@@ -228,21 +235,21 @@ class RedisCoordinator:
             return new
 
         by_kind = {str(record["k"]): record for record in records}
-        durable = checkpoint_from(by_kind["durable"]["checkpoint"]) if "durable" in by_kind else None
-        await self._change(
+        durable = checkpoint_from_record(by_kind["durable"]["checkpoint"]) if "durable" in by_kind else None
+        await self._update_history(
             job,
             change,
-            durable=wire.name_of(durable) if durable is not None else None,
+            durable=wire.format_checkpoint(durable) if durable is not None else None,
             finished=by_kind["finished"]["epoch"] if "finished" in by_kind else None,
         )
-        await self._own(job)
+        await self._claim_ownership(job)
 
     async def tick(self) -> float | None:
         """See `Coordinator.tick`."""
         waits = []
         for job in sorted(self._joined):
             try:
-                wait = await self._call(job, "tick", node=self._facts.name)
+                wait = await self._call(job, "tick", node=self._node_info.name)
             except Unreachable:
                 return 1.0
             if wait is not False:
@@ -251,10 +258,10 @@ class RedisCoordinator:
 
     # ------------------------------------------------------------------ snapshot schedule
 
-    async def propose(self, job: str, token: Token, proposal: CadenceProposal) -> JobView:
+    async def propose(self, job: str, token: FencingToken, proposal: CadenceProposal) -> JobView:
         """See `Coordinator.propose`."""
         proposal.validate()
-        incarnation = self._facts.incarnation
+        incarnation = self._node_info.incarnation
         packed = wire.pack_proposal(incarnation, proposal)
         result = await self._with_token(
             job, "propose", token, node=proposal.node, incarnation=incarnation, proposal=packed
@@ -265,7 +272,7 @@ class RedisCoordinator:
 
     # ------------------------------------------------------------------ durable tier
 
-    async def want_durable(self, job: str, token: Token, step: int) -> None:
+    async def want_durable(self, job: str, token: FencingToken, step: int) -> None:
         """See `Coordinator.want_durable`."""
         if not self._policy.durable:
             raise UsageError("no durable tier is configured.", hint="Set durable_dir in baftd.toml.")
@@ -273,19 +280,21 @@ class RedisCoordinator:
 
     async def manifest_written(self, job: str, checkpoint: CheckpointId) -> None:
         """See `Coordinator.manifest_written`."""
-        await self._call(job, "manifest_written", checkpoint=wire.name_of(checkpoint))
+        await self._call(job, "manifest_written", checkpoint=wire.format_checkpoint(checkpoint))
 
-    async def durable_failed(self, job: str, token: Token, step: int, rank: int, reason: str) -> None:
+    async def durable_failed(self, job: str, token: FencingToken, step: int, rank: int, reason: str) -> None:
         """See `Coordinator.durable_failed`."""
         failure = {"step": step, "rank": rank, "reason": reason}
         await self._call(job, "durable_failed", epoch=token.epoch, start=token.incarnation, **failure)
 
-    async def copy_failed(self, job: str, token: Token, step: int, rank: int, reason: str, pause: float = 0.0) -> None:
+    async def copy_failed(
+        self, job: str, token: FencingToken, step: int, rank: int, reason: str, pause: float = 0.0
+    ) -> None:
         """See `Coordinator.copy_failed`."""
         failure = {"step": step, "rank": rank, "reason": reason, "pause": pause}
         await self._call(job, "copy_failed", epoch=token.epoch, start=token.incarnation, **failure)
 
-    async def finish(self, job: str, token: Token, rank: int, step: int) -> None:
+    async def finish(self, job: str, token: FencingToken, rank: int, step: int) -> None:
         """See `Coordinator.finish`."""
         await self._with_token(job, "finish", token, rank=rank, step=step)
 
@@ -294,7 +303,7 @@ class RedisCoordinator:
     async def plan(
         self,
         job: str,
-        inventories: Sequence[Inventory],
+        inventories: Sequence[ShardInventory],
         *,
         world: int | None = None,
         step: int | None = None,
@@ -324,32 +333,32 @@ class RedisCoordinator:
             head = history.head
             if head is not None and head.token.incarnation == incarnation and head.world == world:
                 return ()
-            token = Token(expected + 1, incarnation)
-            seen = history.see_step(plan.highest_step)
+            token = FencingToken(expected + 1, incarnation)
+            seen = history.observe_step(plan.highest_step)
             return (*seen, *history.open_epoch(token, world=world, parent=plan.checkpoint, expected=expected))
 
-        await self._change(job, change)
-        await self._own(job)
+        await self._update_history(job, change)
+        await self._claim_ownership(job)
         return self._jobs.view(job)
 
-    async def source_failed(self, job: str, token: Token, bad: BadSource) -> None:
+    async def source_failed(self, job: str, token: FencingToken, bad: BadSource) -> None:
         """See `Coordinator.source_failed`."""
 
         def change(history: History) -> tuple[Record, ...]:
-            _check(job, history, token)
+            _check_token(job, history, token)
             return history.quarantine_source(bad)
 
-        event = ["quarantined", wire.name_of(bad.checkpoint), bad.reason, [[bad.rank, bad.node]]]
-        await self._change(job, change, news=[event])
+        event = ["quarantined", wire.format_checkpoint(bad.checkpoint), bad.reason, [[bad.rank, bad.node]]]
+        await self._update_history(job, change, events=[event])
 
-    async def reparent(self, job: str, token: Token, plan: RestorePlan) -> JobView:
+    async def reparent(self, job: str, token: FencingToken, plan: RestorePlan) -> JobView:
         """See `Coordinator.reparent`."""
 
         def change(history: History) -> tuple[Record, ...]:
-            _check(job, history, token)
+            _check_token(job, history, token)
             return history.reparent(token, plan.checkpoint)
 
-        if not await self._change(job, change, unbegun=True):
+        if not await self._update_history(job, change, unbegun=True):
             raise UsageError(
                 f"cannot change the restore plan: epoch {token.epoch} of job {job} has already started training."
             )
@@ -357,8 +366,8 @@ class RedisCoordinator:
 
     async def quarantine(self, job: str, checkpoint: CheckpointId, reason: str) -> None:
         """See `Coordinator.quarantine`."""
-        event = ["quarantined", wire.name_of(checkpoint), reason, []]
-        await self._change(job, lambda history: history.quarantine(checkpoint, reason), news=[event])
+        event = ["quarantined", wire.format_checkpoint(checkpoint), reason, []]
+        await self._update_history(job, lambda history: history.quarantine(checkpoint, reason), events=[event])
 
     async def lease(self, job: str, holder: str, seconds: float) -> None:
         """See `Coordinator.lease`."""
@@ -373,12 +382,12 @@ class RedisCoordinator:
 
     async def forget(self, job: str) -> None:
         """See `Coordinator.forget`."""
-        if self._news is not None:
-            self._news.leave(job)
+        if self._events is not None:
+            self._events.unsubscribe(job)
         self._joined.discard(job)
         self._owned.discard(job)
-        await self._jobs.ask(job, "forget", {})
-        await self._link.ask("SREM", _JOBS, job)
+        await self._jobs.execute(job, "forget", {})
+        await self._link.request_async("SREM", _JOBS, job)
         self._jobs.forget(job)
         if self._owner is not None:
             await asyncio.to_thread(self._owner.remove, job)
@@ -389,67 +398,71 @@ class RedisCoordinator:
         """Run a command with `_decide` and return only its result."""
         return (await self._decide(job, command, **arguments)).result
 
-    async def _decide(self, job: str, command: str, **arguments: Any) -> Decided:
+    async def _decide(self, job: str, command: str, **arguments: Any) -> CommandReply:
         """Run a command, and return once the listener has received the events that it produced."""
-        store = self._jobs.known(job).store
-        decided = await self._jobs.ask(job, command, arguments)
-        if self._news is not None:
-            if self._news.listens(job) and self._jobs.known(job).store != store:
-                self._news.listen(job, "0-0")  # A new store has a new stream, and its clock may be behind.
-            if command == "join" and decided.result and not self._news.listens(job):
-                self._news.listen(job, decided.since)
-            if decided.told and self._news.listens(job):
-                await self._news.reached(job, decided.told)
+        store = self._jobs.cached(job).store
+        decided = await self._jobs.execute(job, command, arguments)
+        if self._events is not None:
+            if self._events.is_subscribed(job) and self._jobs.cached(job).store != store:
+                self._events.subscribe(job, "0-0")  # A new store has a new stream, and its clock may be behind.
+            if command == "join" and decided.result and not self._events.is_subscribed(job):
+                self._events.subscribe(job, decided.since)
+            if decided.added and self._events.is_subscribed(job):
+                await self._events.wait_for_entry(job, decided.added)
         return decided
 
-    async def _with_token(self, job: str, command: str, token: Token, **arguments: Any) -> Any:
+    async def _with_token(self, job: str, command: str, token: FencingToken, **arguments: Any) -> Any:
         result = await self._call(job, command, epoch=token.epoch, start=token.incarnation, **arguments)
         if result == b"fenced":
-            epoch = (self._jobs.known(job).history or History()).epoch
+            epoch = (self._jobs.cached(job).history or History()).epoch
             raise Fenced(f"epoch {token.epoch} of job {job} is fenced and cannot write: the current epoch is {epoch}.")
         return result
 
-    async def _own(self, job: str) -> None:
+    async def _claim_ownership(self, job: str) -> None:
         """Record this coordinator as the job's owner in the state directory, once the job has an epoch."""
-        known = self._jobs.known(job)
+        known = self._jobs.cached(job)
         if self._owner is not None and job not in self._owned and known.history is not None and known.history.epoch:
-            await asyncio.to_thread(self._owner.claim, job, self._facts.name, known.store)
+            await asyncio.to_thread(self._owner.claim, job, self._node_info.name, known.store)
             self._owned.add(job)
 
-    async def _teach(self, job: str, copied: Copied) -> None:
+    async def _report_replicated(self, job: str, copied: ReplicatedCheckpoint) -> None:
         """Report the last checkpoint that was replicated to peers, in case the store has lost it."""
-        for _ in range(_TRIES):
-            known = self._jobs.known(job)
-            valid = (known.history or History()).valid_copied(copied) is not None
-            arguments = {"checkpoint": wire.name_of(copied.checkpoint), "copied_in": copied.start, "valid": valid}
+        for _ in range(_MAX_CAS_ATTEMPTS):
+            known = self._jobs.cached(job)
+            valid = (known.history or History()).valid_replicated(copied) is not None
+            arguments = {
+                "checkpoint": wire.format_checkpoint(copied.checkpoint),
+                "copied_in": copied.attempt_epoch,
+                "valid": valid,
+            }
             if await self._call(job, "teach", **arguments, lineage=max(known.lineage, 0)) != b"conflict":
                 return
 
-    async def _change(
-        self, job: str, change: Change, *, unbegun: bool = False, news: Sequence[Sequence[Any]] = (), **more: Any
+    async def _update_history(
+        self, job: str, change: Change, *, unbegun: bool = False, events: Sequence[Sequence[Any]] = (), **more: Any
     ) -> bool:
         """Apply `change` to a copy of the history, and write its records by compare-and-set, retrying on conflict.
 
         Return False if `unbegun` is set and the current epoch has started training. Exceptions from `change` propagate.
         """
-        for _ in range(_TRIES):
+        for _ in range(_MAX_CAS_ATTEMPTS):
             await self._call(job, "view")
-            known = self._jobs.known(job)
-            history = wire.copy_of(known.history or History())
+            known = self._jobs.cached(job)
+            history = wire.copy_history(known.history or History())
             records = change(history)
             if not (records or unbegun):
                 return True
-            await self._link.ask("SADD", _JOBS, job)
+            await self._link.request_async("SADD", _JOBS, job)
             result = await self._call(
                 job,
                 "write",
                 lineage=max(known.lineage, 0),
-                records=wire.packed_records(records),
+                records=wire.pack_records(records),
                 highest=history.highest_step,
-                head=wire.head_of(history),
-                limits=wire.limits_of(history),
+                head=wire.pack_head(history),
+                limits=wire.pack_limits(history),
                 unbegun=unbegun,
-                news=news,
+                news=events,
                 **more,
             )
             if result != b"conflict":
@@ -458,43 +471,43 @@ class RedisCoordinator:
 
     # ------------------------------------------------------------------ events from the job's stream
 
-    async def _hear(self, job: str, entry: bytes) -> None:
+    async def _dispatch(self, job: str, entry: bytes) -> None:
         """Pass an entry of the job's stream to the listener."""
-        with readable(f"job {job}", self._address):
+        with parsing_reply(f"job {job}", self._address):
             store, events, packed_view = wire.unpack(entry)
-            known, old = self._jobs.known(job), store.decode() < self._jobs.known(job).store
+            known, old = self._jobs.cached(job), store.decode() < self._jobs.cached(job).store
         if old:
             return
         if packed_view is not False and store.decode() == known.store and int(packed_view[1]) == known.lineage:
-            view = self._jobs.take(job, known, known.store, packed_view, known.lineage, False, 0)
+            view = self._jobs.update_cache(job, known, known.store, packed_view, known.lineage, False, 0)
         elif packed_view is not False:  # Its lineage is not cached.
-            await self._jobs.ask(job, "view", {})
+            await self._jobs.execute(job, "view", {})
             view = self._jobs.view(job)
         else:
             view = self._jobs.view(job)
         for packed in events:
             if packed[0] != b"manifest":
-                self._listener(job, wire.event(packed, view))
-            elif packed[1].decode() == self._facts.name:
+                self._listener(job, wire.unpack_event(packed, view))
+            elif packed[1].decode() == self._node_info.name:
                 command = await self._manifest(job, packed[2])
                 if command is not None:
                     self._listener(job, command)
         if packed_view is not False:
-            self._listener(job, Publish(view))
+            self._listener(job, PublishView(view))
             with contextlib.suppress(BaftError, OSError):  # Retried with the next view.
-                await self._own(job)
+                await self._claim_ownership(job)
 
     async def _manifest(self, job: str, name: bytes) -> WriteManifest | None:
         """Build the manifest command for this node, or return None if the manifest is no longer needed."""
-        reply = (await self._jobs.ask(job, "written", {"checkpoint": name.decode()})).result
-        checkpoint, history = wire.checkpoint_of(name), self._jobs.known(job).history or History()
+        reply = (await self._jobs.execute(job, "written", {"checkpoint": name.decode()})).result
+        checkpoint, history = wire.parse_checkpoint(name), self._jobs.cached(job).history or History()
         head, origin = history.head, history.find(checkpoint.epoch) if checkpoint is not None else None
         if not reply or checkpoint is None or head is None or origin is None:
             return None
         by_rank = sorted(zip(map(int, reply[::2]), reply[1::2], strict=True))
-        parts = tuple(wire.part_of(packed) for _, packed in by_rank)
+        parts = tuple(wire.unpack_part(packed) for _, packed in by_rank)
         return WriteManifest(
-            node=self._facts.name,
+            node=self._node_info.name,
             checkpoint=checkpoint,
             token=head.token,
             origin=origin,
@@ -505,61 +518,61 @@ class RedisCoordinator:
 
     # ------------------------------------------------------------------ leases
 
-    async def _compare(self) -> None:
+    async def _warn_if_settings_differ(self) -> None:
         """Log a warning, once, if other nodes have different settings."""
-        difference = disagreement(self._facts.name, await self._nodes.all())
+        difference = describe_settings_mismatch(self._node_info.name, await self._nodes.all())
         if difference and difference != self._disagreement:
             self._log.warning("settings_differ", why=difference, hint="Use the same values on all nodes.")
         self._disagreement = difference
 
-    async def _live(self) -> None:
+    async def _heartbeat_loop(self) -> None:
         """Renew this node's lease periodically, and report nodes whose leases have expired."""
-        pause = interval = self._nodes.lease / BEATS
+        pause = interval = self._nodes.lease / HEARTBEATS_PER_LEASE
         while True:
             await asyncio.sleep(pause)
             try:
-                await self._say_alive()
+                await self._heartbeat()
             except BaftError as error:
                 self._log.debug("lease_not_renewed", why=str(error))
-                pause = min(interval, _SOON)
+                pause = min(interval, _HEARTBEAT_RETRY)
             else:
                 pause = interval
 
-    async def _say_alive(self) -> None:
+    async def _heartbeat(self) -> None:
         """Send one heartbeat and act on the reply."""
-        beat = await self._nodes.beat()
+        beat = await self._nodes.heartbeat()
         for job in sorted(self._joined):
             if beat.forgotten:  # The server may have lost its data. A view with a new store ID makes the node rejoin.
                 await self._call(job, "view")
-                self._listener(job, Publish(self._jobs.view(job)))
+                self._listener(job, PublishView(self._jobs.view(job)))
             elif beat.late:
-                self._listener(job, NotJoined(self._facts.name, self._facts.incarnation))
-            if beat.silent:
+                self._listener(job, NodeNotJoined(self._node_info.name, self._node_info.incarnation))
+            if beat.expired:
                 nodes = [
-                    [node.name, node.incarnation, f"no heartbeat for {node.seconds:.0f} s"] for node in beat.silent
+                    [node.name, node.incarnation, f"no heartbeat for {node.seconds:.0f} s"] for node in beat.expired
                 ]
                 await self._call(job, "lost", nodes=nodes)
 
 
-def _answer(message: Said, verdict: Verdict, view: JobView, detail: str) -> Answer:
-    if isinstance(message, Report):
+def _answer(message: RankMessage, verdict: Verdict, view: JobView, detail: str) -> CoordinatorReply:
+    if isinstance(message, ShardReport):
         shard = message.shard
         rank, token, step, tier = shard.rank, shard.token, shard.step, message.tier
     else:
         rank, token, tier = message.rank, message.token, None
-        step = message.checkpoint.step if isinstance(message, RestoredRank) else message.step
-    return Answer(message.node, message.incarnation, rank, token, step, tier, verdict, view, detail)
+        step = message.checkpoint.step if isinstance(message, RestoreReport) else message.step
+    return CoordinatorReply(message.node, message.incarnation, rank, token, step, tier, verdict, view, detail)
 
 
-def _check(job: str, history: History, token: Token) -> None:
+def _check_token(job: str, history: History, token: FencingToken) -> None:
     if token != history.token:
         raise Fenced(
             f"epoch {token.epoch} of job {job} is fenced and cannot write: the current epoch is {history.epoch}."
         )
 
 
-def _learn(history: History, inventory: Inventory) -> tuple[Record, ...]:
+def _merge_inventory(history: History, inventory: ShardInventory) -> tuple[Record, ...]:
     records = list(history.merge(inventory.epochs))
     for checkpoint, reason in inventory.quarantined:
         records += history.quarantine(checkpoint, reason)
-    return (*records, *history.see_step(inventory.highest_step))
+    return (*records, *history.observe_step(inventory.highest_step))

@@ -37,18 +37,18 @@ from baftd.coordination.interface import Health
 from baftd.errors import BaftError, FormatError, Unreachable, UsageError
 from baftd.text import decode_text, detect_encoding
 
-__all__ = ["LONGEST_PAUSE", "Address", "RedisLink", "Script", "info_fields", "readable"]
+__all__ = ["MAX_BACKOFF", "Address", "RedisLink", "Script", "info_fields", "parsing_reply"]
 
 TIMEOUT = 2.0
 """Seconds allowed for connecting and for each reply."""
-_FIRST_PAUSE, LONGEST_PAUSE = 0.05, 2.0
+_INITIAL_BACKOFF, MAX_BACKOFF = 0.05, 2.0
 """Initial and maximum reconnect backoff, in seconds."""
-_AWAY = (OutOfMemoryError, ReadOnlyError, ClusterDownError, TryAgainError)
-_AWAY_CODES = ("MISCONF", "BUSY", "NOREPLICAS")
+_TRANSIENT_ERRORS = (OutOfMemoryError, ReadOnlyError, ClusterDownError, TryAgainError)
+_TRANSIENT_CODES = ("MISCONF", "BUSY", "NOREPLICAS")
 """Errors that end on their own or once the server is repaired. They are matched by class, or by code if the library has
 no class for them.
 """
-_LOOK = "Check that it is running and that this node can reach it; `baftd doctor` gives details."
+_DEFAULT_HINT = "Check that it is running and that this node can reach it; `baftd doctor` gives details."
 _REPLICA = "it is a read-only replica"
 _UNSUPPORTED_MODES = {
     "cluster": "it runs in Redis Cluster mode",
@@ -126,7 +126,7 @@ class Script:
         return hashlib.sha1(self.text.encode(), usedforsecurity=False).hexdigest()
 
 
-class _OldConnection(Exception):
+class _StaleConnection(Exception):
     """The server closed a connection that had worked before."""
 
 
@@ -143,13 +143,13 @@ class RedisLink:
         self._clock = clock
         self._timeout = timeout
         self._connection: AbstractConnection | None = None
-        self._proven = False
+        self._has_replied = False
         """Whether this connection has delivered a reply."""
         self._lock = asyncio.Lock()
-        self._away_since: float | None = None
+        self._unreachable_since: float | None = None
         self._why = ""
-        self._pause = _FIRST_PAUSE
-        self._try_at = 0.0
+        self._backoff = _INITIAL_BACKOFF
+        self._retry_at = 0.0
 
     @property
     def unsupported(self) -> bool:
@@ -158,9 +158,9 @@ class RedisLink:
 
     def health(self) -> Health:
         """Return the health as of the last call."""
-        if self._away_since is None:
+        if self._unreachable_since is None:
             return Health()
-        return Health(False, self._clock() - self._away_since, self._why)
+        return Health(False, self._clock() - self._unreachable_since, self._why)
 
     async def evaluate(self, script: Script, keys: Sequence[str], args: Callable[[str], Sequence[Text]]) -> Any:
         """Run a script with the arguments `args(server identity)`.
@@ -172,21 +172,21 @@ class RedisLink:
             await self._connected()
             arguments = (len(keys), *keys, *args(self.server))
             try:
-                return await self._ask("EVALSHA", script.digest, *arguments)
+                return await self._execute("EVALSHA", script.digest, *arguments)
             except NoScriptError:
-                return await self._ask("EVAL", script.text, *arguments)
+                return await self._execute("EVAL", script.text, *arguments)
 
-        return await self._in_turn(run)
+        return await self._serialized(run)
 
-    async def ask(self, *command: Text) -> Any:
+    async def request_async(self, *command: Text) -> Any:
         """Run a command. Raises the same errors as `evaluate`."""
-        return await self._in_turn(lambda: self._ask(*command))
+        return await self._serialized(lambda: self._execute(*command))
 
     async def close(self) -> None:
         """Close the connection."""
         await self._drop()
 
-    async def _in_turn(self, call: Callable[[], Awaitable[Any]]) -> Any:
+    async def _serialized(self, call: Callable[[], Awaitable[Any]]) -> Any:
         """Run `call` after earlier calls finish.
 
         Retries once if the connection was stale, since the server may have restarted. All commands are idempotent.
@@ -194,10 +194,10 @@ class RedisLink:
         async with self._lock:
             try:
                 return await call()
-            except _OldConnection:
+            except _StaleConnection:
                 return await call()
 
-    async def _ask(self, *command: Text) -> Any:
+    async def _execute(self, *command: Text) -> Any:
         connection = await self._connected()
         try:
             await connection.send_command(*command)
@@ -205,29 +205,29 @@ class RedisLink:
         except NoScriptError:
             raise
         except ResponseError as error:
-            if isinstance(error, _AWAY) or str(error).startswith(_AWAY_CODES):
-                raise await self._failed(_refusal(error)) from None
+            if isinstance(error, _TRANSIENT_ERRORS) or str(error).startswith(_TRANSIENT_CODES):
+                raise await self._failed(_describe_rejection(error)) from None
             raise BaftError(f"{self.address} rejected {command[0]!s}: {error}") from None
         except (RedisError, OSError, asyncio.TimeoutError) as error:
-            if self._proven and isinstance(error, RedisConnectionError | ConnectionError):
+            if self._has_replied and isinstance(error, RedisConnectionError | ConnectionError):
                 await self._drop()
-                raise _OldConnection from None
-            raise await self._failed(_in_words(error)) from None
+                raise _StaleConnection from None
+            raise await self._failed(_describe_error(error)) from None
         except BaseException:  # Canceled: an unread reply must not be mistaken for the next one.
             await self._drop()
             raise
-        self._away_since, self._why, self._pause = None, "", _FIRST_PAUSE
-        self._proven = True
+        self._unreachable_since, self._why, self._backoff = None, "", _INITIAL_BACKOFF
+        self._has_replied = True
         return answer
 
     async def _connected(self) -> AbstractConnection:
         if self._connection is None:
-            if self._clock() < self._try_at:
+            if self._clock() < self._retry_at:
                 raise self._unreachable()
             try:
                 self._connection = await self._open()
             except (RedisError, OSError, asyncio.TimeoutError) as error:
-                raise await self._failed(_in_words(error)) from None
+                raise await self._failed(_describe_error(error)) from None
         return self._connection
 
     async def _open(self) -> AbstractConnection:
@@ -257,11 +257,11 @@ class RedisLink:
     async def _failed(self, why: str) -> Unreachable:
         await self._drop()
         now = self._clock()
-        if self._away_since is None:
-            self._away_since = now
+        if self._unreachable_since is None:
+            self._unreachable_since = now
         self._why = why.rstrip(".")
-        self._try_at = now + self._pause
-        self._pause = min(2 * self._pause, LONGEST_PAUSE)
+        self._retry_at = now + self._backoff
+        self._backoff = min(2 * self._backoff, MAX_BACKOFF)
         return self._unreachable()
 
     def _unreachable(self) -> Unreachable:
@@ -269,11 +269,11 @@ class RedisLink:
         state = "is unreachable" if advice is None else "is unavailable"
         if self.unsupported:
             state = "is not supported"
-        return Unreachable(f"the coordinator {self.address} {state}: {self._why}.", hint=advice or _LOOK)
+        return Unreachable(f"the coordinator {self.address} {state}: {self._why}.", hint=advice or _DEFAULT_HINT)
 
     async def _drop(self) -> None:
         connection, self._connection = self._connection, None
-        self._proven = False
+        self._has_replied = False
         if connection is not None:
             await connection.disconnect(nowait=True)
 
@@ -288,7 +288,7 @@ def _mode_from_select_error(error: BaseException) -> str:
     return "sentinel" if re.match(r"unknown command .SELECT\b", str(error)) else ""
 
 
-def _refusal(error: ResponseError) -> str:
+def _describe_rejection(error: ResponseError) -> str:
     """Describe why a reachable server rejected a command, as a key of `_ADVICE` if the cause is known."""
     if isinstance(error, OutOfMemoryError):
         return "its memory is full"
@@ -298,7 +298,7 @@ def _refusal(error: ResponseError) -> str:
     return known.get(str(error).partition(" ")[0], str(error))
 
 
-def _in_words(error: BaseException) -> str:
+def _describe_error(error: BaseException) -> str:
     """Describe a connection error, preferring the OS message to the client library's wrapper."""
     for cause in (error.__cause__ or error.__context__, error):
         if isinstance(cause, OSError) and cause.errno and not isinstance(cause, ssl.SSLError):
@@ -308,7 +308,7 @@ def _in_words(error: BaseException) -> str:
 
 
 @contextlib.contextmanager
-def readable(what: str, address: Address) -> Iterator[None]:
+def parsing_reply(what: str, address: Address) -> Iterator[None]:
     """Convert errors from parsing server data into a `FormatError`, since other programs may write to the server."""
     try:
         yield

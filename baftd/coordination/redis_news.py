@@ -11,15 +11,15 @@ from baftd.coordination.redis_link import TIMEOUT, Address, RedisLink
 from baftd.errors import BaftError, FormatError
 from baftd.telemetry import get_logger
 
-__all__ = ["NewsReader"]
+__all__ = ["EventReader"]
 
 _BLOCK = 5.0
 """Seconds for which XREAD blocks while there are no entries."""
-_PAUSE = 0.2
+_RETRY_DELAY = 0.2
 """Seconds before retrying after a failure."""
 
 
-class NewsReader:
+class EventReader:
     """Delivers the entries of subscribed job streams to a callback. Use it from a single event loop."""
 
     def __init__(
@@ -28,34 +28,34 @@ class NewsReader:
         """Start reading. `deliver(job, entry)` is awaited for one entry at a time."""
         self._link = RedisLink(address, clock=clock, timeout=_BLOCK + TIMEOUT)
         self._deliver = deliver
-        self._read: dict[str, tuple[int, int]] = {}
+        self._positions: dict[str, tuple[int, int]] = {}
         self._changed = asyncio.Event()
-        self._heard = asyncio.Condition()
+        self._delivered = asyncio.Condition()
         self._log = get_logger("coordination")
         self._task = asyncio.get_running_loop().create_task(self._run(), name="news of jobs")
 
-    def listen(self, job: str, since: str) -> None:
+    def subscribe(self, job: str, since: str) -> None:
         """Deliver the job's entries after the entry ID `since`."""
-        self._read[job] = _number(since)
+        self._positions[job] = _parse_entry_id(since)
         self._changed.set()
 
-    def listens(self, job: str) -> bool:
+    def is_subscribed(self, job: str) -> bool:
         """Return True if the job's entries are being delivered."""
-        return job in self._read
+        return job in self._positions
 
-    def leave(self, job: str) -> None:
+    def unsubscribe(self, job: str) -> None:
         """Stop delivering the job's entries."""
-        if self._read.pop(job, None) is not None:
+        if self._positions.pop(job, None) is not None:
             self._changed.set()
 
-    async def reached(self, job: str, entry: str) -> None:
+    async def wait_for_entry(self, job: str, entry: str) -> None:
         """Wait until the entry is delivered, the server is unreachable or the timeout expires."""
-        wanted = _number(entry)
+        wanted = _parse_entry_id(entry)
         with contextlib.suppress(asyncio.TimeoutError):
-            async with self._heard:
+            async with self._delivered:
                 await asyncio.wait_for(
-                    self._heard.wait_for(
-                        lambda: self._read.get(job, wanted) >= wanted or not self._link.health().reachable
+                    self._delivered.wait_for(
+                        lambda: self._positions.get(job, wanted) >= wanted or not self._link.health().reachable
                     ),
                     TIMEOUT,
                 )
@@ -70,7 +70,7 @@ class NewsReader:
     async def _run(self) -> None:
         while True:
             self._changed.clear()
-            if not self._read:
+            if not self._positions:
                 await self._changed.wait()
                 continue
             changed = asyncio.ensure_future(self._changed.wait())
@@ -79,28 +79,31 @@ class NewsReader:
                 await asyncio.wait({changed, reading}, return_when=asyncio.FIRST_COMPLETED)
                 if not reading.done():  # The subscriptions changed, so restart the read.
                     continue
-                await self._take(reading.result())
+                await self._deliver_all(reading.result())
             except BaftError as error:
                 self._log.debug("news_not_read", why=str(error))
-                async with self._heard:
-                    self._heard.notify_all()
-                await asyncio.sleep(_PAUSE)
+                async with self._delivered:
+                    self._delivered.notify_all()
+                await asyncio.sleep(_RETRY_DELAY)
             finally:
-                await _end(changed, reading)
+                await _cancel_and_wait(changed, reading)
 
     async def _next(self) -> list[tuple[bytes, list[tuple[bytes, list[bytes]]]]]:
-        jobs = sorted(self._read)
+        jobs = sorted(self._positions)
         streams = [f"baft:{{{job}}}:news" for job in jobs]
-        since = [f"{milliseconds}-{count}" for milliseconds, count in map(self._read.__getitem__, jobs)]
+        since = [f"{milliseconds}-{count}" for milliseconds, count in map(self._positions.__getitem__, jobs)]
         return (
-            await self._link.ask("XREAD", "COUNT", 100, "BLOCK", int(_BLOCK * 1000), "STREAMS", *streams, *since) or []
+            await self._link.request_async(
+                "XREAD", "COUNT", 100, "BLOCK", int(_BLOCK * 1000), "STREAMS", *streams, *since
+            )
+            or []
         )
 
-    async def _take(self, found: list[tuple[bytes, list[tuple[bytes, list[bytes]]]]]) -> None:
-        for stream, entries in found:
+    async def _deliver_all(self, streams: list[tuple[bytes, list[tuple[bytes, list[bytes]]]]]) -> None:
+        for stream, entries in streams:
             job = stream.decode()[len("baft:{") : -len("}:news")]
             for entry, fields in entries:
-                if job not in self._read:
+                if job not in self._positions:
                     break
                 try:
                     await self._deliver(job, fields[1])
@@ -110,13 +113,13 @@ class NewsReader:
                     raise
                 except Exception:  # noqa: BLE001 - logged; one bad entry must not block the later ones
                     self._log.exception("news_failed", job=job, entry=entry.decode())
-                if job in self._read:
-                    self._read[job] = max(self._read[job], _number(entry.decode()))
-                async with self._heard:
-                    self._heard.notify_all()
+                if job in self._positions:
+                    self._positions[job] = max(self._positions[job], _parse_entry_id(entry.decode()))
+                async with self._delivered:
+                    self._delivered.notify_all()
 
 
-async def _end(*tasks: asyncio.Future[Any]) -> None:
+async def _cancel_and_wait(*tasks: asyncio.Future[Any]) -> None:
     """Cancel tasks and wait for them.
 
     Cancels repeatedly, because `asyncio.wait_for` in Python 3.11 and earlier can lose a cancellation that arrives just
@@ -133,6 +136,6 @@ async def _end(*tasks: asyncio.Future[Any]) -> None:
             task.exception()  # Mark it as retrieved; the caller has already handled it.
 
 
-def _number(entry: str) -> tuple[int, int]:
+def _parse_entry_id(entry: str) -> tuple[int, int]:
     milliseconds, _, count = entry.partition("-")
     return int(milliseconds), int(count)

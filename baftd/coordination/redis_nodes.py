@@ -11,15 +11,15 @@ from typing import Any
 
 import msgpack
 
-from baftd.checkpoint.model.membership import NodeFacts, NodeLease
-from baftd.coordination.redis_link import LONGEST_PAUSE, RedisLink, Script, readable
+from baftd.checkpoint.model.membership import NodeInfo, NodeLease
+from baftd.coordination.redis_link import MAX_BACKOFF, RedisLink, Script, parsing_reply
 from baftd.errors import FormatError, TryAgain
 from baftd.telemetry import get_logger
 
-__all__ = ["BEATS", "Beat", "NodeRegistry", "Silent"]
+__all__ = ["HEARTBEATS_PER_LEASE", "ExpiredNode", "HeartbeatReply", "NodeRegistry"]
 
 _KEYS = ("baft:nodes", "baft:nodes:seen", "baft:nodes:unsure")
-BEATS = 3
+HEARTBEATS_PER_LEASE = 3
 """Heartbeats per lease period."""
 _POLL = 0.25
 """Seconds between polls of a lease that may be about to expire."""
@@ -31,7 +31,7 @@ def _script() -> Script:
 
 
 @dataclass(frozen=True)
-class Silent:
+class ExpiredNode:
     """A node whose last heartbeat was `seconds` ago, which is longer than its lease."""
 
     name: str
@@ -40,10 +40,10 @@ class Silent:
 
 
 @dataclass(frozen=True)
-class Beat:
+class HeartbeatReply:
     """The reply to a heartbeat."""
 
-    silent: tuple[Silent, ...] = ()
+    expired: tuple[ExpiredNode, ...] = ()
     late: bool = False
     """This node's own lease had expired, so others may have declared it lost."""
     forgotten: bool = False
@@ -58,16 +58,16 @@ class NodeRegistry:
         self.lease = lease
         self._link = link
         self._time = time
-        self._facts = NodeFacts("", "")
+        self._node_info = NodeInfo("", "")
         self._registered = False
         self._log = get_logger("coordination")
 
-    async def register(self, facts: NodeFacts) -> None:
+    async def register(self, facts: NodeInfo) -> None:
         """Claim the node name. Wait for a dead daemon's lease to expire, or raise `TryAgain` if it is alive."""
-        self._facts = facts
+        self._node_info = facts
         previous_age: float | None = None
         while True:
-            reply = await self._ask("register")
+            reply = await self._execute("register")
             if reply[0] == b"lives":
                 self._registered = True
                 return
@@ -81,18 +81,18 @@ class NodeRegistry:
             previous_age = age
             await asyncio.sleep(min(max(lease - age, 0.01), _POLL))
 
-    async def beat(self) -> Beat:
+    async def heartbeat(self) -> HeartbeatReply:
         """Renew this node's lease. Raise `TryAgain` if another daemon has taken its name."""
-        reply = await self._ask("beat")
+        reply = await self._execute("beat")
         if reply[0] == b"taken":
-            raise TryAgain(f"another daemon has taken the name of node {self._facts.name!r}.")
-        expired = tuple(Silent(entry[0].decode(), entry[1].decode(), float(entry[2])) for entry in reply[1])
-        return Beat(expired, bool(reply[2]), bool(reply[3]))
+            raise TryAgain(f"another daemon has taken the name of node {self._node_info.name!r}.")
+        expired = tuple(ExpiredNode(entry[0].decode(), entry[1].decode(), float(entry[2])) for entry in reply[1])
+        return HeartbeatReply(expired, bool(reply[2]), bool(reply[3]))
 
     async def leave(self) -> None:
         """Record a clean shutdown, so that the node counts as stopped and not lost once its lease expires."""
         if self._registered:
-            await self._ask("leave")
+            await self._execute("leave")
 
     async def all(self, *, sure: bool = False) -> Sequence[NodeLease]:
         """Return all known nodes, sorted by name.
@@ -100,34 +100,34 @@ class NodeRegistry:
         With `sure`, wait after a server outage or data loss until all live nodes have had time to send a heartbeat.
         """
         loop = asyncio.get_running_loop()
-        until = loop.time() + self._patience
-        nodes, unsure = await self._ask("nodes")
+        until = loop.time() + self._grace_period
+        nodes, unsure = await self._execute("nodes")
         while sure and unsure and loop.time() < until:
             await asyncio.sleep(min(unsure, _POLL))
-            nodes, unsure = await self._ask("nodes")
+            nodes, unsure = await self._execute("nodes")
         leases = []
         for name, incarnation, packed, age, lease, stopped in nodes:
             try:
-                with readable(f"node {name!r}", self._link.address):
+                with parsing_reply(f"node {name!r}", self._link.address):
                     fields: dict[str, Any] = msgpack.unpackb(packed)
-                    known = {name: str(fields[name]) for name in NodeFacts.__dataclass_fields__ if name in fields}
+                    known = {name: str(fields[name]) for name in NodeInfo.__dataclass_fields__ if name in fields}
                     known |= {"name": name.decode(), "incarnation": incarnation.decode()}
-                    leases.append(NodeLease(NodeFacts(**known), age < lease, age, bool(stopped)))
+                    leases.append(NodeLease(NodeInfo(**known), age < lease, age, bool(stopped)))
             except FormatError as error:  # Still return the other nodes.
                 self._log.warning("node_unreadable", why=str(error))
-        return sorted(leases, key=lambda node: node.facts.name)
+        return sorted(leases, key=lambda node: node.info.name)
 
     @property
-    def _patience(self) -> float:
+    def _grace_period(self) -> float:
         """Return the seconds within which every live node sends a heartbeat to a recovered server."""
-        return self.lease / BEATS + LONGEST_PAUSE
+        return self.lease / HEARTBEATS_PER_LEASE + MAX_BACKOFF
 
-    async def _ask(self, command: str) -> Any:
-        node = self._facts
+    async def _execute(self, command: str) -> Any:
+        node = self._node_info
         now = "" if self._time is None else repr(self._time())
         packed = msgpack.packb(asdict(node))
-        grace = self._patience if self._registered else 0.0
+        grace = self._grace_period if self._registered else 0.0
         arguments = (command, node.name, node.incarnation, packed, self.lease, now, grace)
         reply = await self._link.evaluate(_script(), _KEYS, lambda server: arguments)
-        with readable("the node registry", self._link.address):
+        with parsing_reply("the node registry", self._link.address):
             return msgpack.unpackb(reply, raw=True)

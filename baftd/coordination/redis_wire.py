@@ -14,50 +14,50 @@ from typing import Any
 import msgpack
 
 from baftd.checkpoint.commit.machine import (
-    Committed,
-    CoordinatorInstruction,
-    Dead,
-    Finished,
-    GivenUp,
-    Part,
-    Policy,
-    Quarantined,
-    Retain,
-    Withdrawn,
+    ApplyRetention,
+    CheckpointCommitted,
+    CheckpointQuarantined,
+    CommitPolicy,
+    CommitWithdrawn,
+    CoordinatorEvent,
+    JobFinished,
+    ReportedShard,
+    StepAborted,
+    TierAborted,
 )
-from baftd.checkpoint.commit.peer import AGAIN, LIGHT_SECONDS
+from baftd.checkpoint.commit.peer import MIN_AUX_SECONDS, RESUME_RETRY_SECONDS
 from baftd.checkpoint.model.history import History
-from baftd.checkpoint.model.ids import CheckpointId, Copied, Token
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken, ReplicatedCheckpoint
 from baftd.checkpoint.model.metadata import (
-    Cadence,
     CadenceProposal,
     JobView,
+    RankMessage,
     Record,
-    Report,
-    RestoredRank,
-    Said,
-    ShardFacts,
-    Tier,
+    RestoreReport,
+    ShardMetadata,
+    ShardReport,
+    SnapshotCadence,
+    TierName,
 )
 
 __all__ = [
-    "Known",
-    "asking",
-    "checkpoint_of",
-    "copy_of",
+    "CachedJob",
+    "copy_history",
     "empty_view",
-    "event",
-    "head_of",
-    "history_of",
-    "limits_of",
-    "name_of",
+    "format_checkpoint",
     "pack",
+    "pack_context",
+    "pack_head",
+    "pack_limits",
     "pack_proposal",
-    "packed_records",
-    "part_of",
-    "said",
+    "pack_records",
+    "pack_reports",
+    "parse_checkpoint",
     "unpack",
-    "view_of",
+    "unpack_event",
+    "unpack_history",
+    "unpack_part",
+    "unpack_view",
 ]
 
 
@@ -72,7 +72,7 @@ def unpack(data: bytes) -> Any:
 
 
 @dataclass(frozen=True)
-class Known:
+class CachedJob:
     """A daemon's cached state of a job. Replies include whatever is newer than these versions."""
 
     store: str = ""
@@ -82,7 +82,7 @@ class Known:
     history: History | None = None
 
 
-def asking(known: Known, policy: Policy, server: str, random_bits: int, now: float | None) -> bytes:
+def pack_context(known: CachedJob, policy: CommitPolicy, server: str, random_bits: int, now: float | None) -> bytes:
     """Encode the caller's cached versions and policy, which accompany every command."""
     return pack(
         {
@@ -96,8 +96,8 @@ def asking(known: Known, policy: Policy, server: str, random_bits: int, now: flo
             "fixed": policy.interval_fixed,
             "copies": policy.copies,
             "copies_seconds": policy.copies_seconds,
-            "light_seconds": LIGHT_SECONDS,
-            "again_seconds": AGAIN,
+            "light_seconds": MIN_AUX_SECONDS,
+            "again_seconds": RESUME_RETRY_SECONDS,
             "durable": policy.durable,
             "steps": policy.durable_steps,
             "seconds": policy.durable_seconds,
@@ -108,15 +108,15 @@ def asking(known: Known, policy: Policy, server: str, random_bits: int, now: flo
 # ---------------------------------------------------------------- rank reports
 
 
-def said(messages: Sequence[Said]) -> Iterator[tuple[int, dict[str, Any]]]:
+def pack_reports(messages: Sequence[RankMessage]) -> Iterator[tuple[int, dict[str, Any]]]:
     """Yield (count, `report` arguments) for each run of messages with the same node and token."""
 
-    def header(message: Said) -> tuple[str, str, str, Token]:
-        token = message.shard.token if isinstance(message, Report) else message.token
+    def header(message: RankMessage) -> tuple[str, str, str, FencingToken]:
+        token = message.shard.token if isinstance(message, ShardReport) else message.token
         return message.node, message.incarnation, message.store, token
 
     for (node, incarnation, store, token), group in groupby(messages, header):
-        packed = [_said(message) for message in group]
+        packed = [_pack_report(message) for message in group]
         yield (
             len(packed),
             {
@@ -130,8 +130,8 @@ def said(messages: Sequence[Said]) -> Iterator[tuple[int, dict[str, Any]]]:
         )
 
 
-def _said(message: Said) -> dict[str, Any]:
-    if isinstance(message, Report):
+def _pack_report(message: RankMessage) -> dict[str, Any]:
+    if isinstance(message, ShardReport):
         shard = message.shard
         fields: dict[str, Any] = {
             "kind": message.tier,
@@ -152,13 +152,13 @@ def _said(message: Said) -> dict[str, Any]:
         else:
             fields["light"] = bool((message.place or {}).get("light", False))
         return fields
-    if isinstance(message, RestoredRank):
+    if isinstance(message, RestoreReport):
         checkpoint = message.checkpoint
         return {
             "kind": "restored",
             "rank": message.rank,
             "step": checkpoint.step,
-            "checkpoint": name_of(checkpoint),
+            "checkpoint": format_checkpoint(checkpoint),
             "held": message.held,
         }
     return {
@@ -171,11 +171,11 @@ def _said(message: Said) -> dict[str, Any]:
     }
 
 
-def part_of(value: bytes) -> Part:
+def unpack_part(value: bytes) -> ReportedShard:
     """Decode a durable part as stored in the job's state."""
     node, _, packed = value.partition(b"\n")
     shard, incarnation, place = msgpack.unpackb(packed)
-    return Part(ShardFacts.from_record(shard), node.decode(), incarnation, place)
+    return ReportedShard(ShardMetadata.from_record(shard), node.decode(), incarnation, place)
 
 
 def pack_proposal(incarnation: str, proposal: CadenceProposal) -> list[Any]:
@@ -195,12 +195,12 @@ def pack_proposal(incarnation: str, proposal: CadenceProposal) -> list[Any]:
 # ---------------------------------------------------------------- views and events
 
 
-def name_of(checkpoint: CheckpointId) -> str:
+def format_checkpoint(checkpoint: CheckpointId) -> str:
     """Format a checkpoint ID as "<epoch>.<step>"."""
     return f"{checkpoint.epoch}.{checkpoint.step}"
 
 
-def checkpoint_of(name: bytes | None) -> CheckpointId | None:
+def parse_checkpoint(name: bytes | None) -> CheckpointId | None:
     """Parse "<epoch>.<step>". Return None for an empty name."""
     if not name:
         return None
@@ -208,30 +208,30 @@ def checkpoint_of(name: bytes | None) -> CheckpointId | None:
     return CheckpointId(int(epoch), int(step))
 
 
-def empty_view(policy: Policy) -> JobView:
+def empty_view(policy: CommitPolicy) -> JobView:
     """Return the view of an unknown job."""
-    return JobView("", 0, (), None, None, (), (), (), Cadence(0, policy.interval))
+    return JobView("", 0, (), None, None, (), (), (), SnapshotCadence(0, policy.interval))
 
 
-def view_of(store: str, packed: Sequence[Any], history: History) -> JobView:
+def unpack_view(store: str, packed: Sequence[Any], history: History) -> JobView:
     """Decode a view from a script's reply and the history of its lineage."""
     version, _, committed, durable, dead, pending, cadence, by, finished, peer, copying, copied_in = packed
     first, every, probe, earlier = unpack(cadence)
-    before = tuple(Cadence(int(a), int(b), int(c)) for a, b, c in earlier)
-    persist = checkpoint_of(pending)
+    before = tuple(SnapshotCadence(int(a), int(b), int(c)) for a, b, c in earlier)
+    persist = parse_checkpoint(pending)
     return JobView(
         store=store,
         version=int(version),
-        line=history.line,
-        committed=checkpoint_of(committed),
-        durable=checkpoint_of(durable),
-        dead=tuple(int(step) for step in dead),
+        lineage=history.lineage,
+        committed=parse_checkpoint(committed),
+        durable=parse_checkpoint(durable),
+        aborted=tuple(int(step) for step in dead),
         persist=(persist.step,) if persist else (),
         quarantined=tuple(sorted(history.quarantined)),
-        cadence=Cadence(int(first), int(every), int(probe), before),
+        cadence=SnapshotCadence(int(first), int(every), int(probe), before),
         finished=bool(finished),
-        copied=Copied(safe, int(copied_in)) if (safe := checkpoint_of(peer)) is not None else None,
-        copying=checkpoint_of(copying or None),
+        replicated=ReplicatedCheckpoint(safe, int(copied_in)) if (safe := parse_checkpoint(peer)) is not None else None,
+        replicating=parse_checkpoint(copying or None),
         cadence_by=_proposal(unpack(by)) if by else None,
     )
 
@@ -241,35 +241,37 @@ def _proposal(packed: Sequence[Any]) -> CadenceProposal:
     return CadenceProposal(node.decode(), int(every), int(probe), int(rank), why.decode(), int(step), float(seconds))
 
 
-def event(packed: Sequence[Any], view: JobView) -> CoordinatorInstruction:
+def unpack_event(packed: Sequence[Any], view: JobView) -> CoordinatorEvent:
     """Decode a stream event, given the `view` that came with it. `manifest` events need a separate query."""
     kind, *rest = packed
     if kind == b"retain":
         pins = {view.restored, view.durable, *view.persisting}
-        return Retain(tuple(sorted(pin for pin in pins if pin is not None)))
-    checkpoint = checkpoint_of(rest[0])
+        return ApplyRetention(tuple(sorted(pin for pin in pins if pin is not None)))
+    checkpoint = parse_checkpoint(rest[0])
     if kind == b"finished":
-        return Finished(checkpoint, _tier(rest[1]))
+        return JobFinished(checkpoint, _tier(rest[1]))
     assert checkpoint is not None
     if kind == b"committed":
-        return Committed(checkpoint, _tier(rest[1]))
+        return CheckpointCommitted(checkpoint, _tier(rest[1]))
     if kind == b"withdrawn":
-        return Withdrawn(checkpoint, tuple(sorted(int(rank) for rank in rest[1])), rest[2].decode())
+        return CommitWithdrawn(checkpoint, tuple(sorted(int(rank) for rank in rest[1])), rest[2].decode())
     if kind == b"dead":
-        return Dead(checkpoint, int(rest[1]), rest[2].decode())
+        return StepAborted(checkpoint, int(rest[1]), rest[2].decode())
     if kind == b"given_up":
-        return GivenUp(checkpoint, int(rest[1]), rest[2].decode(), _tier(rest[3]))
-    return Quarantined(checkpoint, rest[1].decode(), tuple((int(rank), node.decode()) for rank, node in rest[2]))
+        return TierAborted(checkpoint, int(rest[1]), rest[2].decode(), _tier(rest[3]))
+    return CheckpointQuarantined(
+        checkpoint, rest[1].decode(), tuple((int(rank), node.decode()) for rank, node in rest[2])
+    )
 
 
-def _tier(name: bytes) -> Tier:
+def _tier(name: bytes) -> TierName:
     return "durable" if name == b"durable" else "peer" if name == b"peer" else "memory"
 
 
 # ---------------------------------------------------------------- history
 
 
-def recordname_of(record: Record) -> str:
+def record_key(record: Record) -> str:
     """Return the key under which a history record is stored. A newer record with the same key replaces it."""
     if record["k"] == "epoch":
         return f"epoch.{record['token'][0]}"
@@ -279,25 +281,25 @@ def recordname_of(record: Record) -> str:
     return f"bad.{epoch}.{step}.{record['rank']}.{record['tier']}.{record['node']}"
 
 
-def packed_records(records: Iterable[Record]) -> Mapping[str, bytes]:
+def pack_records(records: Iterable[Record]) -> Mapping[str, bytes]:
     """Encode history records by key. The highest step is stored separately."""
-    return {recordname_of(record): msgpack.packb(record) for record in records if record["k"] != "highest"}
+    return {record_key(record): msgpack.packb(record) for record in records if record["k"] != "highest"}
 
 
-def history_of(records: Iterable[bytes], highest: int) -> History:
+def unpack_history(records: Iterable[bytes], highest: int) -> History:
     """Rebuild a history from packed records. Raise `FormatError` if they are invalid."""
-    ordered = sorted((msgpack.unpackb(record) for record in records), key=lambda record: str(recordname_of(record)))
+    ordered = sorted((msgpack.unpackb(record) for record in records), key=lambda record: str(record_key(record)))
     history = History.replay(ordered)
-    history.see_step(highest)
+    history.observe_step(highest)
     return history
 
 
-def copy_of(history: History) -> History:
+def copy_history(history: History) -> History:
     """Return a copy of `history` that is safe to modify."""
     return History.replay(history.to_records())
 
 
-def head_of(history: History) -> dict[str, Any]:
+def pack_head(history: History) -> dict[str, Any]:
     """Return what the scripts need of the latest epoch. `saved` is the world size of the checkpoint it resumed from."""
     head = history.head
     if head is None:
@@ -307,11 +309,11 @@ def head_of(history: History) -> dict[str, Any]:
         "epoch": head.token.epoch,
         "incarnation": head.token.incarnation,
         "world": head.world,
-        "parent": name_of(head.parent) if head.parent is not None else None,
+        "parent": format_checkpoint(head.parent) if head.parent is not None else None,
         "saved": origin.world if origin is not None else 0,
     }
 
 
-def limits_of(history: History) -> dict[str, int]:
+def pack_limits(history: History) -> dict[str, int]:
     """Map each epoch in the lineage to its last step that belongs to the lineage, or to -1 for all steps."""
     return {str(epoch): -1 if limit is None else limit for epoch, limit in history.limits.items()}

@@ -7,19 +7,19 @@ import contextlib
 import time
 from collections.abc import Callable, MutableMapping
 
-from baftd.checkpoint.model.ids import Token
-from baftd.daemon.job.local_job import JobOnNode
+from baftd.checkpoint.model.ids import FencingToken
+from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.recovery.reclaim import MemoryReclaimer
 from baftd.daemon.runtime.clients import ClientTable
-from baftd.daemon.runtime.context import Context
+from baftd.daemon.runtime.context import DaemonContext
 from baftd.errors import BaftError, Unreachable
-from baftd.memory.arena import Claim, Swept, sweep
+from baftd.memory.arena import JobLiveness, SweptJob, sweep
 from baftd.wire.messages import GcReply, GcRequest
 from baftd.wire.server import Peer
 
-__all__ = ["Housekeeping"]
+__all__ = ["GarbageCollector"]
 
-SWEEP_EVERY = 600.0
+SWEEP_INTERVAL = 600.0
 """Seconds between checks for slots that are past `memory_retention`."""
 EXPIRY_GRACE = 3600.0
 """Seconds for which persisting an expired job's checkpoint is retried before the checkpoint is discarded."""
@@ -27,15 +27,15 @@ GC_PERSIST_TIMEOUT = 90.0
 """Seconds that `baftd gc` waits for durable writes. Below the command's own timeout."""
 
 
-class Housekeeping:
+class GarbageCollector:
     """Runs periodic sweeps and handles `baftd gc`. `release` frees the memory of an open job."""
 
     def __init__(
         self,
-        context: Context,
+        context: DaemonContext,
         clients: ClientTable,
-        jobs: MutableMapping[str, JobOnNode],
-        release: Callable[[JobOnNode], None],
+        jobs: MutableMapping[str, LocalJob],
+        release: Callable[[LocalJob], None],
     ) -> None:
         self._context = context
         self._jobs = jobs
@@ -48,7 +48,7 @@ class Housekeeping:
 
     def start(self) -> None:
         """Sweep now and then periodically. Call this once the jobs are open."""
-        self._again()
+        self._start_sweep()
 
     def close(self) -> None:
         """Stop the periodic sweeps."""
@@ -56,24 +56,24 @@ class Housekeeping:
             self._timer.cancel()
             self._timer = None
 
-    def _again(self) -> None:
-        self._context.tasks.start(self._sweep_and_go_on(), "sweep")
+    def _start_sweep(self) -> None:
+        self._context.tasks.start(self._sweep_and_reschedule(), "sweep")
 
-    async def _sweep_and_go_on(self) -> None:
+    async def _sweep_and_reschedule(self) -> None:
         try:
             await self.sweep()
             await self._expire()
         finally:
-            self._timer = asyncio.get_running_loop().call_later(SWEEP_EVERY, self._again)
+            self._timer = asyncio.get_running_loop().call_later(SWEEP_INTERVAL, self._start_sweep)
 
-    def claim(self, name: str) -> Claim:
+    def classify(self, name: str) -> JobLiveness:
         """Return the state of a job that has files in the arena."""
         job = self._jobs.get(name)
         if job is None:
-            return Claim.FINISHED if name in self._finished else Claim.UNKNOWN
+            return JobLiveness.FINISHED if name in self._finished else JobLiveness.UNKNOWN
         if self._reclaimer.is_active(name):
-            return Claim.LIVE
-        return Claim.FINISHED if job.view is not None and job.view.finished else Claim.UNFINISHED
+            return JobLiveness.LIVE
+        return JobLiveness.FINISHED if job.view is not None and job.view.finished else JobLiveness.UNFINISHED
 
     async def sweep(self) -> None:
         """Remove the slots of jobs that finished with a durable checkpoint."""
@@ -85,17 +85,17 @@ class Housekeeping:
                 if (await coordinator.view(name)).finished:
                     self._finished.add(name)
         for swept in self._candidates():
-            if self.claim(swept.job) is Claim.FINISHED:
+            if self.classify(swept.job) is JobLiveness.FINISHED:
                 self._reclaimer.remove(swept.job, swept.reason)
         self._finished.clear()
 
-    def _candidates(self) -> list[Swept]:
+    def _candidates(self) -> list[SweptJob]:
         """Return the jobs that have finished or are past `memory_retention`."""
         retention = self._context.settings.memory_retention
         # File times are wall-clock times.
-        return sweep(self._context.root, claim=self.claim, retention=retention, now=time.time(), dry_run=True)
+        return sweep(self._context.root, get_liveness=self.classify, retention=retention, now=time.time(), dry_run=True)
 
-    def _token(self, name: str) -> Token | None:
+    def _token(self, name: str) -> FencingToken | None:
         return self._jobs[name].token if name in self._jobs else None
 
     async def _expire(self) -> None:
@@ -105,7 +105,7 @@ class Housekeeping:
         self._expired_at = {swept.job: self._expired_at.get(swept.job, clock()) for swept, _ in expired}
         for swept, token in expired:
             name = swept.job
-            lost = await self._reclaimer.reason_to_keep(name, persist_until=clock() + SWEEP_EVERY)
+            lost = await self._reclaimer.reason_to_keep(name, persist_until=clock() + SWEEP_INTERVAL)
             if self._reclaimer.in_use(name) or self._token(name) != token:
                 continue
             if lost and self._context.tier is not None and clock() - self._expired_at[name] < EXPIRY_GRACE:
@@ -118,7 +118,7 @@ class Housekeeping:
         root, reclaimer = self._context.root, self._reclaimer
         found = {swept.job: swept.reason for swept in self._candidates() if message.job in (None, swept.job)}
         if message.job is not None and message.job in root.jobs():
-            found.setdefault(message.job, f"{self.claim(message.job).value}; requested by name")
+            found.setdefault(message.job, f"{self.classify(message.job).value}; requested by name")
         deadline = None if message.dry_run or message.force else self._context.clock() + GC_PERSIST_TIMEOUT
         lines: list[str] = []
         total = 0
@@ -155,7 +155,7 @@ class Housekeeping:
         lines: list[str] = []
         total = 0
         try:
-            names = await workers.asking(lambda: list(tier.jobs()))
+            names = await workers.query_storage(lambda: list(tier.jobs()))
             for name in names:
                 if message.job not in (None, name):
                     continue

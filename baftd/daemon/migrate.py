@@ -12,23 +12,23 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass
 
 from baftd.checkpoint.model.ids import check_job_name
-from baftd.checkpoint.model.membership import NodeFacts
+from baftd.checkpoint.model.membership import NodeInfo
 from baftd.checkpoint.model.metadata import Record
 from baftd.coordination.inprocess import InProcessCoordinator
 from baftd.coordination.owner import FILE, Owner
 from baftd.coordination.redis_coordinator import RedisCoordinator
 from baftd.coordination.redis_link import Address
-from baftd.daemon.runtime.coordinator_factory import policy_of
+from baftd.daemon.runtime.coordinator_factory import policy_from_settings
 from baftd.daemon.runtime.state_files import JournalFiles
 from baftd.errors import BaftError, JobNameError, Unreachable
 from baftd.memory.journal import FileOps
 from baftd.settings import Settings
 
-__all__ = ["Adopted", "adopt"]
+__all__ = ["MigrationResult", "migrate_jobs"]
 
 
 @dataclass(frozen=True)
-class Adopted:
+class MigrationResult:
     """The outcome of migrating one job."""
 
     job: str
@@ -38,7 +38,9 @@ class Adopted:
     """The error that left the job unchanged, if any."""
 
 
-async def adopt(settings: Settings, only: str | None, *, ops: FileOps | None = None) -> AsyncIterator[Adopted]:
+async def migrate_jobs(
+    settings: Settings, only: str | None, *, ops: FileOps | None = None
+) -> AsyncIterator[MigrationResult]:
     """Migrate the state directory's jobs that are not in Redis yet, or just the job `only`.
 
     No daemon may be running on the state directory. An error in one job does not stop the others. Raises `Unreachable`.
@@ -48,17 +50,17 @@ async def adopt(settings: Settings, only: str | None, *, ops: FileOps | None = N
     address = Address.read(settings.redis, settings.redis_password_file, settings.redis_ca)
     coordinator = RedisCoordinator(
         address,
-        policy=policy_of(settings, durable=bool(settings.durable_place)),
+        policy=policy_from_settings(settings, durable=bool(settings.durable_place)),
         lease=settings.node_lease,
         random_bits=lambda: secrets.randbits(64),
         clock=time.monotonic,
     )
     try:
         for job in files.directories(settings.state_dir):
-            if not _is_job(job) or only not in (None, job) or not in_process.has(job):
+            if not _is_job_name(job) or only not in (None, job) or not in_process.owns(job):
                 continue
             try:
-                records = await _stored(settings, files, job)
+                records = await _read_records(settings, files, job)
                 await coordinator.adopt(job, records)
                 store = (await coordinator.view(job)).store
                 if store:
@@ -69,33 +71,33 @@ async def adopt(settings: Settings, only: str | None, *, ops: FileOps | None = N
             except Unreachable:
                 raise
             except BaftError as error:
-                yield Adopted(job, error=error)
+                yield MigrationResult(job, error=error)
             except OSError as error:
                 message = f"job {job}: {error.filename or settings.state_dir}: {error.strerror}; the job is unchanged."
-                yield Adopted(job, error=BaftError(message, hint="Run `baftd adopt` again."))
+                yield MigrationResult(job, error=BaftError(message, hint="Run `baftd adopt` again."))
             else:
-                yield Adopted(job, history.epoch, history.highest_step)
+                yield MigrationResult(job, history.epoch, history.highest_step)
     finally:
         await coordinator.close()
 
 
-async def _stored(settings: Settings, files: JournalFiles, job: str) -> tuple[Record, ...]:
+async def _read_records(settings: Settings, files: JournalFiles, job: str) -> tuple[Record, ...]:
     """Return all records that the in-process coordinator has stored for a job."""
     coordinator = InProcessCoordinator(
         settings.state_dir,
-        policy=policy_of(settings, durable=bool(settings.durable_place)),
+        policy=policy_from_settings(settings, durable=bool(settings.durable_place)),
         files=files,
         random_bits=lambda: secrets.randbits(64),
         clock=time.monotonic,
     )
-    await coordinator.start(NodeFacts(settings.node, ""), lambda job, event: None, only=job)
+    await coordinator.start(NodeInfo(settings.node, ""), lambda job, event: None, only=job)
     try:
         return await coordinator.records(job)
     finally:
         await coordinator.close()
 
 
-def _is_job(name: str) -> bool:
+def _is_job_name(name: str) -> bool:
     try:
         check_job_name(name)
     except JobNameError:

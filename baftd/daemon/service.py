@@ -19,36 +19,36 @@ from typing import Any
 
 from baftd import __version__
 from baftd.checkpoint.model.ids import check_job_name
-from baftd.checkpoint.model.membership import NodeFacts
-from baftd.daemon.durable.crash_flush import Crashed
+from baftd.checkpoint.model.membership import NodeInfo
+from baftd.daemon.durable.crash_flush import CrashFlusher
 from baftd.daemon.durable.writer import DurableWriter
-from baftd.daemon.gc import Housekeeping
-from baftd.daemon.handlers.coordinator import Decisions
-from baftd.daemon.handlers.join import Joining
-from baftd.daemon.handlers.peer import Answers
-from baftd.daemon.handlers.snapshot import Trainer
-from baftd.daemon.handlers.termination import GRACE, Endings
-from baftd.daemon.job.local_job import JobOnNode
-from baftd.daemon.job.waiters import Waiters
+from baftd.daemon.gc import GarbageCollector
+from baftd.daemon.handlers.coordinator import CoordinatorHandler
+from baftd.daemon.handlers.join import JoinHandler
+from baftd.daemon.handlers.peer import PeerHandler
+from baftd.daemon.handlers.snapshot import SnapshotHandler
+from baftd.daemon.handlers.termination import NOTICE_GRACE, TerminationHandler
+from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.job.waiters import SaveWaiters
 from baftd.daemon.management.local import LocalOperations
 from baftd.daemon.management.manager import CheckpointManager
-from baftd.daemon.recovery.leader import Leading
-from baftd.daemon.recovery.manual_restore import Operator
-from baftd.daemon.recovery.rank_failures import Deaths
+from baftd.daemon.recovery.leader import RendezvousLeader
+from baftd.daemon.recovery.manual_restore import ManualRestoreHandler
+from baftd.daemon.recovery.rank_failures import RankFailureNotifier
 from baftd.daemon.recovery.reopen import open_job
 from baftd.daemon.recovery.restore import Restorer
-from baftd.daemon.recovery.shard_loader import Bringer
-from baftd.daemon.replication.aux_replicator import LightProtector
-from baftd.daemon.replication.parity_group import GroupProtector
-from baftd.daemon.replication.replicator import Protector
+from baftd.daemon.recovery.shard_loader import ShardLoader
+from baftd.daemon.replication.aux_replicator import AuxStateReplicator
+from baftd.daemon.replication.parity_group import ParityReplicator
+from baftd.daemon.replication.replicator import Replicator
 from baftd.daemon.replication.shard_server import open_bulk
 from baftd.daemon.runtime.clients import Client, ClientTable
-from baftd.daemon.runtime.context import Context
-from baftd.daemon.runtime.coordinator_factory import make_coordinator, policy_in_words
+from baftd.daemon.runtime.context import DaemonContext
+from baftd.daemon.runtime.coordinator_factory import format_policy, make_coordinator
 from baftd.daemon.runtime.peer_links import open_links
-from baftd.daemon.runtime.priority import make_way
-from baftd.daemon.runtime.workers import SILENCE, Workers
-from baftd.daemon.status.queries import Inspector
+from baftd.daemon.runtime.priority import use_batch_scheduling
+from baftd.daemon.runtime.workers import STORAGE_TIMEOUT, WorkerPools
+from baftd.daemon.status.queries import QueryHandler
 from baftd.errors import BaftError, TryAgain, Unreachable, UsageError
 from baftd.memory.arena import ArenaRoot
 from baftd.memory.journal import FileOps
@@ -58,7 +58,7 @@ from baftd.storage.base.interface import Tier
 from baftd.storage.base.limiter import TokenBucket
 from baftd.storage.factory import open_tier
 from baftd.storage.io.file_ops import FileOps as StorageOps
-from baftd.storage.io.file_ops import OsFiles, telling
+from baftd.storage.io.file_ops import OsFiles, with_heartbeat
 from baftd.telemetry import get_logger
 from baftd.wire.codec import error_reply
 from baftd.wire.messages import (
@@ -66,7 +66,6 @@ from baftd.wire.messages import (
     Begin,
     BubblesRequest,
     Declare,
-    Ending,
     ErrorReply,
     Finish,
     GcRequest,
@@ -84,23 +83,24 @@ from baftd.wire.messages import (
     Skip,
     StatusRequest,
     StopRequest,
+    TerminationNotice,
+    TerminationRequest,
     Timings,
-    Told,
     TraceRequest,
     VerifyRequest,
 )
 from baftd.wire.messages.nodes import NodeReply, NodeRequest
 from baftd.wire.server import Incoming, Peer, Server
 
-__all__ = ["Seams", "Service", "run_daemon", "serve"]
+__all__ = ["Service", "ServiceHooks", "run_daemon", "serve"]
 
 DRAIN_TIMEOUT = 600.0
 """Seconds that running durable writes get when the daemon is asked to stop."""
-_QUESTIONS = StatusRequest | ListRequest | LayoutRequest | VerifyRequest | BubblesRequest | TraceRequest
+_QUERIES = StatusRequest | ListRequest | LayoutRequest | VerifyRequest | BubblesRequest | TraceRequest
 
 
 @dataclass
-class Seams:
+class ServiceHooks:
     """Dependencies that tests replace: the clock, and file operations that fail or kill the process at a chosen
     point.
     """
@@ -116,46 +116,46 @@ class Seams:
 class Service:
     """The daemon. `serve` runs it until it is asked to stop."""
 
-    def __init__(self, settings: Settings, seams: Seams | None = None) -> None:
+    def __init__(self, settings: Settings, hooks: ServiceHooks | None = None) -> None:
         self.settings = settings
-        self.seams = seams or Seams()
-        self.jobs: dict[str, JobOnNode] = {}
-        self.protectors: dict[str, Protector] = {}
-        self.light_protectors: dict[str, LightProtector] = {}
-        self.started = self.seams.clock()
+        self.hooks = hooks or ServiceHooks()
+        self.jobs: dict[str, LocalJob] = {}
+        self.replicators: dict[str, Replicator] = {}
+        self.aux_replicators: dict[str, AuxStateReplicator] = {}
+        self.started = self.hooks.clock()
         self._opening: dict[str, asyncio.Lock] = {}
         self._log = get_logger("daemon")
         self._stop = asyncio.Event()
         self._forced = asyncio.Event()
         """Set to abort running durable writes."""
-        self.hangs = False
+        self.has_hung_threads = False
         """Whether `serve` left threads behind that only exiting the process can end."""
-        self._taken_up = asyncio.Event()
+        self._jobs_reopened = asyncio.Event()
         """Set once the jobs found at startup have been reopened."""
         self._listening = False
         """True while waiting for the next message."""
         self._tick: asyncio.TimerHandle | None = None
-        self._leaving: asyncio.Task[None] | None = None
+        self._termination: asyncio.Task[None] | None = None
         """The task that waits for trainers that are terminated together with the daemon."""
-        self._told_at = 0.0
+        self._sigterm_at = 0.0
         """Time of the first SIGTERM."""
 
     async def serve(self) -> None:
         """Run until SIGTERM, SIGINT or a `StopRequest`. Raises `UsageError`, or `TryAgain` if another daemon runs."""
         settings = self.settings
-        server = Server(settings.socket, allow_uids=settings.clients, clock=self.seams.clock)
+        server = Server(settings.socket, allow_uids=settings.clients, clock=self.hooks.clock)
         server.bind()
         try:
-            await self._begin(server)
+            await self._start_up(server)
             await self._receive()
         finally:
-            await self._end(server)
+            await self._shut_down(server)
 
     # ------------------------------------------------------------------ startup and shutdown
 
-    async def _begin(self, server: Server) -> None:
-        settings, hooks = self.settings, self.seams
-        asyncio.get_running_loop().set_exception_handler(self._escaped)
+    async def _start_up(self, server: Server) -> None:
+        settings, hooks = self.settings, self.hooks
+        asyncio.get_running_loop().set_exception_handler(self._on_unhandled_exception)
         root = ArenaRoot(settings.shm_dir)
         try:
             settings.state_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -169,12 +169,12 @@ class Service:
             settings.state_dir, settings.node, root, hooks.random_bits, ops=hooks.journal_ops
         )
         rate = settings.durable_rate
-        workers = Workers(
+        workers = WorkerPools(
             clock=hooks.clock,
             limit=TokenBucket(rate, rate, hooks.clock) if rate else None,
-            silence=None if settings.durable_url else SILENCE,
+            storage_timeout=None if settings.durable_url else STORAGE_TIMEOUT,
         )
-        files = telling(hooks.storage_ops, workers.heard)
+        files = with_heartbeat(hooks.storage_ops, workers.record_storage_response)
         tier = open_tier(settings, cluster=bool(settings.redis), file_ops=files, clock=hooks.clock)
         coordinator = make_coordinator(
             settings,
@@ -183,9 +183,9 @@ class Service:
             random_bits=hooks.random_bits,
             clock=hooks.clock,
         )
-        context = self.context = Context(
+        context = self.context = DaemonContext(
             settings=settings,
-            incarnation=instance_id,
+            instance_id=instance_id,
             root=root,
             server=server,
             coordinator=coordinator,
@@ -194,98 +194,98 @@ class Service:
             tier=tier,
             journal_ops=hooks.journal_ops,
         )
-        self.clients = ClientTable(self._client_died, clock=hooks.clock, last_heard=server.last_heard)
-        self.waiters = Waiters(server)
+        self.clients = ClientTable(self._on_client_death, clock=hooks.clock, last_heard=server.last_heard)
+        self.waiters = SaveWaiters(server)
         self.durable = DurableWriter(context, tier, self.waiters) if tier is not None else None
         self.restorer = Restorer(context)
-        self.trainer = Trainer(context, self.waiters)
-        self.deaths = Deaths(context)
-        self.endings = Endings(context, self.waiters, self.trainer, self.deaths)
-        self.joining = Joining(context, self.clients, Bringer(context), self.trainer)
-        self.leading = Leading(context, self.restorer, self.job)
+        self.snapshots = SnapshotHandler(context, self.waiters)
+        self.rank_failures = RankFailureNotifier(context)
+        self.terminations = TerminationHandler(context, self.waiters, self.snapshots, self.rank_failures)
+        self.joins = JoinHandler(context, self.clients, ShardLoader(context), self.snapshots)
+        self.leader = RendezvousLeader(context, self.restorer, self.job)
         local = LocalOperations(context, self.clients, self.jobs, self.release, self._forget)
         self.manager = CheckpointManager(context, self.restorer, local, self.job)
-        context.answer = Answers(
-            context, self.clients, self.joining, self.leading, self.deaths, self.job, lambda job: job in self.jobs,
+        context.handle_peer_request = PeerHandler(
+            context, self.clients, self.joins, self.leader, self.rank_failures, self.job, lambda job: job in self.jobs,
             self.durable, self.manager,
-        ).answer  # fmt: skip
-        self.housekeeping = Housekeeping(context, self.clients, self.jobs, self.release)
-        self.inspector = Inspector(
-            context, self.clients, self.jobs, self.protectors, self.durable, self.restorer, self.started
+        ).handle  # fmt: skip
+        self.garbage_collector = GarbageCollector(context, self.clients, self.jobs, self.release)
+        self.queries = QueryHandler(
+            context, self.clients, self.jobs, self.replicators, self.durable, self.restorer, self.started
         )
-        self.operator = Operator(context, self.restorer, self.job, self.inspector.known)
-        metadata = NodeFacts(
+        self.manual_restore = ManualRestoreHandler(context, self.restorer, self.job, self.queries.known_jobs)
+        metadata = NodeInfo(
             settings.node,
             instance_id,
             domain=settings.domain,
-            store=await self._identity(tier),
+            store=await self._store_id(tier),
             version=__version__,
-            policy=policy_in_words(settings),
+            policy=format_policy(settings),
         )
         if settings.redis:
-            metadata = await self._reach_others(metadata)
+            metadata = await self._open_peer_channels(metadata)
         await coordinator.start(
             metadata,
-            Decisions(context, self.jobs, self.waiters, self.durable, self.release, self._tick_within),
+            CoordinatorHandler(context, self.jobs, self.waiters, self.durable, self.release, self._tick_within),
         )
         if tier is not None and settings.durable_url:
             # Objects are written atomically, so nothing needs repair first, and the store may be unreachable.
             context.tasks.start(self._sweep_durable(tier), "sweep of the durable tier")
         elif tier is not None:
             await self._sweep_durable(tier)
-        await self.housekeeping.sweep()  # before jobs are reopened, which modifies their files
+        await self.garbage_collector.sweep()  # before jobs are reopened, which modifies their files
         for name in root.jobs():
             try:
                 await self.job(name)
             except (BaftError, OSError) as error:
                 self._log.error("job_not_taken_up", job=name, why=str(error))
-        self._taken_up.set()
+        self._jobs_reopened.set()
         self._log.info(
             "started", node=settings.node, incarnation=instance_id, new_memory=fresh, socket=settings.socket,
             shm=settings.shm_dir, durable=settings.durable_place or None, jobs=sorted(self.jobs),
         )  # fmt: skip
         loop = asyncio.get_running_loop()
         with contextlib.suppress(NotImplementedError, RuntimeError):  # tests run the service outside the main thread
-            loop.add_signal_handler(signal.SIGTERM, self._told)
+            loop.add_signal_handler(signal.SIGTERM, self._on_sigterm)
             # a second Ctrl-C forces
             loop.add_signal_handler(signal.SIGINT, lambda: self.stop(force=self._stop.is_set()))
         self._schedule_tick()
-        self.housekeeping.start()
+        self.garbage_collector.start()
         if self.durable is not None:
-            self.crashed = Crashed(context, self.clients, self.durable)
-            context.tasks.start(self.crashed.watch(self.jobs.values()), "crash flusher")
+            self.crash_flusher = CrashFlusher(context, self.clients, self.durable)
+            context.tasks.start(self.crash_flusher.watch(self.jobs.values()), "crash flusher")
 
-    async def _reach_others(self, facts: NodeFacts) -> NodeFacts:
+    async def _open_peer_channels(self, metadata: NodeInfo) -> NodeInfo:
         """Open the control and bulk channels, and return `metadata` with their addresses and the public key."""
         context = self.context
         context.links = links = await open_links(
             self.settings,
             nodes=context.coordinator.nodes,
-            answer=self._answer,
+            answer=self._handle_peer_request,
             counters=context.counters,
-            clock=self.seams.clock,
+            clock=self.hooks.clock,
         )
         context.bulk = bulk = await open_bulk(
             self.settings, context.counters, keys=bool(links.key), allowed=links.allows
         )
-        return replace(facts, control=links.address, key=links.key, bulk=bulk.address)
+        return replace(metadata, control=links.address, key=links.key, bulk=bulk.address)
 
-    async def _answer(self, node: str, message: NodeRequest) -> NodeReply:
+    async def _handle_peer_request(self, node: str, message: NodeRequest) -> NodeReply:
         """Answer another daemon, after the jobs are reopened. Before that they would be reported as absent."""
-        await self._taken_up.wait()
-        return await self.context.answer(node, message)
+        await self._jobs_reopened.wait()
+        return await self.context.handle_peer_request(node, message)
 
-    def _escaped(self, loop: asyncio.AbstractEventLoop, what: dict[str, Any]) -> None:
+    def _on_unhandled_exception(self, loop: asyncio.AbstractEventLoop, details: dict[str, Any]) -> None:
         """Log and count an exception that no task or handler caught. The loop keeps running."""
-        error = what.get("exception")
+        error = details.get("exception")
         if hasattr(self, "context"):
             self.context.counters.add("internal_errors")
-        self._log.error("escaped", what=what.get("message"), error=repr(error))
+        self._log.error("escaped", what=details.get("message"), error=repr(error))
 
-    async def _identity(self, tier: Tier | None) -> str:
+    async def _store_id(self, tier: Tier | None) -> str:
         """Return the ID of this node's durable directory, or "" if there is none or it is unreadable."""
         try:
-            return await self.context.workers.asking(tier.identity) if tier is not None else ""
+            return await self.context.workers.query_storage(tier.identity) if tier is not None else ""
         except (BaftError, OSError) as error:  # every durable write checks again
             self._log.warning("durable_unreadable", path=self.settings.durable_place, why=str(error))
             return ""
@@ -293,26 +293,26 @@ class Service:
     async def _sweep_durable(self, tier: Tier) -> None:
         """Clean up what a killed daemon left unfinished, before the tier's contents are used."""
         try:
-            for name in await self.context.workers.asking(tier.jobs):
-                swept = await self.context.workers.asking(tier.sweep, name)
+            for name in await self.context.workers.query_storage(tier.jobs):
+                swept = await self.context.workers.query_storage(tier.sweep, name)
                 for line in (*swept.lines, *swept.problems):
                     self._log.info("swept", job=name, what=line)
         except (BaftError, OSError) as error:
             self._log.warning("durable_unreadable", path=self.settings.durable_place, why=str(error))
 
-    async def _end(self, server: Server) -> None:
+    async def _shut_down(self, server: Server) -> None:
         if hasattr(self, "context"):
             if self.durable is not None and not self._forced.is_set():
                 await self._drain(self.durable)
             if self._tick is not None:
                 self._tick.cancel()
-            self.housekeeping.close()
+            self.garbage_collector.close()
             self.context.workers.stop()
             await self.context.tasks.close()
             self.clients.close()
             for job in self.jobs.values():
                 self._close(job)
-                if not job.arena.slots() and not job.arena.keeps_others():
+                if not job.arena.slots() and not job.arena.has_peer_data():
                     job.arena.remove()  # only an empty journal is left
             await self.context.coordinator.close()
             if self.context.links is not None:
@@ -320,7 +320,7 @@ class Service:
             if self.context.bulk is not None:
                 await asyncio.to_thread(self.context.bulk.close)
             if not self.context.workers.close():
-                self.hangs = True
+                self.has_hung_threads = True
                 self._log.warning("threads_hang", why="a file system is not responding; exiting without these threads")
             self.context.root.remove_if_empty()
         await server.close()
@@ -328,8 +328,8 @@ class Service:
 
     async def _drain(self, durable: DurableWriter) -> None:
         """Wait for running durable writes, while still answering status queries and forced stops."""
-        receiving = asyncio.ensure_future(self._take_last())
-        conditions = {asyncio.ensure_future(one) for one in (durable.drained(self.jobs.values()), self._forced.wait())}
+        receiving = asyncio.ensure_future(self._receive_while_draining())
+        conditions = {asyncio.ensure_future(one) for one in (durable.drain(self.jobs.values()), self._forced.wait())}
         try:
             await asyncio.wait(conditions, timeout=DRAIN_TIMEOUT, return_when=asyncio.FIRST_COMPLETED)
         finally:
@@ -337,24 +337,24 @@ class Service:
                 task.cancel()
             await asyncio.wait({receiving, *conditions})
 
-    def _told(self) -> None:
+    def _on_sigterm(self) -> None:
         """Handle SIGTERM.
 
         The whole node may be shutting down, in which case the trainers are signaled too and still need the daemon. A
         second SIGTERM stops the daemon without waiting for them, unless it arrives within `NOTICE_GRACE`: `su` and
         container init processes forward signals even when the whole process group has already received them.
         """
-        now = self.seams.clock()
-        if self.durable is None or (self._leaving is not None and now - self._told_at >= GRACE):
+        now = self.hooks.clock()
+        if self.durable is None or (self._termination is not None and now - self._sigterm_at >= NOTICE_GRACE):
             self.stop()
-        elif self._leaving is None:
-            self._told_at = now
-            self._leaving = self.context.tasks.start(self._leave(), "termination")
+        elif self._termination is None:
+            self._sigterm_at = now
+            self._termination = self.context.tasks.start(self._terminate(), "termination")
 
-    async def _leave(self) -> None:
-        await self.endings.passed(self.clients)
+    async def _terminate(self) -> None:
+        await self.terminations.wait_for_trainers(self.clients)
         try:
-            await self.crashed.save(self.jobs.values())
+            await self.crash_flusher.flush_now(self.jobs.values())
         finally:
             self.stop()
 
@@ -369,7 +369,7 @@ class Service:
     async def _receive(self) -> None:
         """Receive messages until the daemon is stopped. The message being handled at that time is completed."""
         stopping = asyncio.ensure_future(self._stop.wait())
-        receiving = asyncio.ensure_future(self._take_all())
+        receiving = asyncio.ensure_future(self._receive_loop())
         try:
             await asyncio.wait({receiving, stopping}, return_when=asyncio.FIRST_COMPLETED)
             if self._listening:
@@ -380,15 +380,15 @@ class Service:
             stopping.cancel()
             receiving.cancel()
 
-    async def _take_all(self) -> None:
+    async def _receive_loop(self) -> None:
         while not self._stop.is_set():
             self._listening = True
             incoming = await self.context.server.recv()
             self._listening = False
-            await self._take(incoming)
+            await self._dispatch(incoming)
             await asyncio.sleep(0)  # let timers, tasks and signal handlers run while messages are queued
 
-    async def _take_last(self) -> None:
+    async def _receive_while_draining(self) -> None:
         """Receive messages during shutdown, answering only queries and `StopRequest`.
 
         Trainers keep their notifications for the next daemon. A request that needs a reply gets `TryAgain`.
@@ -396,9 +396,9 @@ class Service:
         while True:
             incoming = await self.context.server.recv()
             peer, message = incoming.peer, incoming.message
-            if isinstance(message, _QUESTIONS | StopRequest):
-                await self._take(incoming)
-            elif not isinstance(message, Begin | Seal | Skip | Timings | Told):
+            if isinstance(message, _QUERIES | StopRequest):
+                await self._dispatch(incoming)
+            elif not isinstance(message, Begin | Seal | Skip | Timings | TerminationNotice):
                 error = TryAgain(
                     f"the daemon of node {self.settings.node} is shutting down.",
                     hint="It is finishing durable writes; run `baftd start` after it has exited.",
@@ -411,7 +411,7 @@ class Service:
                 reply.field = "hello"
                 self.context.server.send(peer, reply)
 
-    async def _take(self, incoming: Incoming) -> None:
+    async def _dispatch(self, incoming: Incoming) -> None:
         """Handle one message.
 
         Notifications are handled before the next message is read, which preserves their order. Requests that may take
@@ -420,7 +420,7 @@ class Service:
         self.context.counters.add("messages")
         peer, message = incoming.peer, incoming.message
         handler = self._handler(peer, message)
-        if isinstance(message, Begin | Seal | Skip | Timings | Resume | Told | Leave):
+        if isinstance(message, Begin | Seal | Skip | Timings | Resume | TerminationNotice | Leave):
             await self._guard(peer, message, handler)
         else:
             self.context.tasks.start(self._guard(peer, message, handler), f"{type(message).__name__} of {peer.pid}")
@@ -428,17 +428,17 @@ class Service:
     def _handler(self, peer: Peer, message: Request) -> Callable[[], Awaitable[None]]:
         if isinstance(message, Hello):
             return lambda: self._hello(peer, message)
-        if isinstance(message, _QUESTIONS):
-            return lambda: self.inspector.answer(peer, message)
+        if isinstance(message, _QUERIES):
+            return lambda: self.queries.handle(peer, message)
         if isinstance(message, RestoreRequest):
-            return lambda: self.operator.restore(peer, message)
+            return lambda: self.manual_restore.restore(peer, message)
         if isinstance(message, ManagementRequest):
             return lambda: self.manager.handle(peer, message, self.clients.of_peer(peer))
         if isinstance(message, GcRequest):
-            return lambda: self.housekeeping.gc(peer, message)
+            return lambda: self.garbage_collector.gc(peer, message)
         if isinstance(message, StopRequest):
-            return lambda: self._stop_asked(peer, message)
-        return lambda: self._of_client(peer, message)
+            return lambda: self._handle_stop(peer, message)
+        return lambda: self._handle_trainer_message(peer, message)
 
     async def _guard(self, peer: Peer, message: Request, handler: Callable[[], Awaitable[None]]) -> None:
         try:
@@ -459,12 +459,12 @@ class Service:
 
     async def _hello(self, peer: Peer, message: Hello) -> None:
         job = await self.job(message.job)
-        await self.joining.hello(job, peer, message)
+        await self.joins.hello(job, peer, message)
         client = self.clients.of_peer(peer)
         if client is not None:
-            self.deaths.remind(job, client)
+            self.rank_failures.on_reconnect(job, client)
 
-    async def _of_client(self, peer: Peer, message: Request) -> None:
+    async def _handle_trainer_message(self, peer: Peer, message: Request) -> None:
         client = self.clients.of_peer(peer)
         if client is None:
             raise UsageError("this connection has no registered trainer: send Hello first.")
@@ -474,40 +474,40 @@ class Service:
         if isinstance(message, Resume):
             if message.job != client.job or message.rank != client.rank:
                 raise UsageError(f"{client} of job {client.job} asked to resume rank {message.rank} of {message.job}.")
-            self.joining.resume(job, client, message)
+            self.joins.resume(job, client, message)
         elif isinstance(message, Restored):
-            await self.joining.restored(job, client, message)
+            await self.joins.restored(job, client, message)
         elif isinstance(message, Declare):
-            await self.trainer.declare(job, client, message)
-            self.joining.trains(job, client)
+            await self.snapshots.register(job, client, message)
+            self.joins.mark_loaded(job, client)
         elif isinstance(message, Begin):
-            self.trainer.begin(job, client, message)
+            self.snapshots.begin(job, client, message)
         elif isinstance(message, Seal):
-            self.trainer.seal(job, client, message)
+            self.snapshots.seal(job, client, message)
         elif isinstance(message, Skip):
-            self.trainer.skip(job, client, message)
+            self.snapshots.skip(job, client, message)
         elif isinstance(message, Timings):
-            self.trainer.timings(job, client, message)
+            self.snapshots.timings(job, client, message)
         elif isinstance(message, Save):
-            await self.trainer.save(job, client, message)
+            await self.snapshots.save(job, client, message)
         elif isinstance(message, Finish):
-            await self.trainer.finish(job, client, message)
-        elif isinstance(message, Told):
-            self.endings.hear(client)
-        elif isinstance(message, Ending):
-            await self.endings.told(job, client, message)
+            await self.snapshots.finish(job, client, message)
+        elif isinstance(message, TerminationNotice):
+            self.terminations.on_notice(client)
+        elif isinstance(message, TerminationRequest):
+            await self.terminations.on_ending(job, client, message)
         elif isinstance(message, Leave):
-            self.trainer.leave(job, client, message)
+            self.snapshots.leave(job, client, message)
 
-    async def _stop_asked(self, peer: Peer, message: StopRequest) -> None:
+    async def _handle_stop(self, peer: Peer, message: StopRequest) -> None:
         self.context.server.send(peer, Ack(id=message.id))
         self._log.info("stop_asked", pid=peer.pid, force=message.force)
-        if message.force or self._leaving is None:  # otherwise the daemon stops once the trainers' state is safe
+        if message.force or self._termination is None:  # otherwise the daemon stops once the trainers' state is safe
             self.stop(force=message.force)
 
     # ------------------------------------------------------------------ jobs
 
-    async def job(self, name: str) -> JobOnNode:
+    async def job(self, name: str) -> LocalJob:
         """Return a job, reopening or creating it if necessary."""
         check_job_name(name)
         lock = self._opening.setdefault(name, asyncio.Lock())
@@ -518,20 +518,20 @@ class Service:
                 if self.durable is not None:
                     job.set_persister(self.durable)
                 if self.context.links is not None:
-                    replicator_class = GroupProtector if self.settings.redundancy == "parity" else Protector
-                    self.protectors[name] = replicator = replicator_class(self.context, job)
+                    replicator_class = ParityReplicator if self.settings.redundancy == "parity" else Replicator
+                    self.replicators[name] = replicator = replicator_class(self.context, job)
                     job.set_replicator(replicator)
                     if self.settings.redundancy in ("peer", "parity"):  # other modes already skip shared tensors
-                        self.light_protectors[name] = aux_replicator = LightProtector(self.context, job)
+                        self.aux_replicators[name] = aux_replicator = AuxStateReplicator(self.context, job)
                         job.set_aux_replicator(aux_replicator)
                 self.jobs[name] = job
                 # Views published since the join had no job to go to.
                 with contextlib.suppress(Unreachable):
-                    job.apply(job.core.take_view(await self.context.coordinator.view(name)))
-                job.pacing.look()
+                    job.apply(job.machine.apply_view(await self.context.coordinator.view(name)))
+                job.planner.sync_view()
             return job
 
-    def release(self, job: JobOnNode) -> None:
+    def release(self, job: LocalJob) -> None:
         """Close a job and free its memory. Remove the arena root too if it is now empty."""
         self._close(job)
         self.jobs.pop(job.name, None)
@@ -545,27 +545,27 @@ class Service:
         if self.durable is not None:
             self.durable.forget(name)
 
-    def _close(self, job: JobOnNode) -> None:
-        for replicator in (self.protectors.pop(job.name, None), self.light_protectors.pop(job.name, None)):
+    def _close(self, job: LocalJob) -> None:
+        for replicator in (self.replicators.pop(job.name, None), self.aux_replicators.pop(job.name, None)):
             if replicator is not None:
                 replicator.close()
         job.close()
-        self.joining.close(job)
-        self.leading.close(job)
+        self.joins.close(job)
+        self.leader.close(job)
 
-    def _client_died(self, client: Client) -> None:
+    def _on_client_death(self, client: Client) -> None:
         job = self.jobs.get(client.job)
         if job is None:
             self.clients.remove(client)
             return
         job.counters.add("lost_ranks")
         job.log.warning("rank_died", rank=client.rank, pid=client.pid, step=client.step)
-        job.pacing.lost(client)
-        self.deaths.here(job, client)
+        job.planner.on_rank_death(client)
+        self.rank_failures.on_local_death(job, client)
         try:
-            job.client_died(client)
+            job.on_client_death(client)
         finally:
-            self.joining.died(job, client)
+            self.joins.on_rank_death(job, client)
 
     # ------------------------------------------------------------------ coordinator ticks
 
@@ -591,15 +591,15 @@ class Service:
             self._tick = loop.call_later(seconds, self._schedule_tick)
 
 
-async def serve(settings: Settings, seams: Seams | None = None) -> None:
+async def serve(settings: Settings, hooks: ServiceHooks | None = None) -> None:
     """Run a daemon in the running loop. See `Service.serve`."""
-    await Service(settings, seams).serve()
+    await Service(settings, hooks).serve()
 
 
-def run_daemon(settings: Settings, seams: Seams | None = None) -> None:
+def run_daemon(settings: Settings, hooks: ServiceHooks | None = None) -> None:
     """Run a daemon until it is asked to stop. Blocks. Raises as `Service.serve`."""
-    make_way()
-    service = Service(settings, seams)
+    use_batch_scheduling()
+    service = Service(settings, hooks)
     asyncio.run(service.serve())
-    if service.hangs:  # the interpreter would wait for them at exit
+    if service.has_hung_threads:  # the interpreter would wait for them at exit
         os._exit(0)

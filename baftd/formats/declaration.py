@@ -135,7 +135,7 @@ class Declaration:
 
 def parse_declaration(text: str, source: str, form: Literal["toml", "json"]) -> Declaration:
     """Parse a layout file. `source` is its name in errors. Raise UsageError, with the location, if it is invalid."""
-    top = StrictTable(_parsed(text, source, form), source)
+    top = StrictTable(_load_document(text, source, form), source)
     world = top.number("world", least=1, most=MAX_WORLD)
     axes = _axes(top, world)
     stages = _stages(top, world, dict(axes))
@@ -150,7 +150,7 @@ def parse_declaration(text: str, source: str, form: Literal["toml", "json"]) -> 
     return Declaration(source, world, axes, stages, per_node, optimizers, tensors)
 
 
-def _parsed(text: str, source: str, form: Literal["toml", "json"]) -> dict[str, Any]:
+def _load_document(text: str, source: str, form: Literal["toml", "json"]) -> dict[str, Any]:
     def reject_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
         found: dict[str, Any] = {}
         for key, value in pairs:
@@ -250,7 +250,7 @@ def _tensor(
         for index in indices:
             if index >= axes[axis]:
                 only.fail(f"{axis} = {index} is outside the range 0 to {axes[axis] - 1}")
-    explicit = _explicit(table, world)
+    explicit = _explicit_ranks(table, world)
     private = table.flag("private")
     optimizer = table.text("optimizer", default="")
     if optimizer and optimizer not in optimizers:
@@ -306,26 +306,26 @@ def _splits(table: StrictTable, shape: tuple[int, ...], axes: Mapping[str, int])
         yield int(key), split
 
 
-def _check_split(table: StrictTable, dimension: int, size: int, cut: Split, axes: Mapping[str, int]) -> None:
+def _check_split(table: StrictTable, dimension: int, size: int, split: Split, axes: Mapping[str, int]) -> None:
     parts = 1
-    for axis in cut.axes:
+    for axis in split.axes:
         parts *= axes[axis]
-    mesh = " x ".join(f"{axis} {axes[axis]}" for axis in cut.axes)
-    if cut.sizes and cut.uneven:
+    mesh = " x ".join(f"{axis} {axes[axis]}" for axis in split.axes)
+    if split.sizes and split.uneven:
         table.fail(f"dimension {dimension} has both `sizes` and `uneven`")
-    if cut.sizes and (len(cut.sizes) != parts or sum(cut.sizes) != size):
+    if split.sizes and (len(split.sizes) != parts or sum(split.sizes) != size):
         table.fail(
-            f"dimension {dimension}: expected {parts} sizes ({mesh}) that sum to {size}, got {len(cut.sizes)} that "
-            f"sum to {sum(cut.sizes)}"
+            f"dimension {dimension}: expected {parts} sizes ({mesh}) that sum to {size}, got {len(split.sizes)} that "
+            f"sum to {sum(split.sizes)}"
         )
-    if not cut.sizes and not cut.uneven and size % parts:
+    if not split.sizes and not split.uneven and size % parts:
         table.fail(
             f"dimension {dimension}: {size} elements do not divide into {parts} equal parts ({mesh}); set `uneven = "
             "true` or `sizes`"
         )
 
 
-def _explicit(table: StrictTable, world: int) -> Mapping[int, tuple[str, ...]] | None:
+def _explicit_ranks(table: StrictTable, world: int) -> Mapping[int, tuple[str, ...]] | None:
     if "ranks" not in table:
         return None
     given = table.table("ranks", required=True)

@@ -9,16 +9,16 @@ from itertools import product
 from math import prod
 from typing import Literal, TypeAlias
 
-from baftd.checkpoint.sharding.layout import Holding, Layout, LayoutBuilder, RankPlace
+from baftd.checkpoint.sharding.layout import Layout, LayoutBuilder, RankPosition, ShardingSpec
 from baftd.checkpoint.sharding.mesh import Mesh
-from baftd.checkpoint.sharding.ranges import Box, outside, said, volume, whole
+from baftd.checkpoint.sharding.ranges import Box, format_box, full_box, is_out_of_bounds, volume
 from baftd.errors import LayoutError, UsageError
 from baftd.formats.declaration import Declaration, OptimizerRule, Split, TensorRule, parse_declaration
 from baftd.formats.megatron import flat_parts
 
 __all__ = ["declared_layout", "layout_from_declaration"]
 
-_MOST_TENSORS = 2_000_000
+_MAX_TENSORS = 2_000_000
 
 _Coordinates: TypeAlias = "Mapping[str, int]"
 _Groups: TypeAlias = "list[tuple[tuple[Box, ...], tuple[int, ...]]]"
@@ -37,7 +37,7 @@ def layout_from_declaration(text: str, source: str, form: Literal["toml", "json"
 
 def declared_layout(declaration: Declaration) -> Layout:
     """Build the layout. Raise LayoutError (with the tensor and rank) or UsageError; both name the file."""
-    return _Maker(declaration).layout()
+    return _RuleExpander(declaration).layout()
 
 
 @contextmanager
@@ -55,7 +55,7 @@ def _prefix_errors(source: str) -> Iterator[None]:
         ) from None
 
 
-class _Maker:
+class _RuleExpander:
     """Expands the tensor rules of one layout file into a layout."""
 
     def __init__(self, declaration: Declaration) -> None:
@@ -74,16 +74,14 @@ class _Maker:
             for rank in range(self._world):
                 self._builder.place(self._place(rank))
         count = sum(prod(rule.each.values()) for rule in self._declaration.tensors)
-        if count > _MOST_TENSORS:
-            raise UsageError(
-                f"{self._declaration.source}: too many tensors: {count}, and the limit is {_MOST_TENSORS}."
-            )
+        if count > _MAX_TENSORS:
+            raise UsageError(f"{self._declaration.source}: too many tensors: {count}, and the limit is {_MAX_TENSORS}.")
         for rule in self._declaration.tensors:
             self._add(rule)
         with _prefix_errors(self._declaration.source):
             return self._builder.build()
 
-    def _place(self, rank: int) -> RankPlace:
+    def _place(self, rank: int) -> RankPosition:
         stages, at = self._declaration.stages, self._coordinates[rank]
         if isinstance(stages, str):
             held: tuple[int, ...] = (at[stages],) if stages else ()
@@ -93,18 +91,18 @@ class _Maker:
         node = ""
         if per_node:  # Zero-pad so that names sort numerically.
             node = f"node-{rank // per_node:0{len(str((self._world - 1) // per_node))}}"
-        return RankPlace(rank, stages=held, coordinates=at, node=node)
+        return RankPosition(rank, stages=held, coordinates=at, node=node)
 
     def _add(self, rule: TensorRule) -> None:
-        """Add all tensors of one rule. Tensors at the same mesh coordinates share one `Holding`."""
+        """Add all tensors of one rule. Tensors at the same mesh coordinates share one `ShardingSpec`."""
         optimizer = self._declaration.optimizers[rule.optimizer] if rule.optimizer else OptimizerRule(())
-        cache: dict[tuple[tuple[str, int], ...], tuple[_Groups, Holding, Holding]] = {}
+        cache: dict[tuple[tuple[str, int], ...], tuple[_Groups, ShardingSpec, ShardingSpec]] = {}
         for name, at in _instances(rule, self._axes):
             key = tuple(sorted(at.items()))
             if key not in cache:
                 groups = self._groups(rule, at)
                 held = self._holding(rule, groups)
-                sharded = groups if rule.private else self._divide(rule, groups, optimizer)
+                sharded = groups if rule.private else self._shard_optimizer_state(rule, groups, optimizer)
                 cache[key] = groups, held, held if sharded is groups else self._holding(rule, sharded)
             groups, held, shared = cache[key]
             with _prefix_errors(self._declaration.source):
@@ -112,17 +110,17 @@ class _Maker:
                 for state, dtype in optimizer.states:
                     self._put(rule, f"{name}.{state}", dtype, groups, shared)
 
-    def _holding(self, rule: TensorRule, groups: _Groups) -> Holding:
+    def _holding(self, rule: TensorRule, groups: _Groups) -> ShardingSpec:
         with _prefix_errors(self._declaration.source):
-            return Holding.of_groups(rule.shape, groups)
+            return ShardingSpec.of_groups(rule.shape, groups)
 
-    def _put(self, rule: TensorRule, name: str, dtype: str, groups: _Groups, held: Holding) -> None:
+    def _put(self, rule: TensorRule, name: str, dtype: str, groups: _Groups, held: ShardingSpec) -> None:
         if not rule.private:
             self._builder.add(name, dtype, rule.shape, held, itemsize=rule.itemsize, kind=rule.kind)
             return
         for _, ranks in groups:
             for rank in ranks:
-                self._builder.own(name, dtype, rule.shape, rank, itemsize=rule.itemsize, kind=rule.kind)
+                self._builder.add_local(name, dtype, rule.shape, rank, itemsize=rule.itemsize, kind=rule.kind)
 
     def _groups(self, rule: TensorRule, at: _Coordinates) -> _Groups:
         """Return the boxes and their ranks for the tensors of `rule` at mesh coordinates `at`."""
@@ -141,7 +139,7 @@ class _Maker:
             groups.append(((box,), tuple(ranks)))
         return groups
 
-    def _divide(self, rule: TensorRule, groups: _Groups, optimizer: OptimizerRule) -> _Groups:
+    def _shard_optimizer_state(self, rule: TensorRule, groups: _Groups, optimizer: OptimizerRule) -> _Groups:
         """Shard optimizer state among ranks that hold the same boxes and differ only in the `divided` axes."""
         if not optimizer.divided:
             return groups
@@ -181,7 +179,7 @@ def _instances(rule: TensorRule, axes: Mapping[str, int]) -> Iterator[tuple[str,
 
 def _box(rule: TensorRule, at: _Coordinates, axes: Mapping[str, int]) -> Box:
     """Return the part of a tensor that the ranks at mesh coordinates `at` hold."""
-    box = list(whole(rule.shape))
+    box = list(full_box(rule.shape))
     for dimension, split in rule.split.items():
         number, parts = 0, 1
         for axis in split.axes:
@@ -190,10 +188,10 @@ def _box(rule: TensorRule, at: _Coordinates, axes: Mapping[str, int]) -> Box:
     return tuple(box)
 
 
-def _span(size: int, cut: Split, number: int, parts: int) -> tuple[int, int]:
-    if cut.sizes:
-        start = sum(cut.sizes[:number])
-        return start, start + cut.sizes[number]
+def _span(size: int, split: Split, number: int, parts: int) -> tuple[int, int]:
+    if split.sizes:
+        start = sum(split.sizes[:number])
+        return start, start + split.sizes[number]
     part = -(-size // parts)
     return min(size, number * part), min(size, (number + 1) * part)
 
@@ -202,11 +200,11 @@ def _ranges(rule: TensorRule, rank: int, texts: Sequence[str]) -> tuple[Box, ...
     """Parse and validate a rank's explicit ranges."""
     boxes = []
     for text in texts:
-        box = _written(text, rule.shape)
-        if box is None or outside(box, rule.shape):
+        box = _parse_box(text, rule.shape)
+        if box is None or is_out_of_bounds(box, rule.shape):
             raise LayoutError(
                 f"{rule.where}: rank {rank} has {text!r}, which is not a valid range of shape {list(rule.shape)}.",
-                hint=f"Give one START:STOP per dimension, such as {said(whole(rule.shape))}.",
+                hint=f"Give one START:STOP per dimension, such as {format_box(full_box(rule.shape))}.",
                 tensor=rule.name,
                 rank=rank,
                 ranges=text,
@@ -215,7 +213,7 @@ def _ranges(rule: TensorRule, rank: int, texts: Sequence[str]) -> tuple[Box, ...
     return tuple(boxes)
 
 
-def _written(text: str, shape: Sequence[int]) -> Box | None:
+def _parse_box(text: str, shape: Sequence[int]) -> Box | None:
     """Parse a box such as "0:4, :" or "[0:4, 2:8]". Return None if it is malformed."""
     inner = text.strip()
     if inner.startswith("[") and inner.endswith("]"):

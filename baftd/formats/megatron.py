@@ -24,7 +24,7 @@ from dataclasses import dataclass, replace
 from math import lcm, prod
 from typing import TypeAlias
 
-from baftd.checkpoint.sharding.layout import Holding, Layout, LayoutBuilder, RankPlace
+from baftd.checkpoint.sharding.layout import Layout, LayoutBuilder, RankPosition, ShardingSpec
 from baftd.checkpoint.sharding.mesh import ParallelDescription
 from baftd.checkpoint.sharding.ranges import Box, flat_boxes, volume
 from baftd.errors import UsageError
@@ -86,11 +86,13 @@ def megatron_layout(
 
     builder = LayoutBuilder(parallel.world)
     for rank in range(parallel.world):
-        builder.place(RankPlace(rank, stages=parallel.stages(rank), coordinates=parallel.coordinates(rank)))
+        builder.place(RankPosition(rank, stages=parallel.stages(rank), coordinates=parallel.coordinates(rank)))
     for parameter, owners in order.values():
         if parallel.zero:
-            sharded = _holding(parameter, [chunk.divided(parameter) for chunk in owners])
-        weights = sharded if parallel.zero == 3 else _holding(parameter, [chunk.held(parameter) for chunk in owners])
+            sharded = _holding(parameter, [chunk.sharded(parameter) for chunk in owners])
+        weights = (
+            sharded if parallel.zero == 3 else _holding(parameter, [chunk.replicated(parameter) for chunk in owners])
+        )
         builder.add(f"model.{parameter.name}", dtype, parameter.shape, weights)
         for state, state_dtype in states:
             held = sharded if parallel.zero else weights
@@ -150,9 +152,9 @@ def _placed(shape: TransformerShape, runs: Sequence[range]) -> Iterator[tuple[Pa
         yield parameter, (stage_of[place],) if isinstance(place, int) else ends[place]
 
 
-def _holding(parameter: Parameter, groups: Sequence[_Groups]) -> Holding:
-    """Combine the groups of one or more stages into a `Holding`."""
-    return Holding.of_groups(parameter.shape, [group for stage in groups for group in stage])
+def _holding(parameter: Parameter, groups: Sequence[_Groups]) -> ShardingSpec:
+    """Combine the groups of one or more stages into a `ShardingSpec`."""
+    return ShardingSpec.of_groups(parameter.shape, [group for stage in groups for group in stage])
 
 
 def flat_parts(boxes: Sequence[Box], start: int, stop: int) -> tuple[Box, ...]:
@@ -182,7 +184,7 @@ class _Grid:
     expert_size: int
 
     @property
-    def copies(self) -> int:
+    def replicas(self) -> int:
         """Return the number of data-parallel ranks per block."""
         return len(self.blocks[0])
 
@@ -193,7 +195,7 @@ class _Chunk:
     def __init__(self, parallel: ParallelDescription, stage: int, bucket: int) -> None:
         self.parameters: list[Parameter] = []
         self._bucket = bucket
-        self._many = parallel.virtual_stages > 1
+        self._has_multiple_stages = parallel.virtual_stages > 1
         ranks = frozenset(parallel.ranks_of_stage(stage))
         dense = [group for group in parallel.data_parallel_groups() if group[0] in ranks]
         at = [parallel.dense.coordinates(group[0]) for group in dense]
@@ -204,11 +206,11 @@ class _Chunk:
         self._expert = _Grid(tuple(groups), *places, parallel.expert_tp, parallel.ep)
         self._owned: dict[str, _Flat] | None = None
 
-    def held(self, parameter: Parameter) -> _Groups:
+    def replicated(self, parameter: Parameter) -> _Groups:
         """Return each rank's boxes when the data-parallel ranks hold identical replicas."""
         return tuple(zip(self._boxes(parameter), self._grid(parameter).blocks, strict=True))
 
-    def divided(self, parameter: Parameter) -> _Groups:
+    def sharded(self, parameter: Parameter) -> _Groups:
         """Return each rank's boxes when the data-parallel ranks shard the flat buffers."""
         if self._owned is None:
             self._owned = {}
@@ -235,35 +237,35 @@ class _Chunk:
         if not parameters:
             return {}
         grid = self._grid(parameters[0])
-        multiple = lcm(grid.copies, _BUCKET_MULTIPLE)
+        multiple = lcm(grid.replicas, _BUCKET_MULTIPLE)
         buckets: list[tuple[int, int]] = []
         placed: list[tuple[str, int, int, int]] = []
         begin = position = 0
         for parameter in reversed(parameters):
-            own_bucket = parameter.place == "ends" and self._many
-            position = _up(position, _PARAMETER_MULTIPLE)
+            own_bucket = parameter.place == "ends" and self._has_multiple_stages
+            position = _round_up(position, _PARAMETER_MULTIPLE)
             if own_bucket and position > begin:
-                buckets.append((begin, _up(position, multiple)))
+                buckets.append((begin, _round_up(position, multiple)))
                 begin = position = buckets[-1][1]
             size = parameter.elements // (grid.expert_size if parameter.expert else 1)
             size //= grid.tensor_size if parameter.cut != "none" else 1
             placed.append((parameter.name, position, position + size, len(buckets)))
             position += size
             if own_bucket or (self._bucket and position - begin >= self._bucket):
-                buckets.append((begin, _up(position, multiple)))
+                buckets.append((begin, _round_up(position, multiple)))
                 begin = position = buckets[-1][1]
         if position > begin:
-            buckets.append((begin, _up(position, multiple)))
+            buckets.append((begin, _round_up(position, multiple)))
         owned = {}
         for name, start, stop, number in placed:
             first, end = buckets[number]
-            part = (end - first) // grid.copies
+            part = (end - first) // grid.replicas
             parts = [(max(low, start) - start, min(low + part, stop) - start) for low in range(first, end, part)]
             owned[name] = tuple((low, high) if low < high else (0, 0) for low, high in parts)
         return owned
 
 
-def _up(value: int, multiple: int) -> int:
+def _round_up(value: int, multiple: int) -> int:
     return -(-value // multiple) * multiple
 
 

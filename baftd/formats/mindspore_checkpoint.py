@@ -138,7 +138,7 @@ def read_records(read: Reading, size: int, source: str) -> CheckpointFile:
         if record.name in texts or (
             earlier is not None and (record.name, record.dtype, record.shape) != (previous, *_kind(earlier))
         ):
-            _refuse(source, offset, f"duplicate parameter {record.name!r}")
+            _fail(source, offset, f"duplicate parameter {record.name!r}")
         offset = record.spans[-1][0] + record.spans[-1][1]
         previous = record.name
         if record.dtype == "str":
@@ -149,7 +149,7 @@ def read_records(read: Reading, size: int, source: str) -> CheckpointFile:
         )
         records += 1
         if records > MAX_RECORDS:
-            _refuse(source, offset, f"more than {MAX_RECORDS} records")
+            _fail(source, offset, f"more than {MAX_RECORDS} records")
     if not parameters:
         raise FormatError(f"{source}: no parameters found: the file is empty or is not a MindSpore checkpoint.")
     for record in parameters.values():
@@ -165,13 +165,13 @@ def check_parameter(one: Parameter, source: str) -> None:
     """Raise FormatError if a parameter's type is unknown or its size does not match its type and shape."""
     size = element_bytes(one.dtype)
     if size is None:
-        _refuse(source, one.spans[0][0], f"parameter {one.name!r} has unknown type {one.dtype!r}")
+        _fail(source, one.spans[0][0], f"parameter {one.name!r} has unknown type {one.dtype!r}")
     if one.nbytes != size * prod(one.shape):
         why = (
             f"parameter {one.name!r} {one.dtype} {list(one.shape)}: expected {size * prod(one.shape)} bytes, got "
             f"{one.nbytes}"
         )
-        _refuse(source, one.spans[-1][0], f"{why}: the file is truncated or corrupt")
+        _fail(source, one.spans[-1][0], f"{why}: the file is truncated or corrupt")
 
 
 class _Record:
@@ -190,11 +190,11 @@ class _Record:
         stop = record.at + record.length
         if self.start + stop > self.end:
             left = self.end - self.start - record.at
-            self.refuse(f"a record has length {record.length}, but only {left} bytes remain; the file is truncated")
+            self.fail(f"a record has length {record.length}, but only {left} bytes remain; the file is truncated")
         name = self.text(1, MAX_NAME, "a record has no name")
         tensor = self.key(2, BYTES, f"{name!r} is not a tensor (MapParameter is not supported)")
         if tensor.at + tensor.length != stop:
-            self.refuse(f"unexpected data after the tensor of {name!r}")
+            self.fail(f"unexpected data after the tensor of {name!r}")
         shape: list[int] = []
         while self.head[self.at : self.at + 1] == _DIMENSION:
             self.key(1, VARINT, "")
@@ -202,9 +202,9 @@ class _Record:
         dtype = self.text(2, MAX_NAME, f"{name!r} has no type")
         content = self.key(3, BYTES, f"{name!r} has no data")
         if content.at + content.length != stop:
-            self.refuse(f"the data of {name!r} does not end at the end of its record")
+            self.fail(f"the data of {name!r} does not end at the end of its record")
         if len(shape) > MAX_DIMENSIONS or min(shape, default=0) < 0:
-            self.refuse(f"{name!r} has invalid shape {shape}")
+            self.fail(f"{name!r} has invalid shape {shape}")
         # MindSpore writes a scalar from `append_dict` with shape (0,).
         dims = () if shape == [0] else tuple(shape)
         return Parameter(name, dtype, dims, ((self.start + content.at, content.length),))
@@ -212,10 +212,10 @@ class _Record:
     def key(self, number: int, wire: int, problem: str) -> Key:
         """Read the next key. Fail with `problem` unless it has this field number and wire type."""
         if self.at >= len(self.head):
-            self.refuse(problem)
+            self.fail(problem)
         key = read_key(self.head, self.at, self.source, "Checkpoint", offset=self.start)
         if (key.number, key.wire) != (number, wire):
-            self.refuse(problem)
+            self.fail(problem)
         self.at = key.at
         return key
 
@@ -223,23 +223,23 @@ class _Record:
         key = self.key(number, BYTES, problem)
         data = self.head[key.at : key.at + key.length]
         if not 0 < key.length <= limit or len(data) < key.length:
-            self.refuse(f"expected a name of 1 to {limit} bytes, got {key.length}")
+            self.fail(f"expected a name of 1 to {limit} bytes, got {key.length}")
         self.at += key.length
         try:
             return data.decode("utf-8")
         except UnicodeDecodeError:
-            self.refuse("a name is not valid UTF-8")
+            self.fail("a name is not valid UTF-8")
 
     def number(self) -> int:
         value, self.at = read_varint(self.head, self.at, self.start, self.source, "Checkpoint")
         return signed(value)
 
-    def refuse(self, why: str) -> NoReturn:
-        _refuse(self.source, self.start + self.at, why)
+    def fail(self, why: str) -> NoReturn:
+        _fail(self.source, self.start + self.at, why)
 
 
 _DIMENSION = number_field(1, 0)[:1]
 
 
-def _refuse(source: str, at: int, why: str) -> NoReturn:
+def _fail(source: str, at: int, why: str) -> NoReturn:
     raise FormatError(f"{source}: byte {at}: {why}.")

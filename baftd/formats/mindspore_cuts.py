@@ -18,7 +18,7 @@ from dataclasses import dataclass, replace
 from math import prod
 from typing import TYPE_CHECKING, NoReturn
 
-from baftd.checkpoint.sharding.ranges import said
+from baftd.checkpoint.sharding.ranges import format_box
 from baftd.errors import LayoutError
 from baftd.formats.mindspore_strategy import TensorStrategy
 
@@ -161,8 +161,8 @@ class Cut:
         """
         problem = self.problem()
         if problem:
-            self._refuse(problem, tensor, rank, source)
-        shape = self._known()
+            self._fail(problem, tensor, rank, source)
+        shape = self._global_shape()
         at = coordinates(self.dev_matrix, device)
         box = []
         for dimension, (size, parts) in enumerate(zip(shape, self.parts, strict=True)):
@@ -215,7 +215,7 @@ class Cut:
         if self.shape is None:
             return "its global shape is unknown"
         if len(self.shape) != len(self.tensor_map):
-            return f"tensor_map {_said(self.tensor_map)} does not match its shape {self.shape}"
+            return f"tensor_map {_format_tensor_map(self.tensor_map)} does not match its shape {self.shape}"
         if self.field:
             return f"it is sharded within each of {self.field} fields, which is not supported"
         for dimension, (size, parts) in enumerate(zip(self.shape, self.parts, strict=True)):
@@ -236,7 +236,7 @@ class Cut:
 
     def _shard_problem(self) -> str:
         """Return why the optimizer sharding is invalid, or an empty string if it is valid."""
-        shape = self._known()
+        shape = self._global_shape()
         if self.shards == 1:
             return ""
         if self.replicas % self.shards:
@@ -262,12 +262,12 @@ class Cut:
         span = sum((self.dev_matrix[axis] - 1) * strides[axis] for axis in self.replica_axes)
         return span // (self.replicas - 1)
 
-    def _known(self) -> tuple[int, ...]:
+    def _global_shape(self) -> tuple[int, ...]:
         assert self.shape is not None
         return self.shape
 
-    def _refuse(self, problem: str, tensor: str, rank: int, source: str) -> NoReturn:
-        ranges = "" if self.shape is None else said(tuple((0, size) for size in self.shape))
+    def _fail(self, problem: str, tensor: str, rank: int, source: str) -> NoReturn:
+        ranges = "" if self.shape is None else format_box(tuple((0, size) for size in self.shape))
         extent = f" {ranges}" if ranges else ""
         where = f"{source}: " if source else ""
         message = f"{where}tensor {tensor!r}{extent} cannot be sharded for rank {rank}"
@@ -312,6 +312,6 @@ def coordinates(dev_matrix: Sequence[int], device: int) -> tuple[int, ...]:
     return tuple(reversed(indices))
 
 
-def _said(tensor_map: tuple[tuple[int, ...], ...]) -> str:
+def _format_tensor_map(tensor_map: tuple[tuple[int, ...], ...]) -> str:
     """Format a tensor map in MindSpore's notation."""
     return str([list(axes) if len(axes) > 1 else axes[0] if axes else -1 for axes in tensor_map])

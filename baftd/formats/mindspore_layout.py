@@ -24,8 +24,8 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, NoReturn
 
 from baftd.checkpoint.sharding.layout import Layout, LayoutBuilder
-from baftd.checkpoint.sharding.ranges import said_all
-from baftd.checkpoint.sharding.tensor_layout import Holding, RankPlace
+from baftd.checkpoint.sharding.ranges import format_boxes
+from baftd.checkpoint.sharding.tensor_layout import RankPosition, ShardingSpec
 from baftd.errors import LayoutError
 from baftd.formats.mindspore_cuts import Cut, coordinates, cuts_of_tensors
 from baftd.formats.mindspore_groups import parse_groups
@@ -97,7 +97,7 @@ def layout_from_strategy_files(
         FormatError: A file is malformed.
         LayoutError: The files contradict each other or the shapes.
     """
-    job = _of_files(files, world, stages, sources, leave_out)
+    job = _load_files(files, world, stages, sources, leave_out)
     job.shape(shapes, part_shapes)
     return job.layout(dtypes, dtype, groups, group_sources)
 
@@ -160,7 +160,7 @@ def cuts_from_strategy_files(
     leave_out: Sequence[str] = TRANSIENT,
 ) -> JobCuts:
     """Return a job's shardings from per-rank files. Arguments and errors are as in `layout_from_strategy_files`."""
-    job = _of_files(files, world, stages, sources, leave_out)
+    job = _load_files(files, world, stages, sources, leave_out)
     job.shape(shapes, part_shapes)
     return job.cuts()
 
@@ -182,7 +182,7 @@ def cuts_from_merged_strategy(
     return job.cuts()
 
 
-def _of_files(
+def _load_files(
     files: Mapping[int, bytes], world: int, stages: int, sources: Mapping[int, str] | None, leave_out: Sequence[str]
 ) -> Job:
     """Load every rank's strategy file into a `Job`, without resolving shapes."""
@@ -227,7 +227,7 @@ class Job:
         self.devices = devices_of_stage(world, stages)
         self.stages = [_Stage(stage * self.devices) for stage in range(stages)]
         self.leave_out = tuple(leave_out)
-        self._taken: dict[int, dict[str, Cut]] = {}
+        self._cuts_by_file: dict[int, dict[str, Cut]] = {}
 
     def take_file(self, rank: int, file: StrategyFile, source: str) -> None:
         """Add one rank's strategy file."""
@@ -245,9 +245,9 @@ class Job:
                 f"{len(self.stages)} stages rank {rank} is in stage {stage}: it is from another rank or job.",
                 rank=rank,
             )
-        if id(file) not in self._taken:
-            self._taken[id(file)] = cuts_of_tensors(file.tensors.values())
-        self.take(rank, self._taken[id(file)], source)
+        if id(file) not in self._cuts_by_file:
+            self._cuts_by_file[id(file)] = cuts_of_tensors(file.tensors.values())
+        self.take(rank, self._cuts_by_file[id(file)], source)
 
     def take_merged(self, file: StrategyFile) -> None:
         """Add the merged strategy file of all ranks."""
@@ -290,7 +290,7 @@ class Job:
             stage.cuts = theirs
             return
         name = min(name for name in ours.keys() | theirs.keys() if ours.get(name) != theirs.get(name))
-        here, there = (_said(side.get(name)) for side in (ours, theirs))
+        here, there = (_format_sharding(side.get(name)) for side in (ours, theirs))
         raise LayoutError(
             f"{source}: tensor {name!r} {here} on rank {rank}; on rank {stage.first} of the same stage it {there} "
             f"({stage.source}): the files are from different jobs.",
@@ -335,7 +335,7 @@ class Job:
                 if global_shape is not None:
                     before = known.setdefault(name, (global_shape, f"the shard of rank {rank}"))
                     if before[0] != global_shape:
-                        self._differ(name, before, global_shape, f"the shard of rank {rank}", rank)
+                        self._raise_shape_mismatch(name, before, global_shape, f"the shard of rank {rank}", rank)
         for stage in self.stages:
             for name, cut in self._cuts(stage).items():
                 if cut.shape is None and cut.split_shape and len(cut.tensor_map) == 1:
@@ -344,9 +344,9 @@ class Job:
                     before = known.setdefault(name, (cut.shape, stage.source))
                     shaped = cut.in_shape(before[0])
                     if shaped is None:
-                        self._differ(name, before, cut.shape, stage.source, stage.first)
+                        self._raise_shape_mismatch(name, before, cut.shape, stage.source, stage.first)
                     self._cuts(stage)[name] = shaped
-        self._fill(known)
+        self._fill_shapes(known)
 
     def cuts(self) -> JobCuts:
         """Return the shardings of all stages."""
@@ -361,7 +361,7 @@ class Job:
     def _cuts(self, stage: _Stage) -> dict[str, Cut]:
         return stage.cuts or {}
 
-    def _differ(
+    def _raise_shape_mismatch(
         self, name: str, before: tuple[tuple[int, ...], str], shape: tuple[int, ...], source: str, rank: int
     ) -> NoReturn:
         raise LayoutError(
@@ -371,7 +371,7 @@ class Job:
             rank=rank,
         )
 
-    def _fill(self, known: Mapping[str, tuple[tuple[int, ...], str]]) -> None:
+    def _fill_shapes(self, known: Mapping[str, tuple[tuple[int, ...], str]]) -> None:
         missing: list[tuple[str, int, str]] = []
         for stage in self.stages:
             for name, cut in self._cuts(stage).items():
@@ -413,7 +413,7 @@ class Job:
         builder = LayoutBuilder(self.world)
         for place in self._places():
             builder.place(place)
-        holdings: dict[tuple[tuple[int, Cut], ...], Holding] = {}
+        holdings: dict[tuple[tuple[int, Cut], ...], ShardingSpec] = {}
         for name in sorted(by_tensor):
             keys = tuple(by_tensor[name])
             shape = keys[0][1].shape or ()
@@ -423,11 +423,11 @@ class Job:
                     for number, cut in keys
                     for device, box in enumerate(boxes[number, cut])
                 }
-                holdings[keys] = Holding.of(shape, held)
+                holdings[keys] = ShardingSpec.of(shape, held)
             builder.add(name, tag_of((dtypes or {}).get(name, dtype)), shape, holdings[keys])
         return builder.build()
 
-    def _places(self) -> Iterable[RankPlace]:
+    def _places(self) -> Iterable[RankPosition]:
         """Yield each rank's stage, device index and, if all tensors share one `dev_matrix`, its coordinates in it."""
         matrices = {
             tuple(size for size in cut.dev_matrix if size > 1)
@@ -438,7 +438,7 @@ class Job:
         for rank in range(self.world):
             stage, device = divmod(rank, self.devices)
             at = {f"dev{axis}": value for axis, value in enumerate(coordinates(matrix, device))}
-            yield RankPlace(rank, (stage,), {"pp": stage, "device": device, **at})
+            yield RankPosition(rank, (stage,), {"pp": stage, "device": device, **at})
 
     def check_groups(
         self,
@@ -475,7 +475,9 @@ class Job:
             if (differs is None) == (member in file.restore_ranks) or (differs is None and not complete):
                 continue
             name = differs or min(cuts, default="")
-            mine, theirs = (said_all([boxes[number, cuts[name]][at]]) if name else "nothing" for at in (device, other))
+            mine, theirs = (
+                format_boxes([boxes[number, cuts[name]][at]]) if name else "nothing" for at in (device, other)
+            )
             verb = "is" if differs else "is not"
             raise LayoutError(
                 f"{source}: rank {member} {verb} listed as a replica of rank {rank}, but in the strategy file rank "
@@ -499,7 +501,7 @@ def _with_shapes(cuts: Mapping[str, Cut], others: Mapping[str, Cut]) -> dict[str
     }
 
 
-def _said(cut: Cut | None) -> str:
+def _format_sharding(cut: Cut | None) -> str:
     """Describe a sharding as a phrase that follows the tensor's name."""
     if cut is None:
         return "is missing"

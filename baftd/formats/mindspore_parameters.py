@@ -35,11 +35,13 @@ def cuts_of_parameter_layouts(
     for rank, cuts in enumerate(local):
         first = rank - rank % devices
         stage = local[first : first + devices]
-        resolved.append({name: _by_hand(name, stage, first) if cut.split_shape else cut for name, cut in cuts.items()})
+        resolved.append(
+            {name: _merge_manual_split(name, stage, first) if cut.split_shape else cut for name, cut in cuts.items()}
+        )
     return resolved
 
 
-def _by_hand(name: str, stage: Sequence[Mapping[str, Cut]], first: int) -> Cut:
+def _merge_manual_split(name: str, stage: Sequence[Mapping[str, Cut]], first: int) -> Cut:
     """Combine the slice sizes that the ranks of a stage report for a manually split tensor."""
     rows: dict[int, int] = {}
     for device, cuts in enumerate(stage):

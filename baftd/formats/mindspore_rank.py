@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
-from baftd.checkpoint.sharding.ranges import said
+from baftd.checkpoint.sharding.ranges import format_box
 from baftd.errors import LayoutError
 from baftd.formats.mindspore_layout import TRANSIENT, Job
 from baftd.formats.mindspore_parameters import cut_of_entry
@@ -64,9 +64,9 @@ def cuts_of_rank(
     job = Job(world, stages, ())
     cuts: dict[str, Cut] = {}
     if strategy is not None:
-        cuts = _of_strategy(job, strategy, parts, rank)
+        cuts = _from_strategy(job, strategy, parts, rank)
     if layouts:
-        cuts = _of_layouts(job, layouts, parts, rank, cuts, strategy)
+        cuts = _from_layouts(job, layouts, parts, rank, cuts, strategy)
     if groups is not None:
         stage = rank // job.devices
         job.stages[stage].cuts = cuts
@@ -103,7 +103,7 @@ def check_redundancy(
             )
 
 
-def _of_strategy(job: Job, strategy: File, parts: Mapping[str, Sequence[int]], rank: int) -> dict[str, Cut]:
+def _from_strategy(job: Job, strategy: File, parts: Mapping[str, Sequence[int]], rank: int) -> dict[str, Cut]:
     file = parse_strategy(*strategy)
     if file.merged:
         job.take_merged(file)
@@ -113,15 +113,15 @@ def _of_strategy(job: Job, strategy: File, parts: Mapping[str, Sequence[int]], r
     unknown = sorted(cuts.keys() - parts.keys())
     if unknown:
         raise LayoutError(
-            f"{strategy.source}: the file is from another network: rank {rank} does not hold its {_names(unknown)}.",
+            f"{strategy.source}: the file is from another network: rank {rank} does not hold its {_format_names(unknown)}.",
             hint="Pass the strategy file that this job wrote, or none: a compiled network knows its layout.",
             tensor=unknown[0],
             rank=rank,
         )
-    return _fitted(cuts, parts, rank, job.devices, strategy.source)
+    return _with_global_shapes(cuts, parts, rank, job.devices, strategy.source)
 
 
-def _of_layouts(
+def _from_layouts(
     job: Job,
     layouts: Mapping[str, Sequence[object]],
     parts: Mapping[str, Sequence[int]],
@@ -134,21 +134,21 @@ def _of_layouts(
     cuts = {name: cut_of_entry(name, entry, rank) for name, entry in layouts.items() if name in parts}
     uniform = {name: cut for name, cut in cuts.items() if not cut.split_shape}
     Job(job.world, len(job.stages), ()).take(rank, uniform, source)
-    shaped = _fitted(uniform, parts, rank, job.devices, source)
+    shaped = _with_global_shapes(uniform, parts, rank, job.devices, source)
     device = rank % job.devices
     for name in shaped.keys() & by_file.keys():
         here, there = (cut.box(device, tensor=name, rank=rank) for cut in (shaped[name], by_file[name]))
         if (here, shaped[name].shape) != (there, by_file[name].shape) and strategy is not None:
             raise LayoutError(
-                f"{strategy.source}: rank {rank} holds {said(there)} of tensor {name!r} in this file, but "
-                f"{said(here)} in the compiled network: the file is from another network or job.",
+                f"{strategy.source}: rank {rank} holds {format_box(there)} of tensor {name!r} in this file, but "
+                f"{format_box(here)} in the compiled network: the file is from another network or job.",
                 tensor=name,
                 rank=rank,
             )
     return {**by_file, **shaped}
 
 
-def _fitted(
+def _with_global_shapes(
     cuts: Mapping[str, Cut], parts: Mapping[str, Sequence[int]], rank: int, devices: int, source: str
 ) -> dict[str, Cut]:
     """Add global shapes to the shardings. Raise LayoutError, naming the first tensor, if local shapes do not match."""
@@ -170,7 +170,7 @@ def _fitted(
         name = min(mismatched)
         is_global = cuts[name].shape == tuple(parts[name])
         raise LayoutError(
-            f"{source}: it does not match the local shapes of {_names(sorted(mismatched))} on rank {rank}: "
+            f"{source}: it does not match the local shapes of {_format_names(sorted(mismatched))} on rank {rank}: "
             f"{name!r} has shape {tuple(parts[name])} here.",
             hint="These are global shapes: the network is not compiled yet. Try again after the first step."
             if is_global
@@ -188,6 +188,6 @@ def _boxes(cuts: Mapping[str, Cut], job: Job, rank: int) -> dict[Cut, tuple[Box,
     return {cut: cut.boxes(tensor=name, rank=first) for cut, name in names.items()}
 
 
-def _names(names: Sequence[str], most: int = 3) -> str:
-    shown = ", ".join(repr(name) for name in names[:most])
-    return shown if len(names) <= most else f"{shown} and {len(names) - most} more"
+def _format_names(names: Sequence[str], limit: int = 3) -> str:
+    shown = ", ".join(repr(name) for name in names[:limit])
+    return shown if len(names) <= limit else f"{shown} and {len(names) - limit} more"

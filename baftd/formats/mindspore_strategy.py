@@ -123,7 +123,7 @@ def parse_strategy(data: bytes, source: str) -> StrategyFile:
     if len(data) > MAX_FILE:
         raise FormatError(f"{source}: the strategy file is too large: {len(data)} bytes, and the limit is {MAX_FILE}.")
     text = decode_lossy(data[:256]).lstrip(" \t\n")[:1] in ("{", "[")  # the binary form starts with a field tag
-    reader = _Json(source) if text else _Protobuf(source)
+    reader = _JsonReader(source) if text else _ProtobufReader(source)
     file = reader.file(data)
     if not file.tensors:
         why = "it has no parameters, so it is truncated or is another kind of file (pass a group file as a group file)"
@@ -140,11 +140,11 @@ def render_strategy(tensors: Iterable[TensorStrategy], stage: int) -> bytes:
     MindSpore merges files by the stage of their operators, so the file contains one operator with no inputs.
     """
     operator = bytes_field(1, b"baftd") + bytes_field(2, number_field(1, stage))
-    items = b"".join(bytes_field(3, _rendered(tensor)) for tensor in tensors)
+    items = b"".join(bytes_field(3, _encode_tensor(tensor)) for tensor in tensors)
     return number_field(1, _CURRENT_STAGE) + bytes_field(2, operator) + items
 
 
-def _rendered(tensor: TensorStrategy) -> bytes:
+def _encode_tensor(tensor: TensorStrategy) -> bytes:
     """Serialize a `ParallelLayoutItem`. MindSpore requires the first four fields even if they are empty."""
     if any(len(axes) > 1 for axes in tensor.tensor_map):
         maps = [axes or (-1,) for axes in tensor.tensor_map]
@@ -220,12 +220,12 @@ class _Reader:
         return axes
 
 
-class _Protobuf(_Reader):
+class _ProtobufReader(_Reader):
     """Reads the binary form."""
 
     def file(self, data: bytes) -> StrategyFile:
         message = read_message(data, self.source, "ParallelStrategyMap")
-        self.keep(message, {1, 2, 3}, "ParallelStrategyMap")
+        self.keep_unknown(message, {1, 2, 3}, "ParallelStrategyMap")
         current = message.number(1, "current_stage")
         operators = []
         for index, item in enumerate(message.many(2, "parallel_strategy_item")):
@@ -239,16 +239,16 @@ class _Protobuf(_Reader):
         return StrategyFile(self.source, "protobuf", current, tuple(operators), tensors, self.unknown)
 
     def operator(self, item: Message, path: str) -> OperatorStrategy:
-        self.keep(item, {1, 2}, path)
+        self.keep_unknown(item, {1, 2}, path)
         strategies = item.one(2, "parallel_strategys")
-        self.keep(strategies, {1, 2}, f"{path}.parallel_strategys")
+        self.keep_unknown(strategies, {1, 2}, f"{path}.parallel_strategys")
         cuts = tuple(one.numbers(1, "dim", MAX_DIMENSIONS) for one in strategies.many(2, "parallel_strategy"))
         return OperatorStrategy(item.text(1, "node_name", 64 * MAX_NAME), strategies.number(1, "stage"), cuts)
 
     def layout(self, name: str, item: Message, path: str) -> TensorStrategy:
-        self.keep(item, {1, 2}, path)
+        self.keep_unknown(item, {1, 2}, path)
         layout = item.one(2, "parallel_layouts")
-        self.keep(layout, {1, 2, 3, 4, 5, 6, 7}, f"{path}.parallel_layouts")
+        self.keep_unknown(layout, {1, 2, 3, 4, 5, 6, 7}, f"{path}.parallel_layouts")
         maps = [
             tuple(signed(value) for value in one.numbers(1, "dim", MAX_DIMENSIONS))
             for one in layout.many(2, "tensor_map")
@@ -259,10 +259,10 @@ class _Protobuf(_Reader):
             TensorStrategy(
                 name=plain,
                 stage=stage,
-                dev_matrix=self.only(layout, 1, "dev_matrix", MAX_DIMENSIONS),
+                dev_matrix=self.single_list(layout, 1, "dev_matrix", MAX_DIMENSIONS),
                 tensor_map=self.tensor_map(name, [(one,) for one in maps[0]] if len(maps) == 1 else filter(None, maps)),
-                split_shape=self.only(layout, 3, "param_split_shape", MAX_DEVICES),
-                indices_offset=self.only(layout, 4, "indices_offset", MAX_DEVICES),
+                split_shape=self.single_list(layout, 3, "param_split_shape", MAX_DEVICES),
+                indices_offset=self.single_list(layout, 4, "indices_offset", MAX_DEVICES),
                 field=signed(layout.number(5, "field")),
                 shard_step=signed(layout.number(6, "opt_weight_shard_step")),
                 shard_size=signed(layout.number(7, "opt_weight_shard_size")),
@@ -270,29 +270,29 @@ class _Protobuf(_Reader):
             self.source,
         )
 
-    def only(self, layout: Message, number: int, name: str, limit: int) -> tuple[int, ...]:
+    def single_list(self, layout: Message, number: int, name: str, limit: int) -> tuple[int, ...]:
         messages = layout.many(number, name)
         if len(messages) > 1:
             layout.refuse(f"{name} occurs {len(messages)} times")
         return tuple(signed(value) for value in messages[0].numbers(1, "dim", limit)) if messages else ()
 
-    def keep(self, message: Message, known: set[int], path: str) -> None:
+    def keep_unknown(self, message: Message, known: set[int], path: str) -> None:
         extra = message.unknown(frozenset(known))
         if extra:
             self.unknown[path] = extra
 
 
-class _Json(_Reader):
+class _JsonReader(_Reader):
     """Reads the JSON form."""
 
     def file(self, data: bytes) -> StrategyFile:
         try:
-            tree = json.loads(decode_text(data, self.source, FormatError), object_pairs_hook=_mapping)
+            tree = json.loads(decode_text(data, self.source, FormatError), object_pairs_hook=_unique_keys)
         except (ValueError, RecursionError) as problem:
             why = "too deeply nested" if isinstance(problem, RecursionError) else str(problem)
             raise FormatError(f"{self.source}: it is not valid JSON, or is truncated: {why}.") from problem
         items = self.members(tree, "the file")
-        self.keep(items, {"current_stage", "parallel_strategy_item", "parallel_layout_item"}, "")
+        self.keep_unknown(items, {"current_stage", "parallel_strategy_item", "parallel_layout_item"}, "")
         operators = tuple(
             self.operator(name, item)
             for name, item in self.members(items.get("parallel_strategy_item", {}), "parallel_strategy_item").items()
@@ -301,29 +301,29 @@ class _Json(_Reader):
             name: self.layout(name, item)
             for name, item in self.members(items.get("parallel_layout_item", {}), "parallel_layout_item").items()
         }
-        current = self.whole(items, "current_stage", "the file")
+        current = self.integer(items, "current_stage", "the file")
         return StrategyFile(self.source, "json", current, operators, tensors, self.unknown)
 
     def operator(self, name: str, item: object) -> OperatorStrategy:
         where = f"parallel_strategy_item {name!r}"
         items = self.members(item, where)
-        self.keep(items, {"stage", "parallel_strategy"}, f"parallel_strategy_item.{name}")
-        cuts = self.need(items, "parallel_strategy", where)
+        self.keep_unknown(items, {"stage", "parallel_strategy"}, f"parallel_strategy_item.{name}")
+        cuts = self.require(items, "parallel_strategy", where)
         if not isinstance(cuts, list):
-            self.refuse(where, "parallel_strategy is not a list")
-        inputs = tuple(self.whole_numbers(cut, where, "parallel_strategy") for cut in cuts)
-        return OperatorStrategy(name, self.whole(items, "stage", where), inputs)
+            self.fail(where, "parallel_strategy is not a list")
+        inputs = tuple(self.integers(cut, where, "parallel_strategy") for cut in cuts)
+        return OperatorStrategy(name, self.integer(items, "stage", where), inputs)
 
     def layout(self, name: str, item: object) -> TensorStrategy:
         where = f"parameter {name!r}"
         if not 0 < len(name) <= MAX_NAME:
-            self.refuse(where, f"expected a name of 1 to {MAX_NAME} characters, got {len(name)}")
+            self.fail(where, f"expected a name of 1 to {MAX_NAME} characters, got {len(name)}")
         items = self.members(item, where)
-        self.keep(items, _LAYOUT_KEYS, f"parallel_layout_item.{name}")
-        maps = self.need(items, "tensor_map", where)
+        self.keep_unknown(items, _LAYOUT_KEYS, f"parallel_layout_item.{name}")
+        maps = self.require(items, "tensor_map", where)
         if not isinstance(maps, list):
-            self.refuse(where, "tensor_map is not a list")
-        entries = [self.whole_numbers(one if isinstance(one, list) else [one], where, "tensor_map") for one in maps]
+            self.fail(where, "tensor_map is not a list")
+        entries = [self.integers(one if isinstance(one, list) else [one], where, "tensor_map") for one in maps]
         stage, plain = _stage_of(name)
         shape = items.get("tensor_shape")
         return checked_tensor(
@@ -331,49 +331,49 @@ class _Json(_Reader):
             TensorStrategy(
                 name=plain,
                 stage=stage,
-                dev_matrix=self.whole_numbers(self.need(items, "dev_matrix", where), where, "dev_matrix"),
+                dev_matrix=self.integers(self.require(items, "dev_matrix", where), where, "dev_matrix"),
                 tensor_map=self.tensor_map(name, entries),
-                split_shape=self.whole_numbers(items.get("param_split_shape", []), where, "param_split_shape"),
-                indices_offset=self.whole_numbers(items.get("indices_offset", []), where, "indices_offset"),
-                field=self.whole(items, "field", where),
-                shard_step=self.whole(items, "opt_weight_shard_step", where),
-                shard_size=self.whole(items, "opt_weight_shard_size", where),
-                shape=None if shape is None else self.whole_numbers(shape, where, "tensor_shape"),
+                split_shape=self.integers(items.get("param_split_shape", []), where, "param_split_shape"),
+                indices_offset=self.integers(items.get("indices_offset", []), where, "indices_offset"),
+                field=self.integer(items, "field", where),
+                shard_step=self.integer(items, "opt_weight_shard_step", where),
+                shard_size=self.integer(items, "opt_weight_shard_size", where),
+                shape=None if shape is None else self.integers(shape, where, "tensor_shape"),
             ),
             self.source,
         )
 
-    def keep(self, items: Mapping[str, object], known: set[str], path: str) -> None:
+    def keep_unknown(self, items: Mapping[str, object], known: set[str], path: str) -> None:
         for key, value in items.items():
             if key not in known:
                 self.unknown[f"{path}.{key}".lstrip(".")] = value
 
     def members(self, value: object, where: str) -> dict[str, object]:
         if not isinstance(value, dict):
-            self.refuse(where, "it is not a JSON object")
+            self.fail(where, "it is not a JSON object")
         return value
 
-    def need(self, items: Mapping[str, object], key: str, where: str) -> object:
+    def require(self, items: Mapping[str, object], key: str, where: str) -> object:
         if key not in items:
-            self.refuse(where, f"{key} is missing")
+            self.fail(where, f"{key} is missing")
         return items[key]
 
-    def whole(self, items: Mapping[str, object], key: str, where: str) -> int:
-        return self.whole_numbers([self.need(items, key, where)], where, key)[0]
+    def integer(self, items: Mapping[str, object], key: str, where: str) -> int:
+        return self.integers([self.require(items, key, where)], where, key)[0]
 
-    def whole_numbers(self, value: object, where: str, name: str) -> tuple[int, ...]:
+    def integers(self, value: object, where: str, name: str) -> tuple[int, ...]:
         if not isinstance(value, list):
-            self.refuse(where, f"{name} is not a list")
+            self.fail(where, f"{name} is not a list")
         for number in value:
             if type(number) is not int or not -MAX_SIZE <= number <= MAX_SIZE:
-                self.refuse(where, f"{name} {str(value)[:80]} contains a value that is not an integer or is too large")
+                self.fail(where, f"{name} {str(value)[:80]} contains a value that is not an integer or is too large")
         return tuple(value)
 
-    def refuse(self, where: str, why: str) -> NoReturn:
+    def fail(self, where: str, why: str) -> NoReturn:
         raise FormatError(f"{self.source}: {where}: {why}.")
 
 
-def _mapping(pairs: list[tuple[str, object]]) -> dict[str, object]:
+def _unique_keys(pairs: list[tuple[str, object]]) -> dict[str, object]:
     """Build a JSON object, raising ValueError for a duplicate key."""
     result: dict[str, object] = {}
     for key, value in pairs:

@@ -180,12 +180,12 @@ def read_message(data: bytes, source: str, what: str, *, offset: int = 0) -> Mes
         else:
             if length > end - at:
                 why = f"field {number} has length {length}, but only {end - at} bytes remain; the file is truncated"
-                _refuse(source, what, offset + start, why)
+                _fail(source, what, offset + start, why)
             value = data[at : at + length]
             at += length
         fields.append(Field(number, wire, value, offset + begin))
         if len(fields) > _MAX_FIELDS:
-            _refuse(source, what, offset + start, f"more than {_MAX_FIELDS} fields")
+            _fail(source, what, offset + start, f"more than {_MAX_FIELDS} fields")
     return Message(tuple(fields), source, what, offset)
 
 
@@ -199,12 +199,12 @@ def read_key(data: bytes, at: int, source: str, what: str, *, offset: int = 0) -
     key, at = read_varint(data, at, offset, source, what)
     number, wire = key >> 3, key & 7
     if not 0 < number <= _MAX_NUMBER:
-        _refuse(source, what, offset + start, f"invalid field number {number}")
+        _fail(source, what, offset + start, f"invalid field number {number}")
     if wire == BYTES:
         length, at = read_varint(data, at, offset, source, what)
         return Key(number, wire, length, at)
     if wire != VARINT and wire not in _FIXED_WIDTH:
-        _refuse(source, what, offset + start, f"field {number} has unsupported wire type {wire}")
+        _fail(source, what, offset + start, f"field {number} has unsupported wire type {wire}")
     return Key(number, wire, _FIXED_WIDTH.get(wire, 0), at)
 
 
@@ -215,7 +215,7 @@ def signed(value: int) -> int:
 
 def number_field(number: int, value: int) -> bytes:
     """Encode a signed or unsigned 64-bit integer field."""
-    return _written(number << 3 | VARINT) + _written(value & _ALL_BITS)
+    return _encode_varint(number << 3 | VARINT) + _encode_varint(value & _ALL_BITS)
 
 
 def bytes_field(number: int, value: bytes) -> bytes:
@@ -225,10 +225,10 @@ def bytes_field(number: int, value: bytes) -> bytes:
 
 def bytes_key(number: int, length: int) -> bytes:
     """Encode the key and length that precede the value of a length-delimited field."""
-    return _written(number << 3 | BYTES) + _written(length)
+    return _encode_varint(number << 3 | BYTES) + _encode_varint(length)
 
 
-def _written(value: int) -> bytes:
+def _encode_varint(value: int) -> bytes:
     """Encode an unsigned varint: seven bits per byte, least significant first."""
     out = bytearray()
     while value > 0x7F:
@@ -252,8 +252,8 @@ def read_varint(data: bytes, at: int, base: int, source: str, what: str) -> tupl
                 break
             return value, at + index + 1
     truncated = len(data) - at < _MAX_VARINT and not value >> 64
-    return _refuse(source, what, base + at, "a number is truncated" if truncated else "a number has more than 64 bits")
+    return _fail(source, what, base + at, "a number is truncated" if truncated else "a number has more than 64 bits")
 
 
-def _refuse(source: str, what: str, offset: int, why: str) -> NoReturn:
+def _fail(source: str, what: str, offset: int, why: str) -> NoReturn:
     raise FormatError(f"{source}: {what}, byte {offset}: {why}.")

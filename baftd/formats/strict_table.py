@@ -11,7 +11,7 @@ from baftd.errors import UsageError
 
 __all__ = ["StrictTable", "named", "nearest", "rank_numbers"]
 
-_WORDS = {str: "a string", int: "an integer", list: "a list", dict: "a table", bool: "true or false"}
+_TYPE_NAMES = {str: "a string", int: "an integer", list: "a list", dict: "a table", bool: "true or false"}
 
 
 class StrictTable:
@@ -22,7 +22,7 @@ class StrictTable:
 
     def __init__(self, values: Mapping[str, Any], where: str) -> None:
         self._values = values
-        self._asked: list[str] = []
+        self._requested: list[str] = []
         self.where = where
 
     def __iter__(self) -> Iterator[str]:
@@ -37,23 +37,23 @@ class StrictTable:
 
     def value(self, key: str, *kinds: type) -> Any:
         """Return a required value of one of the types `kinds`."""
-        self._asked.append(key)
+        self._requested.append(key)
         if key not in self._values:
-            near = difflib.get_close_matches(key, [name for name in self._values if name not in self._asked], n=1)
+            near = difflib.get_close_matches(key, [name for name in self._values if name not in self._requested], n=1)
             self.fail(f"`{key}` is missing" + (f"; is {near[0]!r} a misspelling of it?" if near else ""))
         value = self._values[key]
         if not isinstance(value, kinds) or (isinstance(value, bool) and bool not in kinds):
-            self.fail(f"`{key}` is {_short(value)}, not {' or '.join(_WORDS[kind] for kind in kinds)}")
+            self.fail(f"`{key}` is {_short(value)}, not {' or '.join(_TYPE_NAMES[kind] for kind in kinds)}")
         return value
 
-    def _there(self, key: str, default: object) -> bool:
+    def _should_read(self, key: str, default: object) -> bool:
         """Return True to read the key, or False to use the default."""
-        self._asked.append(key)
+        self._requested.append(key)
         return key in self._values or default is None
 
     def text(self, key: str, default: str | None = None) -> str:
         """Return a non-empty string."""
-        if not self._there(key, default):
+        if not self._should_read(key, default):
             return default or ""
         value: str = self.value(key, str)
         if not value:
@@ -69,11 +69,11 @@ class StrictTable:
 
     def flag(self, key: str) -> bool:
         """Return a boolean that defaults to False."""
-        return bool(self.value(key, bool)) if self._there(key, False) else False
+        return bool(self.value(key, bool)) if self._should_read(key, False) else False
 
     def number(self, key: str, default: int | None = None, *, least: int = 0, most: int) -> int:
         """Return an integer in [least, most]."""
-        if not self._there(key, default):
+        if not self._should_read(key, default):
             return default or 0
         value: int = self.value(key, int)
         if not least <= value <= most:
@@ -82,7 +82,7 @@ class StrictTable:
 
     def numbers(self, key: str, default: tuple[int, ...] | None = None, *, most: int) -> tuple[int, ...]:
         """Return a list of integers. A single integer is also accepted."""
-        if not self._there(key, default):
+        if not self._should_read(key, default):
             return default or ()
         value = self.value(key, list, int)
         items = tuple(value) if isinstance(value, list) else (value,)
@@ -93,7 +93,7 @@ class StrictTable:
 
     def names(self, key: str, default: tuple[str, ...] | None = None) -> tuple[str, ...]:
         """Return a list of non-empty strings. A single string is also accepted."""
-        if not self._there(key, default):
+        if not self._should_read(key, default):
             return default or ()
         value = self.value(key, list, str)
         items = tuple(value) if isinstance(value, list) else (value,)
@@ -104,7 +104,7 @@ class StrictTable:
 
     def table(self, key: str, *, required: bool = False) -> StrictTable:
         """Return a nested table, or an empty one if it is optional and missing."""
-        present = self._there(key, None if required else {})
+        present = self._should_read(key, None if required else {})
         return StrictTable(self.value(key, dict) if present else {}, f"{self.where}, {key}")
 
     def tables(self, key: str, called: Callable[[Mapping[str, Any]], object]) -> Iterator[StrictTable]:
@@ -134,8 +134,8 @@ class StrictTable:
     def done(self) -> None:
         """Reject any key that was not read."""
         for key in self._values:
-            if key not in self._asked:
-                self.fail(f"unknown key {key!r}{nearest(key, dict.fromkeys(self._asked))}")
+            if key not in self._requested:
+                self.fail(f"unknown key {key!r}{nearest(key, dict.fromkeys(self._requested))}")
 
 
 def rank_numbers(text: str, world: int) -> tuple[int, ...]:

@@ -27,13 +27,13 @@ from baftd.memory import acl, freeing
 from baftd.memory.processes import lock_holder
 from baftd.memory.slot_file import SlotFile
 
-__all__ = ["ArenaRoot", "Claim", "JobArena", "SlotRef", "Swept", "sweep"]
+__all__ = ["ArenaRoot", "JobArena", "JobLiveness", "SlotRef", "SweptJob", "sweep"]
 
 _RANK_FILE = re.compile(r"rank-([0-9]{5,7})\.(control|lock|slot-([0-9]{1,9}))")
-_COPY_FILE = re.compile(r"rank-([0-9]{5,7})\.copy-([0-9])(\.facts(\.new)?)?")
+_REPLICA_FILE = re.compile(r"rank-([0-9]{5,7})\.copy-([0-9])(\.facts(\.new)?)?")
 _PARITY_FILE = re.compile(r"parity-([0-9])(\.facts(\.new)?)?")
 _JOURNAL_FILES = frozenset({"journal", "journal.new", "journal.damaged"})
-_INCARNATION = "incarnation"
+_INSTANCE_ID_FILE = "incarnation"
 
 
 @dataclass(frozen=True, order=True)
@@ -86,29 +86,29 @@ class ArenaRoot:
         """Return the bytes of memory used by all jobs' files."""
         return sum(self.job(name).usage() for name in self.jobs())
 
-    def incarnation(self) -> str:
+    def instance_id(self) -> str:
         """Return the node instance ID stored by `set_instance_id`, or "" if the arena is new."""
         try:
-            with open(os.path.join(self.path, _INCARNATION), encoding="ascii") as file:
+            with open(os.path.join(self.path, _INSTANCE_ID_FILE), encoding="ascii") as file:
                 return file.read(64).strip()
         except (FileNotFoundError, UnicodeDecodeError):
             return ""
 
-    def set_incarnation(self, value: str) -> None:
+    def set_instance_id(self, value: str) -> None:
         """Store the node instance ID. It is meant to be lost together with the shared memory."""
-        temporary = os.path.join(self.path, f"{_INCARNATION}.new")
+        temporary = os.path.join(self.path, f"{_INSTANCE_ID_FILE}.new")
         with contextlib.suppress(FileNotFoundError):
             os.unlink(temporary)
         fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
         with open(fd, "w", encoding="ascii") as file:
             file.write(value)
-        os.rename(temporary, os.path.join(self.path, _INCARNATION))
+        os.rename(temporary, os.path.join(self.path, _INSTANCE_ID_FILE))
 
     def remove_if_empty(self) -> bool:
         """Remove the directory if it contains no jobs. Return False if it is not empty."""
-        if any(entry.name not in (_INCARNATION, f"{_INCARNATION}.new") for entry in _entries(self.path)):
+        if any(entry.name not in (_INSTANCE_ID_FILE, f"{_INSTANCE_ID_FILE}.new") for entry in _entries(self.path)):
             return False
-        for name in (_INCARNATION, f"{_INCARNATION}.new"):
+        for name in (_INSTANCE_ID_FILE, f"{_INSTANCE_ID_FILE}.new"):
             with contextlib.suppress(FileNotFoundError):
                 os.unlink(os.path.join(self.path, name))
         with contextlib.suppress(FileNotFoundError):
@@ -137,13 +137,13 @@ class JobArena:
         """Return the path of a slot."""
         return os.path.join(self.path, f"rank-{rank:05d}.slot-{index}")
 
-    def copy_path(self, rank: int, place: int) -> str:
+    def replica_path(self, rank: int, buffer: int) -> str:
         """Return the path of a peer replica's buffer."""
-        return os.path.join(self.path, f"rank-{rank:05d}.copy-{place}")
+        return os.path.join(self.path, f"rank-{rank:05d}.copy-{buffer}")
 
-    def parity_path(self, place: int) -> str:
+    def parity_path(self, buffer: int) -> str:
         """Return the path of a parity buffer."""
-        return os.path.join(self.path, f"parity-{place}")
+        return os.path.join(self.path, f"parity-{buffer}")
 
     def control_path(self, rank: int) -> str:
         """Return the path of a rank's control page."""
@@ -164,7 +164,7 @@ class JobArena:
         """Create a slot that the job's clients can access. Raise `NoRoom`, `FileExistsError` or `UsageError`."""
         slot = SlotFile.create(self.slot_path(rank, index), image_capacity, numa_node=numa_node)
         try:
-            self.let_in(slot.path)
+            self.grant_access(slot.path)
         except BaseException:
             slot.close()
             os.unlink(slot.path)
@@ -179,10 +179,10 @@ class JobArena:
         except FileExistsError:
             return path
         os.close(fd)
-        self.let_in(path)
+        self.grant_access(path)
         return path
 
-    def let_in(self, path: str) -> None:
+    def grant_access(self, path: str) -> None:
         """Let the job's clients read and write a file."""
         acl.grant(path, self._clients, acl.READ | acl.WRITE, owner=acl.READ | acl.WRITE)
 
@@ -192,17 +192,17 @@ class JobArena:
         for entry in _entries(self.path):
             match = _RANK_FILE.fullmatch(entry.name)
             if match and match[3] is not None and entry.is_file(follow_symlinks=False):
-                found.append(SlotRef(int(match[1]), int(match[3]), entry.path, _occupied(entry)))
+                found.append(SlotRef(int(match[1]), int(match[3]), entry.path, _allocated_bytes(entry)))
         return sorted(found)
 
-    def keeps_others(self) -> bool:
+    def has_peer_data(self) -> bool:
         """Return whether the directory has peer replicas or parity of other nodes' shards."""
-        patterns = (_COPY_FILE, _PARITY_FILE)
+        patterns = (_REPLICA_FILE, _PARITY_FILE)
         return any(pattern.fullmatch(entry.name) for entry in _entries(self.path) for pattern in patterns)
 
-    def copies(self) -> list[tuple[int, int]]:
+    def replicas(self) -> list[tuple[int, int]]:
         """Return the (rank, buffer) of every peer replica that has a file."""
-        matches = (_COPY_FILE.fullmatch(entry.name) for entry in _entries(self.path))
+        matches = (_REPLICA_FILE.fullmatch(entry.name) for entry in _entries(self.path))
         return sorted({(int(match[1]), int(match[2])) for match in matches if match})
 
     def ranks(self) -> list[int]:
@@ -212,7 +212,7 @@ class JobArena:
 
     def usage(self) -> int:
         """Return the bytes of memory used by the job's files."""
-        return sum(_occupied(entry) for entry in _entries(self.path))
+        return sum(_allocated_bytes(entry) for entry in _entries(self.path))
 
     def last_change(self) -> float:
         """Return the latest modification time of the job's files as local Unix time, or 0 if there are none.
@@ -222,7 +222,7 @@ class JobArena:
         times = [entry.stat(follow_symlinks=False).st_mtime for entry in _entries(self.path)]
         return max(times, default=0.0)
 
-    def holders(self) -> dict[int, int]:
+    def lock_holders(self) -> dict[int, int]:
         """Map each rank whose lock is held to the holder's PID, which is 0 in another PID namespace."""
         held = {rank: lock_holder(self.lock_path(rank)) for rank in self.ranks()}
         return {rank: pid for rank, pid in held.items() if pid is not None}
@@ -247,12 +247,12 @@ class JobArena:
                 os.rmdir(self.path)
         return unknown
 
-    def _remove(self, chosen: Callable[[re.Match[str] | None], bool]) -> None:
+    def _remove(self, selected: Callable[[re.Match[str] | None], bool]) -> None:
         for entry in _entries(self.path):
             match = _RANK_FILE.fullmatch(entry.name)
-            received = _COPY_FILE.fullmatch(entry.name) or _PARITY_FILE.fullmatch(entry.name)
+            received = _REPLICA_FILE.fullmatch(entry.name) or _PARITY_FILE.fullmatch(entry.name)
             known = match is not None or entry.name in _JOURNAL_FILES or received is not None
-            if known and not entry.is_dir(follow_symlinks=False) and chosen(match):
+            if known and not entry.is_dir(follow_symlinks=False) and selected(match):
                 with contextlib.suppress(FileNotFoundError):
                     freeing.unlink(entry.path)
 
@@ -260,7 +260,7 @@ class JobArena:
 # ---------------------------------------------------------------------------------------------- sweep
 
 
-class Claim(Enum):
+class JobLiveness(Enum):
     """The state of a job that has files in the arena, as the daemon knows it."""
 
     LIVE = "live"
@@ -274,7 +274,7 @@ class Claim(Enum):
 
 
 @dataclass(frozen=True)
-class Swept:
+class SweptJob:
     """A job directory that was removed, or would be in a dry run. `bytes` is the memory freed."""
 
     job: str
@@ -286,11 +286,11 @@ class Swept:
 def sweep(
     root: ArenaRoot,
     *,
-    claim: Callable[[str], Claim],
+    get_liveness: Callable[[str], JobLiveness],
     retention: float,
     now: float,
     dry_run: bool = False,
-) -> list[Swept]:
+) -> list[SweptJob]:
     """Remove the directories of jobs that are no longer needed.
 
     Finished jobs are removed immediately, and unfinished ones `retention` seconds after their last change. A job whose
@@ -299,27 +299,27 @@ def sweep(
     """
     if not root.check():
         return []
-    removed: list[Swept] = []
+    removed: list[SweptJob] = []
     for name in root.jobs():
         arena = root.job(name)
-        liveness = claim(name)
-        if liveness is Claim.LIVE or arena.holders():
+        liveness = get_liveness(name)
+        if liveness is JobLiveness.LIVE or arena.lock_holders():
             continue
         age = now - arena.last_change()
-        if liveness is Claim.FINISHED:
+        if liveness is JobLiveness.FINISHED:
             removed.append(_sweep_job(arena, "the job has finished", dry_run))
         elif age >= retention:
             removed.append(_sweep_job(arena, f"{liveness.value}, untouched for {age / 3600:.1f} h", dry_run))
     return removed
 
 
-def _sweep_job(arena: JobArena, reason: str, dry_run: bool) -> Swept:
+def _sweep_job(arena: JobArena, reason: str, dry_run: bool) -> SweptJob:
     size = arena.usage()
     if not dry_run:
         unknown = arena.remove()
         if unknown:
             reason += f"; kept {len(unknown)} files that baftd did not create ({unknown[0]} ...)"
-    return Swept(arena.job, arena.path, size, reason)
+    return SweptJob(arena.job, arena.path, size, reason)
 
 
 # ---------------------------------------------------------------------------------------------- helpers
@@ -358,7 +358,7 @@ def _entries(path: str) -> list[os.DirEntry[str]]:
         raise
 
 
-def _occupied(entry: os.DirEntry[str]) -> int:
+def _allocated_bytes(entry: os.DirEntry[str]) -> int:
     try:
         return entry.stat(follow_symlinks=False).st_blocks * 512
     except FileNotFoundError:

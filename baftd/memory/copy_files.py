@@ -17,16 +17,16 @@ from dataclasses import dataclass
 
 import msgpack
 
-from baftd.checkpoint.model.metadata import ShardFacts
+from baftd.checkpoint.model.metadata import ShardMetadata
 from baftd.errors import FormatError
 from baftd.memory import freeing
 from baftd.memory.arena import JobArena
 
-__all__ = ["Copy", "CopyFiles", "runs_of"]
+__all__ = ["ReplicaFiles", "StoredReplica", "consecutive_runs"]
 
 
 @dataclass(frozen=True)
-class Copy:
+class StoredReplica:
     """A verified peer replica of a shard.
 
     Attributes:
@@ -35,14 +35,14 @@ class Copy:
         backing_ranks: The local ranks whose slots contain the other chunks, at the same step.
     """
 
-    shard: ShardFacts
+    shard: ShardMetadata
     lengths: tuple[int, ...]
-    kept: tuple[tuple[int, int], ...]
-    place: int
-    rests_on: tuple[int, ...] = ()
+    stored_runs: tuple[tuple[int, int], ...]
+    buffer: int
+    backing_ranks: tuple[int, ...] = ()
 
 
-class CopyFiles:
+class ReplicaFiles:
     """The peer replicas of one job on this node.
 
     All methods block briefly. Calls to `begin` and `finish` for the same buffer must not overlap.
@@ -51,40 +51,40 @@ class CopyFiles:
     def __init__(self, arena: JobArena) -> None:
         self._arena = arena
 
-    def load(self) -> list[Copy]:
+    def load(self) -> list[StoredReplica]:
         """Return the stored replicas, ordered by rank and buffer, and remove incomplete ones."""
-        found: list[Copy] = []
-        for rank, buffer in self._arena.copies():
+        found: list[StoredReplica] = []
+        for rank, buffer in self._arena.replicas():
             try:
                 found.append(self._read(rank, buffer))
             except (OSError, FormatError):
                 self.remove(rank, buffer)
         return found
 
-    def _read(self, rank: int, place: int) -> Copy:
-        with open(self._facts(rank, place), "rb") as file:
+    def _read(self, rank: int, buffer: int) -> StoredReplica:
+        with open(self._metadata_path(rank, buffer), "rb") as file:
             data = file.read()
         try:
             record, lengths, stored_runs, ranks = msgpack.unpackb(data)
-            shard = ShardFacts.from_record(record)
+            shard = ShardMetadata.from_record(record)
             runs = tuple((int(first), int(end)) for first, end in stored_runs)
-            replica = Copy(shard, tuple(map(int, lengths)), runs, place, tuple(map(int, ranks)))
+            replica = StoredReplica(shard, tuple(map(int, lengths)), runs, buffer, tuple(map(int, ranks)))
         except (ValueError, TypeError, msgpack.UnpackException) as error:
-            raise FormatError(f"{self._facts(rank, place)}: invalid replica metadata: {error!r}") from error
-        size = os.stat(self._arena.copy_path(rank, place), follow_symlinks=False).st_size
+            raise FormatError(f"{self._metadata_path(rank, buffer)}: invalid replica metadata: {error!r}") from error
+        size = os.stat(self._arena.replica_path(rank, buffer), follow_symlinks=False).st_size
         if shard.rank != rank or size < sum(replica.lengths) or sum(replica.lengths) != shard.image_length:
-            raise FormatError(f"{self._facts(rank, place)}: the metadata does not match the replica file.")
+            raise FormatError(f"{self._metadata_path(rank, buffer)}: the metadata does not match the replica file.")
         return replica
 
-    def begin(self, rank: int, place: int, length: int, *, reuse: bool) -> int:
+    def begin(self, rank: int, buffer: int, length: int, *, reuse: bool) -> int:
         """Invalidate a buffer and return a descriptor for writing `length` bytes to it. Raise `OSError` on failure.
 
         Pass `reuse` to overwrite the existing memory. This requires that the buffer has no readers and that the same
         chunks will be stored.
         """
-        path = self._arena.copy_path(rank, place)
+        path = self._arena.replica_path(rank, buffer)
         with contextlib.suppress(FileNotFoundError):
-            os.unlink(self._facts(rank, place))
+            os.unlink(self._metadata_path(rank, buffer))
         if not reuse:  # current readers keep the old file
             with contextlib.suppress(FileNotFoundError):
                 os.unlink(path)
@@ -96,30 +96,32 @@ class CopyFiles:
             raise
         return fd
 
-    def finish(self, copy: Copy) -> None:
+    def finish(self, replica: StoredReplica) -> None:
         """Publish a replica that has been fully written and verified. Raise `OSError` on failure."""
-        path = self._facts(copy.shard.rank, copy.place)
+        path = self._metadata_path(replica.shard.rank, replica.buffer)
         fd = os.open(f"{path}.new", os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
         with open(fd, "wb") as file:
-            file.write(msgpack.packb([copy.shard.to_record(), copy.lengths, copy.kept, copy.rests_on]))
+            file.write(
+                msgpack.packb([replica.shard.to_record(), replica.lengths, replica.stored_runs, replica.backing_ranks])
+            )
         os.rename(f"{path}.new", path)
 
-    def open(self, copy: Copy) -> int:
+    def open(self, replica: StoredReplica) -> int:
         """Open a replica for reading and return the descriptor. Raise `OSError` on failure."""
-        path = self._arena.copy_path(copy.shard.rank, copy.place)
+        path = self._arena.replica_path(replica.shard.rank, replica.buffer)
         return os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC)
 
-    def remove(self, rank: int, place: int) -> None:
+    def remove(self, rank: int, buffer: int) -> None:
         """Delete a buffer and its metadata."""
-        for path in (self._facts(rank, place), self._arena.copy_path(rank, place)):
+        for path in (self._metadata_path(rank, buffer), self._arena.replica_path(rank, buffer)):
             with contextlib.suppress(FileNotFoundError):
                 freeing.unlink(path)
 
-    def _facts(self, rank: int, place: int) -> str:
-        return f"{self._arena.copy_path(rank, place)}.facts"
+    def _metadata_path(self, rank: int, buffer: int) -> str:
+        return f"{self._arena.replica_path(rank, buffer)}.facts"
 
 
-def runs_of(numbers: Sequence[int]) -> tuple[tuple[int, int], ...]:
+def consecutive_runs(numbers: Sequence[int]) -> tuple[tuple[int, int], ...]:
     """Group ascending numbers into half-open ranges of consecutive values."""
     runs: list[tuple[int, int]] = []
     for number in numbers:

@@ -10,11 +10,11 @@ from __future__ import annotations
 import os
 import threading
 
-__all__ = ["LARGE", "settled", "unlink"]
+__all__ = ["BACKGROUND_FREE_BYTES", "unlink", "wait_until_freed"]
 
-LARGE = 64 << 20
+BACKGROUND_FREE_BYTES = 64 << 20
 """File size from which memory is released in a background thread."""
-WAIT = 60.0
+WAIT_TIMEOUT = 60.0
 """Maximum number of seconds that `wait_until_freed` blocks."""
 
 _lock = threading.Lock()
@@ -34,7 +34,7 @@ def unlink(path: str) -> None:
         return
     try:
         os.unlink(path)
-        if os.fstat(fd).st_blocks * 512 >= LARGE:
+        if os.fstat(fd).st_blocks * 512 >= BACKGROUND_FREE_BYTES:
             with _lock:
                 thread = threading.Thread(target=_close, args=(fd, _last), name="baftd-free", daemon=True)
                 thread.start()
@@ -46,11 +46,11 @@ def unlink(path: str) -> None:
             os.close(fd)
 
 
-def settled() -> None:
+def wait_until_freed() -> None:
     """Block until the memory of all unlinked files is free, for at most `WAIT_TIMEOUT` seconds."""
     last = _last
     if last is not None:
-        last.join(WAIT)
+        last.join(WAIT_TIMEOUT)
 
 
 def _close(fd: int, before: threading.Thread | None) -> None:

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 
 import xxhash
 
-from baftd.checkpoint.model.ids import CheckpointId, Token, check_job_name
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken, check_job_name
 from baftd.checkpoint.model.slot_state import SlotState
 from baftd.errors import FormatError, UsageError
 
@@ -77,7 +77,7 @@ class SlotHeader:
 
     state: SlotState
     generation: int
-    token: Token
+    token: FencingToken
     job: str
     rank: int
     world: int
@@ -156,7 +156,7 @@ class SlotHeader:
                 f"slot header: torn: the state has generation {state_generation}, but the fields have {generation}."
             )
         try:
-            token = Token(epoch, incarnation.hex())
+            token = FencingToken(epoch, incarnation.hex())
             job_name = check_job_name(job.rstrip(b"\0").decode("ascii"))
         except (UsageError, UnicodeDecodeError) as error:
             raise FormatError(f"slot header: {error}") from error

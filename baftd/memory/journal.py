@@ -26,7 +26,7 @@ Record: TypeAlias = Mapping[str, Any]
 
 REWRITE_BYTES: Final = 4 << 20
 """Size above which a journal should be compacted with `rewrite`."""
-_FULL: Final = {errno.ENOSPC, errno.EDQUOT}
+_NO_SPACE_ERRORS: Final = {errno.ENOSPC, errno.EDQUOT}
 
 
 class FileOps:
@@ -104,16 +104,16 @@ def read_journal(path: str | os.PathLike[str], *, ops: FileOps | None = None) ->
     except FileNotFoundError:
         return Replay(())
     try:
-        return _interpret(path, ops.read(fd))
+        return _parse(path, ops.read(fd))
     finally:
         ops.close(fd)
 
 
-def _interpret(path: str, data: bytes) -> Replay:
+def _parse(path: str, data: bytes) -> Replay:
     found = replay(data)
     records, unknown = _dicts(found.records)
     if found.problem is None:
-        return Replay(records, problem=_strange(path, unknown), good_bytes=found.good_bytes)
+        return Replay(records, problem=_format_unknown_records(path, unknown), good_bytes=found.good_bytes)
     later, unknown_later = _dicts(salvage(data, found.good_bytes))
     if found.torn and not later:
         problem = f"journal {path}: the last append was incomplete ({found.problem} of {len(data)}) and was dropped."
@@ -131,7 +131,7 @@ def _dicts(values: Iterable[Any]) -> tuple[tuple[dict[str, Any], ...], int]:
     return kept, len(values) - len(kept)
 
 
-def _strange(path: str, count: int) -> str | None:
+def _format_unknown_records(path: str, count: int) -> str | None:
     return f"journal {path}: skipped {count} records that baftd did not write." if count else None
 
 
@@ -161,7 +161,7 @@ class Journal:
         ops = ops or FileOps()
         fd = ops.open(path, os.O_RDWR | os.O_CREAT | os.O_APPEND)
         try:
-            found = _interpret(path, ops.read(fd))
+            found = _parse(path, ops.read(fd))
             if found.torn:
                 ops.truncate(fd, found.good_bytes)
                 if fsync:
@@ -184,7 +184,7 @@ class Journal:
         return journal, found
 
     @property
-    def wants_rewrite(self) -> bool:
+    def needs_rewrite(self) -> bool:
         """Whether the journal has grown enough to be worth compacting with `rewrite`."""
         return self.size > REWRITE_BYTES and self.size > 2 * self._rewritten_size
 
@@ -202,8 +202,8 @@ class Journal:
             if self._fsync if sync is None else sync:
                 self._ops.fsync(self._fd)
         except OSError as error:
-            self._take_back(error)
-            raise self._full(error) from error
+            self._roll_back(error)
+            raise self._translate_error(error) from error
         self.size += len(data)
 
     def rewrite(self, records: Iterable[Record]) -> None:
@@ -221,7 +221,7 @@ class Journal:
             ops.rename(temporary, self.path)
         except OSError as error:
             self._discard(fd, temporary)
-            raise self._full(error) from error
+            raise self._translate_error(error) from error
         except BaseException:
             self._discard(fd, temporary)
             raise
@@ -254,7 +254,7 @@ class Journal:
         with contextlib.suppress(OSError):
             os.unlink(temporary)
 
-    def _take_back(self, error: OSError) -> None:
+    def _roll_back(self, error: OSError) -> None:
         """Truncate a failed append, or mark the journal as broken if that fails.
 
         After a failed fsync, the bytes may or may not be on disk and a later fsync would not report it, so only a
@@ -269,7 +269,7 @@ class Journal:
                 f"an append failed ({error.strerror}) and could not be rolled back ({rollback_error.strerror})"
             )
 
-    def _full(self, error: OSError) -> Exception:
-        if error.errno in _FULL:
+    def _translate_error(self, error: OSError) -> Exception:
+        if error.errno in _NO_SPACE_ERRORS:
             return NoRoom(f"journal {self.path} cannot grow: {error.strerror}.", hint="Free space on its file system.")
         return error

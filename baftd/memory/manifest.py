@@ -25,15 +25,15 @@ from typing import Any
 
 from baftd.checkpoint.model.ids import CheckpointId, check_incarnation
 from baftd.checkpoint.model.metadata import (
-    EpochFacts,
-    Held,
-    Inventory,
-    ShardFacts,
-    Source,
-    Tier,
-    checkpoint_from,
+    EpochMetadata,
+    ShardAddress,
+    ShardInventory,
+    ShardMetadata,
+    StoredShard,
+    TierName,
+    checkpoint_from_record,
     checkpoint_record,
-    newer_incarnation,
+    is_newer_incarnation,
     next_incarnation,
 )
 from baftd.errors import BaftError, FormatError, UsageError
@@ -43,7 +43,7 @@ from baftd.memory.journal import FileOps, Journal
 __all__ = ["NodeManifest", "node_identity"]
 
 _TIERS = ("memory", "peer", "durable")
-_REMOVE = "Remove it if this node's shared memory holds no checkpoints: the node then gets a new instance ID."
+_REMOVE_HINT = "Remove it if this node's shared memory holds no checkpoints: the node then gets a new instance ID."
 
 
 def node_identity(
@@ -71,17 +71,17 @@ def node_identity(
             hint="Give each node its own state_dir, or set node to its former name.",
         )
     previous = known["incarnation"] if known else None
-    current = root.incarnation()
+    current = root.instance_id()
     with contextlib.suppress(UsageError):
         check_incarnation(current)
-        if previous is None or current == previous or newer_incarnation(current, previous):
+        if previous is None or current == previous or is_newer_incarnation(current, previous):
             if current != previous:
                 _write_identity(path, node, current, ops)
             return current, False
     fresh = next_incarnation(previous, random_bits())
     # Write to disk first: a crash in between then skips an ID instead of reusing one.
     _write_identity(path, node, fresh, ops)
-    root.set_incarnation(fresh)
+    root.set_instance_id(fresh)
     return fresh, True
 
 
@@ -92,21 +92,21 @@ def _read_identity(path: str) -> dict[str, str] | None:
     except FileNotFoundError:
         return None
     except ValueError as error:
-        raise FormatError(f"{path} is damaged: {error}.", hint=_REMOVE) from error
+        raise FormatError(f"{path} is damaged: {error}.", hint=_REMOVE_HINT) from error
     if not isinstance(value, dict) or not all(isinstance(value.get(key), str) for key in ("node", "incarnation")):
-        raise FormatError(f'{path} is damaged: the "node" or "incarnation" field is missing.', hint=_REMOVE)
+        raise FormatError(f'{path} is damaged: the "node" or "incarnation" field is missing.', hint=_REMOVE_HINT)
     try:
         check_incarnation(value["incarnation"])
     except UsageError as error:
-        raise FormatError(f"{path} is damaged: {error.message}", hint=_REMOVE) from error
+        raise FormatError(f"{path} is damaged: {error.message}", hint=_REMOVE_HINT) from error
     return value
 
 
-def _write_identity(path: str, node: str, incarnation: str, ops: FileOps) -> None:
+def _write_identity(path: str, node: str, instance_id: str, ops: FileOps) -> None:
     temporary = f"{path}.new"
     fd = ops.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
     try:
-        data = json.dumps({"node": node, "incarnation": incarnation}).encode() + b"\n"
+        data = json.dumps({"node": node, "incarnation": instance_id}).encode() + b"\n"
         while data:
             data = data[ops.write(fd, data) :]
         ops.fsync(fd)
@@ -121,7 +121,7 @@ class NodeManifest:
 
     def __init__(self, journal: Journal) -> None:
         self._journal = journal
-        self.epochs: dict[int, EpochFacts] = {}
+        self.epochs: dict[int, EpochMetadata] = {}
         """Epochs of the job that this node has seen, by number."""
         self.highest_step = 0
         """The highest step reported by any local rank."""
@@ -133,7 +133,7 @@ class NodeManifest:
         """The latest failed epoch, or 0."""
         self.trained = 0.0
         """Seconds that this node's ranks have trained, over all epochs."""
-        self._held: dict[tuple[Tier, CheckpointId, int], tuple[str, Held]] = {}
+        self._held: dict[tuple[TierName, CheckpointId, int], tuple[str, StoredShard]] = {}
         self._written_step = 0
         self._written_trained = 0.0
 
@@ -155,7 +155,7 @@ class NodeManifest:
 
     # ------------------------------------------------------------------------------------ changes
 
-    def begin_epoch(self, epoch: EpochFacts) -> None:
+    def begin_epoch(self, epoch: EpochMetadata) -> None:
         """Record an epoch of the job. Raise `FormatError` if another attempt already owns its number."""
         known = self.epochs.get(epoch.token.epoch)
         if known == epoch:
@@ -167,13 +167,13 @@ class NodeManifest:
             )
         self._change({"k": "epoch", "epoch": epoch.to_record()})
 
-    def hold(self, held: Held, incarnation: str) -> None:
+    def hold(self, held: StoredShard, instance_id: str) -> None:
         """Record that this node, under `instance_id`, holds a verified shard."""
-        if self._held.get(self._key(held.source.tier, held.shard.checkpoint, held.shard.rank)) == (incarnation, held):
+        if self._held.get(self._key(held.source.tier, held.shard.checkpoint, held.shard.rank)) == (instance_id, held):
             return
-        self._change(self._hold_record(held, incarnation))
+        self._change(self._hold_record(held, instance_id))
 
-    def release(self, tier: Tier, checkpoint: CheckpointId, rank: int) -> None:
+    def release(self, tier: TierName, checkpoint: CheckpointId, rank: int) -> None:
         """Record that a shard is no longer held. Call this before deleting its data."""
         if self._key(tier, checkpoint, rank) in self._held:
             self._change(
@@ -211,21 +211,21 @@ class NodeManifest:
 
     # ------------------------------------------------------------------------------------ questions
 
-    def held(self, incarnation: str, tier: Tier | None = None) -> tuple[Held, ...]:
+    def held(self, instance_id: str, tier: TierName | None = None) -> tuple[StoredShard, ...]:
         """Return the held shards, newest first. Memory and peer shards must have been held under `instance_id`."""
         selected = [
             held
             for (held_tier, _, _), (held_instance, held) in self._held.items()
-            if tier in (None, held_tier) and (held_tier == "durable" or held_instance == incarnation)
+            if tier in (None, held_tier) and (held_tier == "durable" or held_instance == instance_id)
         ]
         return tuple(sorted(selected, key=lambda held: (held.shard.checkpoint, -held.shard.rank), reverse=True))
 
-    def inventory(self, node: str, incarnation: str) -> Inventory:
+    def inventory(self, node: str, instance_id: str) -> ShardInventory:
         """Return this node's inventory for a coordinator."""
-        return Inventory(
+        return ShardInventory(
             node=node,
-            incarnation=incarnation,
-            shards=self.held(incarnation),
+            incarnation=instance_id,
+            shards=self.held(instance_id),
             epochs=tuple(self.epochs[number] for number in sorted(self.epochs)),
             highest_step=self.highest_step,
             quarantined=tuple(sorted(self.quarantined.items())),
@@ -238,7 +238,7 @@ class NodeManifest:
         self._journal.append(*records)
         for one in records:
             self._apply(one)
-        if self._journal.wants_rewrite:
+        if self._journal.needs_rewrite:
             self._journal.rewrite(self._records())
 
     def _hints(self) -> list[dict[str, Any]]:
@@ -263,12 +263,12 @@ class NodeManifest:
         yield {"k": "step", "step": self.highest_step}
         yield {"k": "trained", "seconds": self.trained}
 
-    def _hold_record(self, held: Held, incarnation: str) -> dict[str, Any]:
+    def _hold_record(self, held: StoredShard, instance_id: str) -> dict[str, Any]:
         return {
             "k": "hold",
             "tier": held.source.tier,
             "node": held.source.node,
-            "incarnation": incarnation,
+            "incarnation": instance_id,
             "shard": held.shard.to_record(),
             "place": held.source.place,
         }
@@ -283,7 +283,7 @@ class NodeManifest:
     def _apply_kind(self, record: dict[str, Any]) -> None:
         kind = record["k"]
         if kind == "epoch":
-            epoch = EpochFacts.from_record(record["epoch"])
+            epoch = EpochMetadata.from_record(record["epoch"])
             known = self.epochs.get(epoch.token.epoch)
             if known is not None and known.token != epoch.token:
                 raise FormatError(f"epoch {epoch.token.epoch} is claimed by two attempts")
@@ -291,18 +291,18 @@ class NodeManifest:
         elif kind == "hold":
             if not isinstance(record["place"], dict):
                 raise FormatError("the 'place' field is not a map")
-            shard = ShardFacts.from_record(record["shard"])
-            source = Source(self._tier(record["tier"]), str(record["node"]), record["place"])
+            shard = ShardMetadata.from_record(record["shard"])
+            source = ShardAddress(self._tier(record["tier"]), str(record["node"]), record["place"])
             key = self._key(source.tier, shard.checkpoint, shard.rank)
-            self._held[key] = (check_incarnation(str(record["incarnation"])), Held(shard, source))
+            self._held[key] = (check_incarnation(str(record["incarnation"])), StoredShard(shard, source))
             self.highest_step = max(self.highest_step, shard.step)
             self._written_step = max(self._written_step, shard.step)
         elif kind == "release":
-            checkpoint = checkpoint_from(record["checkpoint"])
+            checkpoint = checkpoint_from_record(record["checkpoint"])
             if checkpoint is not None:
                 self._held.pop(self._key(self._tier(record["tier"]), checkpoint, int(record["rank"])), None)
         elif kind == "quarantine":
-            checkpoint = checkpoint_from(record["checkpoint"])
+            checkpoint = checkpoint_from_record(record["checkpoint"])
             if checkpoint is not None:
                 self.quarantined[checkpoint] = str(record["reason"])
         elif kind == "step":
@@ -320,11 +320,11 @@ class NodeManifest:
             raise FormatError(f"unknown record kind {kind!r}")
 
     @staticmethod
-    def _key(tier: Tier, checkpoint: CheckpointId, rank: int) -> tuple[Tier, CheckpointId, int]:
+    def _key(tier: TierName, checkpoint: CheckpointId, rank: int) -> tuple[TierName, CheckpointId, int]:
         return tier, checkpoint, rank
 
     @staticmethod
-    def _tier(value: object) -> Tier:
+    def _tier(value: object) -> TierName:
         for tier in _TIERS:
             if value == tier:
                 return tier  # type: ignore[return-value]

@@ -14,8 +14,8 @@ import os
 
 import msgpack
 
-from baftd.checkpoint.redundancy.parity import Parity
-from baftd.checkpoint.redundancy.replica_buffers import PLACES
+from baftd.checkpoint.redundancy.parity import ParityBlock
+from baftd.checkpoint.redundancy.replica_buffers import NUM_BUFFERS
 from baftd.errors import FormatError
 from baftd.memory import freeing
 from baftd.memory.arena import JobArena
@@ -32,66 +32,66 @@ class ParityFiles:
     def __init__(self, arena: JobArena) -> None:
         self._arena = arena
 
-    def load(self) -> dict[int, Parity]:
+    def load(self) -> dict[int, ParityBlock]:
         """Return the stored parity by buffer, and remove incomplete buffers."""
-        found: dict[int, Parity] = {}
-        for buffer in range(PLACES):
+        found: dict[int, ParityBlock] = {}
+        for buffer in range(NUM_BUFFERS):
             try:
                 found[buffer] = self._read(buffer)
             except (OSError, FormatError):
                 self.remove(buffer)
         return found
 
-    def _read(self, place: int) -> Parity:
-        with open(self._facts(place), "rb") as file:
+    def _read(self, buffer: int) -> ParityBlock:
+        with open(self._metadata_path(buffer), "rb") as file:
             data = file.read()
         try:
-            parity = Parity.from_record(msgpack.unpackb(data))
+            parity = ParityBlock.from_record(msgpack.unpackb(data))
         except (ValueError, TypeError, msgpack.UnpackException) as error:
-            raise FormatError(f"{self._facts(place)}: invalid parity metadata: {error!r}") from error
-        if os.stat(self._arena.parity_path(place), follow_symlinks=False).st_size < parity.length:
-            raise FormatError(f"{self._facts(place)}: the metadata does not match the parity file.")
+            raise FormatError(f"{self._metadata_path(buffer)}: invalid parity metadata: {error!r}") from error
+        if os.stat(self._arena.parity_path(buffer), follow_symlinks=False).st_size < parity.length:
+            raise FormatError(f"{self._metadata_path(buffer)}: the metadata does not match the parity file.")
         return parity
 
-    def begin(self, place: int) -> None:
+    def begin(self, buffer: int) -> None:
         """Invalidate a buffer by removing its metadata."""
         with contextlib.suppress(FileNotFoundError):
-            os.unlink(self._facts(place))
+            os.unlink(self._metadata_path(buffer))
 
-    def make(self, place: int, length: int) -> int:
+    def create(self, buffer: int, length: int) -> int:
         """Replace a buffer with a sparse file of `length` bytes and return its descriptor.
 
         Current readers keep the old file. Raises `OSError`.
         """
-        path = self._arena.parity_path(place)
+        path = self._arena.parity_path(buffer)
         with contextlib.suppress(FileNotFoundError):
             os.unlink(path)
         return _sized(os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600), length)
 
-    def finish(self, place: int, parity: Parity) -> None:
+    def finish(self, buffer: int, parity: ParityBlock) -> None:
         """Publish parity that has been fully written. Raise `OSError` on failure."""
-        path = self._facts(place)
+        path = self._metadata_path(buffer)
         fd = os.open(f"{path}.new", os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
         with open(fd, "wb") as file:
             file.write(msgpack.packb(parity.to_record()))
         os.rename(f"{path}.new", path)
 
-    def open(self, place: int) -> int:
+    def open(self, buffer: int) -> int:
         """Open a buffer for reading and return the descriptor. Raise `OSError` on failure."""
-        return os.open(self._arena.parity_path(place), os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC)
+        return os.open(self._arena.parity_path(buffer), os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC)
 
     def scratch(self, length: int) -> int:
         """Return the descriptor of an unnamed sparse file of `length` bytes. Raise `OSError` on failure."""
         return _sized(os.open(self._arena.path, os.O_RDWR | os.O_TMPFILE | os.O_CLOEXEC, 0o600), length)
 
-    def remove(self, place: int) -> None:
+    def remove(self, buffer: int) -> None:
         """Delete a buffer and its metadata."""
-        for path in (self._facts(place), self._arena.parity_path(place)):
+        for path in (self._metadata_path(buffer), self._arena.parity_path(buffer)):
             with contextlib.suppress(FileNotFoundError):
                 freeing.unlink(path)
 
-    def _facts(self, place: int) -> str:
-        return f"{self._arena.parity_path(place)}.facts"
+    def _metadata_path(self, buffer: int) -> str:
+        return f"{self._arena.parity_path(buffer)}.facts"
 
 
 def _sized(fd: int, length: int) -> int:

@@ -17,7 +17,7 @@ from baftd.display import format_bytes
 from baftd.errors import NoRoom
 from baftd.memory import freeing
 
-__all__ = ["CgroupLimit", "Headroom", "Readings", "Sum", "check", "format_bytes", "read"]
+__all__ = ["CgroupLimit", "Headroom", "MemoryLimits", "MemoryRequest", "check", "format_bytes", "read"]
 
 DOCKER_SHM = 64 << 20
 """The default size of /dev/shm in Docker and Kubernetes containers."""
@@ -42,7 +42,7 @@ class CgroupLimit:
 
 
 @dataclass(frozen=True)
-class Readings:
+class MemoryLimits:
     """The host's memory limits and usage.
 
     `fs_type` is "" if unknown, and `memlock` is -1 if unlimited. `accelerator` is set if there is a GPU or NPU, whose
@@ -63,7 +63,7 @@ class Readings:
 
 
 @dataclass(frozen=True)
-class Sum:
+class MemoryRequest:
     """The memory that a job needs.
 
     The restored checkpoint's slots (`held` and `fetched`) are needed until the attempt commits its first step.
@@ -118,7 +118,7 @@ def check(
     reserve: int = 0,
     held: int = 0,
     fetched: int = 0,
-    readings: Readings | None = None,
+    readings: MemoryLimits | None = None,
 ) -> Headroom:
     """Check that `own`, `others`, `fetched` and `reserve` bytes fit in addition to the memory in use.
 
@@ -128,7 +128,7 @@ def check(
     Raises `NoRoom` with the total, every limit that is too small, and what to change.
     """
     found = readings if readings is not None else read(shm_dir)
-    need = Sum(own, others, reserve, held, fetched)
+    need = MemoryRequest(own, others, reserve, held, fetched)
     limits = [(name, available + held, advice) for name, available, advice in _limits(found, need)]
     exceeded = [(name, available, advice) for name, available, advice in limits if available < need.total]
     if exceeded:
@@ -145,7 +145,7 @@ def check(
     return Headroom(available - held, name, tuple(_warnings(found, need)))
 
 
-def _limits(found: Readings, need: Sum) -> list[tuple[str, int, str]]:
+def _limits(found: MemoryLimits, need: MemoryRequest) -> list[tuple[str, int, str]]:
     """Return (name, available bytes, advice) for every limit."""
     want = _size_flag(found.fs_total - found.fs_free - need.held + need.total)
     if found.fs_total <= DOCKER_SHM:
@@ -177,7 +177,7 @@ def _limits(found: Readings, need: Sum) -> list[tuple[str, int, str]]:
     return limits
 
 
-def _warnings(found: Readings, need: Sum) -> list[str]:
+def _warnings(found: MemoryLimits, need: MemoryRequest) -> list[str]:
     warnings = []
     if found.fs_type and found.fs_type not in _TMPFS:
         warnings.append(
@@ -200,15 +200,15 @@ def _warnings(found: Readings, need: Sum) -> list[str]:
 # ---------------------------------------------------------------------------------------------- reading
 
 
-def read(shm_dir: str | os.PathLike[str], *, proc: str = "/proc", cgroup: str = "/sys/fs/cgroup") -> Readings:
+def read(shm_dir: str | os.PathLike[str], *, proc: str = "/proc", cgroup: str = "/sys/fs/cgroup") -> MemoryLimits:
     """Read this host's limits, ignoring any that are unreadable. Raise `OSError` if `shm_dir` does not exist."""
     path = os.fspath(shm_dir)
-    freeing.settled()
+    freeing.wait_until_freed()
     space = os.statvfs(path)
     memory = _meminfo(f"{proc}/meminfo")
     total = memory.get("MemTotal", 1 << 62)
     soft, _ = resource.getrlimit(resource.RLIMIT_MEMLOCK)
-    return Readings(
+    return MemoryLimits(
         shm_dir=path,
         fs_total=space.f_blocks * space.f_frsize,
         fs_free=space.f_bavail * space.f_frsize,

@@ -48,7 +48,7 @@ def _is_running(pid: int, start: int) -> bool:
 class Liveness(Protocol):
     """Tracks whether a process is alive."""
 
-    how: str
+    method: str
     """The detection method: "pidfd", "lock" or "heartbeat"."""
 
     def alive(self) -> bool:
@@ -71,7 +71,7 @@ class Liveness(Protocol):
 class ProcessHandle:
     """Tracks a process through a pidfd. Create it with `open`."""
 
-    how = "pidfd"
+    method = "pidfd"
 
     def __init__(self, pid: int, start: int, fd: int) -> None:
         self.pid = pid
@@ -183,22 +183,22 @@ def lock_holder(path: str | os.PathLike[str]) -> int | None:
 class Heartbeat:
     """Considers a process alive while its heartbeats arrive within `timeout` seconds of the monotonic `clock`."""
 
-    how = "heartbeat"
+    method = "heartbeat"
 
     def __init__(self, clock: Callable[[], float], timeout: float) -> None:
         if timeout <= 0:
             raise UsageError(f"the heartbeat timeout must be positive, got {timeout} s.")
         self._clock = clock
         self._timeout = timeout
-        self._heard = clock()
+        self._last_beat = clock()
 
     def beat(self) -> None:
         """Record a heartbeat from the process."""
-        self._heard = self._clock()
+        self._last_beat = self._clock()
 
     def alive(self) -> bool:
         """Return whether a heartbeat arrived within the timeout."""
-        return self._clock() - self._heard <= self._timeout
+        return self._clock() - self._last_beat <= self._timeout
 
     def fileno(self) -> int:
         """Return -1: heartbeats must be polled."""
@@ -216,7 +216,7 @@ class LockWatch:
     start time as `process` if /proc shows them.
     """
 
-    how = "lock"
+    method = "lock"
 
     def __init__(
         self, path: str | os.PathLike[str], heartbeat: Heartbeat, process: tuple[int, int] | None = None

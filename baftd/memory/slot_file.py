@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 import xxhash
 
 from baftd.checkpoint.model.slot_state import SlotState
-from baftd.checkpoint.serialization.shard import CHUNK, DIGEST_BYTES, PAGE, Chunk
+from baftd.checkpoint.serialization.shard import CHUNK, DIGEST_BYTES, PAGE, ShardChunk
 from baftd.errors import FormatError, NoRoom, UsageError
 from baftd.memory.header import (
     CHECKSUM_OFFSET,
@@ -45,7 +45,7 @@ PREFAULT_STEP = 64 << 20
 _MADV_POPULATE_WRITE = 23  # Linux 5.14
 _MPOL_DEFAULT, _MPOL_PREFERRED = 0, 1
 _SET_MEMPOLICY = {"x86_64": 238, "aarch64": 237}
-_FULL = {errno.ENOSPC, errno.EDQUOT, errno.ENOMEM, errno.EFBIG}
+_NO_SPACE_ERRORS = {errno.ENOSPC, errno.EDQUOT, errno.ENOMEM, errno.EFBIG}
 
 _libc = ctypes.CDLL(None, use_errno=True)
 _libc.madvise.argtypes = [ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int]
@@ -94,7 +94,7 @@ class SlotFile:
         try:
             fd, linked = _new_file(path, mode)
         except OSError as error:
-            if error.errno in _FULL:
+            if error.errno in _NO_SPACE_ERRORS:
                 raise NoRoom(
                     f"slot {path} cannot be created: its file system accepts no more files ({error.strerror}).",
                     hint="Remove old slots, or mount the tmpfs with a larger nr_inodes.",
@@ -107,11 +107,11 @@ class SlotFile:
                     os.posix_fallocate(fd, offset, min(RESERVE_STEP, size - offset))
             _write(fd, MAGIC + pack_state(SlotState.FREE, 0), 0)
             if not linked:
-                _give_name(fd, path)
+                _link_file(fd, path)
         except OSError as error:
-            free_space = _room(fd)
-            _abandon(fd, path if linked else None)
-            if error.errno in _FULL:
+            free_space = _format_free_space(fd)
+            _discard_file(fd, path if linked else None)
+            if error.errno in _NO_SPACE_ERRORS:
                 raise NoRoom(
                     f"slot {path} needs {size / 1e6:.1f} MB, but {free_space} ({error.strerror}).",
                     hint="Enlarge the tmpfs (mount -o remount,size=...; Docker: --shm-size) or remove old slots "
@@ -119,7 +119,7 @@ class SlotFile:
                 ) from error
             raise
         except BaseException:
-            _abandon(fd, path if linked else None)
+            _discard_file(fd, path if linked else None)
             raise
         return cls(path, fd, size, writable=True)
 
@@ -203,7 +203,7 @@ class SlotFile:
             raise FormatError(f"{self.path}: slot header: not a baftd slot, or truncated.")
         return unpack_state(word[8:])
 
-    def fill(self, generation: int) -> None:
+    def mark_filling(self, generation: int) -> None:
         """Mark the slot FILLING under a new generation, which invalidates its contents. The fields follow later."""
         _write(self.fd, pack_state(SlotState.FILLING, generation), STATE_OFFSET)
         self._filling = generation
@@ -282,7 +282,7 @@ class SlotFile:
             # Older kernels: read one byte per page. The file is preallocated, so this faults the page in too.
             assert self._map is not None
             self._map[offset : offset + length : PAGE]
-        elif code in _FULL:
+        elif code in _NO_SPACE_ERRORS:
             raise NoRoom(f"slot {self.path}: no memory for its pages ({os.strerror(code)}).")
         else:
             raise OSError(code, f"slot {self.path} cannot be prefaulted (truncated?): {os.strerror(code)}")
@@ -314,7 +314,7 @@ class SlotFile:
 
     def digest_chunks(
         self,
-        chunks: Iterable[Chunk],
+        chunks: Iterable[ShardChunk],
         cancel: Callable[[], bool] | None = None,
         pace: Callable[[int], object] | None = None,
     ) -> bytes:
@@ -378,7 +378,7 @@ def _new_file(path: str, mode: int) -> tuple[int, bool]:
     return os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC, mode), True
 
 
-def _give_name(fd: int, path: str) -> None:
+def _link_file(fd: int, path: str) -> None:
     """Link an unnamed file at `path`. Raise `FileExistsError` instead of replacing an existing file."""
     directory = os.open(os.path.dirname(path) or ".", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
@@ -388,7 +388,7 @@ def _give_name(fd: int, path: str) -> None:
         os.close(directory)
 
 
-def _abandon(fd: int, path: str | None) -> None:
+def _discard_file(fd: int, path: str | None) -> None:
     if path is not None:
         with contextlib.suppress(FileNotFoundError):
             os.unlink(path)
@@ -402,7 +402,7 @@ def _write(fd: int, data: bytes | bytearray | memoryview, offset: int) -> None:
         done += os.pwrite(fd, view[done:], offset + done)
 
 
-def _room(fd: int) -> str:
+def _format_free_space(fd: int) -> str:
     found = os.fstatvfs(fd)
     return f"{found.f_bavail * found.f_frsize / 1e6:.1f} MB of {found.f_blocks * found.f_frsize / 1e6:.1f} MB are free"
 

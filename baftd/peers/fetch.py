@@ -22,30 +22,30 @@ import xxhash
 
 from baftd.errors import Degraded, ProtocolError, Unreachable, VerificationFailed
 from baftd.peers import tls
-from baftd.peers.frames import GIVES_UP, HAS_ALL, REQUEST, Answer, hello
-from baftd.peers.missing import Missing, Run
-from baftd.peers.part import Part
-from baftd.peers.patience import Patience, Watch
+from baftd.peers.frames import ABORT, HAS_ALL, REQUEST, Answer, hello
+from baftd.peers.missing import MissingChunks, Run
+from baftd.peers.part import FileRange
+from baftd.peers.patience import ProgressMonitor, TransferTimeouts
 from baftd.settings.addresses import parse_address
 
-__all__ = ["Peer", "Take", "fetch"]
+__all__ = ["ChunkSink", "Peer", "fetch"]
 
-Take: TypeAlias = Callable[[memoryview, int], None]
+ChunkSink: TypeAlias = Callable[[memoryview, int], None]
 """A callback that receives each verified chunk once, with its offset. It is called from several threads, and the buffer
 is valid only during the call.
 """
 
-PIECE = 2 << 20
+BUFFER_BYTES = 2 << 20
 """Bytes received, hashed and written at a time. Less means more system calls, and more exceeds the CPU cache."""
-LINES = 2
+CONNECTIONS = 2
 """Connections per shard."""
-SMALL = 32 << 20
+SINGLE_CONNECTION_BYTES = 32 << 20
 """Transfers up to this many bytes use a single connection."""
 TICK = 0.25
 """Seconds between checks for timeouts and cancellation while waiting."""
-CONNECT = 2.0
+CONNECT_TIMEOUT = 2.0
 """Connect timeout in seconds."""
-PAUSE = 0.1
+RECONNECT_DELAY = 0.1
 """Seconds before reconnecting."""
 _TICK = struct.pack("@ll", 0, int(TICK * 1e6))
 
@@ -83,7 +83,7 @@ class Peer:
         return self.tls.wrap_socket(sock)  # Closes the socket on failure.
 
 
-class _Broken(Exception):
+class _ConnectionLost(Exception):
     """A connection ended before its transfer was complete."""
 
 
@@ -93,9 +93,9 @@ class _Fetch:
     def __init__(
         self,
         peer: Peer,
-        missing: Missing,
-        target: Part | Take,
-        patience: Patience,
+        missing: MissingChunks,
+        target: FileRange | ChunkSink,
+        timeouts: TransferTimeouts,
         cancel: Callable[[], bool],
         progress: Callable[[int], None],
         limiter: Callable[[int], float] | None,
@@ -107,34 +107,34 @@ class _Fetch:
         self.progress = progress
         self.limiter = limiter
         self.lock = threading.Lock()
-        self.patience = patience
-        self.watch = Watch(patience, time.monotonic())
+        self.timeouts = timeouts
+        self.monitor = ProgressMonitor(timeouts, time.monotonic())
         self.error: BaseException | None = None
-        self.trouble = ""
+        self.last_failure = ""
         """Why the last connection failed."""
 
     def check(self) -> None:
         """Raise if another connection has failed, the caller has canceled, or the peer has timed out."""
         if self.error is not None:
-            raise _Broken
+            raise _ConnectionLost
         if self.cancel():
             raise Degraded(f"fetching {self.peer.what} from {self.peer} was canceled.")
         with self.lock:
-            problem = self.watch.problem(time.monotonic())
+            problem = self.monitor.problem(time.monotonic())
         if problem:
-            because = f"; the last connection {self.trouble}" if self.trouble else ""
+            because = f"; the last connection {self.last_failure}" if self.last_failure else ""
             raise Unreachable(f"{self.peer} {problem} while sending {self.peer.what}{because}.")
 
-    def moved(self, nbytes: int) -> None:
+    def record_progress(self, nbytes: int) -> None:
         with self.lock:
-            self.watch.moved(nbytes, time.monotonic())
+            self.monitor.record_progress(nbytes, time.monotonic())
 
-    def admit(self, nbytes: int) -> None:
+    def throttle(self, nbytes: int) -> None:
         """Wait as long as the rate limiter requires."""
         wait = self.limiter(nbytes) if self.limiter is not None else 0.0
         if wait > 0:
             with self.lock:
-                self.watch.paused(wait)
+                self.monitor.paused(wait)
             self.pause(wait)
 
     def pause(self, seconds: float) -> None:
@@ -144,15 +144,15 @@ class _Fetch:
             self.check()
             time.sleep(min(left, TICK))
 
-    def take(self) -> Run | None:
+    def next_run(self) -> Run | None:
         with self.lock:
             return self.missing.take()
 
-    def came(self, number: int, digest: bytes) -> bool:
+    def verify_chunk(self, number: int, digest: bytes) -> bool:
         """Return True if a received chunk matches its digest. Otherwise queue it to be fetched again."""
         try:
             with self.lock:
-                valid = self.missing.came(number, digest)
+                valid = self.missing.verify_chunk(number, digest)
                 done = self.missing.done
         except VerificationFailed as error:
             raise VerificationFailed(f"{self.peer} sent corrupt data for {self.peer.what}: {error}") from error
@@ -161,14 +161,14 @@ class _Fetch:
         return valid
 
 
-class _Line:
+class _Connection:
     """One connection of a fetch and its outstanding requests. Reconnects after a failure."""
 
     def __init__(self, work: _Fetch) -> None:
         self._work = work
-        size = PIECE if isinstance(work.target, Part) else work.missing.longest
+        size = BUFFER_BYTES if isinstance(work.target, FileRange) else work.missing.longest
         self._buffer = memoryview(bytearray(min(size, max(1, work.missing.total))))
-        self._asked: list[Run] = []
+        self._requested: list[Run] = []
 
     def run(self) -> None:
         """Fetch until nothing is left to request. Raise any error that ends the fetch."""
@@ -176,37 +176,37 @@ class _Line:
         while True:
             work.check()
             try:
-                with work.peer.connect(CONNECT) as sock:
-                    self._converse(sock)
+                with work.peer.connect(CONNECT_TIMEOUT) as sock:
+                    self._transfer(sock)
                 return
             except ConnectionRefusedError as error:
                 raise Unreachable(
                     f"{work.peer}, which has {work.peer.what}, refused the connection: its daemon is not running."
                 ) from error
-            except (_Broken, OSError) as error:
-                if isinstance(error, ssl.SSLError) and (why := tls.refusal(error)):
+            except (_ConnectionLost, OSError) as error:
+                if isinstance(error, ssl.SSLError) and (why := tls.permanent_failure(error)):
                     raise Unreachable(f"{work.peer}, which has {work.peer.what}, {why}.") from error
-                work.trouble = f"failed: {error}"
+                work.last_failure = f"failed: {error}"
             finally:
                 with work.lock:
-                    for run in reversed(self._asked):
-                        work.missing.give_back(run)
-                self._asked.clear()
-            work.pause(PAUSE)
+                    for run in reversed(self._requested):
+                        work.missing.requeue(run)
+                self._requested.clear()
+            work.pause(RECONNECT_DELAY)
 
-    def _converse(self, line: socket.socket) -> None:
+    def _transfer(self, sock: socket.socket) -> None:
         if self._work.peer.tls is None:
-            line.settimeout(None)
-            line.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, _TICK)
+            sock.settimeout(None)
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, _TICK)
         else:
-            line.settimeout(TICK)
-        line.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        line.sendall(hello(self._work.peer.ticket))
-        self._ask(line)
-        self._ask(line)  # Keep one extra request in flight so that the connection is never idle.
-        if not self._asked:
+            sock.settimeout(TICK)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        sock.sendall(hello(self._work.peer.ticket))
+        self._request_next(sock)
+        self._request_next(sock)  # Keep one extra request in flight so that the connection is never idle.
+        if not self._requested:
             return  # Other connections took all the work.
-        self._fill(line, self._buffer[:1], counts=False)
+        self._fill(sock, self._buffer[:1], counts=False)
         if self._buffer[0] == Answer.ENCRYPTED:
             raise Unreachable(
                 f"{self._work.peer}, which has {self._work.peer.what}, accepts only encrypted connections.",
@@ -218,50 +218,50 @@ class _Line:
                 hint="Retry the fetch.",
             )
         target = self._work.target
-        while self._asked:
-            if isinstance(target, Part):
-                self._receive(line, target)
+        while self._requested:
+            if isinstance(target, FileRange):
+                self._receive(sock, target)
             else:
-                self._receive_chunks(line, target)
-            self._ask(line)
+                self._receive_chunks(sock, target)
+            self._request_next(sock)
         if self._work.missing.complete:
             with contextlib.suppress(OSError):  # The sender's offer will time out instead.
-                line.sendall(HAS_ALL)
+                sock.sendall(HAS_ALL)
 
-    def _ask(self, line: socket.socket) -> None:
-        run = self._work.take()
+    def _request_next(self, sock: socket.socket) -> None:
+        run = self._work.next_run()
         if run is not None:
-            self._asked.append(run)
+            self._requested.append(run)
             starts = self._work.missing.starts
-            line.sendall(REQUEST.pack(starts[run.start], starts[run.stop] - starts[run.start]))
+            sock.sendall(REQUEST.pack(starts[run.start], starts[run.stop] - starts[run.start]))
 
-    def _receive_chunks(self, line: socket.socket, take: Take) -> None:
+    def _receive_chunks(self, sock: socket.socket, sink: ChunkSink) -> None:
         """Receive the oldest requested run, and pass on only verified chunks, since the sink cannot undo a write."""
-        work, run = self._work, self._asked[0]
+        work, run = self._work, self._requested[0]
         for number in run:
             start, end = work.missing.starts[number : number + 2]
             chunk = self._buffer[: end - start]
             hasher = xxhash.xxh3_128()
-            for at in range(0, len(chunk), PIECE):
-                piece = chunk[at : at + PIECE]
-                work.admit(len(piece))
-                self._fill(line, piece)
+            for at in range(0, len(chunk), BUFFER_BYTES):
+                piece = chunk[at : at + BUFFER_BYTES]
+                work.throttle(len(piece))
+                self._fill(sock, piece)
                 hasher.update(piece)
-            self._asked[0] = range(number + 1, run.stop)
-            if work.came(number, hasher.digest()):
-                take(chunk, start)
-        del self._asked[0]
+            self._requested[0] = range(number + 1, run.stop)
+            if work.verify_chunk(number, hasher.digest()):
+                sink(chunk, start)
+        del self._requested[0]
 
-    def _receive(self, line: socket.socket, target: Part) -> None:
+    def _receive(self, sock: socket.socket, target: FileRange) -> None:
         """Receive the oldest requested run into the file."""
-        work, run = self._work, self._asked[0]
+        work, run = self._work, self._requested[0]
         starts = work.missing.starts
         at, end, number = starts[run.start], starts[run.stop], run.start
         hasher = xxhash.xxh3_128()
         while at < end:
             piece = self._buffer[: min(len(self._buffer), end - at)]
-            work.admit(len(piece))
-            self._fill(line, piece)
+            work.throttle(len(piece))
+            self._fill(sock, piece)
             self._write(target, piece, at)
             done = 0
             while done < len(piece):
@@ -271,12 +271,12 @@ class _Line:
                 at += len(part)
                 if at == starts[number + 1]:
                     number += 1
-                    self._asked[0] = range(number, run.stop)
-                    work.came(number - 1, hasher.digest())
+                    self._requested[0] = range(number, run.stop)
+                    work.verify_chunk(number - 1, hasher.digest())
                     hasher.reset()
-        del self._asked[0]
+        del self._requested[0]
 
-    def _fill(self, line: socket.socket, piece: memoryview, *, counts: bool = True) -> None:
+    def _fill(self, sock: socket.socket, piece: memoryview, *, counts: bool = True) -> None:
         """Fill `piece` from the socket. `counts` marks shard data, which counts as progress."""
         work, done = self._work, 0
         last_received = time.monotonic()
@@ -284,23 +284,23 @@ class _Line:
             work.check()
             try:
                 if work.peer.tls is None:
-                    got = line.recv_into(piece[done:], 0, socket.MSG_WAITALL)
+                    got = sock.recv_into(piece[done:], 0, socket.MSG_WAITALL)
                 else:
-                    got = tls.receive(line, piece[done:], TICK)
+                    got = tls.receive(sock, piece[done:], TICK)
             except BlockingIOError:  # The receive timed out after one tick.
                 if (
-                    time.monotonic() - last_received >= work.patience.silent / 3
+                    time.monotonic() - last_received >= work.timeouts.idle / 3
                 ):  # Other connections may still be progressing.
-                    raise _Broken("it received no data") from None
+                    raise _ConnectionLost("it received no data") from None
                 continue
             if got == 0:
-                raise _Broken("the peer closed it")
+                raise _ConnectionLost("the peer closed it")
             done += got
             last_received = time.monotonic()
             if counts:
-                work.moved(got)
+                work.record_progress(got)
 
-    def _write(self, target: Part, piece: memoryview, at: int) -> None:
+    def _write(self, target: FileRange, piece: memoryview, at: int) -> None:
         done = 0
         try:
             while done < len(piece):
@@ -311,11 +311,11 @@ class _Line:
 
 def fetch(
     peer: Peer,
-    missing: Missing,
-    target: Part | Take,
+    missing: MissingChunks,
+    target: FileRange | ChunkSink,
     *,
-    lines: int = LINES,
-    patience: Patience | None = None,
+    connections: int = CONNECTIONS,
+    timeouts: TransferTimeouts | None = None,
     cancel: Callable[[], bool] = lambda: False,
     progress: Callable[[int], None] = lambda done: None,
     limiter: Callable[[int], float] | None = None,
@@ -340,16 +340,16 @@ def fetch(
         Degraded: The fetch was canceled, or the target cannot be written.
     """
     if not missing.wanted:
-        _tell(peer, HAS_ALL)
+        _send_end(peer, HAS_ALL)
         return
-    if isinstance(target, Part) and missing.total > target.length:
+    if isinstance(target, FileRange) and missing.total > target.length:
         raise Degraded(f"{peer.what} has {missing.total} bytes, but the target holds only {target.length}.")
-    work = _Fetch(peer, missing, target, patience or Patience(), cancel, progress, limiter)
+    work = _Fetch(peer, missing, target, timeouts or TransferTimeouts(), cancel, progress, limiter)
 
     def run() -> None:
         try:
-            _Line(work).run()
-        except _Broken:  # Stopped by another connection's error.
+            _Connection(work).run()
+        except _ConnectionLost:  # Stopped by another connection's error.
             pass
         except BaseException as error:  # noqa: BLE001 - re-raised in the caller's thread
             with work.lock:
@@ -357,7 +357,7 @@ def fetch(
 
     threads = [
         threading.Thread(target=run, name="baftd-fetch", daemon=True)
-        for _ in range(1, lines if missing.wanted > SMALL else 1)
+        for _ in range(1, connections if missing.wanted > SINGLE_CONNECTION_BYTES else 1)
     ]
     for thread in threads:
         thread.start()
@@ -366,11 +366,11 @@ def fetch(
         thread.join()
     if work.error is not None:
         if not isinstance(work.error, Unreachable):
-            _tell(peer, GIVES_UP)
+            _send_end(peer, ABORT)
         raise work.error
 
 
-def _tell(peer: Peer, end: bytes) -> None:
+def _send_end(peer: Peer, end: bytes) -> None:
     """Tell the sender that the transfer is over. If that fails, its offer times out instead."""
     with contextlib.suppress(OSError, ProtocolError), peer.connect(1.0) as sock:
         sock.sendall(hello(peer.ticket) + end)

@@ -15,17 +15,17 @@ import struct
 from enum import IntEnum
 
 __all__ = [
-    "GIVES_UP",
+    "ABORT",
     "HAS_ALL",
     "HELLO_BYTES",
     "MAGIC",
-    "MOST_ASKED",
+    "MAX_REQUEST_BYTES",
     "NO_TLS",
     "REQUEST",
     "TICKET_BYTES",
     "Answer",
     "hello",
-    "ticket_of",
+    "parse_hello",
 ]
 
 MAGIC = b"BAFTBLK1"
@@ -33,8 +33,8 @@ TICKET_BYTES = 32
 HELLO_BYTES = len(MAGIC) + TICKET_BYTES
 REQUEST = struct.Struct("<QQ")
 HAS_ALL = REQUEST.pack(0, 0)
-GIVES_UP = REQUEST.pack(1, 0)
-MOST_ASKED = 64 << 20
+ABORT = REQUEST.pack(1, 0)
+MAX_REQUEST_BYTES = 64 << 20
 """Maximum length of one request."""
 NO_TLS = bytes.fromhex("15030300020246")
 """A fatal TLS "protocol version" alert."""
@@ -55,6 +55,6 @@ def hello(ticket: bytes) -> bytes:
     return MAGIC + ticket
 
 
-def ticket_of(said: bytes) -> bytes | None:
+def parse_hello(data: bytes) -> bytes | None:
     """Return the ticket of a HELLO message, or None if the message is invalid."""
-    return said[len(MAGIC) :] if len(said) == HELLO_BYTES and said.startswith(MAGIC) else None
+    return data[len(MAGIC) :] if len(data) == HELLO_BYTES and data.startswith(MAGIC) else None

@@ -12,18 +12,18 @@ from itertools import accumulate
 from baftd.checkpoint.serialization.shard import DIGEST_BYTES
 from baftd.errors import ProtocolError, VerificationFailed
 
-__all__ = ["Missing", "Run"]
+__all__ = ["MissingChunks", "Run"]
 
-RUN = 8 << 20
+RUN_BYTES = 8 << 20
 """Maximum bytes of whole chunks per request, unless a single chunk is larger."""
-TRIES = 3
+MAX_MISMATCHES = 3
 """Digest mismatches after which a chunk counts as corrupt. A single mismatch may be a transmission error."""
 
 Run = range
 """A range of consecutive chunk indices."""
 
 
-class Missing:
+class MissingChunks:
     """The chunks that a transfer still needs.
 
     `lengths` and `digests` (16 bytes each) describe all chunks, in order and without gaps. `present` holds the indices
@@ -31,7 +31,7 @@ class Missing:
     chunks that are already available locally. Raises `ProtocolError` if the lengths and digests do not match.
     """
 
-    def __init__(self, lengths: Sequence[int], digests: bytes, here: Container[int] = ()) -> None:
+    def __init__(self, lengths: Sequence[int], digests: bytes, present: Container[int] = ()) -> None:
         if len(digests) != DIGEST_BYTES * len(lengths) or min(lengths, default=0) <= 0:
             raise ProtocolError(f"{len(digests)} bytes of digests do not match {len(lengths)} chunks", field="digests")
         self.starts = (0, *accumulate(lengths))
@@ -47,8 +47,8 @@ class Missing:
         self._failed: dict[int, int] = {}
         first = 0
         for number in range(len(lengths) + 1):
-            end = number == len(lengths) or number in here
-            if number > first and (end or self.starts[number + 1] - self.starts[first] > RUN):
+            end = number == len(lengths) or number in present
+            if number > first and (end or self.starts[number + 1] - self.starts[first] > RUN_BYTES):
                 self._runs.append(range(first, number))
                 self.wanted += self.starts[number] - self.starts[first]
                 first = number
@@ -69,12 +69,12 @@ class Missing:
         """Return the next run to request, or None if all have been requested."""
         return self._runs.popleft() if self._runs else None
 
-    def give_back(self, run: Run) -> None:
+    def requeue(self, run: Run) -> None:
         """Requeue chunks whose connection failed before they arrived."""
         if run:
             self._runs.appendleft(run)
 
-    def came(self, number: int, digest: bytes) -> bool:
+    def verify_chunk(self, number: int, digest: bytes) -> bool:
         """Check a received chunk's digest. On a mismatch, requeue the chunk and return False.
 
         Raises `VerificationFailed` after repeated mismatches.
@@ -85,7 +85,7 @@ class Missing:
             self.done += end - start
             return True
         failed = self._failed[number] = self._failed.get(number, 0) + 1
-        if failed == TRIES:
+        if failed == MAX_MISMATCHES:
             raise VerificationFailed(
                 f"chunk {number} of {len(self.starts) - 1} (bytes {start} to {end}) did not match its digest in "
                 f"{failed} transfers."

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-__all__ = ["Part"]
+__all__ = ["FileRange"]
 
 
 @dataclass(frozen=True)
-class Part:
+class FileRange:
     """`length` bytes of the open file `fd`, starting at `offset`."""
 
     fd: int

@@ -4,46 +4,46 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-__all__ = ["Patience", "Watch"]
+__all__ = ["ProgressMonitor", "TransferTimeouts"]
 
 
 @dataclass(frozen=True)
-class Patience:
+class TransferTimeouts:
     """A transfer fails after `idle` seconds without data, or below `rate` bytes per second over `window` seconds."""
 
-    silent: float = 15.0
-    slow: float = 30.0
+    idle: float = 15.0
+    window: float = 30.0
     rate: float = 1e6
 
 
-class Watch:
+class ProgressMonitor:
     """Checks that a transfer keeps making enough progress."""
 
-    def __init__(self, patience: Patience, now: float) -> None:
-        self._patience = patience
-        self._heard = now
-        self._since = now
+    def __init__(self, timeouts: TransferTimeouts, now: float) -> None:
+        self._timeouts = timeouts
+        self._last_progress = now
+        self._window_start = now
         self._moved = 0
 
-    def moved(self, nbytes: int, now: float) -> None:
+    def record_progress(self, nbytes: int, now: float) -> None:
         """Record transferred bytes. A count of zero still resets the idle timer."""
-        self._heard = now
+        self._last_progress = now
         self._moved += nbytes
 
     def paused(self, seconds: float) -> None:
         """Exclude time during which this side throttled the transfer."""
-        self._heard += seconds
-        self._since += seconds
+        self._last_progress += seconds
+        self._window_start += seconds
 
     def problem(self, now: float) -> str:
         """Return the failure as a phrase that follows the peer's name, or an empty string if there is none."""
-        timeouts = self._patience
-        if now - self._heard >= timeouts.silent:
-            return f"made no progress for {now - self._heard:.0f} s"
-        elapsed = now - self._since
-        if elapsed < timeouts.slow:
+        timeouts = self._timeouts
+        if now - self._last_progress >= timeouts.idle:
+            return f"made no progress for {now - self._last_progress:.0f} s"
+        elapsed = now - self._window_start
+        if elapsed < timeouts.window:
             return ""
-        moved, self._moved, self._since = self._moved, 0, now
+        moved, self._moved, self._window_start = self._moved, 0, now
         if moved >= timeouts.rate * elapsed:
             return ""
         return f"transferred {moved / elapsed / 1e6:.2f} MB/s, below the minimum of {timeouts.rate / 1e6:g} MB/s"

@@ -29,37 +29,46 @@ from itertools import accumulate
 
 from baftd.errors import Degraded, ProtocolError, TryAgain
 from baftd.peers import tls
-from baftd.peers.frames import HAS_ALL, HELLO_BYTES, MOST_ASKED, NO_TLS, REQUEST, TICKET_BYTES, Answer, ticket_of
-from baftd.peers.part import Part
-from baftd.peers.patience import Patience, Watch
+from baftd.peers.frames import (
+    HAS_ALL,
+    HELLO_BYTES,
+    MAX_REQUEST_BYTES,
+    NO_TLS,
+    REQUEST,
+    TICKET_BYTES,
+    Answer,
+    parse_hello,
+)
+from baftd.peers.part import FileRange
+from baftd.peers.patience import ProgressMonitor, TransferTimeouts
 from baftd.settings.addresses import join_address, parse_address
 from baftd.telemetry import get_logger
 from baftd.telemetry.counters import DAEMON_COUNTERS, Counters
-from baftd.telemetry.refusals import Refusals
+from baftd.telemetry.refusals import RejectionLog
 
-__all__ = ["BulkServer", "Ended"]
+__all__ = ["BulkServer", "EndCallback"]
 
 TICK = 0.25
 """Seconds between timeout checks while there are connections or offers."""
 HELLO_TIMEOUT = 5.0
 """Seconds allowed for a connection's HELLO."""
-MOST_CALLERS = 64
+MAX_PENDING = 64
 """Maximum connections awaiting HELLO. The oldest is dropped to admit a new one."""
-MOST_LINES = 16
+MAX_CONNECTIONS = 16
 """Maximum connections per transfer."""
 MAX_OFFERS = 256
 """Maximum open offers per node. Each holds a descriptor and a slot."""
-PIECE = 4 << 20
+SEND_BYTES = 4 << 20
 """Bytes per `sendfile` call, and so between progress updates. With two connections at the minimum rate
 (`TransferTimeouts.rate`) this takes 8 s, which is within the idle timeout.
 """
-SEALED = 256 << 10
+TLS_BUFFER_BYTES = 256 << 10
 """Bytes read and encrypted at a time, small enough to stay in the CPU cache."""
-AGAIN, SPARE = 3, 256 << 20
+MAX_SEND_FACTOR, SEND_ALLOWANCE = 3, 256 << 20
 """An offer ends after sending this multiple of its size, plus an allowance for broken connections."""
 _RESET = struct.pack("ii", 1, 0)
 
-Ended = Callable[[str], None]
+EndCallback = Callable[[str], None]
 """A callback that receives why an offer ended, as a phrase that follows the peer's name, or "" on success."""
 
 
@@ -71,10 +80,10 @@ class _Offer:
     """
 
     ticket: bytes
-    parts: Sequence[Part]
+    parts: Sequence[FileRange]
     starts: Sequence[int]
-    watch: Watch
-    ended: Ended
+    monitor: ProgressMonitor
+    ended: EndCallback
     pace: Callable[[int], object]
     to: str = ""
     """The requesting node."""
@@ -82,21 +91,21 @@ class _Offer:
     """That node's certificate, or empty without TLS."""
     host: str = ""
     """The host that first presented the ticket."""
-    lines: set[socket.socket] = field(default_factory=set)
+    connections: set[socket.socket] = field(default_factory=set)
     left: int = 0
     """Bytes that may still be sent, so that a peer cannot hold the file forever by refetching it."""
     end: str | None = None
 
 
 @dataclass(eq=False)
-class _Caller:
+class _PendingConnection:
     """A connection that has not sent a complete HELLO yet."""
 
-    line: socket.socket
+    sock: socket.socket
     host: str
     since: float
-    said: bytes = b""
-    greeted: bool = False
+    received: bytes = b""
+    handshake_done: bool = False
     """It presented a known node's certificate, or TLS is off."""
     refused: bool = False
     """It was sent a rejection and should close first. Closing from this side could discard the rejection."""
@@ -109,7 +118,7 @@ class BulkServer:
         self,
         listen: str,
         *,
-        patience: Patience | None = None,
+        timeouts: TransferTimeouts | None = None,
         limiter: Callable[[int], float] | None = None,
         counters: Counters | None = None,
         certificate: tls.Certificate | None = None,
@@ -129,7 +138,7 @@ class BulkServer:
             clock: Monotonic seconds.
             random_bytes: Generates tickets.
         """
-        self.patience = patience or Patience()
+        self.timeouts = timeouts or TransferTimeouts()
         self.address = ""
         """The address that peers connect to, set by `start`."""
         self._listen = listen
@@ -140,7 +149,7 @@ class BulkServer:
         self._random_bytes = random_bytes
         self._lock = threading.Lock()
         self._offers: dict[bytes, _Offer] = {}
-        self._callers: dict[_Caller, None] = {}
+        self._pending: dict[_PendingConnection, None] = {}
         self._allowed = allowed
         self._certificates: dict[str, bytes] = {}
         """The latest certificate of each node."""
@@ -151,7 +160,7 @@ class BulkServer:
         self._wake, self._woken = socket.socketpair()
         self._wake.setblocking(False)
         self._log = get_logger("bulk")
-        self._refusals = Refusals(self._log)
+        self._refusals = RejectionLog(self._log)
 
     # ------------------------------------------------------------------ any thread
 
@@ -180,8 +189,8 @@ class BulkServer:
 
     def offer(
         self,
-        parts: Part | Sequence[Part],
-        ended: Ended,
+        parts: FileRange | Sequence[FileRange],
+        ended: EndCallback,
         *,
         to: str = "",
         certificate: bytes = b"",
@@ -208,7 +217,7 @@ class BulkServer:
                 hint="Set bulk_tls to the same value on all nodes.",
             )
         ticket = self._random_bytes(TICKET_BYTES)
-        given = (parts,) if isinstance(parts, Part) else parts
+        given = (parts,) if isinstance(parts, FileRange) else parts
         starts = (0, *accumulate(part.length for part in given))
         descriptors: dict[int, int] = {}
         try:
@@ -220,9 +229,9 @@ class BulkServer:
                     raise Degraded("the daemon is shutting down and no longer sends shards.")
                 if sum(offer.to == to for offer in self._offers.values()) >= MAX_OFFERS:
                     raise TryAgain(f"{to or 'the peer'} has {MAX_OFFERS} offered shards that it has not fetched.")
-                self._believe(to, certificate)
-                monitor = Watch(self.patience, self._clock())
-                left = AGAIN * starts[-1] + SPARE
+                self._trust(to, certificate)
+                monitor = ProgressMonitor(self.timeouts, self._clock())
+                left = MAX_SEND_FACTOR * starts[-1] + SEND_ALLOWANCE
                 self._offers[ticket] = _Offer(ticket, own, starts, monitor, ended, pace, to, certificate, left=left)
                 self._wake_up()
         except BaseException:
@@ -235,7 +244,7 @@ class BulkServer:
         with contextlib.suppress(BlockingIOError):  # The buffer is full, so a wake-up is already pending.
             self._wake.send(b"w")
 
-    def _believe(self, node: str, certificate: bytes) -> None:
+    def _trust(self, node: str, certificate: bytes) -> None:
         """Trust `certificate` for `node`, replacing its previous one."""
         if self.certificate is None or self._certificates.get(node) == certificate:
             return
@@ -269,24 +278,24 @@ class BulkServer:
             selector.register(listener, selectors.EVENT_READ)
             selector.register(self._woken, selectors.EVENT_READ)
             while not self._stop.is_set():
-                ready = selector.select(TICK if self._callers or self._offers else None)
+                ready = selector.select(TICK if self._pending or self._offers else None)
                 for key, _ in ready:
                     if key.fileobj is listener:
                         self._accept(selector, listener)
                     elif key.fileobj is self._woken:
                         self._woken.recv(4096)
-                    elif isinstance(key.data, _Caller) and key.data in self._callers:
+                    elif isinstance(key.data, _PendingConnection) and key.data in self._pending:
                         try:
-                            self._hear(selector, key.data)
+                            self._read_hello(selector, key.data)
                         except Exception:  # noqa: BLE001 - logged; one client must not stop the server
                             self._log.exception("caller_failed", host=key.data.host)
-                            self._hang_up(selector, key.data)
+                            self._disconnect(selector, key.data)
                 self._expire(selector)
-            for caller in list(self._callers):
-                self._hang_up(selector, caller)
+            for caller in list(self._pending):
+                self._disconnect(selector, caller)
 
     def _accept(self, selector: selectors.BaseSelector, listener: socket.socket) -> None:
-        oldest = next(iter(self._callers), None)
+        oldest = next(iter(self._pending), None)
         try:
             sock, address = listener.accept()
         except (BlockingIOError, ConnectionAbortedError):  # The client has already disconnected.
@@ -298,31 +307,31 @@ class BulkServer:
                 self.counters.add("bulk_refused")
                 self._stop.wait(TICK)
             return
-        if len(self._callers) >= MOST_CALLERS and oldest is not None:
-            self._refuse(selector, oldest, f"sent no request, like {MOST_CALLERS - 1} other connections")
+        if len(self._pending) >= MAX_PENDING and oldest is not None:
+            self._refuse(selector, oldest, f"sent no request, like {MAX_PENDING - 1} other connections")
         sock.setblocking(False)
-        caller = _Caller(sock, str(address[0]), self._clock(), greeted=self._tls is None)
-        self._callers[caller] = None
+        caller = _PendingConnection(sock, str(address[0]), self._clock(), handshake_done=self._tls is None)
+        self._pending[caller] = None
         selector.register(sock, selectors.EVENT_READ, caller)
 
-    def _hear(self, selector: selectors.BaseSelector, caller: _Caller) -> None:
+    def _read_hello(self, selector: selectors.BaseSelector, caller: _PendingConnection) -> None:
         """Read from a pending connection: the TLS handshake, if enabled, and then HELLO."""
         try:
             if caller.refused:
-                if not socket.socket.recv(caller.line, 4096):
-                    self._hang_up(selector, caller)
+                if not socket.socket.recv(caller.sock, 4096):
+                    self._disconnect(selector, caller)
                 return
-            if not caller.greeted and not self._greet(selector, caller):
+            if not caller.handshake_done and not self._handshake(selector, caller):
                 return
-            while len(caller.said) < HELLO_BYTES:
-                data = caller.line.recv(HELLO_BYTES - len(caller.said))
-                if not data and not caller.said:  # A reachability probe.
-                    self._hang_up(selector, caller)
+            while len(caller.received) < HELLO_BYTES:
+                data = caller.sock.recv(HELLO_BYTES - len(caller.received))
+                if not data and not caller.received:  # A reachability probe.
+                    self._disconnect(selector, caller)
                     return
                 if not data:
                     self._refuse(selector, caller, "disconnected before completing its request")
                     return
-                caller.said += data
+                caller.received += data
         except (BlockingIOError, ssl.SSLWantReadError):
             return
         except ssl.SSLError as error:
@@ -333,28 +342,28 @@ class BulkServer:
             return
         self._admit(selector, caller)
 
-    def _greet(self, selector: selectors.BaseSelector, caller: _Caller) -> bool:
+    def _handshake(self, selector: selectors.BaseSelector, caller: _PendingConnection) -> bool:
         """Continue the TLS handshake. Return True once it is complete."""
-        if not isinstance(caller.line, ssl.SSLSocket):
-            first = caller.line.recv(1, socket.MSG_PEEK)
+        if not isinstance(caller.sock, ssl.SSLSocket):
+            first = caller.sock.recv(1, socket.MSG_PEEK)
             if first != bytes([tls.RECORD]):
                 why = "is not encrypted, but bulk_tls is on here: it must have the same value on all nodes"
                 self._refuse(selector, caller, why, bytes([Answer.ENCRYPTED]))
                 return False
             assert self._tls is not None
-            plain = caller.line
-            caller.line = self._tls.wrap_socket(plain, server_side=True, do_handshake_on_connect=False)
+            plain = caller.sock
+            caller.sock = self._tls.wrap_socket(plain, server_side=True, do_handshake_on_connect=False)
             selector.unregister(plain)
-            selector.register(caller.line, selectors.EVENT_READ, caller)
-        caller.line.do_handshake()
-        caller.greeted = True
+            selector.register(caller.sock, selectors.EVENT_READ, caller)
+        caller.sock.do_handshake()
+        caller.handshake_done = True
         return True
 
-    def _admit(self, selector: selectors.BaseSelector, caller: _Caller) -> None:
+    def _admit(self, selector: selectors.BaseSelector, caller: _PendingConnection) -> None:
         """Start a sender thread for the connection if its ticket is valid."""
-        ticket, sock = ticket_of(caller.said), caller.line
+        ticket, sock = parse_hello(caller.received), caller.sock
         if ticket is None:
-            if caller.said[0] == tls.RECORD:
+            if caller.received[0] == tls.RECORD:
                 why = "is encrypted, but bulk_tls is off here: it must have the same value on all nodes"
                 self._refuse(selector, caller, why, NO_TLS)
             else:
@@ -369,8 +378,8 @@ class BulkServer:
                 why = f"has the ticket of node {offer.to} but a different certificate"
             elif offer.host not in ("", caller.host):
                 why = f"has the ticket of node {offer.to}, which {offer.host} has already presented"
-            elif len(offer.lines) >= MOST_LINES:
-                why = f"exceeds the limit of {MOST_LINES} connections per ticket"
+            elif len(offer.connections) >= MAX_CONNECTIONS:
+                why = f"exceeds the limit of {MAX_CONNECTIONS} connections per ticket"
             else:
                 sender = threading.Thread(target=self._serve, args=(offer, sock), name="baftd-send", daemon=True)
                 try:
@@ -380,38 +389,40 @@ class BulkServer:
                 else:
                     self._senders.add(sender)
                     selector.unregister(sock)
-                    del self._callers[caller]
+                    del self._pending[caller]
                     offer.host = caller.host
-                    offer.lines.add(sock)
-                    offer.watch.moved(0, self._clock())
+                    offer.connections.add(sock)
+                    offer.monitor.record_progress(0, self._clock())
                     return
         self._refuse(selector, caller, why, answer)
 
-    def _refuse(self, selector: selectors.BaseSelector, caller: _Caller, why: str, answer: bytes = b"") -> None:
+    def _refuse(
+        self, selector: selectors.BaseSelector, caller: _PendingConnection, why: str, answer: bytes = b""
+    ) -> None:
         """Reject a connection. `why` is a phrase that follows "a connection from <host>"."""
         if not caller.refused:
-            self._count(f"a connection from {caller.host}", f"{why}.")
+            self._record_refusal(f"a connection from {caller.host}", f"{why}.")
             if answer:
                 with contextlib.suppress(OSError):  # The client is no longer waiting for the answer.
-                    caller.line.send(answer)
-                    socket.socket.shutdown(caller.line, socket.SHUT_WR)
+                    caller.sock.send(answer)
+                    socket.socket.shutdown(caller.sock, socket.SHUT_WR)
                     caller.refused = True
                     return
-        self._hang_up(selector, caller)
+        self._disconnect(selector, caller)
 
-    def _count(self, who: str, why: str) -> None:
+    def _record_refusal(self, who: str, why: str) -> None:
         self.counters.add("bulk_refused")
         with self._lock:
-            self._refusals.tell("bulk", who, why)
+            self._refusals.record("bulk", who, why)
 
-    def _hang_up(self, selector: selectors.BaseSelector, caller: _Caller) -> None:
-        selector.unregister(caller.line)
-        del self._callers[caller]
-        caller.line.close()
+    def _disconnect(self, selector: selectors.BaseSelector, caller: _PendingConnection) -> None:
+        selector.unregister(caller.sock)
+        del self._pending[caller]
+        caller.sock.close()
 
     def _expire(self, selector: selectors.BaseSelector) -> None:
         now = self._clock()
-        for caller in [pending for pending in self._callers if now - pending.since >= HELLO_TIMEOUT]:
+        for caller in [pending for pending in self._pending if now - pending.since >= HELLO_TIMEOUT]:
             self._refuse(selector, caller, f"sent no request within {HELLO_TIMEOUT:g} s")
         with self._lock:
             late = [(offer, problem) for offer in self._offers.values() if (problem := self._problem(offer, now))]
@@ -419,7 +430,7 @@ class BulkServer:
             self._end(offer, problem)
 
     def _problem(self, offer: _Offer, now: float) -> str:
-        return offer.watch.problem(now) if self._allowed(offer.to) else "is no longer authorized"
+        return offer.monitor.problem(now) if self._allowed(offer.to) else "is no longer authorized"
 
     # ------------------------------------------------------------------ ending offers
 
@@ -429,81 +440,81 @@ class BulkServer:
                 return
             offer.end = why
             del self._offers[offer.ticket]
-            for sock in offer.lines:
+            for sock in offer.connections:
                 with contextlib.suppress(OSError):  # The peer closed it first.
                     # Wake the sender thread. Do not use `SSLSocket.shutdown`: it drops the encryption first, so data
                     # that the thread sends meanwhile would go out in plaintext.
                     socket.socket.shutdown(sock, socket.SHUT_RDWR)
-            unused = not offer.lines
+            unused = not offer.connections
         if unused:
-            self._let_go(offer, why)
+            self._release(offer, why)
 
-    def _let_go(self, offer: _Offer, why: str) -> None:
+    def _release(self, offer: _Offer, why: str) -> None:
         for descriptor in {part.fd for part in offer.parts}:
             os.close(descriptor)
         offer.ended(why)
 
     # ------------------------------------------------------------------ sender threads
 
-    def _serve(self, offer: _Offer, line: socket.socket) -> None:
+    def _serve(self, offer: _Offer, sock: socket.socket) -> None:
         try:
-            line.setblocking(True)
-            line.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            line.sendall(bytes([Answer.READY]))
-            self._answer(offer, line)
+            sock.setblocking(True)
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            sock.sendall(bytes([Answer.READY]))
+            self._serve_requests(offer, sock)
         except OSError:
             # The connection broke. The peer reconnects, or the offer times out. Unsent data still refers to the file's
             # pages, so discard it instead of sending it later.
-            line.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
         finally:
             with self._lock:
-                offer.lines.discard(line)
-                end = offer.end if not offer.lines else None
-            line.close()
+                offer.connections.discard(sock)
+                end = offer.end if not offer.connections else None
+            sock.close()
             if end is not None:
-                self._let_go(offer, end)
+                self._release(offer, end)
             self._senders.discard(threading.current_thread())
 
-    def _answer(self, offer: _Offer, line: socket.socket) -> None:
-        while len(request := _next_request(line)) == REQUEST.size:
+    def _serve_requests(self, offer: _Offer, sock: socket.socket) -> None:
+        while len(request := _next_request(sock)) == REQUEST.size:
             offset, length = REQUEST.unpack(request)
             if length == 0:
                 self._end(offer, "" if request == HAS_ALL else "canceled the transfer")
                 return
-            if length > MOST_ASKED or offset + length > offer.starts[-1]:
+            if length > MAX_REQUEST_BYTES or offset + length > offer.starts[-1]:
                 wanted = f"{length} bytes at {offset} of {offer.starts[-1]}"
-                self._count(f"node {offer.to} ({offer.host})", f"requested data outside the offer: {wanted}.")
+                self._record_refusal(f"node {offer.to} ({offer.host})", f"requested data outside the offer: {wanted}.")
                 return
-            if not self._send(offer, line, offset, length):
+            if not self._send(offer, sock, offset, length):
                 self._end(offer, "could not fetch all data: the file was truncated")
                 return
 
-    def _send(self, offer: _Offer, line: socket.socket, offset: int, length: int) -> bool:
+    def _send(self, offer: _Offer, sock: socket.socket, offset: int, length: int) -> bool:
         """Send a range. Return False if a file ended before the range did."""
-        buffer = memoryview(bytearray(min(SEALED, length))) if isinstance(line, ssl.SSLSocket) else None
+        buffer = memoryview(bytearray(min(TLS_BUFFER_BYTES, length))) if isinstance(sock, ssl.SSLSocket) else None
         end, number = offset + length, bisect_right(offer.starts, offset) - 1
         while offset < end:
             while offset >= offer.starts[number + 1]:
                 number += 1
             part = offer.parts[number]
-            piece = min(PIECE, end - offset, offer.starts[number + 1] - offset)
+            piece = min(SEND_BYTES, end - offset, offer.starts[number + 1] - offset)
             offer.pace(piece)
             wait = self._limiter(piece) if self._limiter is not None else 0.0
             if wait > 0:
                 with self._lock:
-                    offer.watch.paused(wait)
+                    offer.monitor.paused(wait)
                 self._stop.wait(wait)
             at = part.offset + offset - offer.starts[number]
             if buffer is None:
-                sent = os.sendfile(line.fileno(), part.fd, at, piece)
+                sent = os.sendfile(sock.fileno(), part.fd, at, piece)
             else:
                 sent = os.preadv(part.fd, [buffer[:piece]], at)
-                line.sendall(buffer[:sent])
+                sock.sendall(buffer[:sent])
             if sent == 0:
                 return False
             offset += sent
             with self._lock:
-                offer.watch.moved(sent, self._clock())
+                offer.monitor.record_progress(sent, self._clock())
                 offer.left -= sent
             self.counters.add("bulk_sent", sent)
             if offer.left < 0:
@@ -511,9 +522,9 @@ class BulkServer:
         return True
 
 
-def _next_request(line: socket.socket) -> bytes:
+def _next_request(sock: socket.socket) -> bytes:
     """Read one request. A short result means that the peer has disconnected."""
     request = b""
-    while len(request) < REQUEST.size and (data := line.recv(REQUEST.size - len(request))):
+    while len(request) < REQUEST.size and (data := sock.recv(REQUEST.size - len(request))):
         request += data
     return request

@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 from baftd.errors import UsageError
 from baftd.syscalls import memfd_create
 
-__all__ = ["RECORD", "Certificate", "context", "make_certificate", "receive", "refusal"]
+__all__ = ["RECORD", "Certificate", "context", "make_certificate", "permanent_failure", "receive"]
 
 RECORD = 0x16
 """The first byte of a TLS handshake."""
@@ -85,7 +85,7 @@ def context(own: Certificate, others: Iterable[bytes], *, server: bool) -> ssl.S
     return ssl_context
 
 
-def refusal(error: ssl.SSLError) -> str:
+def permanent_failure(error: ssl.SSLError) -> str:
     """Describe a non-retryable error as a phrase that follows the peer's name. Return "" if a retry may succeed."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return "presented a different certificate than it announced: another daemon is listening there"
@@ -93,17 +93,17 @@ def refusal(error: ssl.SSLError) -> str:
     return next((words for name, words in _REASONS.items() if reason.endswith(name)), "")
 
 
-def receive(line: socket.socket, piece: memoryview, within: float) -> int:
+def receive(sock: socket.socket, piece: memoryview, timeout: float) -> int:
     """Read into `piece` for up to `timeout` seconds. Return the byte count, or 0 at the end of the stream.
 
     `sock` must be a TLS socket with a timeout. Each read returns at most 16 KiB. Raises `BlockingIOError` if no data
     arrived.
     """
-    until = time.monotonic() + within
+    until = time.monotonic() + timeout
     done = 0
     while done < len(piece):
         try:
-            got = line.recv_into(piece[done:])
+            got = sock.recv_into(piece[done:])
         except TimeoutError:
             got = -1
         if got <= 0:

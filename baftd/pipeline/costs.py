@@ -24,22 +24,22 @@ from math import hypot, sqrt
 from baftd.pipeline.interference import SecondCost
 from baftd.pipeline.ladder import SecondCosts
 
-__all__ = ["Belief", "Paired", "believe"]
+__all__ = ["Belief", "CostEstimate", "Paired", "believe", "estimate_costs"]
 
 MODEL_ERROR = 0.3
 """Relative error of the operation-based cost. It ignores communication and assumes that ranks that are slowed at the
 same time are slowed equally.
 """
-FADES = 256
+HALF_LIFE_STEPS = 256
 """Half-life of a carried-over estimate, in steps."""
-LEAST_ERROR = 0.01
+MIN_ERROR = 0.01
 """Minimum error of the operation-based cost, in seconds per second of copying."""
 PAIRED_ERROR = 5e-4
 """Minimum error of a paired-step measurement, as a fraction of the step time."""
 
 
 @dataclass(frozen=True)
-class Belief:
+class CostEstimate:
     """Step time lost per second of copying inside and outside copy windows, with standard errors.
 
     The defaults are the prior. On two busy cores, copying 1 GB per rank cost 0.13 when gated by windows and 0.4 when
@@ -59,10 +59,10 @@ class Belief:
         """Return the costs for planning, clamped at zero because a negative cost can only be noise."""
         return SecondCosts(max(0.0, self.inside), max(0.0, self.outside), max(0.0, self.fixed))
 
-    def carried(self) -> Belief:
+    def carried(self) -> CostEstimate:
         """Return this estimate as a prior for another copy strategy, with errors at least as large as the defaults."""
-        prior = Belief()
-        return Belief(
+        prior = CostEstimate()
+        return CostEstimate(
             self.inside,
             max(prior.inside_error, self.inside_error),
             self.outside,
@@ -71,12 +71,12 @@ class Belief:
             max(prior.fixed_error, self.fixed_error),
         )
 
-    def faded(self, steps: int) -> Belief:
+    def faded(self, steps: int) -> CostEstimate:
         """Return this estimate decayed toward the default prior, with a half-life of `HALF_LIFE_STEPS`.
 
         Without decay, a strategy that was expensive once would never be tried again.
         """
-        prior, weight = Belief(), 0.5 ** (max(0, steps) / FADES)
+        prior, weight = CostEstimate(), 0.5 ** (max(0, steps) / HALF_LIFE_STEPS)
         return replace(
             self,
             inside=prior.inside + weight * (self.inside - prior.inside),
@@ -102,12 +102,12 @@ class Paired:
     outside: float
 
 
-def believe(
-    guess: Belief, inside: SecondCost | None, outside: SecondCost | None, paired: Paired | None, step: float
-) -> Belief:
+def estimate_costs(
+    guess: CostEstimate, inside: SecondCost | None, outside: SecondCost | None, paired: Paired | None, step: float
+) -> CostEstimate:
     """Combine the prior `guess` with the operation and paired-step measurements. `step` is the step time in seconds."""
-    inner, inner_error = _with(guess.inside, guess.inside_error, inside)
-    outer, outer_error = _with(guess.outside, guess.outside_error, outside)
+    inner, inner_error = _combine(guess.inside, guess.inside_error, inside)
+    outer, outer_error = _combine(guess.outside, guess.outside_error, outside)
     fixed, fixed_error = guess.fixed, guess.fixed_error
     if paired is not None:
         noise = max(paired.error, PAIRED_ERROR * step) ** 2
@@ -123,14 +123,19 @@ def believe(
         inner_error *= sqrt(max(0.0, 1 - gain_inner * paired.inside))
         outer_error *= sqrt(max(0.0, 1 - gain_outer * paired.outside))
         fixed_error *= sqrt(max(0.0, 1 - gain_fixed))
-    return Belief(inner, inner_error, outer, outer_error, fixed, fixed_error)
+    return CostEstimate(inner, inner_error, outer, outer_error, fixed, fixed_error)
 
 
-def _with(value: float, error: float, seen: SecondCost | None) -> tuple[float, float]:
+def _combine(value: float, error: float, measured: SecondCost | None) -> tuple[float, float]:
     """Update a prior value and its error with an operation-based measurement."""
-    if seen is None:
+    if measured is None:
         return value, error
-    variance = seen.error**2 + LEAST_ERROR**2
+    variance = measured.error**2 + MIN_ERROR**2
     weight = error**2 / (error**2 + variance)
-    value += weight * (seen.value - value)
+    value += weight * (measured.value - value)
     return value, hypot(error * sqrt(1 - weight), MODEL_ERROR * value)
+
+
+# Names from release 0.1.0, kept for compatibility.
+Belief = CostEstimate
+believe = estimate_costs

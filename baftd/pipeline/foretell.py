@@ -14,9 +14,9 @@ from baftd.pipeline.operations import Operation, Schedule, StageTimes, Timeline,
 from baftd.pipeline.simulate import simulate
 from baftd.pipeline.timeline import Step
 
-__all__ = ["capped", "clock_gaps", "foretold", "times_of"]
+__all__ = ["cap_windows", "capped", "clock_gaps", "foretold", "predict_timeline", "times_of"]
 
-MOST = 20_000
+MAX_OPERATIONS = 20_000
 """Largest schedule, in operations, that is simulated. Larger ones would block the caller for too long."""
 
 
@@ -27,9 +27,9 @@ def times_of(schedule: Schedule, stages: Mapping[int, StageTimes]) -> tuple[Stag
     return tuple(stages[stage] for stage in range(schedule.stages))
 
 
-def foretold(schedule: Schedule, stages: Mapping[int, StageTimes], barrier: bool) -> Timeline | None:
+def predict_timeline(schedule: Schedule, stages: Mapping[int, StageTimes], barrier: bool) -> Timeline | None:
     """Simulate one step. Return None if a stage's times are missing, or the schedule is too large or invalid."""
-    if sum(len(order) for order in schedule.order) > MOST:
+    if sum(len(order) for order in schedule.order) > MAX_OPERATIONS:
         return None
     times = times_of(schedule, stages)
     if times is None:
@@ -40,7 +40,7 @@ def foretold(schedule: Schedule, stages: Mapping[int, StageTimes], barrier: bool
         return None  # The adapter reported a schedule that cannot run, so rely on measurements.
 
 
-def capped(step: Step, line: Timeline, place: int) -> tuple[float, ...]:
+def cap_windows(step: Step, line: Timeline, place: int) -> tuple[float, ...]:
     """Return the seconds of each window of `step`, capped at its gap in timeline `line` for pipeline rank `place`."""
     gaps: dict[Operation | None, float] = {}
     for gap in line.gaps(place):
@@ -74,7 +74,7 @@ def clock_gaps(
         The (begin, end) of each gap, in seconds after the step boundary.
     """
     unit = StageTimes(forward=1.0, backward=2.0, input_grad=1.0, weight_grad=1.0)
-    timeline = foretold(schedule, dict.fromkeys(range(schedule.stages), unit), barrier=True)
+    timeline = predict_timeline(schedule, dict.fromkeys(range(schedule.stages), unit), barrier=True)
     if timeline is None or timeline.period <= 0:
         return ()
     gaps = timeline.gaps(place)
@@ -90,3 +90,8 @@ def clock_gaps(
         end, scaled_end = gap.end, begin + gap.seconds * (rest_scale if gap.before is None else wait_scale)
         spans.append((begin, scaled_end))
     return tuple(spans)
+
+
+# Names from release 0.1.0, kept for compatibility.
+foretold = predict_timeline
+capped = cap_windows

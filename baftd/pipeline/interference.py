@@ -28,15 +28,15 @@ from baftd.pipeline.timeline import Span, Step, merged
 
 __all__ = ["Interference", "SecondCost"]
 
-_KEPT = 65
+_HISTORY = 65
 """History length, both for step samples and for the durations of each operation."""
-_LEAST_KNOWN = 3
+_MIN_BASELINE_RUNS = 3
 """Undisturbed runs needed to establish an operation's baseline."""
-_FEWEST = 4
+_MIN_STEPS = 4
 """Steps needed for an estimate."""
-_TOUCHED = 0.01
+_MAX_OVERLAP = 0.01
 """An operation counts as undisturbed if copying overlaps at most this fraction of it."""
-_MOST_OPERATIONS = 1 << 17
+_MAX_OPERATIONS = 1 << 17
 
 
 class SecondCost(NamedTuple):
@@ -51,14 +51,14 @@ class Interference:
     """Estimates the cost of copying from the operations of all ranks on a node."""
 
     def __init__(self) -> None:
-        self._usual: dict[tuple[int, Operation], deque[float]] = {}
+        self._baselines: dict[tuple[int, Operation], deque[float]] = {}
         self._samples: dict[EventKind, deque[float]] = {
-            EventKind.COPY_INSIDE: deque(maxlen=_KEPT),
-            EventKind.COPY_OUTSIDE: deque(maxlen=_KEPT),
+            EventKind.COPY_INSIDE: deque(maxlen=_HISTORY),
+            EventKind.COPY_OUTSIDE: deque(maxlen=_HISTORY),
         }
-        self._seen = dict.fromkeys(self._samples, 0)
+        self._sample_step = dict.fromkeys(self._samples, 0)
         """Step of the newest sample."""
-        self._known = dict.fromkeys(self._samples, 0)
+        self._baseline_runs = dict.fromkeys(self._samples, 0)
         """Smallest number of baseline runs among the operations that overlapped the last copy."""
 
     def add(self, steps: Sequence[Step]) -> None:
@@ -68,11 +68,11 @@ class Interference:
         base = min(step.begun for step in steps)
         number = steps[0].step
         for kind, samples in self._samples.items():
-            if number - self._seen[kind] > FORGOTTEN:
+            if number - self._sample_step[kind] > FORGOTTEN:
                 samples.clear()
         shifts = [(step.begun - base) * 1e-9 for step in steps]
         copies = {
-            kind: _Cover(
+            kind: _SpanIndex(
                 (shift + span.begin, shift + span.end)
                 for step, shift in zip(steps, shifts, strict=True)
                 for span in step.copying
@@ -89,70 +89,70 @@ class Interference:
             for operation, begin, end in step.operations:
                 begin, end = begin + shift, end + shift
                 computing.append((begin, end))
-                overlap = {kind: cover.of(begin, end) for kind, cover in copies.items()}
-                self._operation((step.rank, operation), end - begin, overlap, lost, measured, overlapped, runs)
+                overlap = {kind: cover.overlap(begin, end) for kind, cover in copies.items()}
+                self._add_operation((step.rank, operation), end - begin, overlap, lost, measured, overlapped, runs)
         busy = merged(computing)
         for kind, samples in self._samples.items():
             copied = sum(step.copied_seconds(kind) for step in steps) / len(steps)
             if copied <= 0 or not busy:
                 continue
-            if overlapped[kind] < _TOUCHED * copied:
-                self._seen[kind] = number
+            if overlapped[kind] < _MAX_OVERLAP * copied:
+                self._sample_step[kind] = number
                 samples.append(0.0)  # No computation overlapped the copy.
-                self._known[kind] = _KEPT
+                self._baseline_runs[kind] = _HISTORY
             elif measured[kind] >= overlapped[kind] / 2:
-                concurrent = sum(copies[kind].of(begin, end) for begin, end in busy)
-                self._seen[kind] = number
+                concurrent = sum(copies[kind].overlap(begin, end) for begin, end in busy)
+                self._sample_step[kind] = number
                 samples.append(lost[kind] / measured[kind] * concurrent / copied)
-                self._known[kind] = runs.get(kind, 0)
+                self._baseline_runs[kind] = runs.get(kind, 0)
 
-    def _operation(
+    def _add_operation(
         self,
-        which: tuple[int, Operation],
+        key: tuple[int, Operation],
         seconds: float,
-        beside: dict[EventKind, float],
+        overlap: dict[EventKind, float],
         lost: dict[EventKind, float],
-        known: dict[EventKind, float],
-        met: dict[EventKind, float],
+        measured: dict[EventKind, float],
+        overlapped: dict[EventKind, float],
         runs: dict[EventKind, int],
     ) -> None:
         """Add an undisturbed operation to its baseline, or accumulate the slowdown of one that overlapped a copy."""
-        baseline = self._usual.get(which)
-        total_overlap = sum(beside.values())
-        if total_overlap <= _TOUCHED * seconds:
+        baseline = self._baselines.get(key)
+        total_overlap = sum(overlap.values())
+        if total_overlap <= _MAX_OVERLAP * seconds:
             if baseline is None:
-                if len(self._usual) >= _MOST_OPERATIONS:
+                if len(self._baselines) >= _MAX_OPERATIONS:
                     return
-                baseline = self._usual[which] = deque(maxlen=_KEPT)
+                baseline = self._baselines[key] = deque(maxlen=_HISTORY)
             baseline.append(seconds)
             return
-        for kind, share in beside.items():
-            met[kind] += share
-        if baseline is None or len(baseline) < _LEAST_KNOWN:
+        for kind, share in overlap.items():
+            overlapped[kind] += share
+        if baseline is None or len(baseline) < _MIN_BASELINE_RUNS:
             return
         loss = seconds - median(baseline)
-        for kind, share in beside.items():
+        for kind, share in overlap.items():
             if share > 0:
-                runs[kind] = min(runs.get(kind, _KEPT), len(baseline))
-            known[kind] += share
+                runs[kind] = min(runs.get(kind, _HISTORY), len(baseline))
+            measured[kind] += share
             lost[kind] += loss * share / total_overlap
 
     def cost(self, kind: EventKind) -> SecondCost | None:
         """Return the cost of COPY_INSIDE or COPY_OUTSIDE, or None if there are too few samples or no operations."""
         samples = self._samples[kind]
-        if len(samples) < _FEWEST:
+        if len(samples) < _MIN_STEPS:
             return None
         value, error = median_and_error(samples)
         # The baselines are as noisy as the samples, so widen the error according to the number of baseline runs.
-        return SecondCost(value, error * sqrt(1 + len(samples) / max(1, self._known[kind])), len(samples))
+        return SecondCost(value, error * sqrt(1 + len(samples) / max(1, self._baseline_runs[kind])), len(samples))
 
     def forget(self, rank: int) -> None:
         """Discard the baselines of a rank that left or was reconfigured."""
-        for key in [candidate for candidate in self._usual if candidate[0] == rank]:
-            del self._usual[key]
+        for key in [candidate for candidate in self._baselines if candidate[0] == rank]:
+            del self._baselines[key]
 
 
-class _Cover:
+class _SpanIndex:
     """A set of time spans that answers overlap queries in O(log n)."""
 
     def __init__(self, spans: Iterable[Span]) -> None:
@@ -167,6 +167,6 @@ class _Cover:
         begin, end = self.spans[at - 1]
         return self._before[at - 1] + min(moment, end) - begin
 
-    def of(self, begin: float, end: float) -> float:
+    def overlap(self, begin: float, end: float) -> float:
         """Return the seconds of [begin, end] that the spans cover."""
         return self._until(end) - self._until(begin)

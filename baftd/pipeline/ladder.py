@@ -29,8 +29,8 @@ from dataclasses import dataclass, field
 from statistics import median_low
 
 from baftd.pipeline.interval import Interval, steps_for
-from baftd.pipeline.pacing import RankFacts, RankPlan, copy_plan, expected_left, pace_for, spend_needed, sure_bytes
-from baftd.pipeline.profile import low
+from baftd.pipeline.pacing import RankPlan, RankStats, copy_plan, expected_left, pace_for, spend_needed, sure_bytes
+from baftd.pipeline.profile import low_percentile
 
 __all__ = ["HEADROOM", "RUNGS", "Budget", "Choice", "Option", "SecondCosts", "choose", "job_step", "options"]
 
@@ -39,7 +39,7 @@ HEADROOM = 0.8
 """Fraction of the budget that plans target. The rest covers effects that are not modeled."""
 NEGLIGIBLE = 0.01
 """A remainder of at most this fraction of a snapshot still counts as fitting in the windows."""
-TOLERANT = 4
+HYSTERESIS = 4
 """Multiplier on `NEGLIGIBLE` for a rank that already uses the windows strategy."""
 DEVICE_LATENCY = 50e-6
 """Fixed cost of staging in device memory (kernel launch and event), in seconds."""
@@ -131,7 +131,7 @@ def job_step(steps: Sequence[float]) -> float:
     return median_low([seconds for seconds in steps if seconds > 0] or [0.0])
 
 
-def options(facts: RankFacts, costs: SecondCosts) -> tuple[Option, ...]:
+def options(facts: RankStats, costs: SecondCosts) -> tuple[Option, ...]:
     """Return the strategies available to a rank, in order of preference.
 
     The current strategy has a looser threshold, so that small changes do not cause a switch.
@@ -148,13 +148,13 @@ def options(facts: RankFacts, costs: SecondCosts) -> tuple[Option, ...]:
         available.append(Option(rung, plan, cost, inside, outside, waited, fence, spend))
 
     left = expected_left(facts, spend)
-    if left <= NEGLIGIBLE * facts.bytes * (TOLERANT if facts.rung in ("windows", "divided") else 1):
+    if left <= NEGLIGIBLE * facts.bytes * (HYSTERESIS if facts.rung in ("windows", "divided") else 1):
         rung = "divided" if facts.held_bytes > max(facts.bytes, sure_bytes(facts, facts.spend)) else "windows"
         offer(rung, copy_plan(facts, spend, rung), facts.bytes - left, 0.0, left / facts.alone)
     excess = max(facts.bytes - reliable, int(NEGLIGIBLE * facts.bytes) if facts.rung == "overlap" else 0)
     if excess > 0:
         pace = pace_for(excess, facts)
-        computing = max(0.0, facts.step - low(facts.usable))
+        computing = max(0.0, facts.step - low_percentile(facts.usable))
         # Both paths copy until the snapshot is done, so overlapped bytes reduce what the windows must copy.
         carried = min(float(excess), pace * computing)
         late = expected_left(facts, spend, carried)
@@ -170,7 +170,7 @@ def options(facts: RankFacts, costs: SecondCosts) -> tuple[Option, ...]:
 
 
 def choose(
-    ranks: Sequence[RankFacts],
+    ranks: Sequence[RankStats],
     budget: Budget,
     costs: SecondCosts,
     fixed: Interval,

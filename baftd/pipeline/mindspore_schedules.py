@@ -33,25 +33,25 @@ def seq_pipe(rank: int, ranks: int, micro: int, chunks: int, pieces: int) -> Ite
 
 def seq_vpp(rank: int, ranks: int, micro: int, chunks: int, pieces: int) -> Iterator[Operation]:
     """Yield MindSpore's "seqvpp" order. A round has `ranks` pieces, not micro-batches, to keep fewer activations."""
-    return _in_rounds(rank, ranks, _rounds(micro, _each(ranks, pieces)), chunks, pieces, 2)
+    return _in_rounds(rank, ranks, _rounds(micro, _round_size(ranks, pieces)), chunks, pieces, 2)
 
 
 def seq_smart_vpp(rank: int, ranks: int, micro: int, chunks: int, pieces: int) -> Iterator[Operation]:
     """Yield MindSpore's "seqsmartvpp" order: "seqvpp" with half the warm-up lead between adjacent ranks."""
-    return _in_rounds(rank, ranks, _rounds(micro, _each(ranks, pieces)), chunks, pieces, 1)
+    return _in_rounds(rank, ranks, _rounds(micro, _round_size(ranks, pieces)), chunks, pieces, 1)
 
 
-def _each(ranks: int, pieces: int) -> int:
+def _round_size(ranks: int, pieces: int) -> int:
     """Return the number of micro-batches in a round of `ranks` pieces."""
     if pieces > ranks:
         raise UsageError(f"this schedule needs at least {pieces} ranks for a sequence in {pieces} pieces, got {ranks}.")
     return ranks // pieces
 
 
-def _rounds(micro: int, each: int) -> list[int]:
+def _rounds(micro: int, size: int) -> list[int]:
     """Return the round sizes for rounds of about `size` micro-batches. Earlier rounds take the remainder."""
-    base, rest = divmod(micro, max(1, micro // each))
-    return [base + (index < rest) for index in range(max(1, micro // each))]
+    base, rest = divmod(micro, max(1, micro // size))
+    return [base + (index < rest) for index in range(max(1, micro // size))]
 
 
 def _in_rounds(

@@ -297,8 +297,8 @@ KINDS = (
     EventKind.REDUCE,
 )
 """Operation kinds in cost-table order. A node's `cost` is `stage * len(KINDS) + KINDS.index(kind)`."""
-_PLACE = {kind: index for index, kind in enumerate(KINDS)}
-_HANDS_ON = {EventKind.FORWARD: False, EventKind.BACKWARD: True, EventKind.INPUT_GRAD: True}
+_KIND_INDEX = {kind: index for index, kind in enumerate(KINDS)}
+_SENDS_BACKWARD = {EventKind.FORWARD: False, EventKind.BACKWARD: True, EventKind.INPUT_GRAD: True}
 _NONE = -1
 
 
@@ -339,32 +339,32 @@ class _Send(NamedTuple):
     message: _Message
 
 
-class _Ask(NamedTuple):
+class _PostRecv(NamedTuple):
     """Post a receive."""
 
     message: _Message
 
 
-class _Over(NamedTuple):
+class _WaitSend(NamedTuple):
     """Wait until a sent message has arrived."""
 
     message: _Message
 
 
-_Action = _Run | _Send | _Ask | _Over
+_Action = _Run | _Send | _PostRecv | _WaitSend
 
 
 @dataclass
-class _Rank:
+class _RankCursor:
     """A rank's position in its sequence of actions."""
 
     number: int
     actions: Iterator[_Action]
-    at: int
+    node: int
     """The rank's latest node."""
     nodes: array[int] = field(default_factory=lambda: array("i"))
     done: set[Operation] = field(default_factory=set)
-    held: _Run | _Over | None = None
+    blocked_on: _Run | _WaitSend | None = None
     """The action that the rank is blocked on."""
 
 
@@ -378,9 +378,9 @@ class _Linker:
 
     def __init__(self, schedule: Schedule) -> None:
         self._schedule = schedule
-        self._previous, self._next = _neighbours(schedule)
+        self._previous, self._next = _neighbors(schedule)
         self._sent: dict[_Message, int] = {}
-        self._asked: dict[_Message, int] = {}
+        self._posted: dict[_Message, int] = {}
         self._waiting: dict[_Message, int] = {}
         ranks = schedule.ranks
         self._before = array("i", [_NONE] * ranks)
@@ -389,55 +389,55 @@ class _Linker:
         self._cost = array("i", [_NONE] * ranks)
 
     def link(self) -> Links:
-        ranks = [_Rank(rank, self._actions(rank), rank) for rank in range(self._schedule.ranks)]
+        ranks = [_RankCursor(rank, self._actions(rank), rank) for rank in range(self._schedule.ranks)]
         ready = list(reversed(ranks))
         while ready:
             rank = ready.pop()
-            for message in self._walk(rank):
+            for message in self._advance(rank):
                 woken = self._waiting.pop(message, None)
                 if woken is not None:
                     ready.append(ranks[woken])
         if self._waiting:
-            raise self._stuck(ranks)
+            raise self._deadlock_error(ranks)
         return Links(
             self._before,
             self._sender,
             self._asker,
             self._cost,
             tuple(rank.nodes for rank in ranks),
-            tuple(rank.at for rank in ranks),
+            tuple(rank.node for rank in ranks),
         )
 
-    def _walk(self, rank: _Rank) -> list[_Message]:
+    def _advance(self, rank: _RankCursor) -> list[_Message]:
         """Advance a rank until it blocks or finishes. Return the messages that may unblock other ranks."""
         messages: list[_Message] = []
         free = self._schedule.sends is Sends.FREE
         while True:
-            action = rank.held or next(rank.actions, None)
-            rank.held = None
+            action = rank.blocked_on or next(rank.actions, None)
+            rank.blocked_on = None
             if action is None:
                 return messages
             if isinstance(action, _Send):
-                self._sent[action.message] = rank.at
+                self._sent[action.message] = rank.node
                 messages.append(action.message)
                 continue
-            if isinstance(action, _Ask):
-                self._asked[action.message] = rank.at
+            if isinstance(action, _PostRecv):
+                self._posted[action.message] = rank.node
                 messages.append(action.message)
                 continue
-            needs, ready = (action.needs, self._sent) if isinstance(action, _Run) else (action.message, self._asked)
+            needs, ready = (action.needs, self._sent) if isinstance(action, _Run) else (action.message, self._posted)
             if needs is not None and needs not in ready:
-                rank.held = action
+                rank.blocked_on = action
                 self._waiting[needs] = rank.number
                 return messages
-            self._before.append(rank.at)
+            self._before.append(rank.node)
             self._sender.append(_NONE if needs is None else self._sent[needs])
-            self._asker.append(_NONE if needs is None or free else self._asked[needs])
-            rank.at = len(self._before) - 1
+            self._asker.append(_NONE if needs is None or free else self._posted[needs])
+            rank.node = len(self._before) - 1
             if isinstance(action, _Run):
                 kind, stage, _ = action.operation
-                self._cost.append(stage * len(KINDS) + _PLACE[kind])
-                rank.nodes.append(rank.at)
+                self._cost.append(stage * len(KINDS) + _KIND_INDEX[kind])
+                rank.nodes.append(rank.node)
                 self._finish(rank, action.operation)
             else:
                 self._cost.append(_NONE)
@@ -454,8 +454,8 @@ class _Linker:
 
     def _free(self, order: tuple[Operation, ...]) -> Iterator[_Action]:
         for operation in order:
-            yield _Run(operation, self._needs(operation))
-            output = self._makes(operation)
+            yield _Run(operation, self._input(operation))
+            output = self._output(operation)
             if output is not None:
                 yield _Send(output)
 
@@ -465,18 +465,18 @@ class _Linker:
         for operation in order:
             if operation.kind is not kind:
                 for message in pending:
-                    yield _Over(message)
+                    yield _WaitSend(message)
                 pending = []
                 kind = operation.kind
-            needs, output = self._needs(operation), self._makes(operation)
+            needs, output = self._input(operation), self._output(operation)
             if needs is not None:
-                yield _Ask(needs)
+                yield _PostRecv(needs)
             yield _Run(operation, needs)
             if output is not None:
                 yield _Send(output)
                 pending.append(output)
         for message in pending:
-            yield _Over(message)
+            yield _WaitSend(message)
 
     def _paired(self, order: tuple[Operation, ...]) -> Iterator[_Action]:
         kinds = [operation.kind for operation in order]
@@ -485,20 +485,20 @@ class _Linker:
         in_flight: _Message | None = None  # Sent but not yet waited for.
         unsent: _Message | None = None  # To be sent with the next receive.
         for index, operation in enumerate(order):
-            needs, output = self._needs(operation), self._makes(operation)
+            needs, output = self._input(operation), self._output(operation)
             if unsent is not None:
                 yield _Send(unsent)
             if needs is not None:
-                yield _Ask(needs)
+                yield _PostRecv(needs)
             if unsent is not None:
-                yield _Over(unsent)
+                yield _WaitSend(unsent)
                 unsent = None
             if operation.kind is EventKind.REDUCE and in_flight is not None:
-                yield _Over(in_flight)
+                yield _WaitSend(in_flight)
                 in_flight = None
             yield _Run(operation, needs)
             if in_flight is not None:
-                yield _Over(in_flight)
+                yield _WaitSend(in_flight)
                 in_flight = None
             if output is None:
                 continue
@@ -511,32 +511,32 @@ class _Linker:
             yield _Send(unsent)
             in_flight = unsent
         if in_flight is not None:
-            yield _Over(in_flight)
+            yield _WaitSend(in_flight)
 
-    def _needs(self, operation: Operation) -> _Message | None:
+    def _input(self, operation: Operation) -> _Message | None:
         """Return the message that an operation waits for, or None if it needs no input from another rank."""
         kind, stage, micro = operation
-        backward = _HANDS_ON.get(kind)
+        backward = _SENDS_BACKWARD.get(kind)
         if backward is None:
             return None
         source = (self._next if backward else self._previous)[stage]
-        return None if source < 0 or self._same(source, stage) else _Message(backward, source, micro)
+        return None if source < 0 or self._on_same_rank(source, stage) else _Message(backward, source, micro)
 
-    def _makes(self, operation: Operation) -> _Message | None:
+    def _output(self, operation: Operation) -> _Message | None:
         """Return the message that an operation sends to another rank, if any."""
         kind, stage, micro = operation
-        backward = _HANDS_ON.get(kind)
+        backward = _SENDS_BACKWARD.get(kind)
         if backward is None:
             return None
         target = (self._previous if backward else self._next)[stage]
-        return None if target < 0 or self._same(target, stage) else _Message(backward, stage, micro)
+        return None if target < 0 or self._on_same_rank(target, stage) else _Message(backward, stage, micro)
 
-    def _same(self, one: int, other: int) -> bool:
+    def _on_same_rank(self, one: int, other: int) -> bool:
         return self._schedule.stage_rank[one] == self._schedule.stage_rank[other]
 
     # ------------------------------------------------------------ validation
 
-    def _finish(self, rank: _Rank, operation: Operation) -> None:
+    def _finish(self, rank: _RankCursor, operation: Operation) -> None:
         """Mark an operation as done. Raise UsageError if it is a duplicate or a same-rank dependency has not run."""
         kind, stage, micro = operation
         done = rank.done
@@ -545,12 +545,12 @@ class _Linker:
             missing = Operation(EventKind.INPUT_GRAD, stage, micro)
         elif kind is EventKind.FORWARD:
             before = self._previous[stage]
-            if before >= 0 and self._same(before, stage):
+            if before >= 0 and self._on_same_rank(before, stage):
                 missing = Operation(EventKind.FORWARD, before, micro)
         elif kind is not EventKind.REDUCE:
             missing = Operation(EventKind.FORWARD, stage, micro)
             after = self._next[stage]
-            if missing in done and after >= 0 and self._same(after, stage):
+            if missing in done and after >= 0 and self._on_same_rank(after, stage):
                 missing = Operation(kind, after, micro)
                 if missing not in done:  # Either backward may be split into input and weight gradients.
                     other = EventKind.INPUT_GRAD if kind is EventKind.BACKWARD else EventKind.BACKWARD
@@ -563,7 +563,7 @@ class _Linker:
             raise UsageError(f"schedule {self._schedule.name}: rank {rank.number} runs its {operation} twice.")
         done.add(operation)
 
-    def _stuck(self, ranks: list[_Rank]) -> UsageError:
+    def _deadlock_error(self, ranks: list[_RankCursor]) -> UsageError:
         """Build the deadlock error. Prefer a rank that waits for a message that is never sent, then the lowest rank."""
         problems = []
         for message, number in sorted(self._waiting.items(), key=lambda item: item[1]):
@@ -571,24 +571,24 @@ class _Linker:
             source = self._schedule.stage_rank[message.stage]
             direction = "backward" if message.backward else "forward"
             producer = f"{direction} of stage {message.stage}, micro-batch {message.micro}"
-            if isinstance(rank.held, _Run):
-                never = message not in map(self._makes, self._schedule.order[source])
-                cause = "never runs it" if never else f"is itself blocked before its {_held(ranks[source])}"
-                text = f"rank {number} deadlocks before its {rank.held.operation}: it needs the {producer}"
+            if isinstance(rank.blocked_on, _Run):
+                never = message not in map(self._output, self._schedule.order[source])
+                cause = "never runs it" if never else f"is itself blocked before its {_format_blocked(ranks[source])}"
+                text = f"rank {number} deadlocks before its {rank.blocked_on.operation}: it needs the {producer}"
                 problems.append((not never, f"{text} from rank {source}, which {cause}."))
             else:
                 problems.append((True, f"rank {number} deadlocks waiting until its {producer} is received."))
         return UsageError(f"schedule {self._schedule.name}: {min(problems, key=lambda item: item[0])[1]}")
 
 
-def _held(rank: _Rank) -> str:
+def _format_blocked(rank: _RankCursor) -> str:
     """Describe the action that a rank is blocked on."""
-    if isinstance(rank.held, _Run):
-        return str(rank.held.operation)
+    if isinstance(rank.blocked_on, _Run):
+        return str(rank.blocked_on.operation)
     return "sends are received"
 
 
-def _neighbours(schedule: Schedule) -> tuple[list[int], list[int]]:
+def _neighbors(schedule: Schedule) -> tuple[list[int], list[int]]:
     """Return each stage's predecessor and successor (-1 at the ends). Raise UsageError for invalid chains."""
     chains = schedule.routes or (tuple(range(schedule.stages)),)
     previous, following = [_NONE] * schedule.stages, [_NONE] * schedule.stages

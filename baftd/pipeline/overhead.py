@@ -26,11 +26,11 @@ __all__ = ["FEWEST", "Estimate", "OverheadEstimator", "median_and_error"]
 
 FEWEST = 5
 """Minimum number of pairs for an estimate."""
-_USUAL = 5.0
+_OUTLIER_FACTOR = 5.0
 """Drop a pair if its outer steps differ by more than this multiple of the typical difference."""
-_NEWEST, _ANOTHER = 9, 3.5
+_RECENT_PAIRS, _CHANGE_THRESHOLD = 9, 3.5
 """Change detection: the number of recent pairs, and the standard errors by which they must differ from older ones."""
-_ALWAYS_USUAL = 0.05
+_MIN_OUTLIER = 0.05
 """A pair whose outer steps differ by at most this fraction is never dropped."""
 
 
@@ -93,26 +93,28 @@ class OverheadEstimator:
         else:
             del recent[:3]
             difference, excess = abs(first - third), second - (first + third) / 2
-        threshold = max(_ALWAYS_USUAL, _USUAL * median(self._differences)) if self._differences else _ALWAYS_USUAL * 4
+        threshold = (
+            max(_MIN_OUTLIER, _OUTLIER_FACTOR * median(self._differences)) if self._differences else _MIN_OUTLIER * 4
+        )
         self._differences.append(difference)
         if difference > threshold:
             self._dropped += 1
             return
         self._pairs.append(excess if inner else -excess)
         self._estimate = None
-        self._drop_what_was()
+        self._drop_stale_pairs()
 
-    def _drop_what_was(self) -> None:
+    def _drop_stale_pairs(self) -> None:
         """Discard older pairs if the latest ones differ significantly from them.
 
         At a long interval, new pairs would otherwise take hours to outnumber the old ones.
         """
-        if len(self._pairs) < 3 * _NEWEST:
+        if len(self._pairs) < 3 * _RECENT_PAIRS:
             return
         pairs = list(self._pairs)
-        before, newest = pairs[:-_NEWEST], pairs[-_NEWEST:]
+        before, newest = pairs[:-_RECENT_PAIRS], pairs[-_RECENT_PAIRS:]
         middle, error = median_and_error(before)
-        if abs(median(newest) - middle) > _ANOTHER * error * hypot(1, sqrt(len(before) / _NEWEST)):
+        if abs(median(newest) - middle) > _CHANGE_THRESHOLD * error * hypot(1, sqrt(len(before) / _RECENT_PAIRS)):
             self._pairs.clear()
             self._pairs.extend(newest)
 

@@ -13,11 +13,23 @@ from dataclasses import dataclass
 from math import ceil
 
 from baftd.limits import LARGEST
-from baftd.pipeline.profile import ASSUMED_RATE, BLOCK, LEAST_PART, WAKE, low
+from baftd.pipeline.profile import ASSUMED_RATE, BLOCK, MIN_SPEND, WAKE, low_percentile
 
 __all__ = [
-    "ASSUMED_RATE", "BLOCK", "NO_LIMIT", "RankFacts", "RankPlan", "copy_plan", "expected_left",
-    "held_by", "pace_for", "spend_needed", "sure_bytes", "timed_plan", "window_bytes",
+    "ASSUMED_RATE",
+    "BLOCK",
+    "NO_LIMIT",
+    "RankFacts",
+    "RankPlan",
+    "RankStats",
+    "copy_plan",
+    "expected_left",
+    "held_by",
+    "pace_for",
+    "spend_needed",
+    "sure_bytes",
+    "timed_plan",
+    "window_bytes",
 ]  # fmt: skip
 
 NO_LIMIT = LARGEST
@@ -30,7 +42,7 @@ RESERVE = 1.25
 
 
 @dataclass(frozen=True)
-class RankFacts:
+class RankStats:
     """The measurements from which a rank's plan is made. Sizes are bytes per snapshot, and times are seconds per
     step.
     """
@@ -43,7 +55,7 @@ class RankFacts:
     """Median duration of each window of a step, in order."""
     usable: tuple[float, ...] = ()
     """Total window time in which the engine can copy, for each recent step."""
-    spend: float = LEAST_PART
+    spend: float = MIN_SPEND
     """Maximum fraction of the window time that a plan may use."""
     hurry: float = 1.25
     """Factor by which copying outside windows exceeds the minimum rate needed."""
@@ -102,23 +114,23 @@ class RankPlan:
     why: str = ""
 
 
-def _whole(value: float) -> int:
+def _clamp(value: float) -> int:
     """Convert to an integer in [0, NO_LIMIT]. NaN becomes 0."""
     return int(min(value, NO_LIMIT)) if value > 0 else 0
 
 
 def window_bytes(seconds: float, rate: float, spend: float) -> int:
     """Return a window's capacity in bytes, rounded to whole blocks. It is 0 if the engine cannot wake up in time."""
-    blocks = _whole(max(0.0, seconds - WAKE) * rate * spend / BLOCK + 0.5)
+    blocks = _clamp(max(0.0, seconds - WAKE) * rate * spend / BLOCK + 0.5)
     return BLOCK * min(blocks, NO_LIMIT // BLOCK)
 
 
-def sure_bytes(facts: RankFacts, spend: float) -> int:
+def sure_bytes(facts: RankStats, spend: float) -> int:
     """Return the bytes that fit in the windows in 90% of steps."""
-    return _whole(low(facts.usable) * facts.inside * spend)
+    return _clamp(low_percentile(facts.usable) * facts.inside * spend)
 
 
-def expected_left(facts: RankFacts, spend: float, carried: float = 0.0) -> float:
+def expected_left(facts: RankStats, spend: float, carried: float = 0.0) -> float:
     """Return the mean bytes that recent steps' windows could not hold, given `carried` bytes copied elsewhere."""
     if not facts.usable:
         return max(0.0, facts.bytes - carried)
@@ -126,39 +138,39 @@ def expected_left(facts: RankFacts, spend: float, carried: float = 0.0) -> float
     return sum(max(0.0, facts.bytes - carried - seconds * rate) for seconds in facts.usable) / len(facts.usable)
 
 
-def spend_needed(facts: RankFacts) -> float:
+def spend_needed(facts: RankStats) -> float:
     """Return the window fraction to use: 25% more than is reliably enough, and at most `facts.spend`.
 
     The result is rounded up to a multiple of 0.05, so that small changes do not alter the plan.
     """
     capacity = sure_bytes(facts, 1.0)
     needed = RESERVE * facts.bytes / capacity if capacity else 1.0
-    return min(facts.spend, max(LEAST_PART, ceil(needed * 20 - 1e-9) / 20))
+    return min(facts.spend, max(MIN_SPEND, ceil(needed * 20 - 1e-9) / 20))
 
 
-def copy_plan(facts: RankFacts, spend: float, rung: str = "windows", outside: int = 0, left: int = 0) -> RankPlan:
+def copy_plan(facts: RankStats, spend: float, rung: str = "windows", outside: int = 0, left: int = 0) -> RankPlan:
     """Build a plan that uses the fraction `spend` of each window. Additional windows get the median limit."""
     granted = tuple(window_bytes(seconds, facts.inside, spend) for seconds in facts.windows)
     typical = sorted(granted)[len(granted) // 2] if granted else facts.bytes
-    return RankPlan(granted, _whole(max(BLOCK, typical)), _whole(outside), _whole(left), rung)
+    return RankPlan(granted, _clamp(max(BLOCK, typical)), _clamp(outside), _clamp(left), rung)
 
 
-def held_by(plan: RankPlan, facts: RankFacts) -> int:
+def held_by(plan: RankPlan, facts: RankStats) -> int:
     """Return the snapshot bytes that `plan` copies in windows of the currently measured lengths."""
     further = [plan.further] * max(0, len(facts.windows) - len(plan.windows))
     granted = zip((*plan.windows, *further), facts.windows, strict=False)
     return min(facts.bytes, sum(min(limit, window_bytes(seconds, facts.inside, 1.0)) for limit, seconds in granted))
 
 
-def pace_for(left: float, facts: RankFacts) -> int:
+def pace_for(left: float, facts: RankStats) -> int:
     """Return the rate, in bytes per second, that copies `left` bytes outside windows before the step ends.
 
     A lower rate interferes less, and a higher one leaves less for the staging barrier. The result is capped at the
     measured rate and rounded up to whole MiB, so that small changes do not alter the plan.
     """
-    computing = max(facts.step - low(facts.usable), facts.step / 10)
+    computing = max(facts.step - low_percentile(facts.usable), facts.step / 10)
     if computing <= 0:
-        return _whole(facts.beside)
+        return _clamp(facts.beside)
     pace = min(left / computing * facts.hurry, facts.beside, NO_LIMIT) / _MIB
     return _MIB * min(max(1, ceil(pace) if pace > 0 else 0), NO_LIMIT // _MIB)
 
@@ -177,6 +189,10 @@ def timed_plan(
         margin = (end - begin) * (1 - spend) / 2
         granted = min(nbytes, window_bytes(end - begin, rate, spend))
         if granted:
-            windows.append((_whole((begin + margin) * 1e9), _whole((end - margin) * 1e9), granted))
+            windows.append((_clamp((begin + margin) * 1e9), _clamp((end - margin) * 1e9), granted))
             nbytes -= granted
     return tuple(windows)
+
+
+# Names from release 0.1.0, kept for compatibility.
+RankFacts = RankStats

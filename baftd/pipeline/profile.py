@@ -19,7 +19,7 @@ from baftd.pipeline.overhead import median_and_error
 from baftd.pipeline.recent import Recent
 from baftd.pipeline.timeline import Step, covered
 
-__all__ = ["KEPT", "WAKE", "Basis", "GapSum", "Known", "Profile", "low"]
+__all__ = ["KEPT", "WAKE", "Basis", "GapSum", "Known", "Measurement", "Profile", "low", "low_percentile"]
 
 KEPT = 17
 """Number of steps in each median. A lasting change shows after nine."""
@@ -27,17 +27,17 @@ WAKE = 100e-6
 """Seconds at the start of a window that the copy thread needs to wake up (measured: 50 to 90 us)."""
 BLOCK = 256 * 1024
 """Copy granularity in bytes. The engine stops only between blocks."""
-LEAST_PART, ASSUMED_RATE = 0.4, 4e9
+MIN_SPEND, ASSUMED_RATE = 0.4, 4e9
 """Minimum fraction of a window that a plan uses, and the copy rate in bytes per second that is assumed until one is
 measured (a third of the rate of one idle core).
 """
-MOST_WINDOWS = 4096
+MAX_WINDOWS = 4096
 """Windows per step that are tracked individually. Any others are summed."""
-MOST_BYTES = 1 << 44
+MAX_BYTES = 1 << 44
 """Largest plausible copy span: 16 TiB, more than a node's memory."""
-_MOST_KINDS = 4096
+_MAX_KINDS = 4096
 """Maximum number of (stage, operation kind) pairs that are tracked."""
-_SETTLED = 3
+_WARMUP_STEPS = 3
 
 
 @dataclass(frozen=True)
@@ -49,7 +49,7 @@ class GapSum:
     bytes: int
 
 
-class Known(NamedTuple):
+class Measurement(NamedTuple):
     """A median and its standard error (0 for a single value)."""
 
     value: float
@@ -60,9 +60,9 @@ class Known(NamedTuple):
 class Basis:
     """The measurements from which a plan was made."""
 
-    step: Known
-    windows: Known
-    rate: Known
+    step: Measurement
+    windows: Measurement
+    rate: Measurement
     count: int
     """Windows per step."""
 
@@ -88,16 +88,16 @@ class Profile:
         self.overruns = 0
         self._seconds: deque[float] = deque(maxlen=KEPT)
         self._windows: deque[tuple[float, ...]] = deque(maxlen=KEPT)
-        self._beyond: deque[float] = deque(maxlen=KEPT)
+        self._overflow: deque[float] = deque(maxlen=KEPT)
         self._times: dict[tuple[int, EventKind], deque[float]] = {}
         self._gaps: deque[dict[str, tuple[int, float]]] = deque(maxlen=KEPT)
         self._copied_in: deque[dict[str, int]] = deque(maxlen=KEPT)
         self._rates: dict[EventKind, Recent[float]] = {kind: Recent(KEPT) for kind in _COPYING}
         self._copying: dict[EventKind, Recent[float]] = {kind: Recent(KEPT) for kind in _COPYING}
-        self._held: dict[bool, Recent[float]] = {True: Recent(KEPT), False: Recent(KEPT)}
+        self._stalls: dict[bool, Recent[float]] = {True: Recent(KEPT), False: Recent(KEPT)}
         self._fence: Recent[float] = Recent(KEPT)
         self._bytes: Recent[tuple[int, int, int]] = Recent(KEPT)
-        self._detailed = 0
+        self._traced_steps = 0
         self._cache: dict[str, object] = {}
 
     # ------------------------------------------------------------ recording
@@ -117,10 +117,10 @@ class Profile:
         """Record a step's totals. `held` is the stall time, excluding the barrier wait `fence`."""
         self._cache.clear()
         self.taken += 1
-        if self.taken == _SETTLED + 1 and len(self._seconds) > _SETTLED - 1:
+        if self.taken == _WARMUP_STEPS + 1 and len(self._seconds) > _WARMUP_STEPS - 1:
             self._seconds.popleft()
         self._seconds.append(seconds)
-        self._held[copied].add(self.taken, held)
+        self._stalls[copied].add(self.taken, held)
         self.overruns += overruns
         if copied:
             self._fence.add(self.taken, fence)
@@ -130,52 +130,52 @@ class Profile:
         """Record a step's events."""
         self._cache.clear()
         self.bad += step.bad
-        self._detailed += 1
-        if self._detailed == _SETTLED + 1:
-            if len(self._windows) == _SETTLED:
+        self._traced_steps += 1
+        if self._traced_steps == _WARMUP_STEPS + 1:
+            if len(self._windows) == _WARMUP_STEPS:
                 self._windows.popleft()
-                self._beyond.popleft()
+                self._overflow.popleft()
             self._gaps.popleft()
             for history in self._times.values():
-                if len(history) == _SETTLED:
+                if len(history) == _WARMUP_STEPS:
                     history.popleft()
         if step.windows or copied:
             num_windows = 1 + max(
-                (window.ordinal for window in step.windows if window.ordinal < MOST_WINDOWS), default=-1
+                (window.ordinal for window in step.windows if window.ordinal < MAX_WINDOWS), default=-1
             )
             lengths = [0.0] * num_windows
             overflow = 0.0
             for window in step.windows:
-                if window.ordinal < MOST_WINDOWS:
+                if window.ordinal < MAX_WINDOWS:
                     lengths[window.ordinal] += window.seconds
                 else:
                     overflow += window.seconds
             self._windows.append(tuple(lengths))
-            self._beyond.append(overflow)
-        self._operations(step)
+            self._overflow.append(overflow)
+        self._add_operations(step)
         sums: dict[str, tuple[int, float]] = {}
         for gap in step.gaps:
             count, seconds = sums.get(gap.kind, (0, 0.0))
             sums[gap.kind] = (count + 1, seconds + gap.seconds)
         self._gaps.append(sums)
         if copied:
-            self._copies(step)
+            self._add_copies(step)
 
-    def _operations(self, step: Step) -> None:
+    def _add_operations(self, step: Step) -> None:
         lengths: dict[tuple[int, EventKind], list[float]] = {}
         for operation, begin, end in step.operations:
             lengths.setdefault((operation.stage, operation.kind), []).append(end - begin)
         for key, durations in lengths.items():
-            if key not in self._times and len(self._times) >= _MOST_KINDS:
+            if key not in self._times and len(self._times) >= _MAX_KINDS:
                 continue
             self._times.setdefault(key, deque(maxlen=KEPT)).append(median(durations))
 
-    def _copies(self, step: Step) -> None:
+    def _add_copies(self, step: Step) -> None:
         gap_of = {window.ordinal: window.gap for window in step.windows}
         copied_in: dict[str, int] = {}
         for kind in _COPYING:
             # Ignore spans that are larger than any snapshot can be.
-            spans = [span for span in step.copying if span.kind is kind and 0 <= span.bytes <= MOST_BYTES]
+            spans = [span for span in step.copying if span.kind is kind and 0 <= span.bytes <= MAX_BYTES]
             nbytes = sum(span.bytes for span in spans)
             seconds = covered((span.begin, span.end) for span in spans)
             self._copying[kind].add(self.taken, seconds)
@@ -197,7 +197,7 @@ class Profile:
     @property
     def looked_at(self) -> int:
         """Return the number of steps whose events were recorded."""
-        return self._detailed
+        return self._traced_steps
 
     @property
     def has_operations(self) -> bool:
@@ -231,10 +231,10 @@ class Profile:
         """
         cached = self._cache.get("usable")
         if not isinstance(cached, tuple):
-            min_seconds = WAKE + BLOCK / 2 / (LEAST_PART * (self.rate(EventKind.COPY_INSIDE) or ASSUMED_RATE))
+            min_seconds = WAKE + BLOCK / 2 / (MIN_SPEND * (self.rate(EventKind.COPY_INSIDE) or ASSUMED_RATE))
             cached = tuple(
                 sum(seconds - WAKE for seconds in row if seconds >= min_seconds) + overflow
-                for row, overflow in zip(self._windows, self._beyond, strict=True)
+                for row, overflow in zip(self._windows, self._overflow, strict=True)
             )
             self._cache["usable"] = cached
         return cached
@@ -242,7 +242,7 @@ class Profile:
     @property
     def window_seconds(self) -> float:
         """Return the median total window time per step."""
-        return _median([sum(row) + overflow for row, overflow in zip(self._windows, self._beyond, strict=True)])
+        return _median([sum(row) + overflow for row, overflow in zip(self._windows, self._overflow, strict=True)])
 
     def rate(self, kind: EventKind) -> float:
         """Return the copy rate for COPY_INSIDE, COPY_OUTSIDE or COPY_FENCE.
@@ -259,16 +259,16 @@ class Profile:
     @property
     def held(self) -> float:
         """Return the extra stall of the training thread in a step with a snapshot, compared with one without."""
-        copied = self._held[True]
+        copied = self._stalls[True]
         if len(copied) < 3:
             return 0.0
-        without = self._held[False]
+        without = self._stalls[False]
         return max(0.0, median(copied) - (median(without) if without else 0.0))
 
     @property
     def held_seconds(self) -> float:
         """Return the total stall of the training thread in a step with a snapshot."""
-        return _median(self._held[True]) + _median(self._fence)
+        return _median(self._stalls[True]) + _median(self._fence)
 
     @property
     def fence_seconds(self) -> float:
@@ -311,13 +311,16 @@ class Profile:
 
     def basis(self) -> Basis:
         """Return the current measurements, to detect drift from them later."""
-        windows = [sum(row) + overflow for row, overflow in zip(self._windows, self._beyond, strict=True)]
+        windows = [sum(row) + overflow for row, overflow in zip(self._windows, self._overflow, strict=True)]
         return Basis(
-            _known(self._seconds), _known(windows), _known(self._rates[EventKind.COPY_INSIDE]), len(self.windows())
+            _measure(self._seconds),
+            _measure(windows),
+            _measure(self._rates[EventKind.COPY_INSIDE]),
+            len(self.windows()),
         )
 
 
-def low(values: Iterable[float]) -> float:
+def low_percentile(values: Iterable[float]) -> float:
     """Return the 10th percentile: the minimum for fewer than ten values, and 0 for none."""
     ordered = sorted(values)
     return ordered[len(ordered) // 10] if ordered else 0.0
@@ -331,5 +334,10 @@ def _median(values: Sequence[float]) -> float:
     return median(values) if values else 0.0
 
 
-def _known(values: Sequence[float]) -> Known:
-    return Known(*median_and_error(values)) if len(values) > 1 else Known(_median(values), 0.0)
+def _measure(values: Sequence[float]) -> Measurement:
+    return Measurement(*median_and_error(values)) if len(values) > 1 else Measurement(_median(values), 0.0)
+
+
+# Names from release 0.1.0, kept for compatibility.
+Known = Measurement
+low = low_percentile

@@ -9,20 +9,20 @@ from baftd.display import format_bytes
 from baftd.pipeline.interval import LONGEST, Interval
 from baftd.pipeline.ladder import HEADROOM, Budget, Choice, Option
 from baftd.pipeline.overhead import Estimate
-from baftd.pipeline.pacing import RankFacts
-from baftd.pipeline.profile import low
+from baftd.pipeline.pacing import RankStats
+from baftd.pipeline.profile import low_percentile
 
 __all__ = ["job_reason", "rank_reason"]
 
 
-def rank_reason(option: Option, facts: RankFacts) -> str:
+def rank_reason(option: Option, facts: RankStats) -> str:
     """Return a sentence that explains a rank's copy strategy."""
     size = format_bytes(facts.bytes)
-    windows = low(facts.usable)
+    windows = low_percentile(facts.usable)
     capacity = (
-        f"{_seconds(windows)} of windows in a {_seconds(facts.step)} step fit {format_bytes(windows * facts.inside)}"
+        f"{_format_seconds(windows)} of windows in a {_format_seconds(facts.step)} step fit {format_bytes(windows * facts.inside)}"
         if windows > 0
-        else f"a {_seconds(facts.step)} step has no copy windows"
+        else f"a {_format_seconds(facts.step)} step has no copy windows"
     )
     rate = f"{format_bytes(facts.inside)}/s" + ("" if facts.rate or facts.rate_outside else ", assumed")
     text = f"{size} per snapshot; {capacity} ({rate})"
@@ -35,13 +35,13 @@ def rank_reason(option: Option, facts: RankFacts) -> str:
         outside = format_bytes(option.outside * facts.beside)
         return f"{text}; {outside} is copied during computation at {format_bytes(option.plan.outside)}/s{late}."
     where = "to device memory at the staging barrier" if option.rung == "device" else "at the staging barrier"
-    return f"{text}; {format_bytes(option.plan.left)} is copied {where} in {_seconds(option.planned)}."
+    return f"{text}; {format_bytes(option.plan.left)} is copied {where} in {_format_seconds(option.planned)}."
 
 
 def job_reason(
     choice: Choice,
     slowest: int,
-    facts: Mapping[int, RankFacts],
+    facts: Mapping[int, RankStats],
     interval: int,
     budget: Budget,
     fixed: Interval,
@@ -58,36 +58,36 @@ def job_reason(
     expected = choice.overhead(interval)
     text = f"Rank {slowest}: {rank_reason(option, facts[slowest])[:-1]}"
     if interval == 1:
-        text += f"; a snapshot every step costs {_part(expected)}"
+        text += f"; a snapshot every step costs {_format_percent(expected)}"
     else:
-        text += f"; a snapshot costs {_part(choice.overhead(1))} of a step, or {_part(expected)} every {interval} steps"
+        text += f"; a snapshot costs {_format_percent(choice.overhead(1))} of a step, or {_format_percent(expected)} every {interval} steps"
     if fixed.auto and interval >= LONGEST:
-        return f"{text}: no interval is long enough for the budget of {_part(budget.part)}."
+        return f"{text}: no interval is long enough for the budget of {_format_percent(budget.part)}."
     suffix = "" if fixed.auto else " with the configured interval"
     if expected > budget.part:
-        return f"{text}: over the budget of {_part(budget.part)}{suffix}."
+        return f"{text}: over the budget of {_format_percent(budget.part)}{suffix}."
     if measured is not None and measured.value - 2 * measured.error > budget.part:
         # The expected cost is only a model. Two standard errors rule out noise in the measurement.
         return (
             f"{text} according to the model, but the measured overhead is above the budget of "
-            f"{_part(budget.part)}{suffix}."
+            f"{_format_percent(budget.part)}{suffix}."
         )
     if fixed.auto and interval > 1:
         # Mention the headroom. Otherwise a cost just under the budget suggests that a shorter interval would do.
         planned = f"planning for {HEADROOM:.0%} of it; a shorter interval is tried once costs stay low"
-        return f"{text}, within the budget of {_part(budget.part)} ({planned})."
-    return f"{text}, within the budget of {_part(budget.part)}."
+        return f"{text}, within the budget of {_format_percent(budget.part)} ({planned})."
+    return f"{text}, within the budget of {_format_percent(budget.part)}."
 
 
-def _seconds(seconds: float) -> str:
+def _format_seconds(seconds: float) -> str:
     if seconds >= 1:
         return f"{seconds:.3g} s"
     return f"{seconds * 1e3:.3g} ms" if seconds >= 1e-3 else f"{seconds * 1e6:.0f} us"
 
 
-def _part(part: float) -> str:
+def _format_percent(fraction: float) -> str:
     """Format a fraction as a percentage with two significant digits and no exponent."""
-    value = part * 100
+    value = fraction * 100
     if abs(value) >= 10 or value == 0:
         return f"{value:.0f} %"
     digits = max(0, 1 - floor(log10(abs(value))))

@@ -14,7 +14,7 @@ __all__ = ["AGE", "FORGOTTEN", "Recent"]
 
 T = TypeVar("T")
 
-AGE, LEAST = 64, 3
+AGE, MIN_VALUES = 64, 3
 """A value expires after `AGE` steps, but at least `MIN_VALUES` are always kept."""
 FORGOTTEN = 512
 """Steps after which even the latest value is stale."""
@@ -29,7 +29,7 @@ class Recent(Sequence[T], Generic[T]):
     def add(self, step: int, value: T) -> None:
         """Add the value for `step`. Steps must increase."""
         self._all.append((step, value))
-        while len(self._all) > LEAST and step - self._all[0][0] > AGE:
+        while len(self._all) > MIN_VALUES and step - self._all[0][0] > AGE:
             self._all.popleft()
 
     def known(self, step: int) -> bool:

@@ -28,8 +28,8 @@ from baftd.pipeline.torch_schedules import (
 
 __all__ = ["MINDSPORE", "NAMES", "build", "looped", "v_shaped"]
 
-_MOST_RANKS = 4096
-_MOST_OPERATIONS = 1 << 23
+_MAX_RANKS = 4096
+_MAX_OPERATIONS = 1 << 23
 
 
 def looped(ranks: int, chunks: int) -> tuple[int, ...]:
@@ -56,31 +56,35 @@ def _one_forward_one_backward(rank: int, ranks: int, micro: int) -> Iterator[Ope
         yield Operation(EventKind.BACKWARD, rank, number)
 
 
-def _zero_bubble(rank: int, micro: int, ahead: int, deferred: int) -> Iterator[Operation]:
+def _zero_bubble(rank: int, micro: int, warmup: int, deferred: int) -> Iterator[Operation]:
     """Yield a zero-bubble order with `warmup` initial forwards and weight gradients delayed by `deferred`.
 
     The two are symmetric: the last rank defers as much as the first rank runs ahead.
     """
-    yield from (Operation(EventKind.FORWARD, rank, number) for number in range(min(ahead, micro)))
+    yield from (Operation(EventKind.FORWARD, rank, number) for number in range(min(warmup, micro)))
     for number in range(micro):
         yield Operation(EventKind.INPUT_GRAD, rank, number)
-        if ahead + number < micro:
-            yield Operation(EventKind.FORWARD, rank, ahead + number)
+        if warmup + number < micro:
+            yield Operation(EventKind.FORWARD, rank, warmup + number)
         if number >= deferred:
             yield Operation(EventKind.WEIGHT_GRAD, rank, number - deferred)
     for number in range(max(0, micro - deferred), micro):
         yield Operation(EventKind.WEIGHT_GRAD, rank, number)
 
 
-def _one_stage(orders: Callable[[int, int, int], Iterable[Operation]]) -> Callable[[str, int, int, int], Schedule]:
+def _single_stage_builder(
+    orders: Callable[[int, int, int], Iterable[Operation]],
+) -> Callable[[str, int, int, int], Schedule]:
     def make(name: str, ranks: int, micro: int, chunks: int) -> Schedule:
-        _only(name, chunks, 1)
+        _require_chunks(name, chunks, 1)
         return _schedule(name, [orders(rank, ranks, micro) for rank in range(ranks)], looped(ranks, 1), micro)
 
     return make
 
 
-def _loops(orders: Callable[[int, int, int, int], Iterable[Operation]]) -> Callable[[str, int, int, int], Schedule]:
+def _looped_builder(
+    orders: Callable[[int, int, int, int], Iterable[Operation]],
+) -> Callable[[str, int, int, int], Schedule]:
     def make(name: str, ranks: int, micro: int, chunks: int) -> Schedule:
         rank_orders = [orders(rank, ranks, micro, chunks) for rank in range(ranks)]
         return _schedule(name, rank_orders, looped(ranks, chunks), micro)
@@ -88,7 +92,7 @@ def _loops(orders: Callable[[int, int, int, int], Iterable[Operation]]) -> Calla
     return make
 
 
-def _in_pieces(
+def _sequence_builder(
     orders: Callable[[int, int, int, int, int], Iterable[Operation]], pieces: int
 ) -> Callable[[str, int, int, int], Schedule]:
     def make(name: str, ranks: int, micro: int, chunks: int) -> Schedule:
@@ -98,32 +102,34 @@ def _in_pieces(
     return make
 
 
-def _there_and_back(
+def _v_builder(
     orders: Callable[[int, int, int], Iterable[Operation]],
 ) -> Callable[[str, int, int, int], Schedule]:
     def make(name: str, ranks: int, micro: int, chunks: int) -> Schedule:
-        _only(name, chunks, 2)
+        _require_chunks(name, chunks, 2)
         return _schedule(name, [orders(rank, ranks, micro) for rank in range(ranks)], v_shaped(ranks), micro)
 
     return make
 
 
 def _chimera(name: str, ranks: int, micro: int, chunks: int) -> Schedule:
-    _only(name, chunks, 2)
+    _require_chunks(name, chunks, 2)
     orders, chains = chimera(name, ranks, micro)
     return _schedule(name, orders, v_shaped(ranks), micro, chains)
 
 
 _MODELS: dict[str, Callable[[str, int, int, int], Schedule]] = {
-    "GPipe": _one_stage(lambda rank, ranks, micro: _gpipe(rank, micro)),
-    "1F1B": _one_stage(_one_forward_one_backward),
-    "interleaved": _loops(interleaved_1f1b),
-    "LoopedBFS": _loops(looped_bfs),
-    "InterleavedZeroBubble": _loops(interleaved_zero_bubble),
-    "ZBV": _there_and_back(zero_bubble_v),
-    "DualPipeV": _there_and_back(dual_pipe_v),
-    "ZB-H1": _one_stage(lambda rank, ranks, micro: _zero_bubble(rank, micro, ranks - rank, rank)),
-    "ZB-H2": _one_stage(lambda rank, ranks, micro: _zero_bubble(rank, micro, 2 * (ranks - 1 - rank) + 1, 2 * rank)),
+    "GPipe": _single_stage_builder(lambda rank, ranks, micro: _gpipe(rank, micro)),
+    "1F1B": _single_stage_builder(_one_forward_one_backward),
+    "interleaved": _looped_builder(interleaved_1f1b),
+    "LoopedBFS": _looped_builder(looped_bfs),
+    "InterleavedZeroBubble": _looped_builder(interleaved_zero_bubble),
+    "ZBV": _v_builder(zero_bubble_v),
+    "DualPipeV": _v_builder(dual_pipe_v),
+    "ZB-H1": _single_stage_builder(lambda rank, ranks, micro: _zero_bubble(rank, micro, ranks - rank, rank)),
+    "ZB-H2": _single_stage_builder(
+        lambda rank, ranks, micro: _zero_bubble(rank, micro, 2 * (ranks - 1 - rank) + 1, 2 * rank)
+    ),
     "Chimera": _chimera,
 }
 NAMES = tuple(_MODELS)
@@ -131,8 +137,8 @@ NAMES = tuple(_MODELS)
 _SEQUENCES = {"SeqPipe": seq_pipe, "SeqVPP": seq_vpp, "SeqSmartVPP": seq_smart_vpp}
 """Models that can split a micro-batch's sequence into pieces."""
 _MODELS |= {
-    "UnevenInterleaved": _loops(uneven_interleaved),
-    **{name: _in_pieces(orders, 1) for name, orders in _SEQUENCES.items()},
+    "UnevenInterleaved": _looped_builder(uneven_interleaved),
+    **{name: _sequence_builder(orders, 1) for name, orders in _SEQUENCES.items()},
 }
 MINDSPORE = ("UnevenInterleaved", *_SEQUENCES)
 """MindSpore schedules that have no equivalent in `NAMES`."""
@@ -170,16 +176,16 @@ def build(name: str, ranks: int, micro: int, chunks: int | None = None, pieces: 
     if pieces > 1:
         if model not in _SEQUENCES:
             raise UsageError(f"schedule {name} does not split sequences, got {pieces} pieces per sequence.")
-        make = _in_pieces(_SEQUENCES[model], pieces)
+        make = _sequence_builder(_SEQUENCES[model], pieces)
     if min(ranks, micro, chunks, pieces) < 1:
         raise UsageError(
             f"schedule {name}: all sizes must be at least 1, got {ranks} ranks, {micro} micro-batches and {chunks} "
             "stages per rank."
         )
-    if ranks > _MOST_RANKS or ranks * micro * chunks * pieces > _MOST_OPERATIONS:
+    if ranks > _MAX_RANKS or ranks * micro * chunks * pieces > _MAX_OPERATIONS:
         raise UsageError(
             f"schedule {name} is too large to simulate: {ranks} ranks, {micro} micro-batches and {chunks} stages per "
-            f"rank exceed the limit of {_MOST_RANKS} ranks or {_MOST_OPERATIONS:,} forwards."
+            f"rank exceed the limit of {_MAX_RANKS} ranks or {_MAX_OPERATIONS:,} forwards."
         )
     if name == "Schedule1F1B" and micro < ranks:
         raise UsageError(f"schedule {name} needs at least one micro-batch per rank, got {micro} for {ranks} ranks.")
@@ -187,7 +193,7 @@ def build(name: str, ranks: int, micro: int, chunks: int | None = None, pieces: 
     return schedule if sends is Sends.FREE else replace(schedule, sends=sends)
 
 
-def _only(name: str, chunks: int, needed: int) -> None:
+def _require_chunks(name: str, chunks: int, needed: int) -> None:
     if chunks != needed:
         expected = "one stage" if needed == 1 else f"{needed} stages"
         raise UsageError(f"schedule {name} needs {expected} per rank, got {chunks}.")
@@ -201,17 +207,17 @@ def _schedule(
     chains: tuple[tuple[int, ...], ...] = (),
 ) -> Schedule:
     micro_per_stage = {chain_stage: micro // len(chains) for chain in chains for chain_stage in chain}
-    rank_orders = tuple(tuple(_reduced(order, micro_per_stage, micro)) for order in orders)
+    rank_orders = tuple(tuple(_insert_reduces(order, micro_per_stage, micro)) for order in orders)
     return Schedule(name, len(rank_orders), micro, len(stage_rank), stage_rank, rank_orders, routes=chains)
 
 
-def _reduced(order: Iterable[Operation], each: dict[int, int], micro: int) -> Iterator[Operation]:
+def _insert_reduces(order: Iterable[Operation], micro_per_stage: dict[int, int], micro: int) -> Iterator[Operation]:
     """Insert each stage's REDUCE after the last operation that accumulates its gradients."""
     remaining: dict[int, int] = {}
     for operation in order:
         yield operation
         if operation.kind in (EventKind.BACKWARD, EventKind.WEIGHT_GRAD):
             stage = operation.stage
-            remaining[stage] = remaining.get(stage, each.get(stage, micro)) - 1
+            remaining[stage] = remaining.get(stage, micro_per_stage.get(stage, micro)) - 1
             if not remaining[stage]:
                 yield Operation(EventKind.REDUCE, stage, -1)

@@ -10,9 +10,9 @@ from baftd.pipeline.operations import KINDS, Links, Schedule, Timed, Timeline, T
 
 __all__ = ["simulate"]
 
-_MOST_STEPS = 64
+_MAX_STEPS = 64
 """Stop after this many steps even if the period has not converged."""
-_SAME = 1e-9
+_TOLERANCE = 1e-9
 """Relative tolerance for equal periods, to allow for floating-point error."""
 
 
@@ -34,16 +34,16 @@ def simulate(schedule: Schedule, times: Times, steps: int | None = None) -> Time
     links = schedule.links
     costs = [stage.of(kind) for stage in times.stages for kind in KINDS]
     begins: list[float] = [0] * schedule.ranks
-    max_steps = (1 if times.barrier else _MOST_STEPS) if steps is None else steps
+    max_steps = (1 if times.barrier else _MAX_STEPS) if steps is None else steps
     previous: list[float] = []
     for number in range(1, max_steps + 1):
-        start, end = _walk(links, costs, times, begins)
+        start, end = _run_step(links, costs, times, begins)
         ends = [end[last] for last in links.last]
         if times.barrier:
             ends = [max(ends, default=0)] * schedule.ranks
         ends = [moment + times.tail for moment in ends]
         periods = [after - before for after, before in zip(ends, begins, strict=True)]
-        if number == max_steps or (steps is None and _alike(periods, previous)):
+        if number == max_steps or (steps is None and _has_converged(periods, previous)):
             break
         begins, previous = ends, periods
     zero = min(begins, default=0)
@@ -62,7 +62,7 @@ def simulate(schedule: Schedule, times: Times, steps: int | None = None) -> Time
     )
 
 
-def _walk(links: Links, costs: list[float], times: Times, begins: list[float]) -> tuple[list[float], list[float]]:
+def _run_step(links: Links, costs: list[float], times: Times, begins: list[float]) -> tuple[list[float], list[float]]:
     """Return the start and end of every node, for a step that starts at `begins` on each rank."""
     start, end = list(begins), list(begins)
     send_time = times.send
@@ -83,12 +83,12 @@ def _walk(links: Links, costs: list[float], times: Times, begins: list[float]) -
     return start, end
 
 
-def _alike(periods: list[float], former: list[float]) -> bool:
+def _has_converged(periods: list[float], previous: list[float]) -> bool:
     """Return True if all ranks have the same period in this step and the previous one."""
-    if not former:
+    if not previous:
         return False
-    longest = max(*periods, *former)
-    return longest - min(*periods, *former) <= _SAME * longest
+    longest = max(*periods, *previous)
+    return longest - min(*periods, *previous) <= _TOLERANCE * longest
 
 
 def _check(schedule: Schedule, times: Times, steps: int | None) -> None:

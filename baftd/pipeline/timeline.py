@@ -222,5 +222,5 @@ def _begin_of_wait(wait: tuple[EventKind, float, float]) -> float:
     return wait[1]
 
 
-def _begin_of_copying(one: Copying) -> float:
-    return one.begin
+def _begin_of_copying(span: Copying) -> float:
+    return span.begin

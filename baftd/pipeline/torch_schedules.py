@@ -37,17 +37,17 @@ class _Rounds:
                 f"{name} needs a micro-batch count that is divisible by its {rounds} rounds (one per {ranks} "
                 f"micro-batches), got {micro}."
             )
-        self.each = micro // rounds
+        self.round_size = micro // rounds
         """Micro-batches per round."""
-        self.all = micro * chunks
+        self.total = micro * chunks
         """The rank's forwards per step."""
         self._rank, self._ranks, self._chunks = rank, ranks, chunks
 
     def _micro(self, number: int) -> tuple[int, int]:
         """Return the local stage index and the micro-batch of the rank's `number`-th forward."""
-        turn, offset = divmod(number, self.each)
+        turn, offset = divmod(number, self.round_size)
         round_index, chunk = divmod(turn, self._chunks)
-        return chunk, round_index * self.each + offset
+        return chunk, round_index * self.round_size + offset
 
     def forward(self, number: int) -> Operation:
         chunk, micro = self._micro(number)
@@ -61,10 +61,10 @@ class _Rounds:
 def interleaved_1f1b(rank: int, ranks: int, micro: int, chunks: int) -> Iterator[Operation]:
     """Yield Megatron-LM's interleaved 1F1B order. `micro` need not be a multiple of `ranks`."""
     rounds = _Rounds("interleaved 1F1B", rank, ranks, micro, chunks)
-    warmup = min(rounds.all, (chunks - 1) * rounds.each + 2 * (ranks - 1 - rank))
+    warmup = min(rounds.total, (chunks - 1) * rounds.round_size + 2 * (ranks - 1 - rank))
     yield from map(rounds.forward, range(warmup))
-    for number in range(rounds.all):
-        if warmup + number < rounds.all:
+    for number in range(rounds.total):
+        if warmup + number < rounds.total:
             yield rounds.forward(warmup + number)
         yield rounds.backward(_B, number)
 
@@ -72,18 +72,18 @@ def interleaved_1f1b(rank: int, ranks: int, micro: int, chunks: int) -> Iterator
 def interleaved_zero_bubble(rank: int, ranks: int, micro: int, chunks: int) -> Iterator[Operation]:
     """Yield interleaved 1F1B with half the warm-up, and with weight gradients delayed by `rank` micro-batches."""
     rounds = _Rounds("interleaved zero bubble", rank, ranks, micro, chunks)
-    warmup = min(rounds.all, (chunks - 1) * rounds.each + ranks - 1 - rank)
+    warmup = min(rounds.total, (chunks - 1) * rounds.round_size + ranks - 1 - rank)
     yield from map(rounds.forward, range(warmup))
-    for number in range(rounds.all):
-        if warmup + number < rounds.all:
+    for number in range(rounds.total):
+        if warmup + number < rounds.total:
             yield rounds.forward(warmup + number)
         yield rounds.backward(_I, number)
         if number >= rank:
             yield rounds.backward(_W, number - rank)
-    yield from (rounds.backward(_W, number) for number in range(max(0, rounds.all - rank), rounds.all))
+    yield from (rounds.backward(_W, number) for number in range(max(0, rounds.total - rank), rounds.total))
 
 
-class _Counting:
+class _MicroBatchCounter:
     """Assigns the next micro-batch for each stage and operation kind."""
 
     def __init__(self) -> None:
@@ -105,13 +105,13 @@ class _Counting:
 def zero_bubble_v(rank: int, ranks: int, micro: int) -> Iterator[Operation]:
     """Yield the ZB-V order. It is built for at least 2p - 1 micro-batches, and any extra ones are then dropped."""
     down, up = rank, 2 * ranks - 1 - rank
-    for kind, stage, number in _whole_zero_bubble_v(rank, ranks, max(2 * ranks - 1, micro), down, up):
+    for kind, stage, number in _full_zero_bubble_v(rank, ranks, max(2 * ranks - 1, micro), down, up):
         if number < micro:
             yield Operation(kind, stage, number)
 
 
-def _whole_zero_bubble_v(rank: int, ranks: int, micro: int, down: int, up: int) -> Iterator[Operation]:
-    counter = _Counting()
+def _full_zero_bubble_v(rank: int, ranks: int, micro: int, down: int, up: int) -> Iterator[Operation]:
+    counter = _MicroBatchCounter()
     take, count = counter.take, counter.count
     to_turn = ranks - rank  # Ranks from this one to the bottom of the V.
     for _ in range(2 * to_turn - 1):
@@ -146,7 +146,7 @@ def dual_pipe_v(rank: int, ranks: int, micro: int) -> Iterator[Operation]:
     if micro < 2 * ranks:
         raise UsageError(f"DualPipeV needs at least one micro-batch per stage, got {micro} for {2 * ranks} stages.")
     down, up = rank, 2 * ranks - 1 - rank
-    take = _Counting().take
+    take = _MicroBatchCounter().take
     to_turn = ranks - 1 - rank
     deferred: deque[Operation] = deque()
 

@@ -27,7 +27,7 @@ FILES = ("/etc/baftd/baftd.toml", "./baftd.toml")
 OTHER_VARIABLES = frozenset({"BAFTD_INCARNATION"})
 """`BAFTD_*` variables that are not settings, because they change with every run of a job."""
 
-_MAX_FILE = 1 << 20
+_MAX_FILE_BYTES = 1 << 20
 
 _KEY = r"""(?:[A-Za-z0-9_-]+|"[^"]*"|'[^']*')"""
 
@@ -62,20 +62,22 @@ def load_settings(
             values[name] = SETTINGS[name].parse(value)
         except ValueError as error:
             named = origin in (SETTINGS[name].flag, SETTINGS[name].variable)  # unlike file:line, these name the setting
-            raise SettingsError(f"{origin if named else f'{origin}: {name}'}: {error}.", hint=_see(name)) from None
+            raise SettingsError(
+                f"{origin if named else f'{origin}: {name}'}: {error}.", hint=_describe_setting(name)
+            ) from None
         origins[name] = origin
 
     for file in FILES if files is None else files:
         for key, value, origin in _read_file(directory / file, str(file)):
-            assign(_known(key, list(SETTINGS), f"{origin}: unknown setting"), value, origin)
+            assign(_require_known(key, list(SETTINGS), f"{origin}: unknown setting"), value, origin)
     variables = {setting.variable: setting.name for setting in SETTINGS.values()}
     for variable in sorted(environ):
         if variable.startswith("BAFTD_") and variable not in OTHER_VARIABLES:
-            known = _known(variable, [*variables, *OTHER_VARIABLES], "unknown variable")
+            known = _require_known(variable, [*variables, *OTHER_VARIABLES], "unknown variable")
             assign(variables[known], environ[variable], variable)
     for key, value in (flags or {}).items():
         if value is not None:
-            name = _known(key, list(SETTINGS), "unknown setting")
+            name = _require_known(key, list(SETTINGS), "unknown setting")
             assign(name, value, SETTINGS[name].flag)
     for name, setting in SETTINGS.items():
         if name not in values and callable(setting.default):
@@ -91,12 +93,12 @@ def load_settings(
     return settings
 
 
-def _see(name: str) -> str:
+def _describe_setting(name: str) -> str:
     setting = SETTINGS[name]
     return f"({setting.help}; default {setting.default_text.replace('`', '')})"
 
 
-def _known(key: str, known: Sequence[str], what: str) -> str:
+def _require_known(key: str, known: Sequence[str], what: str) -> str:
     """Return `key` if it is known. Otherwise raise a `SettingsError` that suggests the closest known key."""
     if key in known:
         return key
@@ -106,30 +108,30 @@ def _known(key: str, known: Sequence[str], what: str) -> str:
     raise SettingsError(f"{what} {key!r}.", hint=hint)
 
 
-def _read_file(path: Path, shown: str) -> Iterator[tuple[str, object, str]]:
+def _read_file(path: Path, display_name: str) -> Iterator[tuple[str, object, str]]:
     """Yield (setting name, value, "file:line") for each key in a file. A missing file yields nothing."""
     try:
         with path.open("rb") as stream:
-            data = stream.read(_MAX_FILE + 1)
+            data = stream.read(_MAX_FILE_BYTES + 1)
     except (FileNotFoundError, NotADirectoryError):
         return
     except OSError as error:
-        problem = f"{shown}: cannot be read: {error.strerror}."
+        problem = f"{display_name}: cannot be read: {error.strerror}."
         raise SettingsError(problem, hint="Remove it or make it readable.") from error
-    if len(data) > _MAX_FILE:
-        raise SettingsError(f"{shown}: larger than 1 MiB, the limit for a settings file.")
-    text = decode_text(data, shown, SettingsError)
+    if len(data) > _MAX_FILE_BYTES:
+        raise SettingsError(f"{display_name}: larger than 1 MiB, the limit for a settings file.")
+    text = decode_text(data, display_name, SettingsError)
     try:
         tree = tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
         line_of = re.search(r"at line (\d+)", str(error))
-        where = f"{shown}:{line_of[1]}" if line_of else shown
+        where = f"{display_name}:{line_of[1]}" if line_of else display_name
         hint = syntax_hint(text) or 'Strings and values with a unit need quotes: "10 min".'
         raise SettingsError(f"{where}: invalid TOML: {error}.", hint=hint) from None
-    lines = _lines_of_keys(text)
+    lines = _key_line_numbers(text)
     seen: dict[str, str] = {}
     for dotted, value in _flatten(tree):
-        origin = f"{shown}:{lines.get(dotted, 1)}"
+        origin = f"{display_name}:{lines.get(dotted, 1)}"
         name = dotted.replace(".", "_")
         if name in seen:
             problem = f"{origin}: {name} is set a second time; first at {seen[name]}."
@@ -149,7 +151,7 @@ def _flatten(tree: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, o
             yield f"{prefix}{key}", value
 
 
-def _lines_of_keys(text: str) -> dict[str, int]:
+def _key_line_numbers(text: str) -> dict[str, int]:
     """Map each dotted key in valid TOML to its line number, for error messages.
 
     This is a heuristic. At worst, a key inside a multi-line string causes a wrong line number.
@@ -159,19 +161,19 @@ def _lines_of_keys(text: str) -> dict[str, int]:
     for number, line in enumerate(text.splitlines(), start=1):
         header = re.match(r"\s*\[\s*([^\]\[]+?)\s*\]\s*(#.*)?$", line)
         if header:
-            table = _bare(header[1]) + "."
+            table = _unquote_key(header[1]) + "."
             found.setdefault(table[:-1], number)
             continue
         key = re.match(rf"\s*({_KEY}(?:\s*\.\s*{_KEY})*)\s*=", line)
         if key:
-            name = table + _bare(key[1])
+            name = table + _unquote_key(key[1])
             found.setdefault(name, number)
             for inner in re.finditer(r"([A-Za-z0-9_-]+)\s*=", line[key.end() :]):  # inline table
                 found.setdefault(f"{name}.{inner[1]}", number)
     return found
 
 
-def _bare(key: str) -> str:
+def _unquote_key(key: str) -> str:
     return ".".join(part.strip().strip("\"'") for part in key.split("."))
 
 

@@ -117,7 +117,7 @@ def _optional_path(value: object) -> Path | None:
     return None if _keyword(value) in ("", "off") else _path(value)
 
 
-def _flag(value: object) -> bool:
+def _boolean(value: object) -> bool:
     if isinstance(value, bool):
         return value
     if _keyword(value) in ("true", "yes", "on", "1"):
@@ -127,7 +127,7 @@ def _flag(value: object) -> bool:
     raise ValueError(f"{value!r} is neither true nor false")
 
 
-def _whole(low: int, high: int) -> Callable[[object], int]:
+def _integer(low: int, high: int) -> Callable[[object], int]:
     def parse(value: object) -> int:
         if isinstance(value, str) and re.fullmatch(r"\s*-?[0-9]+\s*", value):
             value = int(value)
@@ -155,14 +155,14 @@ def _log_level(value: object) -> str:
 
 def _audit(value: object) -> int:
     """Parse the audit period. "auto" is stored as -1."""
-    return -1 if _keyword(value) == "auto" else _whole(0, 1 << 30)(value)
+    return -1 if _keyword(value) == "auto" else _integer(0, 1 << 30)(value)
 
 
 def _slots(value: object) -> int | str:
     if _keyword(value) == "auto":
         return "auto"
     try:
-        return _whole(2, 16)(value)
+        return _integer(2, 16)(value)
     except ValueError as error:
         raise ValueError(f'{error}; expected "auto" or the number of slots per rank') from None
 
@@ -256,7 +256,7 @@ def _redis(value: object) -> str:
     return str(value)
 
 
-def _store(value: object) -> str:
+def _object_store_url(value: object) -> str:
     """Parse the URL of an object store prefix, and return it without a trailing slash."""
     if _keyword(value) in ("", "off"):
         return ""
@@ -300,7 +300,7 @@ def _label(value: object) -> str:
     return "" if value == "none" else value
 
 
-def _patience(value: object) -> float:
+def _durable_timeout(value: object) -> float:
     seconds = parse_duration(value)
     if seconds < 1:
         raise ValueError(f"{value!r} is less than 1 s")
@@ -354,7 +354,7 @@ def _show_size(value: int) -> str:
     return format_size(value)
 
 
-def _show_flag(value: bool) -> str:
+def _show_boolean(value: bool) -> str:
     return "true" if value else "false"
 
 
@@ -412,8 +412,8 @@ class Settings:
         kind="auto or address",
     )  # fmt: skip
     bulk_tls: bool = _setting(
-        _flag, "false", "encrypt shard transfers between nodes; requires keys, and must match on all nodes",
-        kind="true or false", show=_show_flag,
+        _boolean, "false", "encrypt shard transfers between nodes; requires keys, and must match on all nodes",
+        kind="true or false", show=_show_boolean,
     )  # fmt: skip
     keys_dir: Path | None = _setting(
         lambda value: None if _keyword(value) in ("auto", "") else _path(value), "auto",
@@ -453,8 +453,8 @@ class Settings:
         "single node save duplicated ranges only once",
         kind="auto, replicas, peer, parity or none",
     )  # fmt: skip
-    parity_group: int = _setting(_whole(2, 64), "4", "maximum nodes per parity group", kind="number")
-    copies: int = _setting(_whole(1, 16), "1", "peer replicas of each node's shards", kind="number")
+    parity_group: int = _setting(_integer(2, 64), "4", "maximum nodes per parity group", kind="number")
+    copies: int = _setting(_integer(1, 16), "1", "peer replicas of each node's shards", kind="number")
     copies_every: float = _setting(
         parse_duration, "2 s", "minimum time between replications of a job's shards",
         kind="duration", show=format_duration,
@@ -477,7 +477,7 @@ class Settings:
         kind="path or off", default_text="off", show=_show_off,
     )  # fmt: skip
     durable_url: str = _setting(
-        _store, "",
+        _object_store_url, "",
         "object store prefix shared by all nodes, instead of `durable_dir`, such as `s3://bucket/prefix`; also gs://, "
         "az:// and file://. Credentials and region come from the provider's usual sources",
         kind="address or off", default_text="off", show=_show_off,
@@ -487,11 +487,13 @@ class Settings:
         kind="auto or address", show=lambda address: address or "auto",
     )  # fmt: skip
     durable_timeout: float = _setting(
-        _patience, "30 min", "time limit for uploading a shard to `durable_url`, after which its step is aborted",
+        _durable_timeout, "30 min", "time limit for uploading a shard to `durable_url`, after which its step is aborted",
         kind="duration", show=format_duration,
     )  # fmt: skip
     durable_every: Every = _setting(parse_every, "10 min", "steps or time between durable checkpoints", kind="interval")
-    durable_keep: int = _setting(_whole(1, 1 << 20), "3", "number of recent durable checkpoints to keep", kind="number")
+    durable_keep: int = _setting(
+        _integer(1, 1 << 20), "3", "number of recent durable checkpoints to keep", kind="number"
+    )
     durable_keep_every: int = _setting(
         _steps_or_off, "off", "also keep every durable checkpoint whose step is a multiple of this number",
         kind="steps or off", show=lambda steps: str(Every(steps=steps)) if steps else "off",
@@ -501,15 +503,15 @@ class Settings:
         kind="duration", show=format_duration,
     )  # fmt: skip
     divergence_check: bool = _setting(
-        _flag, "true", "mark checkpoints whose tensors have turned NaN or infinite, and keep the newest finite one",
-        kind="true or false", show=_show_flag,
+        _boolean, "true", "mark checkpoints whose tensors have turned NaN or infinite, and keep the newest finite one",
+        kind="true or false", show=_show_boolean,
     )  # fmt: skip
     durable_readback: bool = _setting(
-        _flag,
+        _boolean,
         "false",
         "read back and verify each durable shard before committing it",
         kind="true or false",
-        show=_show_flag,
+        show=_show_boolean,
     )
     durable_rate: int = _setting(
         _rate, "off", 'rate limit for writes to the durable tier, such as "500 MB/s"',
@@ -539,8 +541,8 @@ class Settings:
         kind="duration", reader="trainer", show=format_duration,
     )  # fmt: skip
     strict: bool = _setting(
-        _flag, "false", "raise in the training loop instead of skipping a snapshot with a warning",
-        kind="true or false", reader="trainer", show=_show_flag,
+        _boolean, "false", "raise in the training loop instead of skipping a snapshot with a warning",
+        kind="true or false", reader="trainer", show=_show_boolean,
     )  # fmt: skip
     audit: int = _setting(
         _audit, "auto",

@@ -15,7 +15,7 @@ __all__ = ["open_tier"]
 
 def open_tier(
     settings: Settings,
-    place: str = "",
+    location: str = "",
     *,
     node: str = "",
     cluster: bool = False,
@@ -33,12 +33,12 @@ def open_tier(
     Raises:
         UsageError: The object store library is not installed.
     """
-    node, place = node or settings.node, place or settings.durable_place
-    if "://" in place:
+    node, location = node or settings.node, location or settings.durable_place
+    if "://" in location:
         from baftd.storage.objectstore.tier import ObjectTier
 
         return ObjectTier(
-            place,
+            location,
             node=node,
             endpoint=settings.durable_endpoint,
             readback=settings.durable_readback,
@@ -46,10 +46,10 @@ def open_tier(
             timeout=settings.durable_timeout,
             cluster=cluster,
         )
-    if not place:
+    if not location:
         return None
     return DirectoryTier(
-        place,
+        location,
         node=node,
         file_ops=file_ops,
         readback=settings.durable_readback,

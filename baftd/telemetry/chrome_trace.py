@@ -48,8 +48,8 @@ _NAMES = {
 }
 _CATEGORIES = {EventKind.BOUNDARY: "checkpoint", EventKind.FENCE: "checkpoint"}
 _COPYING = frozenset({EventKind.COPY_INSIDE, EventKind.COPY_OUTSIDE, EventKind.COPY_FENCE})
-_DOING = frozenset(_NAMES) - _COPYING
-_OF_A_STAGE = OPERATIONS - {EventKind.REDUCE}
+_THREAD_EVENTS = frozenset(_NAMES) - _COPYING
+_MICRO_BATCH_OPERATIONS = OPERATIONS - {EventKind.REDUCE}
 
 
 class Period(NamedTuple):
@@ -119,7 +119,7 @@ def chrome_trace(job: str, nodes: Sequence[NodeTrace]) -> TraceDocument:
         for rank in sorted({period.rank for period in node.periods}):
             _write_rank(writer, number, rank, [period for period in node.periods if period.rank == rank])
         for what in sorted({span.what for span in node.spans}):
-            writer.track(number, f"daemon: {what}", [_of_span(span) for span in node.spans if span.what == what])
+            writer.track(number, f"daemon: {what}", [_span_slice(span) for span in node.spans if span.what == what])
     steps = [period.step for node in nodes for period in node.periods]
     return {
         "traceEvents": writer.events(),
@@ -209,9 +209,9 @@ def _write_rank(writer: _Writer, pid: int, rank: int, periods: list[Period]) -> 
         steps.append(_Slice(period.begun, end, f"step {period.step}", "step", args))
         events = [event._replace(end=max(event.begin, event.end)) for event in period.events]
         copies = [event for event in events if event.kind in _COPYING]
-        copying += [_of_copy(event, period.step) for event in copies]
+        copying += [_copy_slice(event, period.step) for event in copies]
         windows += _windows([event for event in events if event.kind is EventKind.WINDOW], copies, period.step)
-        thread += [_of_event(event, period.step) for event in events if event.kind in _DOING]
+        thread += [_event_slice(event, period.step) for event in events if event.kind in _THREAD_EVENTS]
         gaps += _gaps(period, events, end)
     writer.track(pid, f"{name}: steps", steps)
     writer.track(pid, name, thread)
@@ -221,7 +221,7 @@ def _write_rank(writer: _Writer, pid: int, rank: int, periods: list[Period]) -> 
     writer.counter(pid, f"{name} copies", "MB/s", _rates(copying))
 
 
-def _of_event(event: Event, step: int) -> _Slice:
+def _event_slice(event: Event, step: int) -> _Slice:
     kind = event.kind
     name = _NAMES[kind]
     args: dict[str, Number] = {"step": step}
@@ -229,7 +229,7 @@ def _of_event(event: Event, step: int) -> _Slice:
         args["stage"] = event.stage
     if event.micro >= 0:
         args["micro_batch"] = event.micro
-    if kind in _OF_A_STAGE:
+    if kind in _MICRO_BATCH_OPERATIONS:
         name = f"{name}{event.micro} s{event.stage}"
     if kind is EventKind.FENCE:
         args["bytes_left"] = event.amount
@@ -239,7 +239,7 @@ def _of_event(event: Event, step: int) -> _Slice:
     return _Slice(event.begin, event.end, name, category, args)
 
 
-def _of_copy(event: Event, step: int) -> _Slice:
+def _copy_slice(event: Event, step: int) -> _Slice:
     args: dict[str, Number] = {"step": step, "bytes": event.amount}
     if event.micro >= 0:
         args["window"] = event.micro
@@ -291,7 +291,7 @@ def _gaps(period: Period, events: list[Event], end: int) -> list[_Slice]:
             name = "after the last operation" if last else str(kinds[following])
             args: dict[str, Number] = {"step": period.step, "waited_us": _overlap(waits, at, until) / 1000}
             if not last:
-                args["before"] = _of_event(operations[following], period.step).name
+                args["before"] = _event_slice(operations[following], period.step).name
             slices.append(_Slice(at, until, name, "gap", args))
         if not last:
             at = max(at, operations[following].end)
@@ -332,7 +332,7 @@ def _rates(copying: list[_Slice]) -> list[tuple[int, float]]:
 # ---------------------------------------------------------------- the daemon
 
 
-def _of_span(span: Span) -> _Slice:
+def _span_slice(span: Span) -> _Slice:
     args: dict[str, Number] = {}
     if span.rank >= 0:
         args["rank"] = span.rank

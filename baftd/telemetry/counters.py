@@ -68,7 +68,7 @@ DAEMON_COUNTERS: Mapping[str, str] = {
 }
 """Counters of one daemon."""
 
-MOST = LARGEST
+MAX_COUNT = LARGEST
 """Counters saturate at the largest integer a message can carry. A few hundred GB per step reach it in a week."""
 
 
@@ -84,7 +84,7 @@ class Counters:
         if count < 0:
             raise ValueError(f"counter {name} cannot decrease by {-count}")
         with self._lock:
-            self._values[name] = min(MOST, self._values[name] + count)
+            self._values[name] = min(MAX_COUNT, self._values[name] + count)
 
     def __getitem__(self, name: str) -> int:
         return self._values[name]

@@ -4,25 +4,25 @@ from __future__ import annotations
 
 from baftd.telemetry.log import Logger
 
-__all__ = ["Refusals"]
+__all__ = ["RejectionLog"]
 
-REMEMBERED = 1024
+MAX_TRACKED = 1024
 """Maximum (kind, client) pairs that are counted. At the limit, all counts are reset."""
 
 
-class Refusals:
+class RejectionLog:
     """Logs rejected requests at a decreasing rate. Not thread-safe."""
 
     def __init__(self, log: Logger) -> None:
         self._log = log
         self._times: dict[tuple[str, str], int] = {}
 
-    def tell(self, kind: str, who: str, why: str) -> None:
+    def record(self, kind: str, who: str, why: str) -> None:
         """Count a rejection, and log the 1st, 10th, 100th and every 1000th for each kind and client.
 
         `why` completes a sentence that starts with `who`.
         """
-        if len(self._times) >= REMEMBERED:
+        if len(self._times) >= MAX_TRACKED:
             self._times.clear()
         times = self._times[kind, who] = self._times.get((kind, who), 0) + 1
         if times in (1, 10, 100) or times % 1000 == 0:

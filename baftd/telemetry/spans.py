@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 __all__ = ["Span", "Spans"]
 
-KEPT = 4096
+MAX_SPANS = 4096
 """Spans kept per job: a few hundred steps of four ranks, or about half a megabyte."""
 
 
@@ -35,7 +35,7 @@ class Span(NamedTuple):
 class Spans:
     """A ring buffer of spans. Any thread may call `add`; a reader may not see the latest span yet."""
 
-    def __init__(self, kept: int = KEPT) -> None:
+    def __init__(self, kept: int = MAX_SPANS) -> None:
         self._spans: deque[Span] = deque(maxlen=kept)
 
     def add(self, what: str, begun: int, *, rank: int = -1, step: int = 0, bytes: int = 0) -> None:

@@ -14,16 +14,16 @@ from zmq.utils.monitor import recv_monitor_message
 
 from baftd.errors import Unreachable
 from baftd.wire import codec
-from baftd.wire.credentials import check_socket_path, is_dying, is_stopped, listener
+from baftd.wire.credentials import check_socket_path, is_dying, is_stopped, listener_pid
 from baftd.wire.messages import ErrorReply, Message, Progress, Reply, ResumeProgress
 
 __all__ = ["Connection"]
 
-_MAX_SLICE = 0.25
+_MAX_POLL = 0.25
 """Maximum duration of one poll in seconds, so that Ctrl-C is handled promptly."""
-_STOPPED = 2.0
+_STOPPED_TIMEOUT = 2.0
 """Seconds to wait for a stopped daemon, which a debugger may be pausing only briefly."""
-_SLOW = 3.0
+_SLOW_REPLY = 3.0
 """Seconds without a reply after which `on_silence` is called."""
 
 
@@ -49,9 +49,9 @@ class Connection:
         self._connect_timeout = connect_timeout
         self._next_id = 1
         self._connected = False
-        self._daemon = 0
+        self._daemon_pid = 0
         """PID of the listening process, or 0 if unknown."""
-        self.nobody = False
+        self.daemon_absent = False
         """Whether a request has established that no daemon is running."""
         self._context = zmq.Context()
         self._socket: zmq.Socket[bytes] = self._context.socket(zmq.DEALER)
@@ -88,7 +88,7 @@ class Connection:
         self._next_id += 1
         self._send(codec.encode(message))
         deadline = self._clock() + timeout
-        if timeout > _SLOW and not self._wait(self._socket, self._clock() + _SLOW, self._monitor):
+        if timeout > _SLOW_REPLY and not self._wait(self._socket, self._clock() + _SLOW_REPLY, self._monitor):
             on_silence()
         while True:
             reply = codec.decode_reply(self._receive(deadline, timeout))
@@ -105,20 +105,20 @@ class Connection:
 
     def _send(self, data: bytes) -> None:
         if not self.path.exists():
-            self.nobody = True
-            raise self._absent("there is no such socket")
+            self.daemon_absent = True
+            raise self._absent_error("there is no such socket")
         if not self._connected:
             self._probe()
             self._socket.connect(f"ipc://{self.path}")
             deadline = self._clock() + self._connect_timeout
             while not self._connected:
                 if not self._wait(self._monitor, deadline):
-                    raise self._hangs(f"did not accept the connection within {self._connect_timeout:g} s")
-                self._connected = not self._hung_up()
+                    raise self._unresponsive_error(f"did not accept the connection within {self._connect_timeout:g} s")
+                self._connected = not self._is_disconnected()
         try:
             self._socket.send(data, zmq.NOBLOCK)
         except zmq.Again as error:
-            raise self._absent("it is not reading messages") from error
+            raise self._absent_error("it is not reading messages") from error
 
     def _receive(self, deadline: float, timeout: float) -> list[bytes]:
         gone = False
@@ -127,17 +127,17 @@ class Connection:
             if self._socket.poll(0) or (not gone and self._wait(self._socket, deadline, self._monitor)):
                 if self._socket.poll(0):
                     return self._socket.recv_multipart()
-                gone = self._hung_up()
+                gone = self._is_disconnected()
             elif gone:
-                self.nobody = True
+                self.daemon_absent = True
                 raise Unreachable(
                     f"the daemon at {self.path} accepted the request but disconnected before it replied.",
                     hint="Check its log with `baftd doctor`, and restart it with `baftd start`.",
                 )
             else:
-                raise self._hangs(f"accepted the request but did not answer within {timeout:g} s")
+                raise self._unresponsive_error(f"accepted the request but did not answer within {timeout:g} s")
 
-    def _hung_up(self) -> bool:
+    def _is_disconnected(self) -> bool:
         """Drain the monitor and return whether its last event was a disconnect."""
         gone = False
         while self._monitor.poll(0):
@@ -150,32 +150,36 @@ class Connection:
             probe.setblocking(False)
             try:
                 probe.connect(os.fspath(self.path))
-                self._daemon = listener(probe)
+                self._daemon_pid = listener_pid(probe)
             except BlockingIOError:
                 return  # the listen queue is full, so a daemon exists
             except ConnectionRefusedError as error:
-                self.nobody = True
-                raise self._absent("nothing is listening on the socket, which a previous daemon left behind") from error
+                self.daemon_absent = True
+                raise self._absent_error(
+                    "nothing is listening on the socket, which a previous daemon left behind"
+                ) from error
             except OSError as error:
-                raise self._absent(error.strerror or str(error)) from error
+                raise self._absent_error(error.strerror or str(error)) from error
 
-    def _hangs(self, what: str) -> Unreachable:
+    def _unresponsive_error(self, what: str) -> Unreachable:
         """Build the error for a daemon that is listening but not replying, which `baftd start` would not fix."""
-        if is_stopped(self._daemon):
+        if is_stopped(self._daemon_pid):
             return Unreachable(
-                f"the daemon (pid {self._daemon}) at {self.path} is stopped by a signal or a debugger; training "
+                f"the daemon (pid {self._daemon_pid}) at {self.path} is stopped by a signal or a debugger; training "
                 "continues without snapshots.",
-                hint=f"Resume it with `kill -CONT {self._daemon}`.",
+                hint=f"Resume it with `kill -CONT {self._daemon_pid}`.",
             )
-        if is_dying(self._daemon):
+        if is_dying(self._daemon_pid):
             return Unreachable(
-                f"the daemon (pid {self._daemon}) at {self.path} was killed, but cannot exit because it is blocked "
+                f"the daemon (pid {self._daemon_pid}) at {self.path} was killed, but cannot exit because it is blocked "
                 "on an unresponsive file system.",
                 hint="Repair or unmount that file system (`dmesg`, `umount -f`), then run `baftd start`; training "
                 "continues.",
             )
         pid, kill = (
-            (f" (pid {self._daemon})", f"`kill -9 {self._daemon}`") if self._daemon else ("", "kill its process")
+            (f" (pid {self._daemon_pid})", f"`kill -9 {self._daemon_pid}`")
+            if self._daemon_pid
+            else ("", "kill its process")
         )
         return Unreachable(
             f"the daemon{pid} at {self.path} {what}.",
@@ -183,7 +187,7 @@ class Connection:
             "training continues.",
         )
 
-    def _absent(self, why: str) -> Unreachable:
+    def _absent_error(self, why: str) -> Unreachable:
         return Unreachable(
             f"no daemon answers at {self.path}: {why}.",
             hint="Start it with `baftd start`, or select its run directory with --run-dir or BAFTD_RUN_DIR.",
@@ -191,16 +195,18 @@ class Connection:
 
     def _wait(self, one: zmq.Socket[bytes], deadline: float, other: zmq.Socket[bytes] | None = None) -> bool:
         """Wait until a socket is readable. Return False at `deadline`, or earlier if the daemon is stopped or dying."""
-        check_after = self._clock() + _STOPPED
+        check_after = self._clock() + _STOPPED_TIMEOUT
         poller = zmq.Poller()
         poller.register(one, zmq.POLLIN)
         if other is not None:
             poller.register(other, zmq.POLLIN)
         while True:
             left = deadline - self._clock()
-            if poller.poll(int(max(0.0, min(left, _MAX_SLICE)) * 1000)):
+            if poller.poll(int(max(0.0, min(left, _MAX_POLL)) * 1000)):
                 return True
-            if left <= 0 or (self._clock() > check_after and (is_stopped(self._daemon) or is_dying(self._daemon))):
+            if left <= 0 or (
+                self._clock() > check_after and (is_stopped(self._daemon_pid) or is_dying(self._daemon_pid))
+            ):
                 return False
 
     def close(self) -> None:

@@ -44,7 +44,7 @@ MAX_DEPTH = 8
 MAX_ITEMS = 1 << 22
 """Maximum values per message, including containers. It bounds validation time and fits a layout of 200,000 tensors."""
 
-_HEAD_SCAN = 1 << 16
+_MAX_ID_SCAN = 1 << 16
 
 _MessageT = TypeVar("_MessageT", bound=Message)
 
@@ -116,12 +116,12 @@ def _decode(
 ) -> _MessageT:
     if len(frames) != MAX_FRAMES:
         raise ProtocolError(
-            f"expected {MAX_FRAMES} frame per message, got {len(frames)}.", field="frames", hint=_FOREIGN
+            f"expected {MAX_FRAMES} frame per message, got {len(frames)}.", field="frames", hint=_FOREIGN_HINT
         )
     data = frames[0]
     if len(data) > MAX_BYTES:
         raise ProtocolError(
-            f"message size {len(data)} exceeds the limit of {MAX_BYTES} bytes.", field="size", hint=_FOREIGN
+            f"message size {len(data)} exceeds the limit of {MAX_BYTES} bytes.", field="size", hint=_FOREIGN_HINT
         )
     _check_depth(data)
     head = _read_head(data)
@@ -138,10 +138,10 @@ def _decode(
         text, field = _explain(str(error), head.type if head else "", tags)
         raise ProtocolError(text, field=field) from error
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError, OverflowError, ValueError) as error:
-        raise ProtocolError(f"not a MessagePack message: {error}.", field="message", hint=_FOREIGN) from error
+        raise ProtocolError(f"not a MessagePack message: {error}.", field="message", hint=_FOREIGN_HINT) from error
 
 
-_FOREIGN = "A program other than baftd may be using this socket."
+_FOREIGN_HINT = "A program other than baftd may be using this socket."
 
 
 def _check_depth(data: bytes) -> None:
@@ -155,7 +155,7 @@ def _check_depth(data: bytes) -> None:
     while position < size:
         items += 1
         if items > MAX_ITEMS:
-            raise ProtocolError(f"more than {MAX_ITEMS} values in one message.", field="items", hint=_FOREIGN)
+            raise ProtocolError(f"more than {MAX_ITEMS} values in one message.", field="items", hint=_FOREIGN_HINT)
         code = data[position]
         position += 1
         children = -1
@@ -180,7 +180,7 @@ def _check_depth(data: bytes) -> None:
             left.append(children)
             if len(left) > MAX_DEPTH:
                 raise ProtocolError(
-                    f"maps and arrays are nested deeper than {MAX_DEPTH}.", field="depth", hint=_FOREIGN
+                    f"maps and arrays are nested deeper than {MAX_DEPTH}.", field="depth", hint=_FOREIGN_HINT
                 )
             continue
         while left:
@@ -214,7 +214,7 @@ def _read_head(data: bytes) -> _Head | None:
 
 def message_id(frames: Sequence[bytes]) -> int:
     """Return the ID of a message that failed to decode, so that the error reply can be matched. Return 0 if unknown."""
-    if len(frames) != MAX_FRAMES or len(frames[0]) > _HEAD_SCAN:
+    if len(frames) != MAX_FRAMES or len(frames[0]) > _MAX_ID_SCAN:
         return 0
     try:
         _check_depth(frames[0])

@@ -18,7 +18,7 @@ __all__ = [
     "check_socket_path",
     "is_dying",
     "is_stopped",
-    "listener",
+    "listener_pid",
     "parse_peer_address",
     "prepare_run_dir",
 ]
@@ -46,7 +46,7 @@ def parse_peer_address(text: str | None) -> Credentials | None:
     return Credentials(uid=int(match[1]), gid=int(match[2]), pid=int(match[3])) if match else None
 
 
-def listener(connected: socket.socket) -> int:
+def listener_pid(connected: socket.socket) -> int:
     """Return the PID that listens at the other end of a Unix socket, or 0 if it is in another PID namespace."""
     pid: int = _UCRED.unpack(connected.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _UCRED.size))[0]
     return pid

@@ -27,11 +27,11 @@ from baftd.errors import UsageError
 from baftd.telemetry import get_logger
 from baftd.text import decode_lossy, decode_text
 
-__all__ = ["AllowList", "Gate", "NodeKeys", "load_keys", "make_keys", "read_allowed"]
+__all__ = ["AllowList", "Authenticator", "NodeKeys", "load_keys", "make_keys", "read_allowed"]
 
 _KEY = re.compile(r"[0-9a-f]{64}")
 
-_LOOK_AGAIN = 1.0
+_RELOAD_INTERVAL = 1.0
 """Seconds between checks for changes to the allowlist file."""
 
 
@@ -139,14 +139,14 @@ class AllowList:
         self.path = path
         self._clock = clock
         self._checked_at = float("-inf")
-        self._seen: tuple[int, ...] | None = None
+        self._loaded_stamp: tuple[int, ...] | None = None
         self._nodes: dict[str, str] = {}
         self._former: dict[str, str] = {}
         self._log = get_logger("links")
 
     def node_of(self, key: str) -> str | None:
         """Return the node with this public key, or None if the key is not allowed."""
-        self._look()
+        self._reload_if_changed()
         return self._nodes.get(key)
 
     def former_node_of(self, key: str) -> str:
@@ -155,16 +155,16 @@ class AllowList:
 
     def has(self, node: str) -> bool:
         """Return whether the node has a key on the list."""
-        self._look()
+        self._reload_if_changed()
         return node in self._nodes.values()
 
-    def _look(self) -> None:
+    def _reload_if_changed(self) -> None:
         now = self._clock()
-        if now - self._checked_at >= _LOOK_AGAIN:
+        if now - self._checked_at >= _RELOAD_INTERVAL:
             self._checked_at = now
             seen = self._stamp()
-            if seen != self._seen:
-                self._seen = seen
+            if seen != self._loaded_stamp:
+                self._loaded_stamp = seen
                 self._former |= self._nodes
                 self._nodes, problems = read_allowed(self.path)
                 self._log.info("allowed_keys", path=self.path, keys=len(self._nodes))
@@ -180,7 +180,7 @@ class AllowList:
         return found.st_ino, found.st_size, found.st_mtime_ns, found.st_mode
 
 
-class Gate(AsyncioAuthenticator):
+class Authenticator(AsyncioAuthenticator):
     """A ZAP authenticator that accepts keys on the allowlist. Each frame's `User-Id` is the sender's key in hex."""
 
     def __init__(self, context: zmq.asyncio.Context, allowed: AllowList, refused: Callable[[str, str], None]) -> None:

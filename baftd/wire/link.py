@@ -16,47 +16,47 @@ import zmq
 import zmq.asyncio
 from zmq.utils.monitor import recv_monitor_message
 
-from baftd.checkpoint.model.membership import NodeFacts
+from baftd.checkpoint.model.membership import NodeInfo
 from baftd.errors import ProtocolError, Unreachable
 from baftd.telemetry import get_logger
 from baftd.wire import codec
 from baftd.wire.messages import ErrorReply
 from baftd.wire.messages.nodes import NodeReply, NodeRequest
 
-__all__ = ["Link", "Pulse", "prepare", "queue_message"]
+__all__ = ["HeartbeatConfig", "Link", "configure_socket", "queue_message"]
 
 _QUEUE_SIZE = 1024
 """Maximum number of queued messages on each side. Further messages to a peer that is not reading are dropped."""
 
-_NEWS = 1.0
+_MONITOR_DELAY = 1.0
 """Seconds within which the socket monitor reports a disconnect."""
 
-_NOBODY = "nothing is listening at that address"
-_STRANGE = "the handshake failed: the peer is hung, is not a daemon, or does not have its registered key"
+_CONNECTION_REFUSED = "nothing is listening at that address"
+_HANDSHAKE_FAILED = "the handshake failed: the peer is hung, is not a daemon, or does not have its registered key"
 
-_BREAKS: dict[int, str] = {
-    zmq.EVENT_CLOSED: _NOBODY,
+_DISCONNECT_REASONS: dict[int, str] = {
+    zmq.EVENT_CLOSED: _CONNECTION_REFUSED,
     zmq.EVENT_DISCONNECTED: "the connection was lost before the reply arrived",
-    zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL: _STRANGE,
-    zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL: _STRANGE,
+    zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL: _HANDSHAKE_FAILED,
+    zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL: _HANDSHAKE_FAILED,
     zmq.EVENT_HANDSHAKE_FAILED_AUTH: "this node's key is not in its allowlist (`baftd keygen` prints the line to add)",
 }
 """The monitor events that end a link, with the reason to report."""
 
 
 @dataclass(frozen=True)
-class Pulse:
+class HeartbeatConfig:
     """Timeouts for detecting unresponsive peers, in seconds."""
 
-    every: float = 1.0
+    interval: float = 1.0
     """Time between heartbeats."""
-    patience: float = 5.0
+    timeout: float = 5.0
     """Time without a response to a heartbeat after which the peer is considered hung or down."""
-    connect: float = 3.0
+    connect_timeout: float = 3.0
     """Timeout for connecting, and separately for the handshake."""
 
 
-def prepare(socket: zmq.asyncio.Socket, address: str, pulse: Pulse) -> None:
+def configure_socket(socket: zmq.asyncio.Socket, address: str, heartbeat: HeartbeatConfig) -> None:
     """Set the limits and heartbeats of a socket that will bind or connect to `address`.
 
     ZeroMQ's own thread sends the heartbeats, so a busy event loop does not look like a dead peer.
@@ -67,9 +67,9 @@ def prepare(socket: zmq.asyncio.Socket, address: str, pulse: Pulse) -> None:
     # disconnects.
     socket.maxmsgsize = 2 * codec.MAX_BYTES
     socket.ipv6 = "[" in address
-    socket.heartbeat_ivl = round(pulse.every * 1000)
-    socket.heartbeat_timeout = round(pulse.patience * 1000)
-    socket.handshake_ivl = round(pulse.connect * 1000)
+    socket.heartbeat_ivl = round(heartbeat.interval * 1000)
+    socket.heartbeat_timeout = round(heartbeat.timeout * 1000)
+    socket.handshake_ivl = round(heartbeat.connect_timeout * 1000)
 
 
 def queue_message(socket: zmq.asyncio.Socket, frames: list[bytes]) -> bool:
@@ -84,27 +84,27 @@ def queue_message(socket: zmq.asyncio.Socket, frames: list[bytes]) -> bool:
 class Link:
     """A DEALER connection to one peer daemon. Use it only from the event loop thread."""
 
-    def __init__(self, socket: zmq.asyncio.Socket, facts: NodeFacts, pulse: Pulse) -> None:
+    def __init__(self, socket: zmq.asyncio.Socket, peer: NodeInfo, heartbeat: HeartbeatConfig) -> None:
         """Connect `socket`, which already has its keys, to the given node. The link takes ownership of the socket.
 
         Raises:
             Unreachable: The node's address is invalid.
         """
-        self.facts = facts
+        self.peer = peer
         self.broken = ""
         """Why the link was closed, or an empty string while it is open."""
-        self.used = 0.0
+        self.last_used = 0.0
         """Time of the last request, on the owner's clock."""
         self._waiting: dict[int, asyncio.Future[NodeReply]] = {}
         self._next_id = 1
         self._socket = socket
         self._log = get_logger("links")
-        prepare(socket, facts.control, pulse)
+        configure_socket(socket, peer.control, heartbeat)
         socket.reconnect_ivl = 3_600_000  # ms, in effect never; -1 would discard the last messages received
-        socket.connect_timeout = round(pulse.connect * 1000)
+        socket.connect_timeout = round(heartbeat.connect_timeout * 1000)
         self._monitor: zmq.asyncio.Socket = socket.get_monitor_socket(zmq.EVENT_ALL)
         try:
-            socket.connect(facts.control)
+            socket.connect(peer.control)
         except zmq.ZMQError as error:
             socket.disable_monitor()
             self._monitor.close(0)
@@ -118,7 +118,7 @@ class Link:
         """Whether no request is pending."""
         return not self._waiting
 
-    async def ask(self, message: NodeRequest, timeout: float, deadline: float) -> NodeReply:
+    async def request_async(self, message: NodeRequest, timeout: float, deadline: float) -> NodeReply:
         """Send `message` and return the reply, which may be an `ErrorReply`.
 
         Args:
@@ -133,14 +133,14 @@ class Link:
         if self.broken:
             raise self._unreachable(self.broken)
         id, self._next_id = self._next_id, self._next_id + 1
-        data = codec.encode(msgspec.structs.replace(message, id=id, to=self.facts.name))
+        data = codec.encode(msgspec.structs.replace(message, id=id, to=self.peer.name))
         loop = asyncio.get_running_loop()
         answered: asyncio.Future[NodeReply] = loop.create_future()
         self._waiting[id] = answered
         why, end = f"it took more than {timeout:g} s", deadline
         if not queue_message(self._socket, [data]):
             # Either the link just broke and the monitor will report why, or the peer is not reading.
-            why, end = "it is not reading messages", min(deadline, loop.time() + _NEWS)
+            why, end = "it is not reading messages", min(deadline, loop.time() + _MONITOR_DELAY)
         timer = loop.call_at(end, self._fail, answered, why)
         try:
             return await answered
@@ -155,12 +155,12 @@ class Link:
                 frames = await receiving
             except asyncio.CancelledError:
                 if receiving.done() and not receiving.cancelled():  # a message arrived together with the cancellation
-                    self._take(receiving.result())
+                    self._handle_reply(receiving.result())
                 raise
-            self._take(frames)
+            self._handle_reply(frames)
             await asyncio.sleep(0)  # yield to other tasks while messages are queued
 
-    def _take(self, frames: list[bytes]) -> None:
+    def _handle_reply(self, frames: list[bytes]) -> None:
         try:
             reply = codec.decode_node_reply(frames)
         except ProtocolError as error:
@@ -168,7 +168,7 @@ class Link:
             if answered is not None and not answered.done():
                 answered.set_exception(error)
             else:
-                self._log.warning("bad_answer", node=self.facts.name, why=str(error))
+                self._log.warning("bad_answer", node=self.peer.name, why=str(error))
             return
         if isinstance(reply, ErrorReply) and reply.field == "to":
             self.close(f"another node has that address. {reply.message.removesuffix('.')}")
@@ -180,12 +180,12 @@ class Link:
     async def _watch(self) -> None:
         why = None
         while why is None:
-            why = _BREAKS.get((await recv_monitor_message(self._monitor))["event"])
+            why = _DISCONNECT_REASONS.get((await recv_monitor_message(self._monitor))["event"])
         self._reading.cancel()
         await asyncio.wait({self._reading})
         with contextlib.suppress(zmq.Again):  # deliver replies sent before the disconnect
             while not self.broken:
-                self._take(await self._socket.recv_multipart(flags=zmq.NOBLOCK))
+                self._handle_reply(await self._socket.recv_multipart(flags=zmq.NOBLOCK))
         self.close(why)
 
     def _fail(self, answered: asyncio.Future[NodeReply], why: str) -> None:
@@ -194,9 +194,9 @@ class Link:
 
     def _unreachable(self, why: str) -> Unreachable:
         hint = ""
-        if not self.facts.key and why in (_NOBODY, _STRANGE):
+        if not self.peer.key and why in (_CONNECTION_REFUSED, _HANDSHAKE_FAILED):
             hint = "Daemons on different hosts can connect only after `baftd keygen` has been run on each."
-        who = f"the daemon of node {self.facts.name} at {self.facts.control}"
+        who = f"the daemon of node {self.peer.name} at {self.peer.control}"
         return Unreachable(f"{who} does not answer: {why}.", hint=hint)
 
     def close(self, why: str) -> None:

@@ -19,20 +19,20 @@ import msgspec
 import zmq
 import zmq.asyncio
 
-from baftd.checkpoint.model.membership import NodeFacts
+from baftd.checkpoint.model.membership import NodeInfo
 from baftd.errors import BaftError, Fenced, FormatError, JobNameError, ProtocolError, TryAgain, Unreachable, UsageError
 from baftd.settings.addresses import is_loopback, join_address, parse_address
 from baftd.telemetry import get_logger
 from baftd.telemetry.counters import DAEMON_COUNTERS, Counters
-from baftd.telemetry.refusals import Refusals
+from baftd.telemetry.refusals import RejectionLog
 from baftd.wire import codec
-from baftd.wire.keys import AllowList, Gate, NodeKeys
-from baftd.wire.link import Link, Pulse, prepare, queue_message
+from baftd.wire.keys import AllowList, Authenticator, NodeKeys
+from baftd.wire.link import HeartbeatConfig, Link, configure_socket, queue_message
 from baftd.wire.local_users import listener_user, peer_user
 from baftd.wire.messages import ErrorReply
 from baftd.wire.messages.nodes import NodeReply, NodeRequest
 from baftd.wire.server import WireCounters
-from baftd.wire.strangers import Strangers
+from baftd.wire.strangers import HandshakeMonitor
 
 __all__ = ["Links"]
 
@@ -44,13 +44,13 @@ MAX_CONCURRENT_REQUESTS = 256
 IDLE_TIMEOUT = 600.0
 """Seconds after which an unused connection is closed."""
 
-_KNOWN_USERS = 4096
+_MAX_TRUSTED_CONNECTIONS = 4096
 """Maximum number of connections that are cached as belonging to this user."""
 
-_REFUSALS = (ProtocolError, JobNameError, FormatError, Fenced)
+_CLIENT_ERRORS = (ProtocolError, JobNameError, FormatError, Fenced)
 """Errors that a correct peer never causes. They are the requester's fault, and are counted and logged here."""
 
-_KEYGEN = "Run `baftd keygen` on every node, and give each of them the list of all public keys."
+_KEYGEN_HINT = "Run `baftd keygen` on every node, and give each of them the list of all public keys."
 
 
 def _host(address: str) -> str:
@@ -65,11 +65,11 @@ class Links:
         node: str,
         *,
         listen: str,
-        find: Callable[[str], Awaitable[NodeFacts]],
+        find: Callable[[str], Awaitable[NodeInfo]],
         answer: Callable[[str, NodeRequest], Awaitable[NodeReply]],
         keys: NodeKeys | None = None,
         allowed: AllowList | None = None,
-        pulse: Pulse | None = None,
+        heartbeat: HeartbeatConfig | None = None,
         counters: Counters | None = None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
@@ -99,19 +99,19 @@ class Links:
         self._answer = answer
         self._keys = keys
         self._allowed = allowed if keys is not None else None
-        self._pulse = pulse or Pulse()
+        self._heartbeat = heartbeat or HeartbeatConfig()
         self._clock = clock
         self._links: dict[str, Link] = {}
         self._running: Counter[str] = Counter()
         self._tasks: set[asyncio.Task[object]] = set()
         self._context: zmq.asyncio.Context | None = None
         self._router: zmq.asyncio.Socket | None = None
-        self._gate: Gate | None = None
-        self._strangers: Strangers | None = None
-        self._own: set[bytes] = set()
+        self._authenticator: Authenticator | None = None
+        self._handshake_monitor: HandshakeMonitor | None = None
+        self._trusted: set[bytes] = set()
         """Connections known to belong to this user. Used only without keys."""
         self._log = get_logger("links")
-        self._refusals = Refusals(self._log)
+        self._refusals = RejectionLog(self._log)
 
     @property
     def key(self) -> str:
@@ -132,11 +132,11 @@ class Links:
         self._context = zmq.asyncio.Context()
         self._context.max_sockets = 1 << 14  # each link uses three
         self._router = router = self._context.socket(zmq.ROUTER)
-        prepare(router, listen, self._pulse)
+        configure_socket(router, listen, self._heartbeat)
         router.router_mandatory = True
         if self._keys is not None and self._allowed is not None:
-            self._gate = Gate(self._context, self._allowed, self._turn_away)
-            self._gate.start()
+            self._authenticator = Authenticator(self._context, self._allowed, self._on_key_rejected)
+            self._authenticator.start()
             router.curve_server = True
             router.curve_secretkey = self._keys.secret
         try:
@@ -145,10 +145,12 @@ class Links:
             await self.close()
             hint = "Set `listen` to an address of this host and a free port."
             raise UsageError(f"{listen} cannot be listened on: {error.strerror}.", hint=hint) from error
-        self._strangers = Strangers(router, lambda who, why: self._count("greeting", who, why))
-        self._start(self._strangers.watch())
-        self._start(self._serve(router))
-        self._start(self._drop_idle())
+        self._handshake_monitor = HandshakeMonitor(
+            router, lambda who, why: self._record_rejection("greeting", who, why)
+        )
+        self._spawn(self._handshake_monitor.watch())
+        self._spawn(self._serve(router))
+        self._spawn(self._drop_idle())
         self.address = router.getsockopt_string(zmq.LAST_ENDPOINT)
         return self.address
 
@@ -162,11 +164,11 @@ class Links:
         host = str(found[0][4][0])
         if self._keys is None and not is_loopback(host):
             raise UsageError(
-                f"{self._listen} is reachable from other hosts, but this daemon has no keys.", hint=_KEYGEN
+                f"{self._listen} is reachable from other hosts, but this daemon has no keys.", hint=_KEYGEN_HINT
             )
         return join_address(host, port)
 
-    def _start(self, work: Coroutine[object, object, T]) -> asyncio.Task[T]:
+    def _spawn(self, work: Coroutine[object, object, T]) -> asyncio.Task[T]:
         task = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -174,7 +176,7 @@ class Links:
 
     # ------------------------------------------------------------------ client side
 
-    async def ask(self, node: str, message: NodeRequest, *, timeout: float) -> NodeReply:
+    async def request_async(self, node: str, message: NodeRequest, *, timeout: float) -> NodeReply:
         """Send a request to a node's daemon and return the reply. Requests to this node bypass the network.
 
         Args:
@@ -192,7 +194,7 @@ class Links:
         return reply
 
     async def _ask_self(self, node: str, message: NodeRequest, timeout: float) -> NodeReply:
-        work = self._start(self._reply(node, message))
+        work = self._spawn(self._reply(node, message))
         await asyncio.wait({work}, timeout=timeout)  # like a remote handler, it keeps running after a timeout
         if not work.done():
             raise Unreachable(f"the local daemon (node {node}) does not answer: it took more than {timeout:g} s.")
@@ -204,12 +206,12 @@ class Links:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout
         link = self._links.get(node)
-        if link is not None and not link.broken and self._keys is not None and not self._lets_in(link.facts):
+        if link is not None and not link.broken and self._keys is not None and not self._is_allowed(link.peer):
             link.close("its key is no longer allowed")
         if link is not None and not link.broken:
-            link.used = self._clock()
+            link.last_used = self._clock()
             try:
-                return await link.ask(message, timeout, deadline)
+                return await link.request_async(message, timeout, deadline)
             except Unreachable:
                 if not link.broken:
                     raise
@@ -218,7 +220,7 @@ class Links:
             link = await asyncio.wait_for(self._connect(node), deadline - loop.time())
         except asyncio.TimeoutError as error:
             raise Unreachable(f"the address of node {node} was not found within {timeout:g} s.") from error
-        return await link.ask(message, timeout, deadline)
+        return await link.request_async(message, timeout, deadline)
 
     async def _connect(self, node: str) -> Link:
         peer = await self._find(node)
@@ -227,49 +229,51 @@ class Links:
             return link  # another task connected meanwhile
         if self._context is None:
             raise Unreachable(f"cannot contact node {node}: this daemon is shutting down.")
-        self._check(peer)
+        self._check_peer(peer)
         if self._keys is None:
             host, port = parse_address(peer.control.removeprefix("tcp://"))
             user = listener_user(host, port)
             if user not in (None, 0, os.geteuid()):
-                raise Unreachable(f"cannot contact node {node}: {peer.control} is in use by user {user}.", hint=_KEYGEN)
+                raise Unreachable(
+                    f"cannot contact node {node}: {peer.control} is in use by user {user}.", hint=_KEYGEN_HINT
+                )
         dealer = self._context.socket(zmq.DEALER)
         if self._keys is not None:
             dealer.curve_serverkey = bytes.fromhex(peer.key)
             dealer.curve_publickey = bytes.fromhex(self._keys.public)
             dealer.curve_secretkey = self._keys.secret
-        link = self._links[node] = Link(dealer, peer, self._pulse)
-        link.used = self._clock()
+        link = self._links[node] = Link(dealer, peer, self._heartbeat)
+        link.last_used = self._clock()
         return link
 
-    def _check(self, facts: NodeFacts) -> None:
+    def _check_peer(self, peer: NodeInfo) -> None:
         """Raise `Unreachable` if this node must not connect to the peer."""
-        prefix = f"cannot contact node {facts.name} at {facts.control or 'no address'}"
+        prefix = f"cannot contact node {peer.name} at {peer.control or 'no address'}"
         try:
-            local = is_loopback(_host(facts.control))
+            local = is_loopback(_host(peer.control))
         except ValueError as error:
             raise Unreachable(f"{prefix}: {error}.") from error
         if self._keys is None:
-            if facts.key or not local:
-                raise Unreachable(f"{prefix}: this daemon has no keys.", hint=_KEYGEN)
+            if peer.key or not local:
+                raise Unreachable(f"{prefix}: this daemon has no keys.", hint=_KEYGEN_HINT)
         elif local and not is_loopback(_host(self.address)):
             hint = "On that node, set `listen` to an address that other nodes can reach."
             raise Unreachable(f"{prefix}: that address is reachable only from its own host.", hint=hint)
-        elif not facts.key:
-            raise Unreachable(f"{prefix}: its daemon has no keys.", hint=_KEYGEN)
-        elif not self._lets_in(facts):
+        elif not peer.key:
+            raise Unreachable(f"{prefix}: its daemon has no keys.", hint=_KEYGEN_HINT)
+        elif not self._is_allowed(peer):
             path = self._allowed.path if self._allowed is not None else "the list"
             hint = f"Add the line that `baftd keygen` prints on that node to {path} on every node."
             raise Unreachable(f"{prefix}: its key is not in {path}.", hint=hint)
 
-    def _lets_in(self, facts: NodeFacts) -> bool:
-        return self._allowed is None or self._allowed.node_of(facts.key) == facts.name
+    def _is_allowed(self, peer: NodeInfo) -> bool:
+        return self._allowed is None or self._allowed.node_of(peer.key) == peer.name
 
     async def _drop_idle(self) -> None:
         while True:
             await asyncio.sleep(IDLE_TIMEOUT / 4)
             for node, link in list(self._links.items()):
-                if link.idle and self._clock() - link.used >= IDLE_TIMEOUT:
+                if link.idle and self._clock() - link.last_used >= IDLE_TIMEOUT:
                     link.close("the connection was idle")
                 if link.broken:
                     del self._links[node]
@@ -280,16 +284,16 @@ class Links:
         while True:
             parts = await router.recv_multipart(copy=False)
             try:
-                self._take(parts)
+                self._handle_request(parts)
             except Exception:  # noqa: BLE001 - a bad message must not stop the server
                 self._log.exception("message_failed")
             await asyncio.sleep(0)  # yield to other tasks while messages are queued
 
-    def _take(self, parts: list[zmq.Frame]) -> None:
+    def _handle_request(self, parts: list[zmq.Frame]) -> None:
         identity, frames = parts[0].bytes, [part.bytes for part in parts[1:]]
         who = f"a process at {parts[-1].get('Peer-Address')}"
         try:
-            name = self._sender(parts[-1], identity)
+            name = self._authenticate(parts[-1], identity)
             who = f"node {name}" if name else who
             message = codec.decode_node_request(frames)
             if message.to != self.node:
@@ -299,7 +303,7 @@ class Links:
                     f"the key belongs to node {name}, but the message claims to be from {message.node}.", field="node"
                 )
         except ProtocolError as error:
-            self._count(error.field, who, f"was refused: {error.message}")
+            self._record_rejection(error.field, who, f"was refused: {error.message}")
             self._send(identity, codec.error_reply(error), codec.message_id(frames))
             return
         self.counters.received += 1
@@ -310,9 +314,9 @@ class Links:
             self._send(identity, codec.error_reply(busy), message.id)
             return
         self._running[message.node] += 1
-        self._start(self._work(identity, message))
+        self._spawn(self._work(identity, message))
 
-    def _sender(self, frame: zmq.Frame, identity: bytes) -> str:
+    def _authenticate(self, frame: zmq.Frame, identity: bytes) -> str:
         """Authenticate the sender before its message is decoded.
 
         Returns:
@@ -328,18 +332,18 @@ class Links:
                 former = self._allowed.former_node_of(key)
                 raise ProtocolError(f"node {self.node} no longer allows the key of node {former}.", field="key")
             return name
-        if identity in self._own:
+        if identity in self._trusted:
             return ""
         user = peer_user(int(frame.get(zmq.SRCFD)))
         if user not in (0, os.geteuid()):
             who = "a disconnected process" if user is None else f"user {user}"
             raise ProtocolError(
-                f"{who} is not allowed to connect to the daemon of user {os.geteuid()}. {_KEYGEN}", field="uid"
+                f"{who} is not allowed to connect to the daemon of user {os.geteuid()}. {_KEYGEN_HINT}", field="uid"
             )
         if identity[0] == 0:  # generated by ZeroMQ, so unique to this connection
-            if len(self._own) >= _KNOWN_USERS:
-                self._own.clear()
-            self._own.add(identity)
+            if len(self._trusted) >= _MAX_TRUSTED_CONNECTIONS:
+                self._trusted.clear()
+            self._trusted.add(identity)
         return ""
 
     async def _work(self, identity: bytes, message: NodeRequest) -> None:
@@ -354,9 +358,9 @@ class Links:
         try:
             return await self._answer(node, message)
         except BaftError as error:
-            if isinstance(error, _REFUSALS) and node != self.node:
+            if isinstance(error, _CLIENT_ERRORS) and node != self.node:
                 field = error.field if isinstance(error, ProtocolError) else error.code
-                self._count(field, f"node {node}", f"was refused {type(message).__name__}: {error.message}")
+                self._record_rejection(field, f"node {node}", f"was refused {type(message).__name__}: {error.message}")
             return codec.error_reply(error)
         except Exception as error:  # noqa: BLE001 - a failed request must not stop the daemon
             kind = type(message).__name__
@@ -364,14 +368,14 @@ class Links:
             text = f"node {self.node} failed to handle {kind}: {type(error).__name__}: {error}"
             return ErrorReply(code="error", message=text[:4000])
 
-    def _turn_away(self, key: str, address: str) -> None:
+    def _on_key_rejected(self, key: str, address: str) -> None:
         path = self._allowed.path if self._allowed is not None else "the list"
-        self._count("key", f"a connection from {address}", f"has the key {key}, which is not in {path}.")
+        self._record_rejection("key", f"a connection from {address}", f"has the key {key}, which is not in {path}.")
 
-    def _count(self, field: str, who: str, why: str) -> None:
+    def _record_rejection(self, field: str, who: str, why: str) -> None:
         self.counters.refuse(field)
         self._daemon_counters.add("nodes_refused")
-        self._refusals.tell(field, who, why)
+        self._refusals.record(field, who, why)
 
     def _send(self, identity: bytes, reply: NodeReply, id: int) -> None:
         if self._router is None:
@@ -387,8 +391,13 @@ class Links:
 
     async def close(self, linger: float = 0.5) -> None:
         """Close all links and cancel running handlers. Queued replies get `linger` seconds. Safe to call twice."""
-        context, router, authenticator, monitor = self._context, self._router, self._gate, self._strangers
-        self._context = self._router = self._gate = self._strangers = None
+        context, router, authenticator, monitor = (
+            self._context,
+            self._router,
+            self._authenticator,
+            self._handshake_monitor,
+        )
+        self._context = self._router = self._authenticator = self._handshake_monitor = None
         for link in self._links.values():
             link.close("this daemon is shutting down")
         self._links.clear()

@@ -22,20 +22,20 @@ def peer_user(descriptor: int) -> int | None:
             local, remote = connection.getsockname(), connection.getpeername()
     except OSError:
         return None
-    return _user(_shown(*remote[:2]), _shown(*local[:2]), (_ESTABLISHED, _CLOSE_WAIT))
+    return _socket_owner(_format_address(*remote[:2]), _format_address(*local[:2]), (_ESTABLISHED, _CLOSE_WAIT))
 
 
 def listener_user(host: str, port: int) -> int | None:
     """Return the uid that listens on a numeric local address, or None if nothing does."""
     try:
-        addresses = [_shown(candidate, port) for candidate in (host, "0.0.0.0", "::")]
+        addresses = [_format_address(candidate, port) for candidate in (host, "0.0.0.0", "::")]
     except OSError:
         return None
-    users = (_user(address, None, (_LISTEN,)) for address in addresses)
+    users = (_socket_owner(address, None, (_LISTEN,)) for address in addresses)
     return next((user for user in users if user is not None), None)
 
 
-def _user(local: str, remote: str | None, states: tuple[str, ...]) -> int | None:
+def _socket_owner(local: str, remote: str | None, states: tuple[str, ...]) -> int | None:
     table = Path("/proc/net/tcp6" if len(local) > 13 else "/proc/net/tcp")
     for line in table.read_text().splitlines()[1:]:
         _, own, other, state, _, _, _, user, *_ = line.split()
@@ -44,7 +44,7 @@ def _user(local: str, remote: str | None, states: tuple[str, ...]) -> int | None
     return None
 
 
-def _shown(host: str, port: int) -> str:
+def _format_address(host: str, port: int) -> str:
     """Format an address as in `/proc/net/tcp`: 32-bit words in host byte order."""
     packed = socket.inet_pton(socket.AF_INET6 if ":" in host else socket.AF_INET, host)
     words = (int.from_bytes(packed[at : at + 4], "little") for at in range(0, len(packed), 4))

@@ -11,8 +11,8 @@ from typing import Annotated, Any, Literal, TypedDict, TypeVar
 import msgspec
 from msgspec import Meta
 
-from baftd.checkpoint.model.metadata import Inventory, ShardFacts
-from baftd.checkpoint.recovery.codec import inventory_from, plan_from
+from baftd.checkpoint.model.metadata import ShardInventory, ShardMetadata
+from baftd.checkpoint.recovery.codec import inventory_from_record, plan_from_record
 from baftd.checkpoint.recovery.planner import RestorePlan
 from baftd.errors import ProtocolError
 from baftd.wire.messages.common import Count, Epoch, Incarnation, Rank, Text, World
@@ -46,7 +46,7 @@ class _Shard(_ShardFields, total=False):
     plan: _Digest
 
 
-class _Place(TypedDict, total=False):
+class _Location(TypedDict, total=False):
     """Location of a shard, by tier: `slot`, `copy`, or the fields of a `ShardRecord`. Unknown keys are dropped."""
 
     slot: Count
@@ -68,11 +68,11 @@ class _Place(TypedDict, total=False):
     store: Text
 
 
-class _Held(TypedDict):
+class _StoredShard(TypedDict):
     shard: _Shard
     tier: Literal["memory", "peer", "durable"]
     node: str
-    place: _Place
+    place: _Location
 
 
 class _EpochFields(TypedDict):
@@ -96,7 +96,7 @@ class _Plan(TypedDict):
     token: _Token | None
     updates: Count
     world: Count
-    sources: list[_Held]
+    sources: list[_StoredShard]
     passed_over: list[str]
     highest: Count
 
@@ -106,7 +106,7 @@ class _Inventory(TypedDict):
 
     node: str
     incarnation: str
-    shards: list[_Held]
+    shards: list[_StoredShard]
     epochs: list[_Epoch]
     highest: Count
     bad: list[tuple[_Checkpoint, Rank, str]]
@@ -147,19 +147,19 @@ def _read(decoder: msgspec.msgpack.Decoder[T], data: bytes, field: str) -> T:
 def read_plan(data: bytes) -> RestorePlan:
     """Decode `LoadShardsRequest.plan`."""
     record: Any = _read(_plans, data, "plan")
-    return plan_from(record)
+    return plan_from_record(record)
 
 
-def read_inventory(data: bytes) -> Inventory:
+def read_inventory(data: bytes) -> ShardInventory:
     """Decode one element of `InventoryReply.inventories`."""
     record: Any = _read(_inventories, data, "inventories")
-    return inventory_from(record)
+    return inventory_from_record(record)
 
 
-def read_shards(data: bytes) -> list[ShardFacts]:
+def read_shards(data: bytes) -> list[ShardMetadata]:
     """Decode `ReplicateRequest.shards`."""
     records: Any = _read(_shards, data, "shards")
-    return [ShardFacts.from_record(record) for record in records]
+    return [ShardMetadata.from_record(record) for record in records]
 
 
 def read_parts(data: bytes) -> list[dict[str, Any]]:

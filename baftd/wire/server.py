@@ -40,8 +40,8 @@ _NEEDS_HELLO = (
     messages.Skip,
     messages.Save,
     messages.Finish,
-    messages.Told,
-    messages.Ending,
+    messages.TerminationNotice,
+    messages.TerminationRequest,
     messages.Leave,
     messages.Timings,
 )
@@ -86,7 +86,7 @@ class WireCounters:
         return self.refused[kind]
 
 
-class _Known:
+class _PeerState:
     """Per-connection state: when the peer last sent a message (`heard`), and whether it has sent `Hello`."""
 
     __slots__ = ("greeted", "heard", "peer")
@@ -116,7 +116,7 @@ class Server:
         self.on_ping: Callable[[Peer, messages.Ping], messages.Pong] = lambda peer, ping: messages.Pong(id=ping.id)
         """Builds the reply to a heartbeat. It must not block or raise."""
         self._clock = clock
-        self._known: dict[bytes, _Known] = {}
+        self._peers: dict[bytes, _PeerState] = {}
         self._context: zmq.asyncio.Context | None = None
         self._socket: zmq.asyncio.Socket | None = None
         self._lock: DaemonLock | None = None
@@ -199,7 +199,7 @@ class Server:
         except ProtocolError as error:
             self._refuse(identity, error.field, error.message, codec.message_id(parts), error.hint)
             return None
-        known = self._remember(identity, credentials.uid, credentials.gid, credentials.pid)
+        known = self._track_peer(identity, credentials.uid, credentials.gid, credentials.pid)
         if isinstance(message, messages.Hello):
             known.greeted = True
         elif isinstance(message, _NEEDS_HELLO) and not known.greeted:
@@ -214,14 +214,14 @@ class Server:
             return None
         return Incoming(known.peer, message)
 
-    def _remember(self, identity: bytes, uid: int, gid: int, pid: int) -> _Known:
+    def _track_peer(self, identity: bytes, uid: int, gid: int, pid: int) -> _PeerState:
         now = self._clock()
-        known = self._known.get(identity)
+        known = self._peers.get(identity)
         if known is None or (known.peer.uid, known.peer.pid) != (uid, pid):
-            if len(self._known) >= self._max_peers:
-                quietest = min(self._known.values(), key=lambda entry: (entry.greeted, entry.heard))
-                del self._known[quietest.peer.identity]
-            known = self._known[identity] = _Known(Peer(identity, uid, gid, pid), now)
+            if len(self._peers) >= self._max_peers:
+                quietest = min(self._peers.values(), key=lambda entry: (entry.greeted, entry.heard))
+                del self._peers[quietest.peer.identity]
+            known = self._peers[identity] = _PeerState(Peer(identity, uid, gid, pid), now)
         known.heard = now
         return known
 
@@ -254,7 +254,7 @@ class Server:
             self.counters.dropped += 1
             return False
         if future.exception() is not None:
-            self._known.pop(identity, None)
+            self._peers.pop(identity, None)
             self.counters.dropped += 1
             return False
         self.counters.sent += 1
@@ -262,22 +262,22 @@ class Server:
 
     def last_heard(self, peer: Peer) -> float:
         """Return the time of the peer's last message on the server's clock, or -inf for an unknown peer."""
-        known = self._known.get(peer.identity)
+        known = self._peers.get(peer.identity)
         return known.heard if known is not None and known.peer == peer else float("-inf")
 
     def peers(self) -> list[Peer]:
         """Return the known peers that have sent `Hello`."""
-        return [known.peer for known in self._known.values() if known.greeted]
+        return [known.peer for known in self._peers.values() if known.greeted]
 
     def forget(self, peer: Peer) -> None:
         """Forget a dead or rejected peer. It must send `Hello` again before any other trainer message."""
-        self._known.pop(peer.identity, None)
+        self._peers.pop(peer.identity, None)
 
     async def close(self, linger: float = 0.5) -> None:
         """Close and unlink the socket, then release the lock. Replies still queued get `linger` seconds."""
         router, context, lock = self._socket, self._context, self._lock
         self._socket = self._context = self._lock = None
-        self._known.clear()
+        self._peers.clear()
         try:
             if router is not None and context is not None:
                 with contextlib.suppress(FileNotFoundError):

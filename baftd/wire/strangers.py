@@ -14,22 +14,22 @@ import zmq
 import zmq.asyncio
 from zmq.utils.monitor import recv_monitor_message
 
-__all__ = ["Strangers"]
+__all__ = ["HandshakeMonitor"]
 
-_WHY: dict[int, str] = {
+_FAILURE_REASONS: dict[int, str] = {
     zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL: "did not complete the handshake in time, or disconnected",
     zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL: "used a wrong key, or is not a daemon",
 }
-_EVENTS = zmq.EVENT_ACCEPTED | zmq.EVENT_DISCONNECTED | sum(_WHY)
+_EVENTS = zmq.EVENT_ACCEPTED | zmq.EVENT_DISCONNECTED | sum(_FAILURE_REASONS)
 
 
-class Strangers:
+class HandshakeMonitor:
     """Monitors a bound ROUTER socket for failed handshakes. Use it only from the event loop thread."""
 
-    def __init__(self, router: zmq.asyncio.Socket, told: Callable[[str, str], None]) -> None:
+    def __init__(self, router: zmq.asyncio.Socket, on_failure: Callable[[str, str], None]) -> None:
         """Start monitoring. `on_failure` is called with the peer and the reason, which together form a sentence."""
         self._router = router
-        self._told = told
+        self._on_failure = on_failure
         self._hosts: dict[int, str] = {}
         """Source address of each connection, by descriptor."""
         self._monitor: zmq.asyncio.Socket = router.get_monitor_socket(_EVENTS)
@@ -42,12 +42,12 @@ class Strangers:
             kind, value = event["event"], int(event["value"])
             if kind == zmq.EVENT_ACCEPTED:
                 self._hosts[value] = _host(value)
-            elif kind in _WHY:
-                why = _WHY[kind]  # a disconnect event with the descriptor follows
+            elif kind in _FAILURE_REASONS:
+                why = _FAILURE_REASONS[kind]  # a disconnect event with the descriptor follows
             elif kind == zmq.EVENT_DISCONNECTED:
                 host = self._hosts.pop(value, "an unknown host")
                 if why:
-                    self._told(f"a connection from {host}", f"{why}.")
+                    self._on_failure(f"a connection from {host}", f"{why}.")
                 why = ""
 
     def close(self) -> None:

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 __all__ = ["ArrayCheckpointer", "Outcome", "OutcomeKind", "Part", "Resumed", "Session", "Source", "attach_arrays"]
 
-_PLACES = {
+_EXPORT_MODULES = {
     "ArrayCheckpointer": "arrays",
     "Part": "arrays",
     "attach_arrays": "arrays",
@@ -31,7 +31,7 @@ _PLACES = {
 
 def __getattr__(name: str) -> object:
     """Import exports lazily, so that the daemon and the CLI can use parts of this package without NumPy."""
-    module = _PLACES.get(name)
+    module = _EXPORT_MODULES.get(name)
     if module is None:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     from importlib import import_module

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Sequence
 from typing import final
 
-from baft_client.engine.base import Anchor, Gate
+from baft_client.engine.base import DeviceGate, EngineGate
 from baftd.pipeline.events import EventKind
 
 FIELDS: dict[str, tuple[int, int]]
@@ -67,8 +67,8 @@ class Recorder:
 
 @final
 class WindowState:
-    gate: Gate | None
-    device: Anchor | None
+    gate: EngineGate | None
+    device: DeviceGate | None
     budgets: Sequence[int]
     granted: list[int]
     further: int

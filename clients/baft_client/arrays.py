@@ -30,10 +30,10 @@ from typing import Any, cast
 
 import numpy.typing as npt
 
-from baft_client.adapter.loading import load_parts, load_same, smalls_of
-from baft_client.restore.checkpoint_reader import SavedShards, split_small
-from baft_client.restore.dedup_reader import WholeImage
-from baft_client.restore.shard_reader import RestoredImage
+from baft_client.adapter.loading import load_own_shard, load_resharded, read_aux_states
+from baft_client.restore.checkpoint_reader import SavedShards, split_aux_state
+from baft_client.restore.dedup_reader import DedupShardReader
+from baft_client.restore.shard_reader import ShardReader
 from baft_client.session import Session, check_pin
 from baft_client.source import Counters, Outcome, Source
 from baft_client.windows.tracker import Windows
@@ -52,7 +52,7 @@ _DTYPES = {
     "complex64": "C64", "complex128": "C128",
 }  # fmt: skip
 
-_UNSAID = (
+_MISSING_PARTS_HINT = (
     "Sharded or replicated arrays must be described with attach_arrays(parts=...) when they are saved. To add that "
     "now, resume with the original ranks, pass parts= and train for one step."
 )
@@ -200,7 +200,7 @@ class ArrayCheckpointer:
         self._pointers = [_pointer(array) for array in self._in_order]
         self._by_stored_name = {stored[name]: source for (name, _), source in by_name}
         self._stable = sum(source.entry.kind == "stable" for source in sources)
-        self._where: list[int] = []
+        self._addresses: list[int] = []
         self._sizes: list[int] = []
         self._identities: list[tuple[int, ...]] = []
         self._sources = sources
@@ -260,7 +260,7 @@ class ArrayCheckpointer:
             shards = resumed.shards
             if resumed.image is not None:
                 self._load(resumed.image)
-            elif shards is not None and shards.world == self.session.world and self._is_mine(shards):
+            elif shards is not None and shards.world == self.session.world and self._has_same_layout(shards):
                 self._load(shards.image(self.session.rank))
             elif shards is not None:
                 self._load_parts(shards)
@@ -273,25 +273,25 @@ class ArrayCheckpointer:
         self._step, self._updates = resumed.step, resumed.updates
         return resumed.step
 
-    def _load(self, image: RestoredImage | WholeImage) -> None:
+    def _load(self, image: ShardReader | DedupShardReader) -> None:
         """Load the shard that this rank saved."""
-        load_same(image, self._by_stored_name)
+        load_own_shard(image, self._by_stored_name)
         self.extra_restored = dict(cast(dict[str, Any], image.small))
 
-    def _is_mine(self, shards: SavedShards) -> bool:
+    def _has_same_layout(self, shards: SavedShards) -> bool:
         """Return whether this rank's arrays match those that the same rank saved."""
         saved = shards.image(self.session.rank).entries
         return {name: source.entry for name, source in self._by_stored_name.items()} == saved
 
     def _load_parts(self, shards: SavedShards) -> None:
         """Reshard: assemble the local arrays from the shards of all ranks."""
-        aux_states = smalls_of(shards)
+        aux_states = read_aux_states(shards)
         try:
-            load_parts(shards, self._sources, self.session.rank)
+            load_resharded(shards, self._sources, self.session.rank)
         except LayoutError as error:
-            error.hint = error.hint or _UNSAID
+            error.hint = error.hint or _MISSING_PARTS_HINT
             raise
-        self.extra_restored, self.not_carried = split_small(aux_states)
+        self.extra_restored, self.not_carried = split_aux_state(aux_states)
         if self.not_carried:
             note = "these items differed between the ranks that saved them, so they were not restored"
             self._log.warning("not_carried", items=", ".join(self.not_carried), note=note)
@@ -337,29 +337,29 @@ class ArrayCheckpointer:
         return self._boundary(force=False)
 
     def _boundary(self, *, force: bool) -> Outcome:
-        if self._look():
+        if self._refresh_identities():
             for source, identity in zip(self._sources, self._identities, strict=True):
                 source.identity, source.address = identity, identity[0]
         outcome = self.session.boundary(
-            self._step, self._updates, self._sources, self._small(), recheck=self._recheck, force=force
+            self._step, self._updates, self._sources, self._aux_state(), recheck=self._recheck, force=force
         )
         self._changed = False
         return outcome
 
-    def _look(self) -> bool:
+    def _refresh_identities(self) -> bool:
         """Re-read each array's address and size, and return whether any changed. NumPy has no version counters."""
         addresses, sizes = [cell.value for cell in self._pointers], [array.nbytes for array in self._in_order]
-        if addresses == self._where and sizes == self._sizes:
+        if addresses == self._addresses and sizes == self._sizes:
             return False
-        self._where, self._sizes = addresses, sizes
+        self._addresses, self._sizes = addresses, sizes
         self._identities = list(zip(addresses, sizes, strict=True))
         return True
 
     def _recheck(self) -> list[tuple[int, ...]]:
-        self._look()
+        self._refresh_identities()
         return self._identities[: self._stable]
 
-    def _small(self) -> object:
+    def _aux_state(self) -> object:
         extra = self._extra
         return dict(extra() if callable(extra) else extra or {})
 
@@ -379,8 +379,8 @@ class ArrayCheckpointer:
         """
         check_pin(pin, durable=durable)
         if pin is not None and self.session.taken(self._step):
-            self.session.update_small(self._small())
-        self._take_last(timeout)
+            self.session.update_small(self._aux_state())
+        self._force_snapshot(timeout)
         return self.session.save(durable=durable, timeout=timeout, pin=pin)
 
     def finish(self, timeout: float | None = None) -> Saved | None:
@@ -395,10 +395,10 @@ class ArrayCheckpointer:
         Raises:
             BaftError: In strict mode, finishing failed.
         """
-        self._take_last(timeout)
+        self._force_snapshot(timeout)
         return self.session.finish(timeout)
 
-    def _take_last(self, timeout: float | None) -> None:
+    def _force_snapshot(self, timeout: float | None) -> None:
         """Snapshot the current step if it was not due or had no slot or daemon. All ranks call this at the same
         step.
         """

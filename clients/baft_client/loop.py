@@ -79,15 +79,15 @@ class LoopCheckpointer(ABC):
         self._since_resume = 0
         self._begun = False
         self._updates_at_boundary = 0
-        self._moved = False
+        self._updated_last_step = False
         """Whether an optimizer ran between the last two step boundaries."""
         self._accumulation = AccumulationTracker()
-        self._marks: object = None
+        self._fingerprint: object = None
         """Fingerprint of the tensors at the last step boundary. While it is unchanged, that step can still be saved."""
-        self._fenced_by_hand = False
+        self._fenced_manually = False
         self._versions_at_fence: list[tuple[int, ...]] | None = None
         self._pending: BaftError | None = None
-        self._said: set[str] = set()
+        self._warned: set[str] = set()
         self._log = get_logger(framework).bind(job=session.job, rank=session.rank)
         self._closed = False
         self._fenced = False
@@ -199,8 +199,8 @@ class LoopCheckpointer(ABC):
         try:
             self._boundary()
         except BaftError as problem:
-            self._trouble(problem)
-        self._marks = self._marks_now()
+            self._handle_error(problem)
+        self._fingerprint = self._marks_now()
 
     def fence(self) -> None:
         """Wait for the snapshot in progress, so that the next statement may change parameters or optimizer state.
@@ -218,7 +218,7 @@ class LoopCheckpointer(ABC):
         self._before_update()
         if 0 < self._since_resume <= FENCE_CHECK_STEPS and not self._hooks.hooked:
             self._versions_at_fence = list(self._identities())
-        self._fenced_by_hand = True
+        self._fenced_manually = True
         self._raise_pending()
 
     @contextmanager
@@ -231,11 +231,11 @@ class LoopCheckpointer(ABC):
             BaftError: In strict mode, a snapshot failed.
         """
         self._before_update()
-        same = self._marks_now() == self._marks
+        same = self._marks_now() == self._fingerprint
         with self._session.paused():
             yield
         if same:  # the block has restored the swapped weights
-            self._marks = self._marks_now()
+            self._fingerprint = self._marks_now()
         self._raise_pending()
 
     def save(self, *, durable: bool = True, timeout: float | None = None, pin: str | None = None) -> str:
@@ -260,7 +260,7 @@ class LoopCheckpointer(ABC):
         check_pin(pin, durable=durable)
         if pin is not None and self._session.taken(self.steps):
             self._session.update_small(self._small_in_between())
-        self._force(timeout)
+        self._force_snapshot(timeout)
         return self._session.save(durable=durable, timeout=timeout, pin=pin).path
 
     def finish(self, timeout: float | None = None) -> None:
@@ -273,11 +273,11 @@ class LoopCheckpointer(ABC):
             BaftError: In strict mode, the last step could not be saved.
         """
         if self._step is not None:
-            self._force(timeout)
+            self._force_snapshot(timeout)
             self._session.finish(timeout)
             if not self._since_resume and self._hooks.updates != self._updates_at_boundary:
                 hint = "Call ckpt.step() at the end of every training step."
-                self._trouble(Degraded("the optimizer ran, but no checkpoint was taken.", hint=hint))
+                self._handle_error(Degraded("the optimizer ran, but no checkpoint was taken.", hint=hint))
                 self._raise_pending()
 
     def close(self) -> None:
@@ -354,16 +354,16 @@ class LoopCheckpointer(ABC):
         assert self._step is not None
         session, hooks = self._session, self._hooks
         if not force:  # the barrier would abort the step that a forced snapshot is about to retry
-            self._fence_quietly()
+            self._fence_nothrow()
         began = perf_counter()
-        if self._fenced_by_hand and not hooks.hooked:
+        if self._fenced_manually and not hooks.hooked:
             hooks.by_hand()
         interrupted = hooks.inside
         if not force:
-            self._moved = hooks.updates != self._updates_at_boundary
-            self._accumulation.record_step(updated=self._moved)
+            self._updated_last_step = hooks.updates != self._updates_at_boundary
+            self._accumulation.record_step(updated=self._updated_last_step)
         self._updates_at_boundary = hooks.updates
-        self._fenced_by_hand = self._begun = self._fenced = False
+        self._fenced_manually = self._begun = self._fenced = False
         self._versions_at_fence = None
         hooks.forget()
         self._passing()
@@ -404,16 +404,16 @@ class LoopCheckpointer(ABC):
 
     def _before_update(self) -> None:
         """Run the staging barrier before an update. Called from hooks in the user's loop, so it never raises."""
-        self._fence_quietly()
+        self._fence_nothrow()
         before, self._versions_at_fence = self._versions_at_fence, None
         if before is not None and before != list(self._identities()):
-            self._say_once(
+            self._warn_once(
                 "write_after_fence",
                 "weights changed between ckpt.fence() and the optimizer update. If that code follows ckpt.step() in "
                 "the loop body (an EMA update, for example), a resumed run omits it once: move it before ckpt.step()",
             )
 
-    def _fence_quietly(self) -> None:
+    def _fence_nothrow(self) -> None:
         """Complete the snapshot in progress and close this step's windows. Never raises."""
         if self._fenced and not self._begun:
             return
@@ -421,20 +421,20 @@ class LoopCheckpointer(ABC):
         try:
             outcome = self._end_copy()
         except BaftError as problem:  # a deferred strict-mode error: the barrier itself has not run yet
-            self._trouble(problem)
+            self._handle_error(problem)
             with suppress(BaftError):
                 self._end_copy()
             return
         late = outcome.code == "late"  # nothing changed: the copy took too long
         if outcome.kind is OutcomeKind.TORN and not late and not self._hooks.hooked:
-            self._say_once(
+            self._warn_once(
                 "no_hook",
                 f"{outcome.name or 'the state'} changed after ckpt.step(), outside an attached optimizer. Move an EMA "
                 "update or any other change that completes a step before ckpt.step(). If the change already comes "
                 "before ckpt.step() in the loop body, call ckpt.fence() before it",
             )
 
-    def _force(self, timeout: float | None) -> None:
+    def _force_snapshot(self, timeout: float | None) -> None:
         """Seal a snapshot of the last step, even if none was scheduled, provided that the state is unchanged."""
         session, step = self._session, self.steps
         session.require_snapshot()
@@ -444,14 +444,14 @@ class LoopCheckpointer(ABC):
                 self._skip("the state has changed since the step boundary", force=True)
             else:
                 self._boundary(force=True)
-        self._fence_quietly()
+        self._fence_nothrow()
         self._raise_pending()
 
     def _has_changed(self) -> bool:
         """Return whether parameters, optimizer state or buffers may have changed since the last step boundary."""
         hooks = self._hooks
-        updated = hooks.inside or hooks.updates != self._updates_at_boundary or self._fenced_by_hand
-        return updated or self._marks_now() != self._marks
+        updated = hooks.inside or hooks.updates != self._updates_at_boundary or self._fenced_manually
+        return updated or self._marks_now() != self._fingerprint
 
     # ------------------------------------------------------------ error reporting
 
@@ -460,20 +460,20 @@ class LoopCheckpointer(ABC):
     ) -> None:
         assert self._step is not None
         self._session.skip(self._step, reason, force=force, expected=expected)
-        self._say_once("skipped", reason)
+        self._warn_once("skipped", reason)
         if problem is not None and self._session.strict:
             self._pending = problem
 
-    def _trouble(self, problem: BaftError) -> None:
-        self._say_once(problem.code, str(problem))
+    def _handle_error(self, problem: BaftError) -> None:
+        self._warn_once(problem.code, str(problem))
         if self._session.strict:
             self._pending = problem
 
-    def _say_once(self, event: str, reason: str) -> None:
+    def _warn_once(self, event: str, reason: str) -> None:
         """Log one warning per distinct reason, ignoring any digits in it."""
         kind = "".join(c for c in f"{event} {reason}" if not c.isdigit())
-        if kind not in self._said:
-            self._said.add(kind)
+        if kind not in self._warned:
+            self._warned.add(kind)
             self._log.warning(event, step=self._step, reason=reason)
 
     def _raise_pending(self) -> None:

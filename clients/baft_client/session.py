@@ -27,28 +27,39 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Literal, cast
 
-from baft_client.connection.handshake import Joining, ask
+from baft_client.connection.handshake import Handshake, request_reply
 from baft_client.connection.health import ProblemReporter
 from baft_client.connection.io_thread import IoThread, LinkState
-from baft_client.connection.state import Identity, Standing
+from baft_client.connection.state import Identity, SessionState
 from baft_client.engine.base import EngineHooks
 from baft_client.process import fork_hooks, sigterm
-from baft_client.process.launcher import find_incarnation, find_rank
+from baft_client.process.launcher import find_attempt_id, find_rank
 from baft_client.snapshot.clock_windows import ClockWindows
-from baft_client.snapshot.controller import FORCE_WAIT, Described, Snapshotting
-from baft_client.snapshot.registration import Layout
-from baft_client.snapshot.shard_writer import ALL_WITNESSES, DeviceCopier
-from baft_client.snapshot.skips import Skips
+from baft_client.snapshot.controller import FORCE_WAIT, RankDescription, SnapshotController
+from baft_client.snapshot.registration import RegisteredLayout
+from baft_client.snapshot.shard_writer import ALL_MUTATION_CHECKS, DeviceCopier
+from baft_client.snapshot.skips import SkipReporter
 from baft_client.source import Counters, Outcome, OutcomeKind, Resumed, Source
 from baft_client.windows.recorder import Recorder
-from baft_client.windows.step_timings import Periods
+from baft_client.windows.step_timings import StepTimings
 from baft_client.windows.tracker import Windows
 from baftd.checkpoint.model.ids import check_job_name, check_pin_label
 from baftd.errors import BaftError, Degraded, Fenced, UsageError
 from baftd.procfs import start_time
 from baftd.settings import Settings, load_settings
 from baftd.telemetry import Logger, get_logger
-from baftd.wire.messages import Ending, Finish, Leave, PinReply, PinRequest, Save, Saved, ScheduleSaid, Told, WireToken
+from baftd.wire.messages import (
+    Finish,
+    Leave,
+    PinReply,
+    PinRequest,
+    Save,
+    Saved,
+    ScheduleInfo,
+    TerminationNotice,
+    TerminationRequest,
+    WireToken,
+)
 
 __all__ = ["Session", "check_pin"]
 
@@ -91,12 +102,12 @@ class Session:
         strict: bool,
         audit: int,
         engine: str,
-        witnesses: frozenset[str] = ALL_WITNESSES,
+        witnesses: frozenset[str] = ALL_MUTATION_CHECKS,
         engine_hooks: EngineHooks | None = None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         """Initialize the session. Use `attach` instead. `witnesses` and `engine_hooks` exist only for tests."""
-        self._rank_info = Described()
+        self._rank_info = RankDescription()
         self.job, self.rank, self.world = identity.job, identity.rank, identity.world
         self.incarnation = identity.incarnation
         self.settings = settings
@@ -106,35 +117,35 @@ class Session:
         self._clock = clock
         self._identity = identity
         self._log = get_logger("client").bind(job=self.job, rank=self.rank)
-        self._layout = Layout(identity, prefer=self._prefer, witnesses=witnesses, hooks=engine_hooks)
+        self._layout = RegisteredLayout(identity, prefer=self._prefer, witnesses=witnesses, hooks=engine_hooks)
         # A fenced attempt must not write, so the I/O thread cancels the copy immediately.
-        self._standing = Standing(identity, on_fenced=self._layout.cancel, on_lost=self._rank_lost)
+        self._state = SessionState(identity, on_fenced=self._layout.cancel, on_lost=self._on_rank_lost)
         self._link = IoThread(
-            settings.socket, self._standing, clock=clock, signals=sigterm.listen(fork_hooks.living),
-            signalled=sigterm.woken,
+            settings.socket, self._state, clock=clock, signals=sigterm.listen(fork_hooks.active_sessions),
+            signalled=sigterm.handle_wakeup,
         )  # fmt: skip
-        self._standing.link = self._link
-        self._joining = Joining(settings, self._standing, self._link, prefer=self._prefer, clock=clock)
-        self._skips = Skips(self._standing, self._counters, strict=strict, post=self._link.post)
+        self._state.link = self._link
+        self._handshake = Handshake(settings, self._state, self._link, prefer=self._prefer, clock=clock)
+        self._skips = SkipReporter(self._state, self._counters, strict=strict, post=self._link.post)
         self._phase: Literal["attached", "restoring", "training", "over", "forked"] = "attached"
         self.recorder = Recorder()
         """Records the events of each step."""
         self.windows = Windows(self.recorder)
         """Copy windows: periods in which the training thread is blocked anyway."""
-        self._periods = Periods(self.rank, self.recorder, self.windows, tell=self._link.tell)
-        self._snapshots = Snapshotting(
-            identity, settings, self._rank_info, layout=self._layout, standing=self._standing, link=self._link,
-            skips=self._skips, counters=self._counters, windows=self.windows, periods=self._periods, audit=audit,
+        self._timings = StepTimings(self.rank, self.recorder, self.windows, send=self._link.send_best_effort)
+        self._snapshots = SnapshotController(
+            identity, settings, self._rank_info, layout=self._layout, state=self._state, link=self._link,
+            skips=self._skips, counters=self._counters, windows=self.windows, timings=self._timings, audit=audit,
             clock=clock,
         )  # fmt: skip
-        self.clock_windows = ClockWindows(self._snapshots, self._layout, self.windows, self._periods, log=self._log)
+        self.clock_windows = ClockWindows(self._snapshots, self._layout, self.windows, self._timings, log=self._log)
         """Timed copy windows, for steps that run as one opaque launch."""
         self._reporter = ProblemReporter(self._log)
         self._step = self._resumed_step = 0
         self._lost_at = -1
         """The latest step when another rank was reported dead, or -1."""
-        self._pausing = 0
-        self._in_vain = False
+        self._pause_depth = 0
+        self._reach_timed_out = False
         """Whether `reach` just timed out waiting for the daemon."""
 
     # ------------------------------------------------------------------------------------ set by adapters
@@ -167,12 +178,12 @@ class Session:
         self._rank_info.coordinates = value
 
     @property
-    def schedule(self) -> ScheduleSaid | None:
+    def schedule(self) -> ScheduleInfo | None:
         """Pipeline schedule that this rank runs, if known."""
         return self._rank_info.schedule
 
     @schedule.setter
-    def schedule(self, value: ScheduleSaid | None) -> None:
+    def schedule(self, value: ScheduleInfo | None) -> None:
         self._rank_info.schedule = value
 
     @property
@@ -199,7 +210,7 @@ class Session:
         framework: str = "",
         audit: int | None = None,
         engine: str | None = None,
-        witnesses: frozenset[str] = ALL_WITNESSES,
+        witnesses: frozenset[str] = ALL_MUTATION_CHECKS,
         engine_hooks: EngineHooks | None = None,
     ) -> Session:
         """Create a session and start connecting to the daemon in the background.
@@ -231,7 +242,7 @@ class Session:
         check_job_name(job)
         settings = settings if settings is not None else load_settings()
         rank_info = find_rank(os.environ, rank=rank, world=world, incarnation=incarnation)
-        attempt_id = find_incarnation(os.environ, rank_info.world, given=incarnation, random_bytes=secrets.token_bytes)
+        attempt_id = find_attempt_id(os.environ, rank_info.world, given=incarnation, random_bytes=secrets.token_bytes)
         strict = settings.strict if strict is None else strict
         identity = Identity(
             job=job,
@@ -286,11 +297,11 @@ class Session:
         self._check_usable()
         if self._phase != "attached":
             raise UsageError("resume() was called twice; a session resumes once.")
-        resumed = self._joining.resume(fresh=fresh, takeover=takeover, reshard=reshard, timeout=timeout)
+        resumed = self._handshake.resume(fresh=fresh, takeover=takeover, reshard=reshard, timeout=timeout)
         self._step = self._resumed_step = resumed.step
-        with self._standing.changed:
-            self._standing.progress.record_commit(resumed.step)
-        self._phase = "training" if self._joining.plan is None else "restoring"
+        with self._state.changed:
+            self._state.progress.record_commit(resumed.step)
+        self._phase = "training" if self._handshake.plan is None else "restoring"
         return resumed
 
     def restored(self, ok: bool = True, reason: str = "") -> None:
@@ -307,11 +318,11 @@ class Session:
             Unreachable: The daemon did not respond in time.
             BaftError: Another rank failed to load. The message names the rank.
         """
-        if self._phase == "training" and self._standing.alone:
+        if self._phase == "training" and self._state.started_without_daemon:
             return
         if self._phase != "restoring":
             raise UsageError("restored() must be called after resume().")
-        self._joining.restored(ok, reason)
+        self._handshake.restored(ok, reason)
         if ok:
             self._phase = "training"
 
@@ -319,34 +330,39 @@ class Session:
 
     def due(self, step: int) -> bool:
         """Return whether `boundary(step)` would take a snapshot. If not, an adapter need not collect its sources."""
-        return self._phase == "training" and not self._pausing and not self.fenced and self._standing.due(step)
+        return self._phase == "training" and not self._pause_depth and not self.fenced and self._state.due(step)
 
     @property
     def undeclared(self) -> bool:
         """Whether the layout is still unregistered, so that `boundary` needs the sources even if no snapshot is due."""
-        return self._phase == "training" and not self._pausing and not self.fenced and self._snapshots.undeclared
+        return (
+            self._phase == "training"
+            and not self._pause_depth
+            and not self.fenced
+            and self._snapshots.needs_registration
+        )
 
     def taken(self, step: int) -> bool:
         """Return whether a snapshot of `step` was started and has not been dropped.
 
         If not, `boundary(force=True)` can still take it, as long as the state has not changed.
         """
-        return self._snapshots.taken == step
+        return self._snapshots.last_started == step
 
     def gone(self, step: int) -> bool:
         """Return whether this rank has reported `step` as skipped, after which it can no longer be saved."""
-        return self._standing.gone >= step
+        return self._state.last_skipped_step >= step
 
     @property
     def fenced(self) -> bool:
         """Whether a newer run of the job has taken over. A fenced process saves no more snapshots."""
-        return bool(self._standing.fenced)
+        return bool(self._state.fenced)
 
     @property
     def counters(self) -> Counters:
         """Snapshot statistics of this session."""
-        counters, state = self._counters, self._standing
-        counters.reconnects = max(0, state.went_up - 1)
+        counters, state = self._counters, self._state
+        counters.reconnects = max(0, state.connects - 1)
         counters.refused = state.refused
         counters.committed_memory = state.committed.get("memory", 0)
         counters.committed_durable = state.committed.get("durable", 0)
@@ -393,18 +409,18 @@ class Session:
             raise UsageError("a step ended before resume() and restored() were called, or after finish().")
         if force:
             self._skips.reopen(step)
-        self._skips.close_open()
+        self._skips.abort_retryable_step()
         self._skips.raise_pending()
 
         def begin(began: float) -> Outcome:
             if self.fenced:
-                return self._skips.skip(step, "fenced", self._standing.fenced, Fenced)
-            if self._pausing:
+                return self._skips.skip(step, "fenced", self._state.fenced, Fenced)
+            if self._pause_depth:
                 return self._skips.skip(step, "paused", "training is paused", expected=True)
             return self._snapshots.begin(step, updates, sources, small, recheck, began=began, force=force)
 
-        return self._pass(
-            step, begin, lambda: self._snapshots.declare_early(step, sources, small), force=force, gathered=gathered
+        return self._advance(
+            step, begin, lambda: self._snapshots.register_early(step, sources, small), force=force, gathered=gathered
         )
 
     def pass_by(self, step: int) -> None:
@@ -417,12 +433,12 @@ class Session:
             BaftError: In strict mode, an earlier snapshot failed.
         """
         if self._phase == "training":
-            self._skips.close_open()
+            self._skips.abort_retryable_step()
             self._skips.raise_pending()
             why = "the snapshot schedule that includes this step arrived too late"
-            self._pass(step, lambda began: self._skips.skip(step, "cadence", why))
+            self._advance(step, lambda began: self._skips.skip(step, "cadence", why))
 
-    def _pass(
+    def _advance(
         self,
         step: int,
         begin: Callable[[float], Outcome],
@@ -446,38 +462,38 @@ class Session:
         self._counters.boundaries += 1
         snapshots.open_period()
         outcome = Outcome(OutcomeKind.NOT_DUE, step)
-        if self._standing.takes(step, force=force):
+        if self._state.enter_step(step, force=force):
             outcome = snapshots.guard(step, lambda: begin(began))
-            if not (expected_skip or self._pausing):
-                with self._standing.changed:
-                    self._standing.progress.record_due(step, began)
+            if not (expected_skip or self._pause_depth):
+                with self._state.changed:
+                    self._state.progress.record_due(step, began)
             self._counters.held_seconds += self._clock() - began
         elif declare is not None and self.undeclared:
             declare()
             self._counters.held_seconds += self._clock() - began
-        if self._pausing:
-            self._periods.apart = True
+        if self._pause_depth:
+            self._timings.atypical = True
         connected = self._link.state is LinkState.UP and not self.fenced
-        token = self._standing.token if connected else None
-        self._periods.turn(step, began_ns, granted, snapshots.plan, token, self._standing.cadence)
-        snapshots.post_begun()
+        token = self._state.token if connected else None
+        self._timings.advance(step, began_ns, granted, snapshots.plan, token, self._state.cadence)
+        snapshots.post_begin_message()
         if snapshots.snapshot is not None and 0 <= self._lost_at >= step - 1:
-            self._hurry_beside()  # a rank died during this step, so there may be no further barrier
+            self._hurry_in_background()  # a rank died during this step, so there may be no further barrier
         if not force:  # save() and finish() report their own result
             self._report_problems()
-        sigterm.pause_if_ending(self)
+        sigterm.pause_if_terminating(self)
         return outcome
 
     def _report_problems(self) -> None:
         """Warn if the job is not protected. A strict session raises at its next call."""
-        problems = self._standing.problems()
+        problems = self._state.problems()
         if not problems:
             return
         for problem in self._reporter.report(problems, self._step, self._clock()):
-            self._link.tell(self._standing.make_ping, now=True)  # keep `baftd status` in step with the log
+            self._link.send_best_effort(self._state.make_ping, now=True)  # keep `baftd status` in step with the log
             if problem.fatal:
                 error = Fenced if problem.kind == "fenced" else Degraded
-                self._skips.refused(error(f"job {self.job}, rank {self.rank}: {problem.message}"))
+                self._skips.defer_error(error(f"job {self.job}, rank {self.rank}: {problem.message}"))
 
     def require_snapshot(self) -> None:
         """Exempt the snapshot in progress from the overhead budget, because `save` or `finish` needs it."""
@@ -491,33 +507,33 @@ class Session:
         Args:
             timeout: Maximum wait in seconds. The `connect_timeout` setting always applies.
         """
-        if self._phase == "training" and not self.fenced and self._standing.token is not None:
-            self._in_vain = False
+        if self._phase == "training" and not self.fenced and self._state.token is not None:
+            self._reach_timed_out = False
             if self._link.state is not LinkState.UP:
                 self._log.warning(
                     "waiting", phase="the daemon is unreachable", step=self._step, why=self._link.last_error
                 )
-                self._in_vain = not self._link.wait_up(self._patience(timeout))
+                self._reach_timed_out = not self._link.wait_connected(self._connect_timeout(timeout))
 
-    def _patience(self, timeout: float | None) -> float:
+    def _connect_timeout(self, timeout: float | None) -> float:
         """Return how many seconds to wait for an unreachable daemon."""
         wait = self.settings.connect_timeout
         return wait if timeout is None else min(wait, timeout)
 
-    def _token(self, timeout: float | None) -> WireToken:
+    def _require_token(self, timeout: float | None) -> WireToken:
         """Wait for the daemon and return the fencing token for `save` or `finish`.
 
         Does not wait again if `reach` has just timed out. Raises `Fenced` or `Unreachable`.
         """
-        timed_out, self._in_vain = self._in_vain, False
-        wait = 0.0 if timed_out else self._patience(timeout)
-        if self._standing.fenced:
-            raise Fenced(f"job {self.job}, rank {self.rank}: {self._standing.fenced}.")
-        if self._standing.token is None:
+        timed_out, self._reach_timed_out = self._reach_timed_out, False
+        wait = 0.0 if timed_out else self._connect_timeout(timeout)
+        if self._state.fenced:
+            raise Fenced(f"job {self.job}, rank {self.rank}: {self._state.fenced}.")
+        if self._state.token is None:
             raise self._link.unreachable("no fencing token")
-        if not self._link.wait_up(wait):
+        if not self._link.wait_connected(wait):
             raise self._link.unreachable(f"no answer within {wait:g} s" if wait else "still no answer")
-        return self._standing.token
+        return self._state.token
 
     def fence(self, updates: int | None = None) -> Outcome:
         """Run the staging barrier: finish copying the snapshot in progress, check it for mutations and seal it.
@@ -533,9 +549,9 @@ class Session:
         Raises:
             BaftError: In strict mode, an earlier snapshot failed.
         """
-        sigterm.pause_if_ending(self)
-        self._skips.close_open()
-        self._standing.close_open()
+        sigterm.pause_if_terminating(self)
+        self._skips.abort_retryable_step()
+        self._state.abort_retryable_step()
         self._skips.raise_pending()
         self._check_gate()
         return self._snapshots.guard(self._step, lambda: self._snapshots.fence(updates))
@@ -560,7 +576,7 @@ class Session:
         if self._snapshots.snapshot is not None and self._snapshots.snapshot.step == step:
             self.cancel(reason)
         else:
-            self._pass(
+            self._advance(
                 max(self._step, step),
                 lambda began: self._skips.skip(step, "asked", reason, expected=expected),
                 force=force,
@@ -579,13 +595,13 @@ class Session:
         The snapshot in progress is completed first. Steps that end inside the block are skipped.
         """
         self.fence()
-        self._periods.apart = True
-        self._pausing += 1
+        self._timings.atypical = True
+        self._pause_depth += 1
         try:
             yield
         finally:
-            self._pausing -= 1
-            self._periods.apart = True
+            self._pause_depth -= 1
+            self._timings.atypical = True
 
     def _check_usable(self) -> None:
         if self._phase in ("over", "forked"):
@@ -606,7 +622,7 @@ class Session:
             False if the wait timed out.
         """
         deadline = self._clock() + timeout
-        state = self._standing
+        state = self._state
         with state.changed:
             return state.changed.wait_for(
                 lambda: (
@@ -638,17 +654,17 @@ class Session:
         self._check_usable()
         self.require_snapshot()
         self.fence()
-        self._periods.apart = True
+        self._timings.atypical = True
         limit = SAVE_TIMEOUT if timeout is None else timeout
         if not durable:
             self._wait_for_commit(limit)
             return Saved(step=self._step, tier="memory")
-        message = Save(token=self._token(timeout), rank=self.rank, step=self._step)
-        saved = ask(self._link, message, limit, Saved, log=self._log)
+        message = Save(token=self._require_token(timeout), rank=self.rank, step=self._step)
+        saved = request_reply(self._link, message, limit, Saved, log=self._log)
         if pin is not None:
             request = PinRequest(job=self.job, step=saved.step, label=pin)  # resolved in this trainer's lineage
             try:
-                ask(self._link, request, limit, PinReply, log=self._log)
+                request_reply(self._link, request, limit, PinReply, log=self._log)
             except BaftError as error:
                 error.message = f"step {saved.step} was saved, but pinning it as {pin!r} failed: {error.message}"
                 raise
@@ -656,7 +672,7 @@ class Session:
 
     def update_small(self, small: object) -> None:
         """Replace the auxiliary state in this step's snapshot, for values that were set between the step and `save`."""
-        if not self._snapshots.update_small(small):
+        if not self._snapshots.update_aux_state(small):
             self._log.warning(
                 "stale_state", step=self._step,
                 why="`extra` or the RNG state changed after ckpt.step(), and the snapshot can no longer be updated",
@@ -665,7 +681,7 @@ class Session:
 
     def _wait_for_commit(self, timeout: float) -> None:
         """Wait until the current step is committed in memory. Raise as soon as that has become impossible."""
-        state, step, deadline = self._standing, self._step, self._clock() + timeout
+        state, step, deadline = self._state, self._step, self._clock() + timeout
 
         def committed() -> bool:
             return max(self._resumed_step, state.committed.get("memory", 0)) >= step
@@ -703,15 +719,15 @@ class Session:
         if self._phase in ("over", "forked"):
             return None
         try:
-            self._skips.close_open()
-            self._standing.close_open()
+            self._skips.abort_retryable_step()
+            self._state.abort_retryable_step()
             if self._phase == "training":
                 self._check_gate()
                 self.require_snapshot()
                 self._snapshots.guard(self._step, lambda: self._snapshots.fence(None))
-            message = Finish(token=self._token(timeout), rank=self.rank, step=self._step)
+            message = Finish(token=self._require_token(timeout), rank=self.rank, step=self._step)
             limit = SAVE_TIMEOUT if timeout is None else timeout
-            saved = ask(self._link, message, limit, Saved, log=self._log)
+            saved = request_reply(self._link, message, limit, Saved, log=self._log)
         except BaftError as error:
             self._log.error("finish_failed", step=self._step, why=str(error))
             self._end()
@@ -726,13 +742,15 @@ class Session:
 
     def _check_finished(self, saved: Saved) -> None:
         """Report a run that ends unprotected, which a short run can do before any problem is detected."""
-        progress, plan = self._standing.progress, self._joining.plan
+        progress, plan = self._state.progress, self._handshake.plan
         if saved.step <= self._resumed_step < self._step and progress.failures:
-            with self._standing.changed:
+            with self._state.changed:
                 progress.mark_stalled(self._step)
             self._report_problems()
         elif saved.step > self._resumed_step and saved.tier != "durable" and plan is not None and plan.durable:
-            self._skips.refused(Degraded(f"job {self.job}: final step {saved.step} is only in memory: {saved.note}"))
+            self._skips.defer_error(
+                Degraded(f"job {self.job}: final step {saved.step} is only in memory: {saved.note}")
+            )
 
     def leave(self, reason: str = "") -> None:
         """End the session without finishing the job. In-memory checkpoints are kept.
@@ -747,14 +765,14 @@ class Session:
             return
         try:
             with contextlib.suppress(BaftError):
-                self._skips.close_open()
+                self._skips.abort_retryable_step()
                 self._check_gate()
                 self.hurry()  # the snapshot is still valid unless an update has begun
                 try:
-                    sigterm.wait_if_told(self)
+                    sigterm.wait_if_signaled(self)
                 finally:  # a signal handler may have raised
                     if self._link.state is LinkState.UP:
-                        message = Leave(token=self._standing.token, rank=self.rank, reason=reason[:4096])
+                        message = Leave(token=self._state.token, rank=self.rank, reason=reason[:4096])
                         self._link.request(message, LEAVE_TIMEOUT)
         finally:
             self._end()
@@ -762,17 +780,17 @@ class Session:
     def close(self) -> None:
         """Call `leave` unless the session has already ended. Safe to call twice."""
         self.leave("closed")
-        fork_hooks.forget(self)  # if another thread ended the session, the signal handlers are still installed
+        fork_hooks.unregister(self)  # if another thread ended the session, the signal handlers are still installed
 
     def _end(self) -> None:
         self._phase = "over"
         self._snapshots.snapshot = None
         self.windows.end()
-        self._joining.close()
+        self._handshake.close()
         self._layout.close()
         self._link.close()
-        self._standing.release()
-        fork_hooks.forget(self)
+        self._state.release()
+        fork_hooks.unregister(self)
 
     # ------------------------------------------------------------------------------------ termination
 
@@ -783,9 +801,9 @@ class Session:
 
     def tell(self) -> None:
         """Notify the daemon that this process received SIGTERM. Safe to call from any thread, and never raises."""
-        token = self._standing.token
+        token = self._state.token
         if self._phase == "training" and token is not None:
-            self._link.tell(lambda: Told(token=token, rank=self.rank), now=True)
+            self._link.send_best_effort(lambda: TerminationNotice(token=token, rank=self.rank), now=True)
 
     def hurry(self) -> None:
         """Complete and seal the snapshot in progress now. Safe to call from any thread, and never raises."""
@@ -793,30 +811,32 @@ class Session:
             self._snapshots.guard(self._step, lambda: self._snapshots.hurry(self.exit_wait))
 
     def wait_safe(self, timeout: float) -> None:
-        """Wait up to `timeout` seconds for the daemon to secure the last sealed snapshot (see the `Ending` message).
+        """Wait up to `timeout` seconds for the daemon to secure the last sealed snapshot (see the `TerminationRequest` message).
 
         Returns immediately if the daemon is unreachable, because the slot headers already record what was sealed. Safe
         to call from any thread, and never raises.
         """
-        token, step = self._standing.token, self._snapshots.last_sealed
+        token, step = self._state.token, self._snapshots.last_sealed
         if self._phase != "training" or token is None or self._link.state is not LinkState.UP or self.fenced:
             return
         try:
-            reply = self._link.request(Ending(token=token, rank=self.rank, step=step), timeout, patient=False)
+            reply = self._link.request(
+                TerminationRequest(token=token, rank=self.rank, step=step), timeout, patient=False
+            )
         except BaftError as error:
             self._log.warning("not_safe", step=step, why=str(error), note="sealed snapshots remain in memory")
         else:
             kept = {"tier": reply.tier, "path": reply.path} if isinstance(reply, Saved) else {"tier": "memory"}
             self._log.info("safe", step=reply.step if isinstance(reply, Saved) else step, **kept)
 
-    def _rank_lost(self) -> None:
+    def _on_rank_lost(self) -> None:
         """Seal the snapshot after another rank died, since this process will be killed or hang. Runs in the I/O
         thread.
         """
         self._lost_at = self._step
-        self._hurry_beside()
+        self._hurry_in_background()
 
-    def _hurry_beside(self) -> None:
+    def _hurry_in_background(self) -> None:
         """Run `hurry` in a new thread."""
         threading.Thread(target=self.hurry, name="baft-hurry", daemon=True).start()
 
@@ -827,6 +847,6 @@ class Session:
         self._phase = "forked"
         self._snapshots.abandon_in_child()
         self._link.abandon_in_child()
-        self._standing.abandon_in_child()
-        self._joining.abandon_in_child()
+        self._state.abandon_in_child()
+        self._handshake.abandon_in_child()
         self._layout.abandon_in_child()

@@ -11,8 +11,8 @@ from baftd.checkpoint.serialization.shard import TensorEntry
 
 if TYPE_CHECKING:
     from baft_client.restore.checkpoint_reader import SavedShards
-    from baft_client.restore.dedup_reader import WholeImage
-    from baft_client.restore.shard_reader import RestoredImage
+    from baft_client.restore.dedup_reader import DedupShardReader
+    from baft_client.restore.shard_reader import ShardReader
 
 __all__ = ["Counters", "Outcome", "OutcomeKind", "Resumed", "Source"]
 
@@ -115,7 +115,7 @@ class Resumed:
     updates: int
     epoch: int
     """Fencing epoch of this run. 0 if it started without a daemon (`fresh=True`)."""
-    image: RestoredImage | WholeImage | None
+    image: ShardReader | DedupShardReader | None
     """Reader for this rank's saved state. None for a new job, or if `shards` is set."""
     tier: str = ""
     passed_over: tuple[str, ...] = ()

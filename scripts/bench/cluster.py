@@ -23,8 +23,8 @@ from _restores import CASES, SHARDS, Case, Restore, jobs
 from baftd.checkpoint.serialization.shard import CHUNK, digest
 from baftd.peers import tls
 from baftd.peers.fetch import Peer, fetch
-from baftd.peers.missing import Missing
-from baftd.peers.part import Part
+from baftd.peers.missing import MissingChunks
+from baftd.peers.part import FileRange
 from baftd.peers.server import BulkServer
 
 MIB = 1 << 20
@@ -54,7 +54,7 @@ def send(fd: int, nbytes: int) -> None:
     print(listener.getsockname()[1], plaintext.start(), encrypted.start(), encrypted.public.hex(), flush=True)
     for line in sys.stdin:
         server, certificate = encrypted if line.strip() else plaintext, bytes.fromhex(line)
-        print(server.offer(Part(fd, HEADER, nbytes), lambda why: None, certificate=certificate).hex(), flush=True)
+        print(server.offer(FileRange(fd, HEADER, nbytes), lambda why: None, certificate=certificate).hex(), flush=True)
     plaintext.close()
     encrypted.close()
 
@@ -107,9 +107,9 @@ class Bench:
         )
 
     def _fetch(self, peer: Peer) -> float:
-        missing = Missing(self.lengths, self.digests)
+        missing = MissingChunks(self.lengths, self.digests)
         began = time.perf_counter()
-        fetch(peer, missing, Part(self.target, HEADER, self.nbytes))
+        fetch(peer, missing, FileRange(self.target, HEADER, self.nbytes))
         return time.perf_counter() - began
 
     def bare(self) -> float:

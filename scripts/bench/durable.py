@@ -19,7 +19,7 @@ from pathlib import Path
 import xxhash
 from _report import Report, interleave, make_parser, median, ratio
 
-from baftd.checkpoint.model.ids import CheckpointId, Token
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.serialization.shard import CHUNK, root_digest
 from baftd.storage.base.interface import FileSink, ShardRecord, ShardWrite
 from baftd.storage.filesystem.tier import DirectoryTier
@@ -27,7 +27,7 @@ from baftd.storage.filesystem.tier import DirectoryTier
 MIB = 1 << 20
 BLOCK = 16 * MIB
 HEADER = 4096
-TOKEN = Token(1, "0" * 32)
+TOKEN = FencingToken(1, "0" * 32)
 
 
 class Bench:

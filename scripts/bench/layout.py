@@ -17,9 +17,9 @@ from typing import TypeAlias
 
 from _report import Report, make_parser, median, timed
 
-from baftd.checkpoint.planning.assignment import divide
+from baftd.checkpoint.planning.assignment import assign_deduplicated
 from baftd.checkpoint.planning.commit_plan import CommitPlan
-from baftd.checkpoint.sharding.layout import Box, Holding, Layout, LayoutBuilder, RankPlace
+from baftd.checkpoint.sharding.layout import Box, Layout, LayoutBuilder, RankPosition, ShardingSpec
 from baftd.checkpoint.sharding.mesh import ParallelDescription
 from baftd.checkpoint.sharding.ranges import flat_boxes
 
@@ -139,7 +139,7 @@ def time_planning(make: Callable[[], Layout], rounds: int) -> tuple[list[float],
         gc.collect()
         began = time.perf_counter()
         layout = make()
-        plan = CommitPlan.of(divide(layout))  # checks that the plan covers the layout
+        plan = CommitPlan.of(assign_deduplicated(layout))  # checks that the plan covers the layout
         layout.encode()
         digests.add(plan.digest)
         seconds.append(time.perf_counter() - began)
@@ -152,22 +152,22 @@ def build(description: ParallelDescription, tensors: int, *, per_tensor: bool) -
     """Build the layout of a job with about `tensors` tensors. With `per_tensor`, shard optimizer tensors separately."""
     builder = LayoutBuilder(description.world)
     for rank in range(description.world):
-        place = RankPlace(rank, description.stages(rank), description.coordinates(rank), f"node{rank // 8:04}")
+        place = RankPosition(rank, description.stages(rank), description.coordinates(rank), f"node{rank // 8:04}")
         builder.place(place)
     layers = max(1, tensors // (len(LAYER) * (1 + len(STATES)) * description.pp))
     for stage in range(description.pp):
         ranks = stage_ranks(description, stage)
-        parts: dict[object, Holding] = {}
-        sharded: dict[object, Holding] = {}
+        parts: dict[object, ShardingSpec] = {}
+        sharded: dict[object, ShardingSpec] = {}
         parameters, length = stage_parameters(description, stage, layers)
         for param in parameters:
             key = (param.shape, param.axis)
             if key not in parts:
-                parts[key] = Holding.of_groups(param.shape, parameter_shards(description, param, ranks))
+                parts[key] = ShardingSpec.of_groups(param.shape, parameter_shards(description, param, ranks))
             if not per_tensor:
-                state = Holding.of_groups(param.shape, flat_shards(description, param, length, ranks))
+                state = ShardingSpec.of_groups(param.shape, flat_shards(description, param, length, ranks))
             elif key not in sharded:
-                state = sharded[key] = Holding.of_groups(param.shape, per_tensor_shards(description, param, ranks))
+                state = sharded[key] = ShardingSpec.of_groups(param.shape, per_tensor_shards(description, param, ranks))
             else:
                 state = sharded[key]
             builder.add(param.name, "BF16", param.shape, parts[key])

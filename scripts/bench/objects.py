@@ -22,14 +22,14 @@ import obstore
 import xxhash
 from _report import Report, interleave, make_parser, median, ratio, timed
 
-from baftd.checkpoint.model.ids import CheckpointId, Token
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.serialization.shard import CHUNK
 from baftd.storage.base.interface import FileSink, ShardWrite
 from baftd.storage.objectstore.tier import ObjectTier
 
 MIB = 1 << 20
 HEADER = 4096
-TOKEN = Token(1, "0" * 32)
+TOKEN = FencingToken(1, "0" * 32)
 
 
 class Bench:

@@ -32,7 +32,7 @@ from baft_client.engine.factory import load_engine
 from baft_client.windows.recorder import Recorder
 from baft_client.windows.tracker import NO_LIMIT, Windows
 from baft_torch._observe import PipelineObserver
-from baft_torch._waits import Waits
+from baft_torch._waits import WaitTracker
 from baftd.pipeline.events import OPERATIONS, WAITS, EventKind, unpack_events
 
 STEP_US = 100_000.0
@@ -263,7 +263,7 @@ class Costs:
         self._recorder = Recorder()
         self._windows = Windows(self._recorder)
         self._bare, self._instrumented = FakeSchedule("bench_bare"), FakeSchedule("bench_seen")
-        self._waits = Waits(self._windows, self._recorder, pipeline=True)
+        self._waits = WaitTracker(self._windows, self._recorder, pipeline=True)
         self._observer = PipelineObserver(self._instrumented.schedule, self._recorder, self._windows, waits=self._waits)
         self._bare.calls["work"] = lambda: bare_wait(self._reduced)
         self._instrumented.calls["work"] = self._reduced.wait
@@ -271,7 +271,7 @@ class Costs:
     def __enter__(self) -> Costs:
         self._bare.schedule.step()
         self._instrumented.schedule.step()
-        if self._observer.plain:
+        if self._observer.infers_waits:
             raise RuntimeError("the observer detected no waits in the benchmark's schedule")
         return self
 

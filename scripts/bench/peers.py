@@ -21,13 +21,13 @@ from _budget import parse_minutes
 from _peers import bench_replication, bench_replication_overhead
 from _report import Report, interleave, make_parser, median, ratio, timed
 
-from baftd.checkpoint.model.ids import Token
-from baftd.checkpoint.model.metadata import ShardFacts
-from baftd.checkpoint.redundancy.parity import Chunked, Parity, Run
+from baftd.checkpoint.model.ids import FencingToken
+from baftd.checkpoint.model.metadata import ShardMetadata
+from baftd.checkpoint.redundancy.parity import ChunkedShard, ChunkRun, ParityBlock
 from baftd.checkpoint.serialization.shard import CHUNK, digest
 from baftd.memory.slot_file import IMAGE_OFFSET, SlotFile
-from baftd.peers.fetch import LINES
-from baftd.peers.folding import Fold
+from baftd.peers.fetch import CONNECTIONS
+from baftd.peers.folding import XorAccumulator
 
 MIB = 1 << 20
 NODES = ("a", "b", "c", "d")
@@ -54,7 +54,7 @@ class Group:
         rng = np.random.default_rng(1)
         lengths = tuple(min(CHUNK, nbytes - at) for at in range(0, nbytes, CHUNK))
         self.slots: dict[int, memoryview] = {}
-        shards: dict[str, tuple[Chunked, ...]] = {}
+        shards: dict[str, tuple[ChunkedShard, ...]] = {}
         for rank, node in enumerate(NODES):
             slot = SlotFile.create(directory / f"rank-{rank}", nbytes)
             mapped = mmap.mmap(slot.fd, IMAGE_OFFSET + nbytes, flags=mmap.MAP_SHARED | mmap.MAP_POPULATE)
@@ -62,17 +62,19 @@ class Group:
             image = self.slots[rank] = memoryview(mapped)[IMAGE_OFFSET:]
             np.frombuffer(image, np.uint8)[:] = rng.integers(0, 256, nbytes, np.uint8)
             digests = b"".join(digest(image[at : at + CHUNK]) for at in range(0, nbytes, CHUNK))
-            metadata = ShardFacts(Token(1, "0" * 32), rank, len(NODES), 1, 1, b"", b"", nbytes, digests=digests)
-            shards[node] = (Chunked(metadata, lengths),)
-        self.parity = Parity(NODES, NODES[0], {node: shards[node] for node in NODES[1:]}, 1)
-        part = self.parity.part(1)
+            metadata = ShardMetadata(
+                FencingToken(1, "0" * 32), rank, len(NODES), 1, 1, b"", b"", nbytes, digests=digests
+            )
+            shards[node] = (ChunkedShard(metadata, lengths),)
+        self.parity = ParityBlock(NODES, NODES[0], {node: shards[node] for node in NODES[1:]}, 1)
+        part = self.parity.rebuildable_run(1)
         assert part is not None
         self.part = part
-        self.threads = ThreadPoolExecutor(LINES)
+        self.threads = ThreadPoolExecutor(CONNECTIONS)
         self.parity_fd = os.open(directory / "parity", os.O_RDWR | os.O_CREAT, 0o600)
         self.rebuilt_fd = os.open(directory / "rebuilt", os.O_RDWR | os.O_CREAT, 0o600)
-        self.parity_buffer = Fold(self.parity_fd, self.parity.length)
-        self.scratch = Fold(self.rebuilt_fd, self.part.length)
+        self.parity_buffer = XorAccumulator(self.parity_fd, self.parity.length)
+        self.scratch = XorAccumulator(self.rebuilt_fd, self.part.length)
         self.plain = np.zeros(self.parity.length, np.uint8)
 
     def encode(self) -> None:
@@ -86,22 +88,22 @@ class Group:
     def rebuild(self) -> None:
         """Reconstruct the part of node `b` that this parity covers."""
         part = self.part
-        self.scratch.clear(self.parity_buffer.view(part.at, part.length))
-        for runs in self.parity.beside(part).values():
+        self.scratch.clear(self.parity_buffer.view(part.piece_offset, part.length))
+        for runs in self.parity.overlapping_runs(part).values():
             self.scratch.begin(part.length)
             self.add(self.scratch, runs)
         self.scratch.end()
 
-    def add(self, fold: Fold, runs: Sequence[Run]) -> None:
+    def add(self, fold: XorAccumulator, runs: Sequence[ChunkRun]) -> None:
         """XOR the chunks into `fold`, with as many threads as a fetch has connections."""
         chunks = [(run, at) for run in runs for at in range(0, run.length, CHUNK)]
 
-        def work(assigned: list[tuple[Run, int]]) -> None:
+        def work(assigned: list[tuple[ChunkRun, int]]) -> None:
             for run, at in assigned:
                 size = min(CHUNK, run.length - at)
-                fold.add(self.slots[run.rank][run.start + at :][:size], run.at + at)
+                fold.add(self.slots[run.rank][run.start + at :][:size], run.piece_offset + at)
 
-        list(self.threads.map(work, [chunks[first::LINES] for first in range(LINES)]))
+        list(self.threads.map(work, [chunks[first::CONNECTIONS] for first in range(CONNECTIONS)]))
 
     def pieces(self) -> list[npt.NDArray[np.uint8]]:
         """Return the inputs of the parity as arrays."""

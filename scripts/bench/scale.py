@@ -17,11 +17,17 @@ from _report import Report, make_parser, median
 
 sys.path.append(str(Path(__file__).resolve().parents[2]))
 
-from baftd.checkpoint.commit.machine import Policy
+from baftd.checkpoint.commit.machine import CommitPolicy
 from baftd.checkpoint.model.history import History
-from baftd.checkpoint.model.ids import CheckpointId, Token
-from baftd.checkpoint.model.metadata import Held, Inventory, ShardFacts, Source, next_incarnation
-from baftd.checkpoint.model.metadata import Report as ShardReport
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken
+from baftd.checkpoint.model.metadata import (
+    ShardAddress,
+    ShardInventory,
+    ShardMetadata,
+    ShardReport,
+    StoredShard,
+    next_incarnation,
+)
 from baftd.checkpoint.recovery.planner import plan_restore
 from baftd.coordination import redis_wire as wire
 from baftd.coordination.redis_jobs import RedisJobs
@@ -30,15 +36,15 @@ from scripts.harness.redis_server import RedisServer
 
 RANKS = 8
 CONNECTIONS = 16
-TOKEN = Token(1, "a" * 32)
+TOKEN = FencingToken(1, "a" * 32)
 NODE_INSTANCE = next_incarnation(None, 1)
 
 
-def shard(rank: int, step: int, world: int) -> ShardFacts:
+def shard(rank: int, step: int, world: int) -> ShardMetadata:
     """Return shard metadata for a rank with one replicated and one private set of ranges."""
     own = rank.to_bytes(8, "big") + step.to_bytes(8, "big")
     replicas = ((b"replicated".ljust(16), step.to_bytes(16, "big")), (own, own))
-    return ShardFacts(TOKEN, rank, world, step, step, b"t" * 16, own, 1 << 30, replicas=replicas)
+    return ShardMetadata(TOKEN, rank, world, step, step, b"t" * 16, own, 1 << 30, replicas=replicas)
 
 
 class SimNode:
@@ -47,21 +53,21 @@ class SimNode:
     def __init__(self, number: int, link: RedisLink) -> None:
         self.name = f"node-{number:05}"
         self.ranks = range(number * RANKS, (number + 1) * RANKS)
-        self.jobs = RedisJobs(link, Policy(), random_bits=lambda: 1, time=None)
+        self.jobs = RedisJobs(link, CommitPolicy(), random_bits=lambda: 1, time=None)
 
     async def join(self) -> None:
         """Join the job."""
-        await self.jobs.ask("scale", "join", {"node": self.name, "incarnation": NODE_INSTANCE})
+        await self.jobs.execute("scale", "join", {"node": self.name, "incarnation": NODE_INSTANCE})
 
     async def report(self, step: int, world: int) -> bool:
         """Report a step for all local ranks, and return True if that committed it."""
-        store, held = self.jobs.known("scale").store, tuple(range(max(step - 1, 1), step + 1))
+        store, held = self.jobs.cached("scale").store, tuple(range(max(step - 1, 1), step + 1))
         reports = [
             ShardReport(store, self.name, NODE_INSTANCE, shard(rank, step, world), "memory", step, held)
             for rank in self.ranks
         ]
-        ((_, group),) = wire.said(reports)
-        verdicts = (await self.jobs.ask("scale", "report", group)).result
+        ((_, group),) = wire.pack_reports(reports)
+        verdicts = (await self.jobs.execute("scale", "report", group)).result
         assert {verdict for verdict, _ in verdicts} <= {b"pending", b"committed"}, verdicts
         return bool(verdicts[-1][0] == b"committed")
 
@@ -80,9 +86,9 @@ async def time_commits(server: RedisServer, nodes: int, steps: int) -> tuple[lis
     first = sim_nodes[0]
     await first.join()
     records = history.open_epoch(TOKEN, world=world, parent=None, expected=0)
-    written = {"lineage": 0, "records": wire.packed_records(records), "highest": 0, "unbegun": False, "news": []}
-    await first.jobs.ask(
-        "scale", "write", {**written, "head": wire.head_of(history), "limits": wire.limits_of(history)}
+    written = {"lineage": 0, "records": wire.pack_records(records), "highest": 0, "unbegun": False, "news": []}
+    await first.jobs.execute(
+        "scale", "write", {**written, "head": wire.pack_head(history), "limits": wire.pack_limits(history)}
     )
     await gather(node.join() for node in sim_nodes)
     before = _info(server, "memory")["used_memory"]
@@ -119,9 +125,11 @@ def time_restore_planning(nodes: int, rounds: int) -> list[float]:
     for number in range(nodes):
         name = f"node-{number:05}"
         ranks = range(number * RANKS, (number + 1) * RANKS)
-        source = Source("memory", name, {"slot": 0})
-        held = tuple(Held(shard(r, step, world), source) for r in ranks for step in (1, 2) if (r, step) != (3, 2))
-        inventories.append(Inventory(name, NODE_INSTANCE, held, history.epochs(), 2))
+        source = ShardAddress("memory", name, {"slot": 0})
+        held = tuple(
+            StoredShard(shard(r, step, world), source) for r in ranks for step in (1, 2) if (r, step) != (3, 2)
+        )
+        inventories.append(ShardInventory(name, NODE_INSTANCE, held, history.epochs(), 2))
     seconds = []
     for _ in range(rounds):
         began = time.perf_counter()

@@ -25,15 +25,15 @@ from typing import Any
 
 from baftd.wire.keys import make_keys
 from scripts.harness.daemon import Daemon, RunDirs, wait_until
-from scripts.harness.namespaces import Namespace, Place, new_clocks
+from scripts.harness.namespaces import HostNamespaces, Namespace, new_clocks
 from scripts.harness.network import Network, needs_namespaces
 from scripts.harness.numpy_trainer import TrainerProcess, state_digest
 from scripts.harness.redis_server import RedisServer
 from scripts.harness.zygote import Zygote
 
-__all__ = ["PATIENCE", "Answer", "Cluster", "Node", "Start"]
+__all__ = ["DEFAULT_TIMEOUT", "Attempt", "Cluster", "CommandResult", "Node"]
 
-PATIENCE = 60.0
+DEFAULT_TIMEOUT = 60.0
 """Timeout in seconds for operations that take about one second on an idle machine."""
 
 REDIS_PORT = 6379
@@ -41,7 +41,7 @@ REDIS_PORT = 6379
 
 
 @dataclass(frozen=True)
-class Answer:
+class CommandResult:
     """The exit code and combined output of a `baftd` command."""
 
     code: int
@@ -58,7 +58,7 @@ class Node:
         self.daemon = Daemon(dirs, zygote=zygote)
         self.ranks: list[TrainerProcess] = []
 
-    def baftd(self, *arguments: str, timeout: float = PATIENCE) -> Answer:
+    def baftd(self, *arguments: str, timeout: float = DEFAULT_TIMEOUT) -> CommandResult:
         """Run the baftd command on this node."""
         with tempfile.TemporaryFile() as output:
             process = self.zygote.start(
@@ -71,7 +71,7 @@ class Node:
                 process.kill()
                 process.wait(10)
             output.seek(0)
-            return Answer(code, output.read().decode(errors="replace"))
+            return CommandResult(code, output.read().decode(errors="replace"))
 
     def die(self) -> None:
         """Simulate a power loss: kill every process and erase shared memory. `daemon.start()` boots the node again."""
@@ -99,7 +99,7 @@ class Node:
                 process.send_signal(number)
 
 
-class Start:
+class Attempt:
     """One attempt of a job: a process for each rank, on its node."""
 
     def __init__(self, ranks: list[TrainerProcess], steps: int, replicas: bool = False) -> None:
@@ -125,7 +125,7 @@ class Start:
             rank.listen()
         return min(int((rank.last("stepped") or {"step": 0})["step"]) for rank in self.ranks)
 
-    def wait_committed(self, step: int, *, timeout: float = PATIENCE) -> int:
+    def wait_committed(self, step: int, *, timeout: float = DEFAULT_TIMEOUT) -> int:
         """Wait until `step` or a later step is committed to memory, and return the committed step."""
         wait_until(
             lambda: self.committed >= step,
@@ -134,7 +134,7 @@ class Start:
         )
         return self.committed
 
-    def resumed(self, *, timeout: float = PATIENCE) -> int:
+    def resumed(self, *, timeout: float = DEFAULT_TIMEOUT) -> int:
         """Wait until all ranks have resumed, check their state against an uninterrupted run, and return the step."""
         events = [rank.last("resumed") or rank.wait_for("resumed", timeout) for rank in self.ranks]
         steps = {event["step"] for event in events}
@@ -152,7 +152,7 @@ class Start:
         found = {(rank.last("resumed") or {}).get("tier") for rank in self.ranks}
         return next((tier for tier in ("durable", "peer", "memory") if tier in found), "")
 
-    def finish(self, *, timeout: float = PATIENCE) -> int:
+    def finish(self, *, timeout: float = DEFAULT_TIMEOUT) -> int:
         """Wait for all ranks to exit, check their state against an uninterrupted run, and return the resumed step."""
         first = self.resumed(timeout=timeout)
         for rank in self.ranks:
@@ -200,7 +200,7 @@ class Cluster:
         self._names = (f"node-{letter}" for letter in string.ascii_lowercase)
         self._incarnations = itertools.count(1)
         self._clocks: list[Namespace] = []
-        self._starts: list[Start] = []
+        self._attempts: list[Attempt] = []
         self._stack = ExitStack()
         self._network = self._stack.enter_context(Network(["redis"])) if network else None
         if self._network is None:
@@ -208,7 +208,7 @@ class Cluster:
         else:
             self.redis = RedisServer(
                 tcp=True, bind=self._network.address("redis"), port=REDIS_PORT, options={"protected-mode": "no"},
-                launcher=Place(self._network.path("redis")).launcher(),
+                launcher=HostNamespaces(self._network.path("redis")).launcher(),
             )  # fmt: skip
         self._stack.callback(self.redis.close)
         self.base = Path(tempfile.mkdtemp(prefix="baftd-t", dir="/tmp"))
@@ -259,7 +259,7 @@ class Cluster:
             path = self._clocks[-1].path
         if self._network is not None:
             self._network.add(name)
-        dirs.place = Place(self._network.path(name) if self._network is not None else "", path, ahead)
+        dirs.place = HostNamespaces(self._network.path(name) if self._network is not None else "", path, ahead)
         if self._keys:
             self._make_key(name, dirs.state / ".keys")
         node = self.nodes[name] = Node(name, dirs, self._zygote)
@@ -289,15 +289,15 @@ class Cluster:
         job: str = "job",
         each: Sequence[Mapping[str, Any]] = (),
         **options: Any,
-    ) -> Start:
+    ) -> Attempt:
         """Launch a job with one rank per entry of `places`, a list of node names in rank order.
 
         `options` go to every `TrainerProcess`; `each` holds additional options per rank.
         """
         incarnation = f"{next(self._incarnations):032x}"
         ranks: list[TrainerProcess] = []
-        attempt = Start(ranks, steps, options.get("replicas", False))
-        self._starts.append(attempt)
+        attempt = Attempt(ranks, steps, options.get("replicas", False))
+        self._attempts.append(attempt)
         for rank, name in enumerate(places):
             node = self.nodes[name]
             ranks.append(
@@ -328,7 +328,7 @@ class Cluster:
 
     def close(self) -> list[str]:
         """Stop everything and remove all directories. Return descriptions of any leaked processes."""
-        for attempt in self._starts:
+        for attempt in self._attempts:
             for rank in attempt.ranks:
                 rank.close()
         leaked = [line for node in self.nodes.values() for line in node.dirs.close()]

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from baftd.settings import Settings
     from baftd.wire.client import Connection
     from baftd.wire.messages import Reply, Request, StatusReply
-    from scripts.harness.namespaces import Place
+    from scripts.harness.namespaces import HostNamespaces
     from scripts.harness.zygote import Forked, Zygote
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -93,7 +93,7 @@ class RunDirs:
         self.shm.mkdir(mode=0o700)
         self.durable.mkdir()
         self.more = dict(settings)
-        self.place: Place | None = None
+        self.place: HostNamespaces | None = None
         """Namespaces for processes that a zygote forks for these directories; None keeps the zygote's own."""
         self.daemons: list[Daemon] = []
 
@@ -241,13 +241,13 @@ class Daemon:
             if not self.running:
                 assert self.process is not None
                 raise AssertionError(f"the daemon exited with {self.process.returncode}:\n{self.log[-4000:]}")
-            if self.dirs.socket.exists() and self._answers():
+            if self.dirs.socket.exists() and self._is_responding():
                 return
             if time.monotonic() > deadline:
                 raise AssertionError(f"the daemon did not respond within {timeout:g} s:\n{self.log[-4000:]}")
             time.sleep(0.02)
 
-    def _answers(self) -> bool:
+    def _is_responding(self) -> bool:
         from baftd.errors import Unreachable
         from baftd.wire.messages import StatusRequest
 

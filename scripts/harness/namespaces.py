@@ -20,7 +20,7 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 @dataclass(frozen=True)
-class Place:
+class HostNamespaces:
     """The namespaces that a process enters before it runs, by path. An empty path keeps the parent's namespace."""
 
     network: str = ""

@@ -90,10 +90,10 @@ def main() -> None:
     at = 0
     stage: dict[str, Any] | None = options.get("stage")
     if stage is not None:
-        stand_in(checkpointer.session, stage)
+        register_stage(checkpointer.session, stage)
 
     def wait_for_parent(name: str) -> None:
-        say("waiting", at=name, step=at)
+        emit("waiting", at=name, step=at)
         while not select.select([0], [], [], 0.1)[0]:
             pass  # poll: a signal that arrives just before a blocking call is handled only after that call returns
         if not os.read(0, 1):  # any byte means continue
@@ -103,8 +103,8 @@ def main() -> None:
         with checkpointer as ck:
             resume_options = {name: bool(options.get(name)) for name in ("fresh", "takeover", "reshard")}
             first = ck.resume(**resume_options)
-            token, plan = ck.session._standing.token, ck.session._joining.plan
-            say(
+            token, plan = ck.session._state.token, ck.session._handshake.plan
+            emit(
                 "resumed", step=first, digest=digest(state), extra=ck.extra_restored.get("step"),
                 epoch=token.epoch if token else 0, tier=plan.tier if plan else None,
             )  # fmt: skip
@@ -117,8 +117,8 @@ def main() -> None:
                 if stage is not None:
                     run_stage(ck.session, stage, step + 1)
                 if options.get("stuck_at") == step:
-                    say("stuck", step=step)
-                    wait_for_ever()
+                    emit("stuck", step=step)
+                    hang()
                 with ck.update():
                     if kill.get("update") == step:
                         next(iter(state.values()))[:] += 1
@@ -126,7 +126,7 @@ def main() -> None:
                     update(state, step, 0 if options.get("replicas") else rank)
                 if options.get("settle", True) and step > first and not ck.session.fenced:
                     settled = ck.session.settle(10.0)
-                    say("settled", step=step, ok=settled, committed=ck.session._standing.committed.get("memory", 0))
+                    emit("settled", step=step, ok=settled, committed=ck.session._state.committed.get("memory", 0))
                 if options.get("durable_every"):
                     wait_for_durable(ck.session, options["durable_every"])
                 at = step + 1
@@ -143,27 +143,27 @@ def main() -> None:
                     if "chunk" in kill:
                         ck.session._layout._control.set("hold_at", 1 << 40)
                 if options.get("tell"):
-                    say("stepped", step=at)
+                    emit("stepped", step=at)
                 if options.get("save_at") == at:
                     saved = ck.save(timeout=20)
-                    say("saved", step=saved.step, tier=saved.tier, path=saved.path)
+                    emit("saved", step=saved.step, tier=saved.tier, path=saved.path)
                 if kill.get("step") == at:
                     os.kill(os.getpid(), signal.SIGKILL)
                 if options.get("wait_at") == at:
                     wait_for_parent("step")
             if options.get("wait_at") == "end":
                 wait_for_parent("end")
-        say("finished", step=at, digest=digest(state), counters=ck.counters.__dict__)
+        emit("finished", step=at, digest=digest(state), counters=ck.counters.__dict__)
     except Exception as error:  # noqa: BLE001 - the test reads what it was
-        say("failed", error=type(error).__name__, text=str(error), exit_code=getattr(error, "exit_code", 1))
+        emit("failed", error=type(error).__name__, text=str(error), exit_code=getattr(error, "exit_code", 1))
         sys.exit(getattr(error, "exit_code", 1))
 
 
-HANDLERS = {"exit": lambda: sys.exit(7), "go_on": lambda: say("signalled")}
+HANDLERS = {"exit": lambda: sys.exit(7), "go_on": lambda: emit("signalled")}
 """SIGTERM handlers that a user program might install."""
 
 
-def wait_for_ever() -> None:
+def hang() -> None:
     """Block in C, like a collective whose peers have died, so that Python signal handlers no longer run."""
     mutex = ctypes.create_string_buffer(64)
     lock = ctypes.CDLL(None).pthread_mutex_lock
@@ -184,12 +184,12 @@ def wait_for_durable(session: Any, every: int) -> None:
             raise AssertionError(f"timed out waiting for a durable checkpoint; committed steps: {state.committed}")
 
 
-def stand_in(session: Any, stage: dict[str, Any]) -> None:
+def register_stage(session: Any, stage: dict[str, Any]) -> None:
     """Register this rank as a pipeline stage whose waits are copy windows."""
-    from baftd.wire.messages import ScheduleSaid
+    from baftd.wire.messages import ScheduleInfo
 
     schedule = dict(stage["said"])
-    session.schedule = ScheduleSaid(order=pack_order(tuple(one) for one in schedule.pop("order")), **schedule)
+    session.schedule = ScheduleInfo(order=pack_order(tuple(one) for one in schedule.pop("order")), **schedule)
     session.stages = tuple(schedule["own"])
     session.windows.register("stage")
 
@@ -199,18 +199,18 @@ def run_stage(session: Any, stage: dict[str, Any], step: int) -> None:
     begun = time.monotonic()
     for kind, number, micro, begin, end in stage["operations"]:
         if begun + begin - time.monotonic() > 2e-4:
-            with waited(session, EventKind.WAIT_RECV):
+            with record_wait(session, EventKind.WAIT_RECV):
                 sleep_until(begun + begin)
         started = time.monotonic_ns()
         sleep_until(begun + end)
         session.recorder.add(EventKind(kind), number, micro, started, time.monotonic_ns())
-    with waited(session, EventKind.WAIT_COLLECTIVE):
+    with record_wait(session, EventKind.WAIT_COLLECTIVE):
         sleep_until(begun + stage["period"])
-        meet(stage["meet"], session.rank, step)
+        barrier(stage["meet"], session.rank, step)
 
 
 @contextmanager
-def waited(session: Any, kind: EventKind) -> Iterator[None]:
+def record_wait(session: Any, kind: EventKind) -> Iterator[None]:
     """Open a copy window and record the wait."""
     began = time.monotonic_ns()
     with session.windows.waiting(kind):
@@ -218,7 +218,7 @@ def waited(session: Any, kind: EventKind) -> Iterator[None]:
     session.recorder.add(kind, -1, -1, began, time.monotonic_ns())
 
 
-def meet(path: str, rank: int, step: int) -> None:
+def barrier(path: str, rank: int, step: int) -> None:
     """Wait until every rank has reached `step`, using one counter per rank in a shared memory file."""
     counters = np.memmap(path, dtype=np.int64, mode="r+")
     counters[rank] = step
@@ -254,7 +254,7 @@ def hold_then_die(checkpointer: Any, chunk: int) -> None:
         if time.monotonic() > deadline:
             raise AssertionError(f"the copy did not stop before chunk {chunk}: {page.read()}")
         time.sleep(0.0005)
-    say("dying", chunks=page.get("chunks_done"))
+    emit("dying", chunks=page.get("chunks_done"))
     os.kill(os.getpid(), signal.SIGKILL)
 
 
@@ -265,10 +265,10 @@ def fork_worker() -> None:
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
         time.sleep(120)
         os._exit(0)
-    say("worker", pid=pid)
+    emit("worker", pid=pid)
 
 
-def say(event: str, **fields: Any) -> None:
+def emit(event: str, **fields: Any) -> None:
     """Write one event as a JSON line."""
     sys.stdout.write(json.dumps({"event": event, **fields}, default=str) + "\n")
     sys.stdout.flush()
@@ -359,7 +359,7 @@ class TrainerProcess:
             if found["event"] == event:
                 return found
 
-    def go_on(self) -> None:
+    def proceed(self) -> None:
         """Let the trainer continue after a `waiting` event."""
         assert self.process.stdin is not None
         self.process.stdin.write(b"\n")
@@ -403,7 +403,7 @@ class TrainerProcess:
                 self._waits = True
         return False
 
-    def greeted(self, dirs: RunDirs) -> bool:
+    def has_connected(self, dirs: RunDirs) -> bool:
         """Return True if a daemon in `dirs` has logged this process's connection."""
         return any(
             f"event=hello job={self.job} rank={self.rank} pid={self.process.pid}" in log for _, log in dirs.logs()

@@ -149,14 +149,14 @@ class RedisServer:
                 stderr=log,
             )
         deadline = time.monotonic() + timeout
-        while not self._answers():
+        while not self._ping():
             if self.process.poll() is not None or time.monotonic() > deadline:
                 text = self.log.read_text(errors="replace")[-2000:]
                 raise AssertionError(f"the Redis server did not start (exit code: {self.process.poll()}):\n{text}")
             time.sleep(0.005)
         return self
 
-    def _answers(self) -> bool:
+    def _ping(self) -> bool:
         try:
             with self.client(timeout=2.0) as client:
                 return bool(client.ping())

@@ -26,7 +26,7 @@ from types import SimpleNamespace, TracebackType
 from typing import IO, Any
 
 from scripts.harness.daemon import ROOT
-from scripts.harness.namespaces import Place
+from scripts.harness.namespaces import HostNamespaces
 
 PRELOAD = (
     "baftd.cli.main",
@@ -37,7 +37,7 @@ PRELOAD = (
     "scripts.harness.numpy_trainer",
 )
 """Imported before forking. A child imports any other module itself."""
-MESSAGE = 1 << 20
+MAX_MESSAGE_BYTES = 1 << 20
 
 # ---------------------------------------------------------------------------------------------- the zygote
 
@@ -64,14 +64,14 @@ def serve() -> None:
                     os.read(wake, 4096)
                 reap(statuses)
             if commands in ready:
-                data, fds, _, _ = socket.recv_fds(commands, MESSAGE, 4)
+                data, fds, _, _ = socket.recv_fds(commands, MAX_MESSAGE_BYTES, 4)
                 if not data:  # the owner closed the socket or was killed; kill the remaining children
                     for pid in statuses:
                         os.kill(pid, signal.SIGKILL)
                     return
                 pid = os.fork()
                 if pid == 0:
-                    become(json.loads(data), fds, [commands.detach(), wake, woken, *statuses.values()])
+                    run_child(json.loads(data), fds, [commands.detach(), wake, woken, *statuses.values()])
                 statuses[pid] = fds[3]
                 for fd in fds[:3]:
                     os.close(fd)
@@ -89,7 +89,7 @@ def reap(statuses: dict[int, int]) -> None:
         os.close(statuses.pop(pid))
 
 
-def become(command: dict[str, Any], fds: list[int], inherited: list[int]) -> None:
+def run_child(command: dict[str, Any], fds: list[int], inherited: list[int]) -> None:
     """Run the requested module in the forked child. Does not return."""
     code = 1
     try:
@@ -102,7 +102,7 @@ def become(command: dict[str, Any], fds: list[int], inherited: list[int]) -> Non
         os.environ.clear()
         os.environ.update(command["env"])
         os.chdir(command["cwd"])
-        Place(**command["place"]).enter()
+        HostNamespaces(**command["place"]).enter()
         sys.argv = [command["module"], *command["arguments"]]
         code = int(importlib.import_module(command["module"]).main() or 0)
     except SystemExit as end:
@@ -143,14 +143,14 @@ class Forked:
 
     def poll(self) -> int | None:
         """Return the exit code, or None if the process is running."""
-        return self._look(0.0)
+        return self._read_status(0.0)
 
     def wait(self, timeout: float | None = None) -> int:
         """Wait for the exit and return the exit code, or raise `subprocess.TimeoutExpired`."""
         deadline = None if timeout is None else time.monotonic() + timeout
         while True:
             left = 0.05 if deadline is None else min(0.05, max(0.0, deadline - time.monotonic()))
-            code = self._look(left)
+            code = self._read_status(left)
             if code is not None:
                 return code
             if deadline is not None and time.monotonic() >= deadline:
@@ -170,7 +170,7 @@ class Forked:
         """Send SIGKILL."""
         self.send_signal(signal.SIGKILL)
 
-    def _look(self, timeout: float) -> int | None:
+    def _read_status(self, timeout: float) -> int | None:
         with self._lock:
             if self.returncode is None and select.select([self._status], [], [], timeout)[0]:
                 text = os.read(self._status, 64)
@@ -214,12 +214,12 @@ class Zygote:
         stdin: int = subprocess.DEVNULL,
         stdout: int | IO[bytes] = subprocess.DEVNULL,
         stderr: int | IO[bytes] = subprocess.DEVNULL,
-        place: Place | None = None,
+        place: HostNamespaces | None = None,
     ) -> Forked:
         """Run `module.main()` in a child, in the namespaces `place`. Streams work as in `subprocess.Popen`."""
         command = {
             "module": module, "arguments": list(arguments), "env": dict(env), "cwd": str(cwd),
-            "place": dataclasses.asdict(place or Place()),
+            "place": dataclasses.asdict(place or HostNamespaces()),
         }  # fmt: skip
         child_fds: list[int] = []
         parent_streams: list[IO[bytes] | None] = []

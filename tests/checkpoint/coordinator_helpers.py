@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from baftd.checkpoint.model.metadata import (
-    Answer,
-    Ready,
+    CoordinatorReply,
+    Effects,
     Verdict,
     next_incarnation,
 )
@@ -13,5 +13,5 @@ NODE = next_incarnation(None, 7)
 STORE = next_incarnation(None, 1)
 
 
-def verdict(ready: Ready[object]) -> Verdict:
-    return next(order.verdict for order in ready.announce if isinstance(order, Answer))
+def verdict(ready: Effects[object]) -> Verdict:
+    return next(order.verdict for order in ready.actions if isinstance(order, CoordinatorReply))

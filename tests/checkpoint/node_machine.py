@@ -14,35 +14,35 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from baftd.checkpoint.commit import machine
-from baftd.checkpoint.commit.machine import JobCoordinator, Policy
+from baftd.checkpoint.commit.machine import CommitPolicy, JobCoordinator
 from baftd.checkpoint.model.history import BadSource, History
-from baftd.checkpoint.model.ids import Token
+from baftd.checkpoint.model.ids import FencingToken
 from baftd.checkpoint.model.metadata import (
-    Answer,
-    EpochFacts,
-    Held,
-    Inventory,
-    Ready,
+    CoordinatorReply,
+    Effects,
+    EpochMetadata,
     Record,
-    Report,
-    ShardFacts,
-    Skipped,
-    Source,
-    Writer,
-    is_lasting,
+    ShardAddress,
+    ShardInventory,
+    ShardMetadata,
+    ShardReport,
+    SkipReport,
+    StoredShard,
+    WriterId,
+    is_manifest_record,
     next_incarnation,
 )
 from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.node import commands
-from baftd.checkpoint.node.machine import NodeJob
-from baftd.checkpoint.node.slots import DAEMON, HeaderFacts, table_records
+from baftd.checkpoint.node.machine import NodeStateMachine
+from baftd.checkpoint.node.slots import DAEMON, SlotHeaderInfo, table_records
 from baftd.errors import NothingRestorable
 from tests.checkpoint.node_parts import TREE, Process, Was, shard
 
 __all__ = ["NodeMachine"]
 
 NODE, OTHER = next_incarnation(None, 7), next_incarnation(None, 8)
-FREE = HeaderFacts(SlotState.FREE, 0)
+FREE = SlotHeaderInfo(SlotState.FREE, 0)
 
 
 class NodeMachine(RuleBasedStateMachine):
@@ -52,23 +52,23 @@ class NodeMachine(RuleBasedStateMachine):
         super().__init__()
         self.journal: list[Record] = []
         self.manifest: list[Record] = []
-        self.headers: dict[int, HeaderFacts] = {}
+        self.headers: dict[int, SlotHeaderInfo] = {}
         self.generations: dict[int, int] = {}
-        self.core = NodeJob("job", "n0", NODE)
+        self.core = NodeStateMachine("job", "n0", NODE)
         self.store = next_incarnation(None, 1)
-        self.truth = JobCoordinator("job", store=self.store, policy=Policy(durable=True))
+        self.truth = JobCoordinator("job", store=self.store, policy=CommitPolicy(durable=True))
         self.to_truth: list[Any] = []
         self.to_node: list[tuple[str, Any]] = []
-        self.sent: list[tuple[str, Writer, tuple[Any, ...], dict[str, Any]]] = []
-        self.digests: list[commands.Digest] = []
+        self.sent: list[tuple[str, WriterId, tuple[Any, ...], dict[str, Any]]] = []
+        self.digests: list[commands.VerifySlot] = []
         self.persists: list[commands.StartPersist] = []
         self.sends: list[tuple[int, int]] = []
         self.fetch: commands.ReceiveSlot | None = None
-        self.rescues: list[commands.Rescue] = []
+        self.rescues: list[commands.SalvageSlot] = []
         self.processes: list[Process] = []
-        self.others: list[ShardFacts] = []
-        self.saved: list[ShardFacts] = []
-        self.owed: tuple[Token, int] | None = None
+        self.others: list[ShardMetadata] = []
+        self.saved: list[ShardMetadata] = []
+        self.owed: tuple[FencingToken, int] | None = None
         self.planning = False
         self.crash_after: int | None = None
         self.count = 3
@@ -84,23 +84,23 @@ class NodeMachine(RuleBasedStateMachine):
 
     # ------------------------------------------------------------ the daemon
 
-    def do(self, method: str, *args: Any, actor: Writer | None = None, **kwargs: Any) -> Ready[Any]:
+    def do(self, method: str, *args: Any, actor: WriterId | None = None, **kwargs: Any) -> Effects[Any]:
         """One event: what it takes away is looked at, its records are kept, its orders carried out."""
         table = self.core.tables.get(0)
         before = {s.index: Was(s.state, s.generation, s.writer, s.shard) for s in table or ()}
-        ready: Ready[Any] = getattr(self.core, method)(*args, **kwargs)
+        ready: Effects[Any] = getattr(self.core, method)(*args, **kwargs)
         if method != "damaged":  # what is wrong is dropped, pinned or not
             self.look(before, ready, actor)
         if self.crash_after is not None:
             self.keep(ready.records[: self.crash_after])
             self.restart()
-            return Ready()
+            return Effects()
         self.keep(ready.records)
-        for order in ready.announce:
+        for order in ready.actions:
             self.carry_out(order)
         return ready
 
-    def look(self, before: dict[int, Was], ready: Ready[Any], actor: Writer | None) -> None:
+    def look(self, before: dict[int, Was], ready: Effects[Any], actor: WriterId | None) -> None:
         alive = {p.writer for p in self.processes if p.alive}
         if self.fetch is not None or self.rescues:
             alive.add(DAEMON)
@@ -113,7 +113,7 @@ class NodeMachine(RuleBasedStateMachine):
             if was is not None and was.shard is not None and was.state is SlotState.VERIFIED:
                 assert (was.shard.token, was.shard.step) != self.owed, f"{record} takes the newest committed step"
                 view = self.core.last_view
-                if view is not None and self.core.history.on_line(was.shard.token, was.shard.step):
+                if view is not None and self.core.history.in_lineage(was.shard.token, was.shard.step):
                     assert was.shard.checkpoint not in (view.committed, view.restored), f"{record} takes a pinned step"
                 reading = {(order.slot, order.generation) for order in self.persists}
                 assert (record["slot"], was.generation) not in reading, f"{record} while a durable write reads it"
@@ -123,7 +123,7 @@ class NodeMachine(RuleBasedStateMachine):
 
     def keep(self, records: tuple[Record, ...]) -> None:
         for record in records:
-            (self.manifest if is_lasting(record) else self.journal).append(record)
+            (self.manifest if is_manifest_record(record) else self.journal).append(record)
             if record["k"] == "grant":
                 self.generations[record["slot"]] = record["gen"]
             elif record["k"] == "verified":
@@ -132,7 +132,7 @@ class NodeMachine(RuleBasedStateMachine):
 
     def carry_out(self, order: Any) -> None:
         if isinstance(order, commands.FreeSlot):
-            self.headers[order.slot] = HeaderFacts(SlotState.FREE, order.generation)
+            self.headers[order.slot] = SlotHeaderInfo(SlotState.FREE, order.generation)
         elif isinstance(order, commands.RemoveSlot):
             del self.headers[order.slot]
         elif isinstance(order, commands.GrantSlot):
@@ -142,13 +142,13 @@ class NodeMachine(RuleBasedStateMachine):
             process = next(p for p in self.processes if p.writer == order.writer)
             if (order.slot, order.generation) not in process.used:
                 process.grant = (order.slot, order.generation)
-        elif isinstance(order, commands.Digest):
+        elif isinstance(order, commands.VerifySlot):
             self.digests.append(order)
         elif isinstance(order, commands.StartPersist):
             self.persists.append(order)
         elif isinstance(order, commands.ReceiveSlot):
             self.fetch = order
-        elif isinstance(order, commands.Rescue):
+        elif isinstance(order, commands.SalvageSlot):
             self.rescues.append(order)
         elif type(order).__name__.startswith("Send"):  # to the coordinator
             self.to_truth = [*self.to_truth[-11:], order]
@@ -160,19 +160,19 @@ class NodeMachine(RuleBasedStateMachine):
         self.rescues = []
         self.core, ready = self.rebuilt()
         self.keep(ready.records)
-        for order in ready.announce:
+        for order in ready.actions:
             self.carry_out(order)
         for writer in self.core.writers():
             if not any(p.alive for p in self.processes if p.writer == writer):
                 self.tell_death(writer)
 
-    def rebuilt(self, journal: list[Record] | None = None) -> tuple[NodeJob, Ready[Any]]:
+    def rebuilt(self, journal: list[Record] | None = None) -> tuple[NodeStateMachine, Effects[Any]]:
         headers = {(0, index): header for index, header in self.headers.items()}
         history = History.replay(self.manifest)
         records = self.journal if journal is None else journal
-        return NodeJob.rebuild("job", "n0", NODE, history=history, records=records, headers=headers)
+        return NodeStateMachine.rebuild("job", "n0", NODE, history=history, records=records, headers=headers)
 
-    def tell_death(self, writer: Writer) -> None:
+    def tell_death(self, writer: WriterId) -> None:
         granted = self.core.granted_to(writer)
         self.do("writer_dead", writer, {key: self.headers[key[1]] for key in granted}, actor=writer)
 
@@ -185,7 +185,7 @@ class NodeMachine(RuleBasedStateMachine):
         if lost is None:
             self.restart()
 
-    @rule(what=st.sampled_from(["resend", "resend", "away", "not_joined"]))
+    @rule(what=st.sampled_from(["resend", "resend", "coordinator_unreachable", "not_joined"]))
     def coordinator_is_silent(self, what: str) -> None:
         self.do(what)
 
@@ -203,7 +203,7 @@ class NodeMachine(RuleBasedStateMachine):
         for index in process.slots:
             self.headers.setdefault(index, FREE)
         who, laid = process.writer, process.slots
-        self.do("declare", 0, who, process.token, world=2, tree_digest=TREE, slots=laid, actor=who)
+        self.do("register", 0, who, process.token, world=2, tree_digest=TREE, slots=laid, actor=who)
 
     def write(self, process: Process, place: tuple[int, int], state: SlotState) -> None:
         """The process writes into the slot, under the header of its next step."""
@@ -212,7 +212,7 @@ class NodeMachine(RuleBasedStateMachine):
         assert slot is not None
         assert (slot.state, slot.writer, slot.generation) == (SlotState.FILLING, process.writer, generation)
         found, marked = shard(process.token, process.step), state is SlotState.FILLING and process.step % 3 > 0
-        self.headers[index] = HeaderFacts(state, generation, found, process.writer, marked)
+        self.headers[index] = SlotHeaderInfo(state, generation, found, process.writer, marked)
 
     @precondition(lambda self: self.current() is None)
     @rule()
@@ -220,7 +220,7 @@ class NodeMachine(RuleBasedStateMachine):
         head = self.truth.history.head
         if head is None or self.current() is not None:
             return
-        writer = Writer(100 + len(self.processes), 1)
+        writer = WriterId(100 + len(self.processes), 1)
         step = head.parent.step if head.parent is not None else 0
         process = Process(writer, head.token, step, tuple(range(self.count)))
         self.processes.append(process)
@@ -240,7 +240,7 @@ class NodeMachine(RuleBasedStateMachine):
                 process.grant = process.filling = None
                 if short and process.token == self.core.token:
                     keep = [slot for slot in process.slots if slot in self.headers]
-                    self.do("shed", 0, process.writer, keep, actor=process.writer)
+                    self.do("shrink_slots", 0, process.writer, keep, actor=process.writer)
             self.declare(process)
 
     @precondition(lambda self: self.pick(0, lambda p: p.grant is not None and p.filling is None) is not None)
@@ -345,7 +345,7 @@ class NodeMachine(RuleBasedStateMachine):
     def fetch_begins(self) -> None:
         for index in range(self.count):
             self.headers.setdefault(index, FREE)
-        self.do("lay_slots", 0, range(self.count))
+        self.do("add_slots", 0, range(self.count))
         if self.may_fetch():
             self.do("receive", 0)
 
@@ -354,7 +354,7 @@ class NodeMachine(RuleBasedStateMachine):
         view = self.core.last_view
         if view is None or view.restored is None or self.fetch is not None or self.current() is not None:
             return False
-        return self.core.holding(0, view.restored) is None
+        return self.core.find_slot(0, view.restored) is None
 
     @precondition(lambda self: self.fetch is not None)
     @rule(good=st.booleans())
@@ -366,7 +366,7 @@ class NodeMachine(RuleBasedStateMachine):
         origin = self.truth.history.find(parent.epoch) if parent is not None else None
         if good and parent is not None and origin is not None:
             found = shard(origin.token, parent.step)
-            self.headers[order.slot] = HeaderFacts(SlotState.SEALED, order.generation, found, DAEMON)
+            self.headers[order.slot] = SlotHeaderInfo(SlotState.SEALED, order.generation, found, DAEMON)
             self.do("received", 0, order.slot, order.generation, found, actor=DAEMON)
         else:
             self.do("receive_failed", 0, order.slot, order.generation, actor=DAEMON)
@@ -381,8 +381,8 @@ class NodeMachine(RuleBasedStateMachine):
             slot = self.core.tables[0].slots[place]
             assert (slot.writer, slot.generation) == (DAEMON, order.generation), "nobody takes it meanwhile"
             if good:
-                self.headers[place] = replace(self.headers[place], state=SlotState.VERIFIED, marked=False)
-                self.do("rescued", 0, place, order.generation, order.shard, actor=DAEMON)
+                self.headers[place] = replace(self.headers[place], state=SlotState.VERIFIED, has_boundary_digest=False)
+                self.do("salvaged", 0, place, order.generation, order.shard, actor=DAEMON)
             else:
                 self.do("receive_failed", 0, place, order.generation, actor=DAEMON)
             self.rescues = [one for one in self.rescues if one is not order]
@@ -398,25 +398,25 @@ class NodeMachine(RuleBasedStateMachine):
             self.hear(
                 self.truth.source_failed(self.truth.token, BadSource(found.checkpoint, 0, "memory", "n0", "bits"))
             )
-            if self.core.history.on_line(found.token, found.step) and found.step < (self.owed or (0, 0))[1]:
+            if self.core.history.in_lineage(found.token, found.step) and found.step < (self.owed or (0, 0))[1]:
                 self.do("damaged", 0, found.checkpoint, "bits")
 
     # ------------------------------------------------------------ the coordinator
 
-    def hear(self, ready: Ready[Any]) -> None:
+    def hear(self, ready: Effects[Any]) -> None:
         """What the coordinator announces."""
-        for order in ready.announce:
-            if isinstance(order, Answer) and order.node == "n0":
-                self.say("take_answer", order)
-            elif isinstance(order, machine.Publish):
-                self.say("take_view", order.view)
-            elif isinstance(order, machine.Joined) and order.node == "n0":
+        for order in ready.actions:
+            if isinstance(order, CoordinatorReply) and order.node == "n0":
+                self.say("apply_reply", order)
+            elif isinstance(order, machine.PublishView):
+                self.say("apply_view", order.view)
+            elif isinstance(order, machine.NodeJoined) and order.node == "n0":
                 self.say("joined", order.view)
-            elif isinstance(order, machine.NotJoined):
+            elif isinstance(order, machine.NodeNotJoined):
                 self.say("not_joined", None)
             elif isinstance(order, machine.WriteManifest):
                 self.hear(self.truth.manifest_written(order.checkpoint, 0.0))
-            elif isinstance(order, machine.Committed) and order.tier == "memory":
+            elif isinstance(order, machine.CheckpointCommitted) and order.tier == "memory":
                 facts = self.truth.history.find(order.checkpoint.epoch)
                 assert facts is not None
                 place = (facts.token, order.checkpoint.step)
@@ -428,8 +428,8 @@ class NodeMachine(RuleBasedStateMachine):
     def say(self, method: str, value: Any) -> None:
         self.to_node = [*self.to_node[-11:], (method, value)]
 
-    def holds(self, token: Token, step: int) -> bool:
-        return 0 in self.core.tables and self.core.tables[0].content(token, step) is not None
+    def holds(self, token: FencingToken, step: int) -> bool:
+        return 0 in self.core.tables and self.core.tables[0].find(token, step) is not None
 
     def tell_truth(self, order: Any) -> None:
         if isinstance(order, commands.SendReport):
@@ -485,11 +485,11 @@ class NodeMachine(RuleBasedStateMachine):
         steps = tuple(s.step for s in held)
         passed = max([process.step, *steps])
         if not sealed:
-            skipped = Skipped(self.store, "n1", OTHER, process.token, 1, process.step, "why", passed, steps)
+            skipped = SkipReport(self.store, "n1", OTHER, process.token, 1, process.step, "why", passed, steps)
             if process.step not in steps:
                 self.hear(self.truth.skip(skipped, 0.0))
         for found in held:
-            self.hear(self.truth.report(Report(self.store, "n1", OTHER, found, "memory", passed, steps), 0.0))
+            self.hear(self.truth.report(ShardReport(self.store, "n1", OTHER, found, "memory", passed, steps), 0.0))
 
     @precondition(lambda self: self.truth.committed is not None and not self.truth.view.persist)
     @rule()
@@ -502,7 +502,9 @@ class NodeMachine(RuleBasedStateMachine):
     def other_part_is_durable(self) -> None:
         for found in self.others:
             if found.token == self.truth.token and found.step in self.truth.view.persist:
-                report = Report(self.store, "n1", OTHER, found, "durable", found.step, (found.step,), {"at": "durable"})
+                report = ShardReport(
+                    self.store, "n1", OTHER, found, "durable", found.step, (found.step,), {"at": "durable"}
+                )
                 self.hear(self.truth.report(report, 0.0))
 
     @rule(wiped=st.booleans())
@@ -510,12 +512,12 @@ class NodeMachine(RuleBasedStateMachine):
         epochs = self.truth.history.epochs()
         self.store = next_incarnation(self.store, 0)
         records = () if wiped else self.truth.to_records()
-        self.truth = JobCoordinator.replay("job", records, store=self.store, policy=Policy(durable=True))
+        self.truth = JobCoordinator.replay("job", records, store=self.store, policy=CommitPolicy(durable=True))
         self.hear(self.truth.join("n1", OTHER, self.inventory_of_other(epochs), 0.0))
 
-    def inventory_of_other(self, epochs: tuple[EpochFacts, ...] = ()) -> Inventory:
-        held = tuple(Held(found, Source("memory", "n1", {})) for found in self.others)
-        return Inventory("n1", OTHER, held, epochs)
+    def inventory_of_other(self, epochs: tuple[EpochMetadata, ...] = ()) -> ShardInventory:
+        held = tuple(StoredShard(found, ShardAddress("memory", "n1", {})) for found in self.others)
+        return ShardInventory("n1", OTHER, held, epochs)
 
     @precondition(lambda self: not self.planning and bool(self.saved))
     @rule()
@@ -538,12 +540,14 @@ class NodeMachine(RuleBasedStateMachine):
                 self.owed_is_parent()
             else:
                 self.owed = None
-        self.do("take_view", self.truth.view)
+        self.do("apply_view", self.truth.view)
         self.planning = False
         self.do("release")
 
     def plan(self, at_most: int | None) -> Any:
-        saved = Inventory("", "", tuple(Held(found, Source("durable", "", {})) for found in self.saved))
+        saved = ShardInventory(
+            "", "", tuple(StoredShard(found, ShardAddress("durable", "", {})) for found in self.saved)
+        )
         try:
             return self.truth.plan([self.core.inventory(), self.inventory_of_other(), saved], at_most=at_most)
         except NothingRestorable:
@@ -576,7 +580,7 @@ class NodeMachine(RuleBasedStateMachine):
             return
         for journal in (self.journal, table_records(table)):
             made, _ = self.rebuilt(journal)
-            assert made.history.line == self.core.history.line
+            assert made.history.lineage == self.core.history.lineage
             assert made.history.quarantined == self.core.history.quarantined
             assert made.history.highest_step >= self.core.history.highest_step
             for slot in table:
@@ -584,9 +588,9 @@ class NodeMachine(RuleBasedStateMachine):
                 sealed = header.generation == slot.generation and header.state >= SlotState.SEALED
                 assert again.generation == slot.generation
                 if slot.state is SlotState.FILLING and not sealed:
-                    fetched = slot.writer == DAEMON and slot.left_by is None
+                    fetched = slot.writer == DAEMON and slot.dead_writer is None
                     assert again.state is (SlotState.FREE if fetched else SlotState.FILLING)
-                    assert fetched or (again.writer, again.token) == (slot.left_by or slot.writer, slot.token)
+                    assert fetched or (again.writer, again.token) == (slot.dead_writer or slot.writer, slot.token)
                 elif slot.state is SlotState.FILLING:
                     assert (again.state, again.shard) == (SlotState.SEALED, header.shard)
                 else:

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from baftd.checkpoint.model.ids import Token
-from baftd.checkpoint.model.metadata import ShardFacts, Writer
+from baftd.checkpoint.model.ids import FencingToken
+from baftd.checkpoint.model.metadata import ShardMetadata, WriterId
 from baftd.checkpoint.model.slot_state import SlotState
 
 __all__ = ["TREE", "Process", "Was", "shard"]
@@ -14,9 +14,9 @@ __all__ = ["TREE", "Process", "Was", "shard"]
 TREE = b"tree"
 
 
-def shard(token: Token, step: int, rank: int = 0) -> ShardFacts:
+def shard(token: FencingToken, step: int, rank: int = 0) -> ShardMetadata:
     digest = b"%d.%d.%d" % (token.epoch, step, rank)
-    return ShardFacts(token, rank, 2, step, step, TREE, digest, 1)
+    return ShardMetadata(token, rank, 2, step, step, TREE, digest, 1)
 
 
 class Was(NamedTuple):
@@ -24,16 +24,16 @@ class Was(NamedTuple):
 
     state: SlotState
     generation: int
-    writer: Writer | None
-    shard: ShardFacts | None
+    writer: WriterId | None
+    shard: ShardMetadata | None
 
 
 @dataclass(eq=False)
 class Process:
     """A training process, as little of it as the core can see."""
 
-    writer: Writer
-    token: Token
+    writer: WriterId
+    token: FencingToken
     step: int
     slots: tuple[int, ...]
     alive: bool = True

@@ -9,8 +9,8 @@ from typing import Any
 
 from hypothesis import strategies as st
 
-from baftd.checkpoint.sharding.layout import Box, Layout, LayoutBuilder, RankPlace
-from baftd.checkpoint.sharding.ranges import flat_boxes, volume, whole
+from baftd.checkpoint.sharding.layout import Box, Layout, LayoutBuilder, RankPosition
+from baftd.checkpoint.sharding.ranges import flat_boxes, full_box, volume
 
 __all__ = ["Declared", "holdings", "layouts", "put_together", "tilings"]
 
@@ -34,7 +34,7 @@ class Declared:
         if self.owner is None:
             builder.add(self.name, self.dtype, self.shape, self.held, crossing=self.crossing, **more)
         else:
-            builder.own(self.name, self.dtype, self.shape, self.owner, **more)
+            builder.add_local(self.name, self.dtype, self.shape, self.owner, **more)
 
 
 def shapes(least: int = 0) -> st.SearchStrategy[tuple[int, ...]]:
@@ -49,7 +49,7 @@ def tilings(draw: st.DrawFn, shape: tuple[int, ...]) -> list[Box]:
         ends = sorted(draw(st.lists(st.integers(0, count), max_size=4)))
         cuts = zip([0, *ends], [*ends, count], strict=True)
         return [box for start, stop in cuts for box in flat_boxes(shape, start, stop)]
-    boxes = [whole(shape)]
+    boxes = [full_box(shape)]
     for _ in range(draw(st.integers(0, 5))):
         box = boxes.pop(draw(st.integers(0, len(boxes) - 1)))
         axis = draw(st.integers(0, len(shape) - 1))
@@ -94,33 +94,33 @@ def declared(draw: st.DrawFn, world: int, number: int) -> Declared:
 
 
 @st.composite
-def layouts(draw: st.DrawFn) -> tuple[int, list[RankPlace], list[Declared]]:
+def layouts(draw: st.DrawFn) -> tuple[int, list[RankPosition], list[Declared]]:
     """World, places and tensors (names and owners unique) of a layout that is right."""
     world = draw(st.integers(1, 7))
     tensors = {
         (one.name, one.owner): one
         for one in (draw(declared(world, number)) for number in range(draw(st.integers(0, 6))))
     }
-    places: list[RankPlace] = []
+    places: list[RankPosition] = []
     if draw(st.booleans()):
         coordinates = st.fixed_dictionaries({"dp": st.integers(0, 9), "tp": st.integers(0, 1)})
         stages = st.lists(st.integers(0, 5), max_size=2, unique=True).map(tuple)
         places = [
-            RankPlace(rank, draw(stages), draw(coordinates), draw(st.sampled_from(["", "n0", "n1"])))
+            RankPosition(rank, draw(stages), draw(coordinates), draw(st.sampled_from(["", "n0", "n1"])))
             for rank in range(world)
         ]
     return world, places, list(tensors.values())
 
 
 def put_together(
-    drawn: tuple[int, list[RankPlace], list[Declared]],
+    drawn: tuple[int, list[RankPosition], list[Declared]],
     order: Callable[[list[Any]], list[Any]] = list,
 ) -> Layout:
     """Build a drawn layout, its calls in the order that `order` gives."""
     world, places, tensors = drawn
     builder = LayoutBuilder(world)
     for one in order([*places, *tensors]):
-        if isinstance(one, RankPlace):
+        if isinstance(one, RankPosition):
             builder.place(one)
         else:
             one.add_to(builder)

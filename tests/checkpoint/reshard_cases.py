@@ -11,7 +11,7 @@ import numpy as np
 import numpy.typing as npt
 from hypothesis import strategies as st
 
-from baftd.checkpoint.planning.reshard import Fill, Wanted, runs
+from baftd.checkpoint.planning.reshard import ReadPlan, ReadRequest, byte_runs
 from baftd.checkpoint.serialization.shard import TensorEntry, check_entries
 from baftd.checkpoint.sharding.ranges import Box
 
@@ -96,14 +96,14 @@ class Images:
             made.data.update(((rank, name), data) for name, (_, data) in zip(names, described, strict=True))
         return made
 
-    def read(self, fill: Fill) -> bytes:
+    def read(self, fill: ReadPlan) -> bytes:
         """Copy runs; every byte of the target must come exactly once."""
-        target = np.zeros(fill.wanted.nbytes, dtype=np.uint8)
-        written = np.zeros(fill.wanted.nbytes, dtype=np.int64)
+        target = np.zeros(fill.request.nbytes, dtype=np.uint8)
+        written = np.zeros(fill.request.nbytes, dtype=np.int64)
         for read in fill.reads:
             source = np.frombuffer(self.data[read.source.rank, read.source.stored_name], dtype=np.uint8)
             last = None
-            for run in runs(read, fill.wanted):
+            for run in byte_runs(read, fill.request):
                 assert run.nbytes > 0
                 assert 0 <= run.source <= run.source + run.nbytes <= len(source)
                 assert 0 <= run.target <= run.target + run.nbytes <= len(target)
@@ -157,8 +157,10 @@ def _grids(draw: st.DrawFn, shape: tuple[int, ...], most: int) -> list[Box]:
     return sorted(set(product(*axes)))
 
 
-def wanted_of(tensor: Tensor, held: Sequence[Held]) -> list[Wanted]:
+def wanted_of(tensor: Tensor, held: Sequence[Held]) -> list[ReadRequest]:
     """What a rank with these holdings needs."""
     return [
-        one for part in held for one in Wanted.of(tensor.name, tensor.dtype, tensor.shape, part.ranges, tensor.itemsize)
+        one
+        for part in held
+        for one in ReadRequest.of(tensor.name, tensor.dtype, tensor.shape, part.ranges, tensor.itemsize)
     ]

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from baftd import __version__
-from baftd.checkpoint.sharding.layout import LayoutBuilder, RankPlace
-from baftd.checkpoint.sharding.ranges import whole
+from baftd.checkpoint.sharding.layout import LayoutBuilder, RankPosition
+from baftd.checkpoint.sharding.ranges import full_box
 from baftd.wire.messages import ClientStatus, JobStatus, LayoutReply, PacingStatus, RankLayout, RankPacing, StatusReply
 
 MIB = 1 << 20
@@ -100,8 +100,8 @@ def status(*jobs: str, pacing: PacingStatus | None = None) -> StatusReply:
 def running(world: int = 2, **changes: Any) -> LayoutReply:
     builder = LayoutBuilder(world)
     for rank in range(world):
-        builder.place(RankPlace(rank, stages=(0,), coordinates={"dp": rank}))
-    builder.add("model.w", "F32", (256, 1024), {rank: (whole((256, 1024)),) for rank in range(world)})
+        builder.place(RankPosition(rank, stages=(0,), coordinates={"dp": rank}))
+    builder.add("model.w", "F32", (256, 1024), {rank: (full_box((256, 1024)),) for rank in range(world)})
     reply: dict[str, Any] = {
         "job": "gpt",
         "epoch": 3,

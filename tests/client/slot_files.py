@@ -7,12 +7,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from baftd.checkpoint.model.ids import Token
+from baftd.checkpoint.model.ids import FencingToken
 from baftd.checkpoint.serialization import state_tree
-from baftd.checkpoint.serialization.header import ImageLayout, plan_image
+from baftd.checkpoint.serialization.header import ShardLayout, plan_shard
 from baftd.checkpoint.serialization.shard import TensorEntry, digest_chunks, root_digest
 from baftd.memory.slot_file import IMAGE_OFFSET
-from baftd.wire.messages import RankImage, SlotImage
+from baftd.wire.messages import RankShard, SlotShard
 
 
 @dataclass
@@ -20,8 +20,8 @@ class SavedSlot:
     """A rank's shard in a slot file, and its location as a daemon would report it."""
 
     path: Path
-    plan: ImageLayout
-    said: RankImage
+    plan: ShardLayout
+    said: RankShard
 
     def damage(self, name: str, at: int) -> None:
         """Flip one bit in byte `at` of a tensor."""
@@ -38,20 +38,22 @@ def write_slot(
 ) -> SavedSlot:
     """Write a shard to a slot file. Options: step, job, plan, held, and digests=False to omit chunk digests."""
     encoded = state_tree.encode({"rank": rank} if small is None else small)
-    plan = plan_image(
+    plan = plan_shard(
         [entry for entry, _ in saved], 1 << 16, job=options.get("job", "job"), rank=rank, world=world,
         plan=options.get("plan", b""), held=options.get("held", ()),
     )  # fmt: skip
-    image = bytearray(plan.image_length(len(encoded)))
-    header = plan.render_header(Token(1, "0" * 32), step=options.get("step", 7), updates=7, small_length=len(encoded))
+    image = bytearray(plan.total_length(len(encoded)))
+    header = plan.render_header(
+        FencingToken(1, "0" * 32), step=options.get("step", 7), updates=7, aux_length=len(encoded)
+    )
     image[: len(header)] = header
     for place in plan.placements:
         image[place.offset : place.offset + place.nbytes] = saved[place.index][1]
-    image[plan.small_offset :] = encoded
+    image[plan.aux_offset :] = encoded
     digests = digest_chunks(image, plan.chunks(len(encoded)))
     path = directory / f"rank-{rank}.slot"
     path.write_bytes(bytes(IMAGE_OFFSET) + image + bytes(-len(image) % 4096))
-    named = SlotImage(str(path), IMAGE_OFFSET, len(image), root_digest(digests, len(image)), digests)
+    named = SlotShard(str(path), IMAGE_OFFSET, len(image), root_digest(digests, len(image)), digests)
     if not options.get("digests", True):
-        named = SlotImage(named.path, named.offset, named.length, named.digest)
-    return SavedSlot(path, plan, RankImage(rank, named))
+        named = SlotShard(named.path, named.offset, named.length, named.digest)
+    return SavedSlot(path, plan, RankShard(rank, named))

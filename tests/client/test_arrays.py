@@ -88,7 +88,7 @@ def test_without_a_daemon_save_and_finish_wait_once(where: Places, patience: str
     with attach_arrays("job", some(), settings=settings, incarnation=INCARNATION) as ckpt:
         ckpt.resume()
         scripted.close()
-        wait_until(lambda: ckpt.session._standing.outages == 1, "the client sees that the daemon is gone")
+        wait_until(lambda: ckpt.session._state.outages == 1, "the client sees that the daemon is gone")
         ckpt.step()
         began = time.monotonic()
         with pytest.raises(Unreachable):
@@ -222,7 +222,7 @@ def test_snapshots_are_copied_in_the_waits_of_the_loop(where: Places, scripted: 
     with attach(where, arrays, audit=1) as ckpt:
         ckpt.resume()
         for step in range(1, 5):
-            wait_until(lambda: step == 1 or ckpt.session._standing.granted > 0, "a slot")  # noqa: B023
+            wait_until(lambda: step == 1 or ckpt.session._state.granted > 0, "a slot")  # noqa: B023
             ckpt.step()
             with ckpt.window(), ckpt.windows.waiting(EventKind.WAIT_DATA):
                 assert ckpt.session._layout.writer is not None

@@ -16,8 +16,8 @@ import pytest
 from baft_client import attach_arrays
 from baft_client.connection import health
 from baft_client.engine.base import EngineHooks
-from baftd.checkpoint.model.ids import Token
-from baftd.checkpoint.serialization.header import parse_image_header, plan_image
+from baftd.checkpoint.model.ids import FencingToken
+from baftd.checkpoint.serialization.header import parse_shard_header, plan_shard
 from baftd.errors import Degraded, Fenced, ModelMismatch, NothingRestorable, TryAgain, UsageError
 from baftd.wire.messages import ListReply, ListRequest
 from scripts.harness.daemon import Daemon, RunDirs, look_for, wait_until
@@ -191,12 +191,12 @@ def test_resume_line(daemon: Daemon, capsys: pytest.CaptureFixture[str]) -> None
 
 
 def test_the_save_time_fits_into_the_header_padding() -> None:
-    layout = plan_image([], 0, job="job", rank=0, world=1)
+    layout = plan_shard([], 0, job="job", rank=0, world=1)
     for saved_at in (None, 1_800_000_000):
         header = layout.render_header(
-            Token(10**6, "a" * 32), step=10**12, updates=10**12, small_length=0, saved_at=saved_at
+            FencingToken(10**6, "a" * 32), step=10**12, updates=10**12, aux_length=0, saved_at=saved_at
         )
-        assert (len(header), parse_image_header(header).saved_at) == (layout.data_offset, saved_at)
+        assert (len(header), parse_shard_header(header).saved_at) == (layout.data_offset, saved_at)
         assert (b'"baft.time":"1800000000"' in header) == (saved_at is not None)
 
 

@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 from baft_client.engine.base import EngineHooks
-from baft_client.snapshot.shard_writer import ALL_WITNESSES
+from baft_client.snapshot.shard_writer import ALL_MUTATION_CHECKS
 from baft_client.source import OutcomeKind
 from baftd.checkpoint.model.slot_state import SlotState
 from baftd.errors import (
@@ -75,12 +75,12 @@ CATCHES: dict[Callable[[Trainer], None], set[str]] = {
 
 
 @pytest.mark.parametrize("engine", ["native", "python"])
-@pytest.mark.parametrize("witness", [*sorted(ALL_WITNESSES), "audit", "none"])
+@pytest.mark.parametrize("witness", [*sorted(ALL_MUTATION_CHECKS), "audit", "none"])
 @pytest.mark.parametrize("change", CATCHES, ids=lambda change: change.__name__)
 def test_each_witness_alone_catches_its_own_and_no_other(
     where: Places, daemon: ScriptedDaemon, change: Callable[[Trainer], None], witness: str, engine: str
 ) -> None:
-    witnesses = frozenset({witness}) & ALL_WITNESSES
+    witnesses = frozenset({witness}) & ALL_MUTATION_CHECKS
     with Trainer(where, witnesses=witnesses, audit=int(witness == "audit"), engine=engine) as trainer:
         trainer.join()
         trainer.update()
@@ -195,7 +195,7 @@ def test_no_grant_is_a_skip_with_the_daemons_words(where: Places, caplog: pytest
         daemon.wait_for(Seal, count=2)
         assert daemon.token is not None
         daemon.push(NoGrant(token=daemon.token, reason="slot 0 is pinned for step 1, 3 s old"))
-        wait_for(lambda: trainer.session._standing.no_grant)
+        wait_for(lambda: trainer.session._state.no_grant_reason)
         for _ in range(3):
             outcome = trainer.one_step()
             assert outcome.kind is OutcomeKind.SKIPPED
@@ -229,12 +229,12 @@ def test_a_grant_is_used_once(where: Places, daemon: ScriptedDaemon) -> None:
         trainer.one_step()
         begin = daemon.wait_for(Begin)[0]
         trainer.wait_for_grant()
-        before = trainer.session._standing.granted
+        before = trainer.session._state.granted
         assert daemon.token is not None
         daemon.push(Grant(token=daemon.token, slot=begin.slot, generation=begin.generation))
         daemon.push(Committed(token=daemon.token, step=1, tier="durable"))
-        wait_for(lambda: trainer.session._standing.committed.get("durable") == 1)
-        assert trainer.session._standing.granted == before, "said twice, it would write into a sealed slot"
+        wait_for(lambda: trainer.session._state.committed.get("durable") == 1)
+        assert trainer.session._state.granted == before, "said twice, it would write into a sealed slot"
 
 
 def test_no_room_is_told_once_and_not_asked_for_at_every_step(where: Places, daemon: ScriptedDaemon) -> None:
@@ -249,7 +249,7 @@ def test_no_room_is_told_once_and_not_asked_for_at_every_step(where: Places, dae
         assert trainer.session.counters.skipped == {"no_room": 3}
         assert "no_room" in daemon.wait_for(Skip)[0].reason
         daemon.refuse.clear()
-        trainer.session._snapshots.declare_again = 0.0
+        trainer.session._snapshots.register_retry_at = 0.0
         assert trainer.one_step().kind is OutcomeKind.SEALED
 
 
@@ -263,7 +263,7 @@ def test_the_former_layout_is_declared_anew_where_another_found_no_room(where: P
         assert "12 GB" in trainer.one_step().reason
         del trainer.small["more"]
         daemon.refuse.clear()
-        trainer.session._snapshots.declare_again = 0.0
+        trainer.session._snapshots.register_retry_at = 0.0
         assert trainer.one_step().kind is OutcomeKind.SEALED
         assert trainer.session.counters.declares == 2
 
@@ -364,7 +364,7 @@ def test_strict_raises_at_the_next_call(
             trainer.small["schedule"] = print
         elif fault == "no_daemon":
             daemon.stop()
-            wait_for(lambda: trainer.session._standing.outages)
+            wait_for(lambda: trainer.session._state.outages)
         elif fault == "bug":
             monkeypatch.setattr("baftd.checkpoint.serialization.state_tree.encode", lambda value: 1 // 0)
         outcome = trainer.boundary()
@@ -387,7 +387,7 @@ def test_training_goes_on_without_the_daemon_and_says_so_once(where: Places, cap
         assert trainer.session.settle(5)
         for outage in (1, 2):
             daemon.stop()
-            wait_for(lambda: trainer.session._standing.outages == outage)  # noqa: B023
+            wait_for(lambda: trainer.session._state.outages == outage)  # noqa: B023
             took = []
             for _ in range(20):
                 began = time.perf_counter()
@@ -413,7 +413,7 @@ def test_a_copy_in_progress_is_sealed_with_the_new_daemon(where: Places) -> None
         trainer.boundary()
         daemon.wait_for(Begin)
         daemon.stop()
-        wait_for(lambda: trainer.session._standing.outages)
+        wait_for(lambda: trainer.session._state.outages)
         expected = trainer.bytes()
         assert trainer.fence().kind is OutcomeKind.SEALED
         daemon.start()
@@ -458,7 +458,7 @@ def test_a_long_outage_keeps_seals_rather_than_skips(where: Places) -> None:
         trainer.one_step()
         daemon.wait_for(Seal)
         daemon.stop()
-        wait_for(lambda: trainer.session._standing.outages)
+        wait_for(lambda: trainer.session._state.outages)
         for _ in range(200):
             trainer.one_step()
         trainer.fence()
@@ -485,7 +485,7 @@ def test_a_daemon_that_lost_the_layout_gets_it_again(where: Places) -> None:
             path.unlink()
         daemon.knows_layout = False
         daemon.start()
-        wait_for(lambda: trainer.session._standing.must_declare)
+        wait_for(lambda: trainer.session._state.must_register)
         assert trainer.one_step().kind is OutcomeKind.SEALED
         assert trainer.session.settle(5)
         assert len(daemon.wait_for(Declare, count=2)) == 2
@@ -514,7 +514,7 @@ def test_a_frozen_daemon_is_given_up_and_found_again(where: Places, monkeypatch:
         trainer.join()
         assert daemon._loop is not None
         daemon._loop.call_soon_threadsafe(time.sleep, 1.5)
-        wait_for(lambda: trainer.session._standing.outages)
+        wait_for(lambda: trainer.session._state.outages)
         daemon.wait_for(Hello, count=2)
         wait_for(lambda: trainer.session._link.state.value == "up")
         assert trainer.one_step().kind is OutcomeKind.SEALED
@@ -586,7 +586,7 @@ def test_fences_of_older_starts_are_not_for_us(where: Places, daemon: ScriptedDa
         trainer.wait_for_grant()
         assert trainer.session.settle(5)
         assert not trainer.session.fenced
-        assert trainer.session._standing.committed["memory"] == 1
+        assert trainer.session._state.committed["memory"] == 1
 
 
 def test_fenced_is_raised_by_a_strict_session(where: Places, daemon: ScriptedDaemon) -> None:

@@ -11,7 +11,7 @@ import pytest
 from msgspec import structs
 from safetensors.numpy import load_file
 
-from baft_client.restore.shard_reader import RestoredImage
+from baft_client.restore.shard_reader import ShardReader
 from baft_client.source import OutcomeKind
 from baftd.checkpoint.model.slot_state import SlotState
 from baftd.errors import (
@@ -39,7 +39,7 @@ from baftd.wire.messages import (
     ResumePlan,
     Save,
     Seal,
-    SlotImage,
+    SlotShard,
     WireToken,
 )
 from tests.support.fakes.scripted_daemon import ScriptedDaemon
@@ -51,7 +51,7 @@ def daemon(scripted: ScriptedDaemon) -> ScriptedDaemon:
     return scripted
 
 
-def plan_of(image: SlotImage, step: int) -> ResumePlan:
+def plan_of(image: SlotShard, step: int) -> ResumePlan:
     return ResumePlan(token=WireToken(2, INCARNATION), step=step, updates=step, epoch=1, source=image, tier="memory")
 
 
@@ -104,7 +104,7 @@ class RestoredImageOf:
         self.digest = source.digest
         engine = load_engine(None, prefer="python")
         try:
-            with RestoredImage(source, engine, job="job", rank=0) as image:
+            with ShardReader(source, engine, job="job", rank=0) as image:
                 self.arrays = {name: image.array(name).tobytes() for name in image.stored_names}
                 image.verify_rest()
                 self.small = image.small
@@ -278,7 +278,7 @@ def test_resume_copies_out_verified_and_aliases_nothing(where: Places, daemon: S
     assert daemon.wait_for(Restored, count=2)[1].ok
 
 
-def damage(source: SlotImage, offset: int) -> None:
+def damage(source: SlotShard, offset: int) -> None:
     with SlotFile.open_rw(source.path) as slot:
         slot.image()[offset] ^= 1
 
@@ -297,23 +297,23 @@ def test_a_flipped_bit_is_found_whatever_it_hit(where: Places, daemon: ScriptedD
 
     engine = load_engine(None, prefer="python")
     try:
-        with RestoredImage(source, engine, job="job", rank=0) as image:
+        with ShardReader(source, engine, job="job", rank=0) as image:
             places_of = {name: image.placement(name).offset for name in image.stored_names}
-            small, end = image.parsed.small_offset, source.length
+            small, end = image.parsed.aux_offset, source.length
         for what, offset in [*places_of.items(), ("auxiliary state", small), ("auxiliary state", end - 1)]:
             damage(source, offset)
-            with pytest.raises(VerificationFailed) as caught, RestoredImage(source, engine, job="job", rank=0) as image:
+            with pytest.raises(VerificationFailed) as caught, ShardReader(source, engine, job="job", rank=0) as image:
                 image.verify_rest()
             if chunks:
                 assert what in str(caught.value)
             damage(source, offset)
-        with RestoredImage(source, engine, job="job", rank=0) as image:
+        with ShardReader(source, engine, job="job", rank=0) as image:
             image.verify_rest()
         for job, rank in (("other", 0), ("job", 1)):
             with pytest.raises(FormatError, match="holds rank 0 of job job"):
-                RestoredImage(source, engine, job=job, rank=rank)
+                ShardReader(source, engine, job=job, rank=rank)
         with pytest.raises(VerificationFailed):
-            RestoredImage(structs.replace(source, length=source.length - 1), engine, job="job", rank=0)
+            ShardReader(structs.replace(source, length=source.length - 1), engine, job="job", rank=0)
     finally:
         engine.stop()
 

@@ -10,19 +10,19 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, TypeVar
 
-from baftd.checkpoint.commit.machine import Policy, Publish
-from baftd.checkpoint.model.ids import Token
-from baftd.checkpoint.model.membership import NodeFacts
+from baftd.checkpoint.commit.machine import CommitPolicy, PublishView
+from baftd.checkpoint.model.ids import FencingToken
+from baftd.checkpoint.model.membership import NodeInfo
 from baftd.checkpoint.model.metadata import (
-    Answer,
-    EpochFacts,
-    Held,
-    Inventory,
+    CoordinatorReply,
+    EpochMetadata,
     JobView,
-    Report,
-    Said,
-    ShardFacts,
-    Source,
+    RankMessage,
+    ShardAddress,
+    ShardInventory,
+    ShardMetadata,
+    ShardReport,
+    StoredShard,
 )
 from baftd.coordination.inprocess import InProcessCoordinator
 from baftd.coordination.interface import Coordinator
@@ -44,7 +44,7 @@ class Stage:
     make: Callable[[Stage], Coordinator]
     directory: Path
     redis: str
-    policy: Policy = field(default_factory=Policy)
+    policy: CommitPolicy = field(default_factory=CommitPolicy)
     heard: list[tuple[str, Any]] = field(default_factory=list)
     now: float = 0.0
     ops: FileOps = field(default_factory=FileOps)
@@ -52,7 +52,7 @@ class Stage:
 
     async def open(self, life: str = LIFE) -> Coordinator:
         coordinator = self.make(self)
-        await coordinator.start(NodeFacts(NODE, life), lambda job, news: self.heard.append((job, news)))
+        await coordinator.start(NodeInfo(NODE, life), lambda job, news: self.heard.append((job, news)))
         return coordinator
 
     def news(self, kind: type[T]) -> list[T]:
@@ -60,7 +60,7 @@ class Stage:
 
     @property
     def view(self) -> JobView:
-        return self.news(Publish)[-1].view
+        return self.news(PublishView)[-1].view
 
 
 def in_process(stage: Stage) -> Coordinator:
@@ -94,15 +94,15 @@ def run(work: Awaitable[T]) -> T:
     return asyncio.run(bounded())
 
 
-def shard(token: Token, rank: int, step: int, world: int, content: bytes = b"") -> ShardFacts:
+def shard(token: FencingToken, rank: int, step: int, world: int, content: bytes = b"") -> ShardMetadata:
     root = (content or b"%d/%d" % (rank, step)).ljust(16, b".")
-    return ShardFacts(token, rank, world, step, step, b"tree".ljust(16, b"."), root, 4096)
+    return ShardMetadata(token, rank, world, step, step, b"tree".ljust(16, b"."), root, 4096)
 
 
 def report(
-    stage: Stage, token: Token, rank: int, step: int, world: int, tier: Any = "memory", content: bytes = b""
-) -> Report:
-    return Report(
+    stage: Stage, token: FencingToken, rank: int, step: int, world: int, tier: Any = "memory", content: bytes = b""
+) -> ShardReport:
+    return ShardReport(
         stage.view.store,
         NODE,
         LIFE,
@@ -114,14 +114,14 @@ def report(
     )
 
 
-def holding(*shards: ShardFacts, epochs: tuple[EpochFacts, ...] = (), highest: int = 0) -> Inventory:
-    held = tuple(Held(one, Source("memory", NODE, {"slot": 0})) for one in shards)
-    return Inventory(NODE, LIFE, held, epochs, highest)
+def holding(*shards: ShardMetadata, epochs: tuple[EpochMetadata, ...] = (), highest: int = 0) -> ShardInventory:
+    held = tuple(StoredShard(one, ShardAddress("memory", NODE, {"slot": 0})) for one in shards)
+    return ShardInventory(NODE, LIFE, held, epochs, highest)
 
 
 async def begin(
-    coordinator: Coordinator, incarnation: str, world: int, inventory: Inventory | None = None, **how: Any
-) -> Token:
+    coordinator: Coordinator, incarnation: str, world: int, inventory: ShardInventory | None = None, **how: Any
+) -> FencingToken:
     """Join, plan and open an epoch, as a daemon does once all ranks have arrived."""
     found = inventory or holding()
     await coordinator.join("gpt", found)
@@ -132,6 +132,6 @@ async def begin(
     return view.token
 
 
-async def say(coordinator: Coordinator, message: Said) -> Answer:
+async def say(coordinator: Coordinator, message: RankMessage) -> CoordinatorReply:
     (answer,) = await coordinator.report("gpt", [message])
     return answer

@@ -9,25 +9,25 @@ from __future__ import annotations
 import pytest
 
 from baftd.checkpoint.commit.machine import (
-    Committed,
-    Dead,
-    Finished,
-    Policy,
-    Publish,
-    Quarantined,
-    Retain,
+    ApplyRetention,
+    CheckpointCommitted,
+    CheckpointQuarantined,
+    CommitPolicy,
+    JobFinished,
+    PublishView,
+    StepAborted,
     WriteManifest,
 )
 from baftd.checkpoint.model.history import BadSource, EpochConflict
-from baftd.checkpoint.model.ids import CheckpointId, Token
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.model.metadata import (
-    Answer,
     CadenceProposal,
-    EpochFacts,
-    Report,
-    RestoredRank,
-    ShardFacts,
-    Skipped,
+    CoordinatorReply,
+    EpochMetadata,
+    RestoreReport,
+    ShardMetadata,
+    ShardReport,
+    SkipReport,
     Verdict,
 )
 from baftd.errors import Fenced, NothingRestorable, TryAgain, UsageError
@@ -39,17 +39,17 @@ def test_a_step_is_committed_when_every_rank_has_reported(stage: Stage) -> None:
     async def story() -> None:
         coordinator = await stage.open()
         token = await begin(coordinator, "a" * 32, 2)
-        assert token == Token(1, "a" * 32)
+        assert token == FencingToken(1, "a" * 32)
         first = await say(coordinator, report(stage, token, 0, 1, 2))
         assert first.verdict is Verdict.PENDING
-        assert stage.news(Committed) == []
+        assert stage.news(CheckpointCommitted) == []
         second = await say(coordinator, report(stage, token, 1, 1, 2))
         assert second.verdict is Verdict.COMMITTED
-        assert [c.checkpoint for c in stage.news(Committed)] == [CheckpointId(1, 1)]
+        assert [c.checkpoint for c in stage.news(CheckpointCommitted)] == [CheckpointId(1, 1)]
         assert stage.view.committed == CheckpointId(1, 1)
         again = await say(coordinator, report(stage, token, 1, 1, 2))
         assert again.verdict is Verdict.COMMITTED
-        assert len(stage.news(Committed)) == 1
+        assert len(stage.news(CheckpointCommitted)) == 1
         await coordinator.close()
 
     run(story())
@@ -60,13 +60,13 @@ def test_a_skip_kills_the_step_for_all(stage: Stage) -> None:
         coordinator = await stage.open()
         token = await begin(coordinator, "a" * 32, 2)
         await say(coordinator, report(stage, token, 0, 3, 2))
-        skipped = Skipped(stage.view.store, NODE, LIFE, token, 1, 3, "torn", 3, ())
+        skipped = SkipReport(stage.view.store, NODE, LIFE, token, 1, 3, "torn", 3, ())
         answer = await say(coordinator, skipped)
         assert answer.verdict is Verdict.DEAD
-        assert [dead.checkpoint for dead in stage.news(Dead)] == [CheckpointId(1, 3)]
+        assert [dead.checkpoint for dead in stage.news(StepAborted)] == [CheckpointId(1, 3)]
         late = await say(coordinator, report(stage, token, 1, 3, 2))
         assert late.verdict is not Verdict.COMMITTED
-        assert stage.news(Committed) == []
+        assert stage.news(CheckpointCommitted) == []
         await coordinator.close()
 
     run(story())
@@ -114,7 +114,7 @@ def test_a_failing_disk_opens_no_epoch(stage: Stage) -> None:
         coordinator = await stage.open()
         with pytest.raises(Exception, match="No space left"):
             await begin(coordinator, "a" * 32, 1)
-        assert not [news for news in stage.news(Publish) if news.view.token is not None]
+        assert not [news for news in stage.news(PublishView) if news.view.token is not None]
         Full.full = False
         token = await begin(coordinator, "a" * 32, 1)
         assert token.epoch == 1
@@ -138,7 +138,7 @@ def test_the_next_start_goes_on_from_the_newest_whole_step(stage: Stage) -> None
         assert plan.lost_steps == 1
         assert "step 5" in plan.passed_over[0]
         newer = await begin(coordinator, "b" * 32, 2, found)
-        assert stage.view.line[0].parent == CheckpointId(1, 4)
+        assert stage.view.lineage[0].parent == CheckpointId(1, 4)
         # A bad source is remembered, and the head gets an older parent or none at all.
         await coordinator.source_failed("gpt", newer, BadSource(CheckpointId(1, 4), 1, "memory", NODE, "a bit flipped"))
         with pytest.raises(NothingRestorable, match="had reached step 5"):
@@ -147,7 +147,7 @@ def test_the_next_start_goes_on_from_the_newest_whole_step(stage: Stage) -> None
         plan = await coordinator.plan("gpt", [older], world=2)
         assert plan.checkpoint == CheckpointId(1, 2)
         view = await coordinator.reparent("gpt", newer, plan)
-        assert view.line[0].parent == CheckpointId(1, 2)
+        assert view.lineage[0].parent == CheckpointId(1, 2)
         await coordinator.close()
         restarted = await stage.open()
         history = await restarted.history("gpt")
@@ -172,11 +172,11 @@ def test_a_start_of_another_world_needs_leave_and_is_counted_by_what_was_saved(s
         plan = await coordinator.plan("gpt", [found], world=2, reshard=True)
         assert (plan.checkpoint, plan.world, len(plan.sources)) == (CheckpointId(1, 4), 3, 3)
         newer = await begin(coordinator, "b" * 32, 2, found, reshard=True)
-        head = stage.view.line[0]
+        head = stage.view.lineage[0]
         assert (head.world, head.parent, stage.view.restored) == (2, CheckpointId(1, 4), CheckpointId(1, 4))
 
         async def loaded(rank: int, held: tuple[int, ...], step: int = 4) -> Verdict:
-            said = RestoredRank(stage.view.store, NODE, LIFE, newer, rank, CheckpointId(1, step), held)
+            said = RestoreReport(stage.view.store, NODE, LIFE, newer, rank, CheckpointId(1, step), held)
             return (await say(coordinator, said)).verdict
 
         assert await loaded(0, (0, 1)) is Verdict.PENDING
@@ -218,15 +218,15 @@ def test_a_job_that_has_been_further_does_not_begin_again_by_itself(stage: Stage
 def test_a_wiped_store_learns_from_what_a_node_holds(stage: Stage) -> None:
     async def story() -> None:
         coordinator = await stage.open()
-        token = Token(6, "c" * 32)
-        epoch = EpochFacts(token, 1, CheckpointId(4, 90))
+        token = FencingToken(6, "c" * 32)
+        epoch = EpochMetadata(token, 1, CheckpointId(4, 90))
         found = holding(shard(token, 0, 99, 1), epochs=(epoch,), highest=100)
         joined = await coordinator.join("gpt", found)
         assert joined.accepted
         assert joined.view.token == token
         newer = await begin(coordinator, "d" * 32, 1, found)
         assert newer.epoch == 7
-        assert stage.view.line[0].parent == CheckpointId(6, 99)
+        assert stage.view.lineage[0].parent == CheckpointId(6, 99)
         await coordinator.close()
 
     run(story())
@@ -237,7 +237,7 @@ def test_quarantine_survives_a_restart(stage: Stage) -> None:
         coordinator = await stage.open()
         await begin(coordinator, "a" * 32, 1)
         await coordinator.quarantine("gpt", CheckpointId(1, 3), "its digest is wrong")
-        assert stage.news(Quarantined)
+        assert stage.news(CheckpointQuarantined)
         restarted = await stage.open()
         assert (await restarted.history("gpt")).quarantined == {CheckpointId(1, 3): "its digest is wrong"}
         await restarted.close()
@@ -252,19 +252,19 @@ def test_replicas_that_differ_are_not_committed(stage: Stage) -> None:
         token = await begin(coordinator, "a" * 32, 2)
         for rank in range(2):
             same = report(stage, token, rank, 1, 2)
-            facts = ShardFacts(**{**same.shard.__dict__, "replicas": ((b"key", b"%d" % rank),)})
-            answer = await say(coordinator, Report(stage.view.store, NODE, LIFE, facts, "memory", 1, (1,)))
+            facts = ShardMetadata(**{**same.shard.__dict__, "replicas": ((b"key", b"%d" % rank),)})
+            answer = await say(coordinator, ShardReport(stage.view.store, NODE, LIFE, facts, "memory", 1, (1,)))
         assert answer.verdict is Verdict.QUARANTINED
-        (bad,) = stage.news(Quarantined)
+        (bad,) = stage.news(CheckpointQuarantined)
         assert {rank for rank, _ in bad.ranks} == {0, 1}
-        assert stage.news(Committed) == []
+        assert stage.news(CheckpointCommitted) == []
         await coordinator.close()
 
     run(story())
 
 
 def test_durable_by_steps_then_retention_and_finish(stage: Stage) -> None:
-    stage.policy = Policy(durable=True, durable_steps=3)
+    stage.policy = CommitPolicy(durable=True, durable_steps=3)
 
     async def story() -> None:
         coordinator = await stage.open()
@@ -278,7 +278,7 @@ def test_durable_by_steps_then_retention_and_finish(stage: Stage) -> None:
         assert stage.view.durable is None
         await coordinator.manifest_written("gpt", order.checkpoint)
         assert stage.view.durable == CheckpointId(1, 3)
-        assert stage.news(Retain)
+        assert stage.news(ApplyRetention)
         await say(coordinator, report(stage, token, 0, 4, 1))
         assert stage.view.persist == ()
         await coordinator.want_durable("gpt", token, 4)
@@ -289,7 +289,7 @@ def test_durable_by_steps_then_retention_and_finish(stage: Stage) -> None:
         assert stage.view.persist == (4,)
         await say(coordinator, report(stage, token, 0, 4, 1, "durable"))
         await coordinator.manifest_written("gpt", CheckpointId(1, 4))
-        (finished,) = stage.news(Finished)
+        (finished,) = stage.news(JobFinished)
         assert (finished.checkpoint, finished.tier) == (CheckpointId(1, 4), "durable")
         assert stage.view.finished
         restarted = await stage.open()
@@ -302,7 +302,7 @@ def test_durable_by_steps_then_retention_and_finish(stage: Stage) -> None:
 
 def test_a_step_that_is_waited_for_is_taken_when_an_older_one_is_given_up(stage: Stage) -> None:
     """Who waits for it may train no further, so that no step is committed that would have it looked at."""
-    stage.policy = Policy(durable=True, durable_steps=3)
+    stage.policy = CommitPolicy(durable=True, durable_steps=3)
 
     async def story() -> None:
         coordinator = await stage.open()
@@ -322,7 +322,7 @@ def test_a_step_that_is_waited_for_is_taken_when_an_older_one_is_given_up(stage:
 
 
 def test_durable_by_time(stage: Stage) -> None:
-    stage.policy = Policy(durable=True, durable_seconds=60.0)
+    stage.policy = CommitPolicy(durable=True, durable_seconds=60.0)
 
     async def story() -> None:
         coordinator = await stage.open()
@@ -341,7 +341,7 @@ def test_durable_by_time(stage: Stage) -> None:
 
 def test_a_job_that_is_started_again_and_again_becomes_durable(stage: Stage) -> None:
     """Each of its starts is shorter than the time from one durable step to the next."""
-    stage.policy = Policy(durable=True, durable_seconds=60.0)
+    stage.policy = CommitPolicy(durable=True, durable_seconds=60.0)
 
     async def story() -> None:
         coordinator = await stage.open()
@@ -363,7 +363,7 @@ def test_a_job_that_is_started_again_and_again_becomes_durable(stage: Stage) -> 
 
 def test_a_durable_write_that_a_new_start_has_cut_off_is_due_again(stage: Stage) -> None:
     """Else nothing would be durable of a job that always ends in the middle of one, or whose end begins one."""
-    stage.policy = Policy(durable=True, durable_seconds=60.0)
+    stage.policy = CommitPolicy(durable=True, durable_seconds=60.0)
 
     async def story() -> None:
         coordinator = await stage.open()
@@ -382,18 +382,18 @@ def test_a_durable_write_that_a_new_start_has_cut_off_is_due_again(stage: Stage)
 
 def test_the_last_step_is_copied_though_none_follows(stage: Stage) -> None:
     """It was committed too soon after the one before, and then ranks evaluate, or hang."""
-    stage.policy = Policy(copies=True, copies_seconds=30.0)
+    stage.policy = CommitPolicy(copies=True, copies_seconds=30.0)
 
     async def story() -> None:
         coordinator = await stage.open()
         token = await begin(coordinator, "a" * 32, 1)
         await say(coordinator, report(stage, token, 0, 1, 1))
-        assert stage.view.copying == CheckpointId(1, 1)
+        assert stage.view.replicating == CheckpointId(1, 1)
         await say(coordinator, report(stage, token, 0, 1, 1, "peer"))
         await say(coordinator, report(stage, token, 0, 2, 1))
-        assert (stage.view.peer, stage.view.copying) == (CheckpointId(1, 1), None)
+        assert (stage.view.peer, stage.view.replicating) == (CheckpointId(1, 1), None)
         wait = await coordinator.tick()
-        assert stage.view.copying is None
+        assert stage.view.replicating is None
         assert wait is not None
         assert 0 < wait <= 30
         stage.now = 31.0
@@ -451,9 +451,9 @@ def test_answers_are_the_node_s_own(stage: Stage) -> None:
         coordinator = await stage.open()
         token = await begin(coordinator, "a" * 32, 1)
         answer = await say(coordinator, report(stage, token, 0, 1, 1))
-        assert isinstance(answer, Answer)
+        assert isinstance(answer, CoordinatorReply)
         assert (answer.node, answer.incarnation, answer.rank, answer.step) == (NODE, LIFE, 0, 1)
-        stranger = Report(stage.view.store, "node-z", LIFE, shard(token, 0, 2, 1), "memory", 2, (2,))
+        stranger = ShardReport(stage.view.store, "node-z", LIFE, shard(token, 0, 2, 1), "memory", 2, (2,))
         assert (await say(coordinator, stranger)).verdict is Verdict.UNKNOWN
         await coordinator.close()
 
@@ -461,7 +461,7 @@ def test_answers_are_the_node_s_own(stage: Stage) -> None:
 
 
 def test_a_proposed_cadence_is_stored_before_it_is_published_and_gives_way_to_the_next(stage: Stage) -> None:
-    stage.policy = Policy(interval=1, interval_fixed=False)
+    stage.policy = CommitPolicy(interval=1, interval_fixed=False)
 
     async def story() -> None:
         coordinator = await stage.open()
@@ -478,7 +478,7 @@ def test_a_proposed_cadence_is_stored_before_it_is_published_and_gives_way_to_th
         assert await coordinator.propose("gpt", token, asked) == view
         assert len(stage.heard) == heard, "the same again is no news"
         with pytest.raises(Fenced):
-            await coordinator.propose("gpt", Token(1, "b" * 32), asked)
+            await coordinator.propose("gpt", FencingToken(1, "b" * 32), asked)
         with pytest.raises(UsageError):
             await coordinator.propose("gpt", token, CadenceProposal(NODE, 0))
         # No close: the daemon is killed.
@@ -500,20 +500,20 @@ def test_a_proposed_cadence_is_stored_before_it_is_published_and_gives_way_to_th
 
 
 def test_a_fixed_interval_is_the_one_of_the_settings_whatever_was_agreed_before(stage: Stage) -> None:
-    stage.policy = Policy(interval=1, interval_fixed=False)
+    stage.policy = CommitPolicy(interval=1, interval_fixed=False)
 
     async def story() -> None:
         coordinator = await stage.open()
         token = await begin(coordinator, "a" * 32, 1)
         await coordinator.propose("gpt", token, CadenceProposal(NODE, 3, 64))
         await coordinator.close()
-        stage.policy = Policy(interval=5, interval_fixed=True)
+        stage.policy = CommitPolicy(interval=5, interval_fixed=True)
         fixed = await stage.open()
         assert ((await fixed.view("gpt")).cadence.every, (await fixed.view("gpt")).cadence.probe) == (5, 0)
         await fixed.join("gpt", holding())
         assert (await fixed.propose("gpt", token, CadenceProposal(NODE, 9))).cadence.every == 5
         await fixed.close()
-        stage.policy = Policy(interval=1, interval_fixed=False)
+        stage.policy = CommitPolicy(interval=1, interval_fixed=False)
         free = await stage.open()
         assert (await free.view("gpt")).cadence.every == 5, "it stays until a node proposes another"
         await free.close()
@@ -523,7 +523,7 @@ def test_a_fixed_interval_is_the_one_of_the_settings_whatever_was_agreed_before(
 
 def test_durable_steps_are_taken_from_the_steps_that_the_cadence_leaves(stage: Stage) -> None:
     """Every 4th step is to be durable and the job takes every 3rd: the next one that is committed is written."""
-    stage.policy = Policy(interval=3, durable=True, durable_steps=4)
+    stage.policy = CommitPolicy(interval=3, durable=True, durable_steps=4)
 
     async def story() -> None:
         coordinator = await stage.open()

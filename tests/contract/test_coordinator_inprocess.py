@@ -8,20 +8,22 @@ from pathlib import Path
 
 import pytest
 
-from baftd.checkpoint.commit.machine import Policy
-from baftd.checkpoint.model.membership import NodeFacts
+from baftd.checkpoint.commit.machine import CommitPolicy
+from baftd.checkpoint.model.membership import NodeInfo
 from baftd.coordination.inprocess import InProcessCoordinator
 from baftd.daemon.runtime.state_files import JournalFiles
 from baftd.errors import UsageError
 
 
 def coordinator(path: Path) -> InProcessCoordinator:
-    return InProcessCoordinator(path, policy=Policy(), files=JournalFiles(), random_bits=lambda: 1, clock=lambda: 0.0)
+    return InProcessCoordinator(
+        path, policy=CommitPolicy(), files=JournalFiles(), random_bits=lambda: 1, clock=lambda: 0.0
+    )
 
 
 async def begin(path: Path, node: str = "node-a", incarnation: str = "a" * 32) -> None:
     opened = coordinator(path)
-    await opened.start(NodeFacts(node, "1" * 32), lambda job, news: None)
+    await opened.start(NodeInfo(node, "1" * 32), lambda job, news: None)
     try:
         plan = await opened.plan("gpt", [], world=1, fresh=True)
         expected = (await opened.history("gpt")).epoch
@@ -50,7 +52,7 @@ def test_a_damaged_owner_file_loses_nothing(tmp_path: Path, damage: str) -> None
 
     async def epoch() -> int:
         opened = coordinator(tmp_path)
-        await opened.start(NodeFacts("node-a", "1" * 32), lambda job, news: None)
+        await opened.start(NodeInfo("node-a", "1" * 32), lambda job, news: None)
         found = (await opened.history("gpt")).epoch
         await opened.close()
         return found

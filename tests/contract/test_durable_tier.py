@@ -243,12 +243,12 @@ def test_an_older_token_writes_nothing(tier: Tier, shm: Path) -> None:
 
 
 def test_one_epoch_has_one_incarnation(tier: Tier, shm: Path) -> None:
-    tier.open_epoch("gpt", token(3, start=1))
+    tier.open_epoch("gpt", token(3, attempt=1))
     with pytest.raises(Fenced, match=r"belongs to 0*1, not to 0*2"):
-        tier.open_epoch("gpt", token(3, start=2))
+        tier.open_epoch("gpt", token(3, attempt=2))
     with pytest.raises(Fenced):
-        make_slot(shm, by=token(3, start=2)).write(tier, "gpt")
-    assert tier.newest_token("gpt") == token(3, start=1)
+        make_slot(shm, by=token(3, attempt=2)).write(tier, "gpt")
+    assert tier.newest_token("gpt") == token(3, attempt=1)
 
 
 def test_jobs_do_not_see_each_other(tier: Tier, shm: Path) -> None:

@@ -21,31 +21,31 @@ from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
 from baftd.checkpoint.commit.machine import (
-    Committed,
-    CoordinatorInstruction,
-    Finished,
-    GivenUp,
+    CheckpointCommitted,
+    CommitPolicy,
+    CoordinatorEvent,
     JobCoordinator,
-    NotJoined,
-    Policy,
-    Publish,
+    JobFinished,
+    NodeNotJoined,
+    PublishView,
+    TierAborted,
     WriteManifest,
 )
-from baftd.checkpoint.commit.machine import Joined as HasJoined
+from baftd.checkpoint.commit.machine import NodeJoined as HasJoined
 from baftd.checkpoint.model.history import BadSource
-from baftd.checkpoint.model.ids import CheckpointId, Copied, Token
-from baftd.checkpoint.model.membership import NodeFacts
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken, ReplicatedCheckpoint
+from baftd.checkpoint.model.membership import NodeInfo
 from baftd.checkpoint.model.metadata import (
-    Answer,
     CadenceProposal,
-    Inventory,
+    CoordinatorReply,
+    Effects,
     JobView,
-    Ready,
-    Report,
-    RestoredRank,
-    Said,
-    ShardFacts,
-    Skipped,
+    RankMessage,
+    RestoreReport,
+    ShardInventory,
+    ShardMetadata,
+    ShardReport,
+    SkipReport,
     next_incarnation,
 )
 from baftd.checkpoint.recovery.planner import RestorePlan
@@ -59,11 +59,11 @@ SHRINK_WITHIN = 10.0
 """Seconds in which a difference is made smaller before it is shown."""
 
 POLICIES = (
-    Policy(interval=1, interval_fixed=False),
-    Policy(interval=2, durable=True, durable_steps=2),
-    Policy(interval=1, interval_fixed=False, durable=True, durable_seconds=5.0),
-    Policy(copies=True, durable=True, durable_steps=3),
-    Policy(copies=True, copies_seconds=6.0),
+    CommitPolicy(interval=1, interval_fixed=False),
+    CommitPolicy(interval=2, durable=True, durable_steps=2),
+    CommitPolicy(interval=1, interval_fixed=False, durable=True, durable_seconds=5.0),
+    CommitPolicy(copies=True, durable=True, durable_steps=3),
+    CommitPolicy(copies=True, copies_seconds=6.0),
 )
 Event: TypeAlias = tuple[str, int, int, int]
 _jobs = itertools.count(1)
@@ -75,18 +75,18 @@ class Speaker(RedisCoordinator):
     clock: Both
 
     def speak_for(self, node: str, incarnation: str) -> None:
-        self._facts = NodeFacts(node, incarnation)
+        self._node_info = NodeInfo(node, incarnation)
 
-    async def join(self, job: str, inventory: Inventory | None) -> HasJoined:
+    async def join(self, job: str, inventory: ShardInventory | None) -> HasJoined:
         """No node is registered: else another life of one would wait until its lease ends."""
-        await self._link.ask("DEL", "baft:nodes", "baft:nodes:seen")
+        await self._link.request_async("DEL", "baft:nodes", "baft:nodes:seen")
         return await super().join(job, inventory)
 
     async def lose(self, job: str, node: str, incarnation: str) -> None:
         await self._call(job, "lost", nodes=[[node, incarnation, "silent"]])
 
     async def order(self, job: str, checkpoint: CheckpointId) -> WriteManifest | None:
-        return await self._manifest(job, wire.name_of(checkpoint).encode())
+        return await self._manifest(job, wire.format_checkpoint(checkpoint).encode())
 
 
 @dataclass
@@ -95,12 +95,12 @@ class Both:
 
     speaker: Speaker
     client: redis.Redis
-    policy: Policy
+    policy: CommitPolicy
     core: JobCoordinator = field(init=False)
     job: str = field(default_factory=lambda: f"job-{next(_jobs)}")
     now: float = 100.0
     lives: dict[str, str] = field(default_factory=lambda: {f"n{i}": next_incarnation(None, i) for i in range(3)})
-    starts: list[Token] = field(default_factory=list)
+    starts: list[FencingToken] = field(default_factory=list)
     held: dict[int, tuple[int, ...]] = field(default_factory=dict)
     passed: dict[int, int] = field(default_factory=dict)
     entry: str = "-"
@@ -122,13 +122,13 @@ class Both:
     # ------------------------------------------------------------ comparing
 
     async def same(
-        self, core: Callable[[], Ready[CoordinatorInstruction]], there: Callable[[], Awaitable[Any]]
-    ) -> tuple[CoordinatorInstruction, ...]:
+        self, core: Callable[[], Effects[CoordinatorEvent]], there: Callable[[], Awaitable[Any]]
+    ) -> tuple[CoordinatorEvent, ...]:
         """Both do it, and say the same."""
-        ready, failure = Ready[CoordinatorInstruction](), ""
+        ready, failure = Effects[CoordinatorEvent](), ""
         try:
             ready = core()
-            if any(isinstance(one, NotJoined) for one in ready.announce):
+            if any(isinstance(one, NodeNotJoined) for one in ready.actions):
                 raise TryAgain("it has not joined")
         except BaftError as error:
             failure = type(error).__name__
@@ -139,8 +139,12 @@ class Both:
             refused = type(error).__name__
         assert refused == failure
         self.seen[failure] += 1
-        self.seen.update(_name(one) for one in ready.announce)
-        news = [one for one in ready.announce if not isinstance(one, Answer | HasJoined | NotJoined | Publish)]
+        self.seen.update(_name(one) for one in ready.actions)
+        news = [
+            one
+            for one in ready.actions
+            if not isinstance(one, CoordinatorReply | HasJoined | NodeNotJoined | PublishView)
+        ]
         assert self.told() == [
             ("manifest", one.node, one.checkpoint) if isinstance(one, WriteManifest) else one for one in news
         ]
@@ -148,13 +152,13 @@ class Both:
             if isinstance(one, WriteManifest):
                 self.speaker.speak_for(one.node, self.lives[one.node])
                 assert await self.speaker.order(self.job, one.checkpoint) == one
-        expected = [one for one in ready.announce if isinstance(one, Answer)]
+        expected = [one for one in ready.actions if isinstance(one, CoordinatorReply)]
         if expected:
             assert [(one.verdict, one.detail) for one in answered or ()] == [(o.verdict, o.detail) for o in expected]
         if isinstance(answered, HasJoined):
-            assert answered.accepted == next(o.accepted for o in ready.announce if isinstance(o, HasJoined))
+            assert answered.accepted == next(o.accepted for o in ready.actions if isinstance(o, HasJoined))
         assert content(await self.speaker.view(self.job)) == content(self.core.view)
-        return ready.announce
+        return ready.actions
 
     def told(self) -> list[Any]:
         """What has come into the stream since the last look, but the views."""
@@ -163,12 +167,12 @@ class Both:
             self.entry = f"({entry.decode()}"
             _, news, shown = wire.unpack(fields[b"n"])
             if shown is not False:
-                assert content(wire.view_of("", shown, self.core.history)).dead == self.core.view.dead
+                assert content(wire.unpack_view("", shown, self.core.history)).aborted == self.core.view.aborted
             for one in news:
                 if one[0] == b"manifest":
-                    found.append(("manifest", one[1].decode(), wire.checkpoint_of(one[2])))
+                    found.append(("manifest", one[1].decode(), wire.parse_checkpoint(one[2])))
                 else:
-                    found.append(wire.event(one, self.core.view))
+                    found.append(wire.unpack_event(one, self.core.view))
         return found
 
     # ------------------------------------------------------------ events
@@ -178,11 +182,11 @@ class Both:
         await getattr(self, f"_{what}")(a, b, c)
 
     @property
-    def token(self) -> Token:
+    def token(self) -> FencingToken:
         assert self.core.token is not None
         return self.core.token
 
-    def _token(self, c: int) -> Token:
+    def _token(self, c: int) -> FencingToken:
         """Return the first attempt's token, which is stale after a restart, if `c` is 5; else the current one."""
         return self.starts[0] if c == 5 else self.token
 
@@ -190,21 +194,21 @@ class Both:
         node = f"n{rank % 3}"
         return node, self.lives[node]
 
-    async def _say(self, *messages: Said) -> None:
+    async def _say(self, *messages: RankMessage) -> None:
         """What one node says at once."""
 
-        def hear() -> Ready[CoordinatorInstruction]:
-            heard = [self.core.hear(message, self.now) for message in messages]
-            return Ready((), tuple(one for ready in heard for one in ready.announce))
+        def hear() -> Effects[CoordinatorEvent]:
+            heard = [self.core.handle(message, self.now) for message in messages]
+            return Effects((), tuple(one for ready in heard for one in ready.actions))
 
         await self.same(hear, lambda: self.speaker.report(self.job, messages))
 
-    def _shard(self, rank: int, step: int, c: int) -> ShardFacts:
+    def _shard(self, rank: int, step: int, c: int) -> ShardMetadata:
         token = self.starts[-2] if c == 1 and len(self.starts) > 1 else self.token
         world = self.core.history.head.world if self.core.history.head else 0
         root = b"%d/%d" % (rank, step) if c != 2 else b"other"
         replicas = ((b"same", b"%d" % step if c != 3 else b"other"), (b"own%d" % rank, b"x"))
-        return ShardFacts(
+        return ShardMetadata(
             token, rank, world + (c == 4), step, step, b"tree", root, 1, replicas=replicas, plan=b"p" * (c == 5)
         )
 
@@ -216,19 +220,19 @@ class Both:
         self.held[rank] = tuple(sorted({*self.held.get(rank, ())[-(b % 3) :], step} if b % 3 else {step}))
         store = self.core.store if c != 6 else next_incarnation(None, 0)
         facts = self._shard(rank, step, c)
-        await self._say(Report(store, *node, facts, "memory", step, self.held[rank]))
+        await self._say(ShardReport(store, *node, facts, "memory", step, self.held[rank]))
 
     async def _step(self, a: int, b: int, c: int) -> None:
         """All ranks go on by a step and hold the last two; one of them may say something foolish."""
         world = self.core.history.head.world if self.core.history.head else 0
         step = max((self.passed.get(rank, 0) for rank in range(world)), default=0) + 1
-        said: dict[str, list[Report]] = {}
+        said: dict[str, list[ShardReport]] = {}
         for rank in range(world):
             self.passed[rank] = step
             self.held[rank] = (*self.held.get(rank, ())[-1:], step)
             facts = self._shard(rank, step, c if rank == a % world else 0)
             node, life = self._seat(rank)
-            report = Report(self.core.store, node, life, facts, "memory", step, self.held[rank])
+            report = ShardReport(self.core.store, node, life, facts, "memory", step, self.held[rank])
             said.setdefault(node, []).append(report)
         for reports in said.values():
             await self._say(*reports)
@@ -240,7 +244,9 @@ class Both:
         step = held[b % len(held)] if held else b
         passed = self.passed.get(rank, 0) if c != 7 else step
         await self._say(
-            Report(self.core.store, *self._seat(rank + (c == 8)), self._shard(rank, step, c), "memory", passed, held)
+            ShardReport(
+                self.core.store, *self._seat(rank + (c == 8)), self._shard(rank, step, c), "memory", passed, held
+            )
         )
 
     async def _skip(self, a: int, b: int, c: int) -> None:
@@ -248,7 +254,9 @@ class Both:
         step = self.passed[rank] = self.passed.get(rank, 0) + 1
         self.held[rank] = self.held.get(rank, ())[: b % 3]
         token = self.starts[0] if c == 1 else self.token
-        await self._say(Skipped(self.core.store, *self._seat(rank), token, rank, step, "torn", step, self.held[rank]))
+        await self._say(
+            SkipReport(self.core.store, *self._seat(rank), token, rank, step, "torn", step, self.held[rank])
+        )
 
     async def _join(self, a: int, b: int, c: int) -> None:
         node = f"n{a % 3}"
@@ -264,8 +272,10 @@ class Both:
         """A node joins again, and says which checkpoint it has heard to be safe on other nodes."""
         node, history = f"n{a % 3}", self.core.history
         epoch = max(1, history.epoch - c % 2)
-        safe = Copied(CheckpointId(epoch, max(0, max(self.passed.values(), default=0) - b)), max(1, history.epoch))
-        known = Inventory(node, self.lives[node], (), history.epochs(), history.highest_step, copied=safe)
+        safe = ReplicatedCheckpoint(
+            CheckpointId(epoch, max(0, max(self.passed.values(), default=0) - b)), max(1, history.epoch)
+        )
+        known = ShardInventory(node, self.lives[node], (), history.epochs(), history.highest_step, copied=safe)
         self.speaker.speak_for(node, self.lives[node])
         await self.same(
             lambda: self.core.join(node, self.lives[node], known, self.now),
@@ -303,7 +313,7 @@ class Both:
         parent = self.core.history.head.parent if self.core.history.head else None
         checkpoint = parent if parent is not None and c != 1 else CheckpointId(1, b)
         held = tuple(range(b % 5)) if b else (0, 1, 2, 3)
-        await self._say(RestoredRank(self.core.store, *self._seat(a % 4), self.token, a % 4, checkpoint, held))
+        await self._say(RestoreReport(self.core.store, *self._seat(a % 4), self.token, a % 4, checkpoint, held))
 
     async def _reparent(self, a: int, b: int, c: int) -> None:
         parent = self.core.history.head.parent if self.core.history.head else None
@@ -353,10 +363,10 @@ class Both:
             facts = self._shard(rank, pending, 0)
             node = self._seat(rank)
             passed = self.passed.get(rank, 0)
-            await self._say(Report(self.core.store, *node, facts, "durable", passed, held, {"path": b"x"}))
+            await self._say(ShardReport(self.core.store, *node, facts, "durable", passed, held, {"path": b"x"}))
         if c == 3:
             head = self.core.history.head
-            checkpoint = head.at(pending) if head is not None else CheckpointId(1, pending)
+            checkpoint = head.checkpoint_at(pending) if head is not None else CheckpointId(1, pending)
             await self.same(
                 lambda: self.core.manifest_written(checkpoint, self.now),
                 lambda: self.speaker.manifest_written(self.job, checkpoint),
@@ -371,7 +381,7 @@ class Both:
 
     async def _copy(self, a: int, b: int, c: int) -> None:
         """Copies of one rank's shard are safe, or of all; or cannot be had."""
-        copying = self.core.view.copying.step if self.core.view.copying is not None and c != 7 else b
+        copying = self.core.view.replicating.step if self.core.view.replicating is not None and c != 7 else b
         world = self.core.history.head.world if self.core.history.head else 0
         if c == 8:
             await self.same(
@@ -383,7 +393,7 @@ class Both:
             facts = self._shard(rank, copying, 0)
             passed, held = self.passed.get(rank, 0), self.held.get(rank, ())
             place = {"nodes": ["x"], "light": c % 3 > 0 or rank < b % 3}
-            await self._say(Report(self.core.store, *self._seat(rank), facts, "peer", passed, held, place))
+            await self._say(ShardReport(self.core.store, *self._seat(rank), facts, "peer", passed, held, place))
 
     async def _finish(self, a: int, b: int, c: int) -> None:
         world = self.core.history.head.world if self.core.history.head else 0
@@ -407,10 +417,12 @@ class Both:
         await self.same(lambda: self.core.tick(self.now), tick)
 
 
-def _name(news: CoordinatorInstruction) -> str:
-    if isinstance(news, Answer):
+def _name(news: CoordinatorEvent) -> str:
+    if isinstance(news, CoordinatorReply):
         return news.verdict.value
-    return type(news).__name__ + (f" {news.tier}" if isinstance(news, Committed | Finished | GivenUp) else "")
+    return type(news).__name__ + (
+        f" {news.tier}" if isinstance(news, CheckpointCommitted | JobFinished | TierAborted) else ""
+    )
 
 
 def content(view: JobView) -> JobView:
@@ -461,7 +473,7 @@ def running_loop() -> Iterator[asyncio.AbstractEventLoop]:
 @pytest.mark.parametrize(
     "policy", POLICIES, ids=["free cadence", "durable by steps", "durable by time", "copies", "copies, seldom"]
 )
-def test_both_decide_the_same(policy: Policy, redis_server: RedisServer, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_both_decide_the_same(policy: CommitPolicy, redis_server: RedisServer, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("hypothesis.internal.conjecture.engine.MAX_SHRINKING_SECONDS", SHRINK_WITHIN)
     redis_server.empty()
     with running_loop() as loop, redis_server.client() as client:
@@ -491,7 +503,7 @@ def test_both_decide_the_same(policy: Policy, redis_server: RedisServer, monkeyp
 
         seen: Counter[str] = Counter()
         check()
-        expected = {"Committed memory", "Dead", "Withdrawn", "quarantined", "fenced"}
+        expected = {"Committed memory", "StepAborted", "CommitWithdrawn", "quarantined", "fenced"}
         if policy.durable:
             expected |= {"Committed durable", "GivenUp durable", "WriteManifest"}
         if policy.copies:

@@ -15,10 +15,24 @@ from typing import Any, TypeVar
 
 import pytest
 
-from baftd.checkpoint.commit.machine import Committed, CoordinatorInstruction, NotJoined, Policy, Publish, Withdrawn
-from baftd.checkpoint.model.ids import CheckpointId, Token
-from baftd.checkpoint.model.membership import NodeFacts
-from baftd.checkpoint.model.metadata import Inventory, JobView, Report, ShardFacts, Verdict, checkpoint_record
+from baftd.checkpoint.commit.machine import (
+    CheckpointCommitted,
+    CommitPolicy,
+    CommitWithdrawn,
+    CoordinatorEvent,
+    NodeNotJoined,
+    PublishView,
+)
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken
+from baftd.checkpoint.model.membership import NodeInfo
+from baftd.checkpoint.model.metadata import (
+    JobView,
+    ShardInventory,
+    ShardMetadata,
+    ShardReport,
+    Verdict,
+    checkpoint_record,
+)
 from baftd.coordination.inprocess import InProcessCoordinator
 from baftd.coordination.owner import Owner
 from baftd.coordination.redis_coordinator import RedisCoordinator
@@ -45,19 +59,19 @@ class Node:
     name: str
     life: str
     coordinator: RedisCoordinator
-    heard: list[CoordinatorInstruction] = field(default_factory=list)
+    heard: list[CoordinatorEvent] = field(default_factory=list)
 
     def news(self, kind: type[T]) -> list[T]:
         return [one for one in self.heard if isinstance(one, kind)]
 
-    def inventory(self, view: JobView | None = None) -> Inventory:
-        return Inventory(self.name, self.life, (), view.line if view else (), 7 if view else 0)
+    def inventory(self, view: JobView | None = None) -> ShardInventory:
+        return ShardInventory(self.name, self.life, (), view.lineage if view else (), 7 if view else 0)
 
-    async def say(self, token: Token, rank: int, step: int) -> Verdict:
-        shard = ShardFacts(token, rank, 2, step, step, b"tree", b"%d/%d" % (rank, step), 1)
+    async def say(self, token: FencingToken, rank: int, step: int) -> Verdict:
+        shard = ShardMetadata(token, rank, 2, step, step, b"tree", b"%d/%d" % (rank, step), 1)
         store = (await self.coordinator.view("gpt")).store
         (answer,) = await self.coordinator.report(
-            "gpt", [Report(store, self.name, self.life, shard, "memory", step, (step,))]
+            "gpt", [ShardReport(store, self.name, self.life, shard, "memory", step, (step,))]
         )
         return answer.verdict
 
@@ -67,17 +81,17 @@ async def node(name: str, address: str | Address, *, life: str = "1" * 32, lease
     bits = itertools.count(1)
     found = address if isinstance(address, Address) else Address(address)
     coordinator = RedisCoordinator(
-        found, policy=Policy(), lease=lease, random_bits=lambda: next(bits), clock=time.monotonic
+        found, policy=CommitPolicy(), lease=lease, random_bits=lambda: next(bits), clock=time.monotonic
     )
     made = Node(name, life, coordinator)
     try:
-        await coordinator.start(NodeFacts(name, life), lambda job, news: made.heard.append(news))
+        await coordinator.start(NodeInfo(name, life), lambda job, news: made.heard.append(news))
         yield made
     finally:
         await coordinator.close()
 
 
-async def start_job(*nodes: Node) -> Token:
+async def start_job(*nodes: Node) -> FencingToken:
     for one in nodes:
         await one.coordinator.join("gpt", one.inventory())
     first = nodes[0].coordinator
@@ -121,15 +135,19 @@ def test_two_nodes_commit_together_and_one_that_falls_silent_is_lost(redis_serve
                 token = await start_job(a, b)
                 assert await a.say(token, 0, 1) is Verdict.PENDING
                 assert await b.say(token, 1, 1) is Verdict.COMMITTED
-                await until(lambda: bool(a.news(Committed)), "the other node hears of the commit")
-                assert a.news(Committed) == b.news(Committed) == [Committed(CheckpointId(1, 1), "memory")]
-                assert [(one.facts.name, one.alive) for one in await a.coordinator.nodes()] == [
+                await until(lambda: bool(a.news(CheckpointCommitted)), "the other node hears of the commit")
+                assert (
+                    a.news(CheckpointCommitted)
+                    == b.news(CheckpointCommitted)
+                    == [CheckpointCommitted(CheckpointId(1, 1), "memory")]
+                )
+                assert [(one.info.name, one.alive) for one in await a.coordinator.nodes()] == [
                     ("n0", True),
                     ("n1", True),
                 ]
                 assert {await one.coordinator.lead("gpt") for one in (b, a)} == {"n1"}
-            await until(lambda: bool(a.news(Withdrawn)), "the shards of the node that is gone are withdrawn")
-            (withdrawn,) = a.news(Withdrawn)
+            await until(lambda: bool(a.news(CommitWithdrawn)), "the shards of the node that is gone are withdrawn")
+            (withdrawn,) = a.news(CommitWithdrawn)
             assert withdrawn.ranks == (1,)
             assert "node n1 is lost" in withdrawn.reason
             assert await a.coordinator.lead("gpt") == "n0"
@@ -144,13 +162,13 @@ def test_a_daemon_that_was_frozen_joins_and_reports_again(redis_server: RedisSer
         async with node("n0", redis_server.url, lease=1.0) as a, node("n1", redis_server.url, lease=1.0) as b:
             token = await start_job(a, b)
             assert await b.say(token, 1, 1) is Verdict.PENDING
-            assert b.coordinator._beat is not None
-            b.coordinator._beat.cancel()  # as if it was stopped
+            assert b.coordinator._heartbeat_task is not None
+            b.coordinator._heartbeat_task.cancel()  # as if it was stopped
             assert await a.say(token, 0, 2) is Verdict.PENDING
             with redis_server.client() as client:
                 await until(lambda: not client.hexists("baft:{gpt}:nodes", "n1"), "the other node takes it for lost")
-            await b.coordinator._say_alive()
-            assert b.news(NotJoined) == [NotJoined("n1", b.life)]
+            await b.coordinator._heartbeat()
+            assert b.news(NodeNotJoined) == [NodeNotJoined("n1", b.life)]
             assert await b.say(token, 1, 2) is Verdict.UNKNOWN
             await b.coordinator.join("gpt", b.inventory())
             assert await b.say(token, 1, 2) is Verdict.COMMITTED
@@ -175,13 +193,13 @@ def test_a_server_that_is_started_again_is_another_store(own_server: RedisServer
             assert a.coordinator.health().reachable
             assert after.store > before.store
             assert after.committed is None, "nobody has said yet that it still holds anything"
-            assert (after.line == before.line) is not empty
+            assert (after.lineage == before.lineage) is not empty
             for one in (a, b):  # what daemons do when they see another store
                 await again(lambda one=one: one.coordinator.join("gpt", one.inventory(before)))  # type: ignore[misc]
-            assert (await b.coordinator.view("gpt")).line == before.line
+            assert (await b.coordinator.view("gpt")).lineage == before.lineage
             assert await a.say(token, 0, 1) is Verdict.PENDING
             assert await b.say(token, 1, 1) is Verdict.COMMITTED
-            await until(lambda: a.news(Publish)[-1].view.committed == CheckpointId(1, 1), "news go on")
+            await until(lambda: a.news(PublishView)[-1].view.committed == CheckpointId(1, 1), "news go on")
 
     run(story)
 
@@ -193,7 +211,7 @@ def test_who_asks_after_the_server_was_started_again_is_answered(own_server: Red
             await asyncio.to_thread(own_server.restart)
             assert (await a.coordinator.view("gpt")).token == token
             await asyncio.to_thread(own_server.restart)
-            assert [one.facts.name for one in await a.coordinator.nodes()] == ["n0"]
+            assert [one.info.name for one in await a.coordinator.nodes()] == ["n0"]
 
     run(story)
 
@@ -205,7 +223,7 @@ def test_emptied_under_a_running_job(redis_server: RedisServer) -> None:
             before = await a.coordinator.view("gpt")
             redis_server.empty()
             after = await a.coordinator.view("gpt")
-            assert (after.store > before.store, after.line) == (True, ())
+            assert (after.store > before.store, after.lineage) == (True, ())
             joined = await a.coordinator.join("gpt", a.inventory(before))
             assert joined.view.token == before.token
             assert (await a.coordinator.history("gpt")).highest_step == 7
@@ -222,17 +240,17 @@ def test_an_answer_is_that_of_the_store_that_gave_it(redis_server: RedisServer) 
             token = await start_job(a, b)
             before = await a.coordinator.view("gpt")
             await a.say(token, 0, 1)
-            assert b.coordinator._news is not None
-            reached, waits = asyncio.Event(), b.coordinator._news.reached
+            assert b.coordinator._events is not None
+            reached, waits = asyncio.Event(), b.coordinator._events.wait_for_entry
 
             async def reads_late(job: str, entry: str) -> None:
-                b.coordinator._news.reached = waits  # type: ignore[method-assign, union-attr]
+                b.coordinator._events.wait_for_entry = waits  # type: ignore[method-assign, union-attr]
                 reached.set()
-                await until(lambda: b.coordinator._jobs.known("gpt").store > before.store, "the new store is known")
+                await until(lambda: b.coordinator._jobs.cached("gpt").store > before.store, "the new store is known")
 
-            b.coordinator._news.reached = reads_late  # type: ignore[method-assign]
-            shard = ShardFacts(token, 1, 2, 1, 1, b"tree", b"1/1", 1)
-            said = Report(before.store, "n1", b.life, shard, "memory", 1, (1,))
+            b.coordinator._events.wait_for_entry = reads_late  # type: ignore[method-assign]
+            shard = ShardMetadata(token, 1, 2, 1, 1, b"tree", b"1/1", 1)
+            said = ShardReport(before.store, "n1", b.life, shard, "memory", 1, (1,))
             answers = asyncio.ensure_future(b.coordinator.report("gpt", [said]))
             await reached.wait()
             redis_server.empty()
@@ -260,7 +278,7 @@ def test_a_replica_that_takes_over_without_the_last_writes(own_server: RedisServ
                     await asyncio.to_thread(own_server.kill)
                     after = await again(lambda: a.coordinator.view("gpt"))
                     assert after.store > before.store
-                    assert (after.line, after.committed) == (before.line, None)
+                    assert (after.lineage, after.committed) == (before.lineage, None)
                     for one in (a, b):
                         await again(lambda one=one: one.coordinator.join("gpt", one.inventory()))  # type: ignore[misc]
                     assert await a.say(token, 0, 1) is Verdict.PENDING
@@ -338,8 +356,8 @@ def test_a_daemon_that_was_stopped_is_not_lost(redis_server: RedisServer) -> Non
         async with node("n0", redis_server.url) as a:
 
             async def seen() -> tuple[str, bool, bool]:
-                (lease,) = [one for one in await a.coordinator.nodes() if one.facts.name == "n1"]
-                return lease.facts.incarnation, lease.alive, lease.stopped
+                (lease,) = [one for one in await a.coordinator.nodes() if one.info.name == "n1"]
+                return lease.info.incarnation, lease.alive, lease.stopped
 
             async with node("n1", redis_server.url):
                 assert await seen() == ("1" * 32, True, False)
@@ -377,9 +395,9 @@ def test_a_job_of_one_node_is_adopted(redis_server: RedisServer, tmp_path: Path)
 
     async def story() -> None:
         alone = InProcessCoordinator(
-            tmp_path, policy=Policy(), files=JournalFiles(), random_bits=lambda: 1, clock=lambda: 0.0
+            tmp_path, policy=CommitPolicy(), files=JournalFiles(), random_bits=lambda: 1, clock=lambda: 0.0
         )
-        await alone.start(NodeFacts("n0", "1" * 32), lambda job, news: None)
+        await alone.start(NodeInfo("n0", "1" * 32), lambda job, news: None)
         await begin(alone, START)
         await alone.quarantine("gpt", CheckpointId(1, 3), "a bit flipped")
         durable = {"k": "durable", "checkpoint": checkpoint_record(CheckpointId(1, 2))}
@@ -391,15 +409,15 @@ def test_a_job_of_one_node_is_adopted(redis_server: RedisServer, tmp_path: Path)
             for _ in range(2):
                 await a.coordinator.adopt("gpt", records)
             history = await a.coordinator.history("gpt")
-            assert history.token == Token(1, START)
+            assert history.token == FencingToken(1, START)
             assert (await a.coordinator.view("gpt")).durable == CheckpointId(1, 2)
             assert history.quarantined == {CheckpointId(1, 3): "a bit flipped"}
             assert await a.coordinator.jobs() == ["gpt"]
             await a.coordinator.join("gpt", a.inventory())
-            assert await a.say(Token(1, START), 0, 1) is Verdict.PENDING, "ranks of the epoch go on"
+            assert await a.say(FencingToken(1, START), 0, 1) is Verdict.PENDING, "ranks of the epoch go on"
             await begin(a.coordinator, "b" * 32)
             await a.coordinator.adopt("gpt", records)
-            assert (await a.coordinator.history("gpt")).token == Token(2, "b" * 32), "it has gone on since"
+            assert (await a.coordinator.history("gpt")).token == FencingToken(2, "b" * 32), "it has gone on since"
             with pytest.raises(BaftError, match="has a different history for it"):
                 await a.coordinator.adopt("gpt", other)
 

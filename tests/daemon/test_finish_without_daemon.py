@@ -22,7 +22,7 @@ def test_a_daemon_that_was_away_at_the_end_gets_the_last_step(run_dirs: RunDirs)
         with TrainerProcess(run_dirs, steps=8, wait_at=4, settle=False) as trainer:
             trainer.wait_for("waiting")
             daemon.kill()
-            trainer.go_on()
+            trainer.proceed()
             time.sleep(2.0)  # steps 5 to 8 without a daemon, then it waits
             assert trainer.last("finished") is None
             daemon.start()

@@ -84,7 +84,7 @@ def test_daemon_replaced_in_mid_training_and_nothing_is_lost(run_dirs: RunDirs, 
         if how == "upgraded":
             assert daemon.terminate() == 0
         daemon.restart()
-        trainer.go_on()
+        trainer.proceed()
         assert trainer.wait() == 0, trainer.events
         finished = trainer.last("finished")
         assert finished is not None
@@ -97,7 +97,7 @@ def test_a_snapshot_in_progress_is_sealed_with_the_new_daemon(run_dirs: RunDirs,
     with TrainerProcess(run_dirs, steps=5, wait_at=4) as trainer:
         trainer.wait_for("waiting")  # step 4 is being copied: its fence comes with the next update
         daemon.restart()
-        trainer.go_on()
+        trainer.proceed()
         assert trainer.wait() == 0, trainer.events
         finished = trainer.last("finished")
         assert finished is not None
@@ -212,7 +212,7 @@ def test_second_start_of_a_running_job_waits_then_is_told_to_try_again(run_dirs:
             resumed = third.last("resumed")
             assert resumed is not None
             assert resumed["step"] == 2
-        first.go_on()
+        first.proceed()
         assert first.wait() == 0  # a fenced process may live, nothing it does is kept
         assert "event=fenced" in daemon.log
 
@@ -272,7 +272,7 @@ def test_full_durable_directory_costs_a_warning_and_a_counter(run_dirs: RunDirs)
             wait_until(lambda: daemon.status().jobs[0].counters["durable_failed"] > 0, "a durable write has failed")
             (job,) = daemon.status().jobs
             assert job.committed["memory"] >= 4
-            trainer.go_on()
+            trainer.proceed()
             assert trainer.wait() == 0, trainer.events
         assert daemon.log.count("durable_write_failed") <= 3
     run_dirs.durable.unlink()
@@ -284,7 +284,7 @@ def test_daemon_beside_its_slots_is_small_and_idle(run_dirs: RunDirs, daemon: Da
         trainer.wait_for("waiting")
         status = daemon.status()
         assert status.rss_bytes < 80e6
-        trainer.go_on()
+        trainer.proceed()
         trainer.wait()
     assert json.loads((run_dirs.state / "node.json").read_text())["node"] == "node-a"
     assert os.path.exists(run_dirs.socket)
@@ -322,7 +322,7 @@ def test_two_processes_with_one_rank_are_both_named(run_dirs: RunDirs) -> None:
         first = TrainerProcess(run_dirs, steps=4, rank=0, world=2, incarnation=INCARNATIONS[0])
         twin = None
         try:
-            wait_until(lambda: first.greeted(run_dirs), "the first process has said hello")
+            wait_until(lambda: first.has_connected(run_dirs), "the first process has said hello")
             twin = TrainerProcess(run_dirs, steps=4, rank=0, world=2, incarnation=INCARNATIONS[0])
             assert twin.wait() == 2, twin.events
             failed = twin.last("failed")
@@ -341,7 +341,7 @@ def test_world_sizes_that_disagree_are_both_named(run_dirs: RunDirs) -> None:
         first = TrainerProcess(run_dirs, steps=4, rank=0, world=2, incarnation=INCARNATIONS[0])
         other = None
         try:
-            wait_until(lambda: first.greeted(run_dirs), "the first process has said hello")
+            wait_until(lambda: first.has_connected(run_dirs), "the first process has said hello")
             other = TrainerProcess(run_dirs, steps=4, rank=1, world=3, incarnation=INCARNATIONS[0])
             assert other.wait() == 2, other.events
             failed = other.last("failed")

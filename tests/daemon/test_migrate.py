@@ -6,10 +6,10 @@ import asyncio
 import errno
 import json
 
-from baftd.checkpoint.commit.machine import Policy
-from baftd.checkpoint.model.membership import NodeFacts
+from baftd.checkpoint.commit.machine import CommitPolicy
+from baftd.checkpoint.model.membership import NodeInfo
 from baftd.coordination.inprocess import InProcessCoordinator
-from baftd.daemon.migrate import Adopted, adopt
+from baftd.daemon.migrate import MigrationResult, migrate_jobs
 from baftd.daemon.runtime.state_files import JournalFiles
 from baftd.memory.journal import FileOps
 from baftd.settings import Settings
@@ -34,17 +34,17 @@ class DiesAtTheEnd(FileOps):
 
 async def train_alone(settings: Settings, *jobs: str) -> None:
     coordinator = InProcessCoordinator(
-        settings.state_dir, policy=Policy(), files=JournalFiles(), random_bits=lambda: 1, clock=lambda: 0.0
+        settings.state_dir, policy=CommitPolicy(), files=JournalFiles(), random_bits=lambda: 1, clock=lambda: 0.0
     )
-    await coordinator.start(NodeFacts(settings.node, "1" * 32), lambda job, news: None)
+    await coordinator.start(NodeInfo(settings.node, "1" * 32), lambda job, news: None)
     for job in jobs:
         plan = await coordinator.plan(job, [], world=1, fresh=True)
         await coordinator.open_epoch(job, "a" * 32, plan, world=1, expected=0)
     await coordinator.close()
 
 
-async def take(settings: Settings, only: str | None = None, ops: FileOps | None = None) -> list[Adopted]:
-    return [one async for one in adopt(settings, only, ops=ops)]
+async def take(settings: Settings, only: str | None = None, ops: FileOps | None = None) -> list[MigrationResult]:
+    return [one async for one in migrate_jobs(settings, only, ops=ops)]
 
 
 def test_what_ended_halfway_is_done_again(run_dirs: RunDirs, redis_server: RedisServer) -> None:
@@ -60,7 +60,7 @@ def test_what_ended_halfway_is_done_again(run_dirs: RunDirs, redis_server: Redis
         assert "Input/output error" in str(bert.error)
         assert (gpt.epoch, gpt.error) == (1, None)
         assert [owner(job) for job in ("bert", "gpt", "vit")] == ["in-process", "redis", "redis"]
-        assert await take(settings) == [Adopted("bert", epoch=1)]
+        assert await take(settings) == [MigrationResult("bert", epoch=1)]
         assert owner("bert") == "redis"
 
     asyncio.run(story())
@@ -72,12 +72,12 @@ def test_a_job_without_a_history_is_nobody_s(run_dirs: RunDirs, redis_server: Re
 
     async def story() -> None:
         coordinator = InProcessCoordinator(
-            settings.state_dir, policy=Policy(), files=JournalFiles(), random_bits=lambda: 1, clock=lambda: 0.0
+            settings.state_dir, policy=CommitPolicy(), files=JournalFiles(), random_bits=lambda: 1, clock=lambda: 0.0
         )
-        await coordinator.start(NodeFacts(settings.node, "1" * 32), lambda job, news: None)
+        await coordinator.start(NodeInfo(settings.node, "1" * 32), lambda job, news: None)
         await coordinator.view("gpt")
         await coordinator.close()
-        assert await take(settings) == [Adopted("gpt")]
+        assert await take(settings) == [MigrationResult("gpt")]
         assert not (settings.state_dir / "gpt" / "coordinator.json").exists()
 
     asyncio.run(story())

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from baftd.daemon.service import Seams
+from baftd.daemon.service import ServiceHooks
 from baftd.storage.io.file_ops import OsFiles
 from scripts.harness.daemon import Daemon, RunDirs, wait_until
 from scripts.harness.numpy_trainer import TrainerProcess, state_digest
@@ -41,7 +41,7 @@ def test_training_goes_on_without_redis(run_dirs: RunDirs, server: RedisServer, 
         daemon.start()
         server.restart(empty=empty)
         wait_until(lambda: committed() == 399, "steps are committed again", timeout=60)
-        trainer.go_on()  # the last step is sealed at the end
+        trainer.proceed()  # the last step is sealed at the end
         assert trainer.wait() == 0, trainer.events
         finished = trainer.last("finished")
         assert finished is not None
@@ -91,7 +91,7 @@ def test_a_manifest_of_which_the_coordinator_could_not_hear(
 
     dead = threading.Event()
     settings = run_dirs.settings(redis=server.url, durable_dir=str(run_dirs.durable), durable_every="1 steps")
-    with own_daemon(settings, Seams(storage_ops=Disk())), start_of(run_dirs, 1, "1" * 32) as ranks:
+    with own_daemon(settings, ServiceHooks(storage_ops=Disk())), start_of(run_dirs, 1, "1" * 32) as ranks:
         train(ranks, 1, 1)
         assert dead.wait(20)
         wait_until(lambda: "durable_not_told" in caplog.text, "the daemon cannot tell it")

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from baftd.daemon.service import Seams, Service
+from baftd.daemon.service import Service, ServiceHooks
 from baftd.errors import TryAgain
 from baftd.storage.io.file_ops import OsFiles
 from scripts.harness.daemon import RunDirs, wait_until
@@ -41,7 +41,7 @@ def draining(dirs: RunDirs, disk: SlowDisk) -> Iterator[tuple[Service, Future[No
     """A daemon in a thread of the test that was told to end and still writes step 1; and the rank that trains."""
     settings = dirs.settings(durable_dir=str(dirs.durable), durable_every="1 steps")
     with (
-        own_daemon(settings, Seams(storage_ops=disk), release=disk.may.set) as (service, ended),
+        own_daemon(settings, ServiceHooks(storage_ops=disk), release=disk.may.set) as (service, ended),
         start_of(dirs, 1, STARTED) as ranks,
     ):
         disk.slow.set()

@@ -35,7 +35,7 @@ def test_every_second_step_and_the_last_one(run_dirs: RunDirs) -> None:
             assert job.committed["memory"] in (4, 6)
             assert job.counters["sealed"] == job.committed["memory"] / 2
             assert job.counters["dead"] == 0
-            trainer.go_on()
+            trainer.proceed()
             assert trainer.wait() == 0, trainer.events
         assert Path(run_dirs.durable, "fault", "step-7.e1", "MANIFEST").exists()
         assert list(run_dirs.shm.iterdir()) == []

@@ -13,15 +13,15 @@ import msgpack
 import pytest
 import redis
 
-from baftd.checkpoint.model.membership import NodeFacts
+from baftd.checkpoint.model.membership import NodeInfo
 from baftd.coordination.redis_link import Address, RedisLink
 from baftd.coordination.redis_nodes import NodeRegistry
 from baftd.errors import BaftError, Degraded, Fenced, JobNameError, ProtocolError
 from baftd.wire.keys import AllowList, make_keys
 from baftd.wire.links import Links
 from baftd.wire.messages.common import WireToken
-from baftd.wire.messages.nodes import NameCheckpoint, NodeReply, NodeRequest
-from scripts.harness.cluster import Cluster, Start
+from baftd.wire.messages.nodes import FinalizeRequest, NodeReply, NodeRequest
+from scripts.harness.cluster import Attempt, Cluster
 from scripts.harness.daemon import wait_until
 from scripts.harness.zygote import Zygote
 
@@ -70,7 +70,7 @@ FIELDS: dict[str, dict[str, Any]] = {
     "delete_durable": {},
 }
 """What each request about a job needs; one that is new must be tried here as well."""
-FIELDS["commit_fork"] = {"manifest": NameCheckpoint(node="node-x", job="copy", **FIELDS["name_checkpoint"])}
+FIELDS["commit_fork"] = {"manifest": FinalizeRequest(node="node-x", job="copy", **FIELDS["name_checkpoint"])}
 REQUESTS = {kind.__struct_config__.tag: kind for kind in get_args(NodeRequest) if "job" in kind.__struct_fields__}
 
 
@@ -83,7 +83,7 @@ def cluster(node_zygote: Zygote) -> Iterator[Cluster]:
 
 
 @pytest.fixture(scope="module")
-def job(cluster: Cluster) -> Start:
+def job(cluster: Cluster) -> Attempt:
     """Started twice: the first start is fenced, and its shards have changed nodes, encrypted."""
     first = cluster.launch(["node-a", "node-b"], steps=FOREVER, pause=0.02)
     first.wait_committed(3)
@@ -93,7 +93,7 @@ def job(cluster: Cluster) -> Start:
     return second
 
 
-def goes_on(job: Start) -> None:
+def goes_on(job: Attempt) -> None:
     """The job commits, though there may be slower moments."""
     job.wait_committed(job.committed + 3)
 
@@ -112,10 +112,10 @@ class Hostile:
 
     async def _run(self, test: Callable[[Hostile], Coroutine[Any, Any, T]]) -> T:
         server = RedisLink(Address(self._cluster.redis.url), clock=time.monotonic)
-        known = {one.facts.name: one.facts for one in await NodeRegistry(server, lease=10, time=None).all()}
+        known = {one.info.name: one.info for one in await NodeRegistry(server, lease=10, time=None).all()}
         await server.close()
 
-        async def find(node: str) -> NodeFacts:
+        async def find(node: str) -> NodeInfo:
             return known[node]
 
         async def answer(node: str, message: NodeRequest) -> NodeReply:
@@ -134,12 +134,12 @@ class Hostile:
         """The answer, be it an error."""
         message = REQUESTS[tag](node="node-x", job=job, **{**FIELDS[tag], **fields})
         try:
-            return await self._links.ask("node-a", message, timeout=SOON)
+            return await self._links.request_async("node-a", message, timeout=SOON)
         except BaftError as error:
             return error
 
 
-def test_an_allowed_node_turns_hostile(cluster: Cluster, job: Start) -> None:
+def test_an_allowed_node_turns_hostile(cluster: Cluster, job: Attempt) -> None:
     daemon, hostile = cluster["node-a"].daemon, Hostile(cluster)
     allowed = (cluster.base / "allowed").read_text()
     (cluster.base / "allowed").write_text(allowed + hostile.line)
@@ -195,7 +195,7 @@ def test_an_allowed_node_turns_hostile(cluster: Cluster, job: Start) -> None:
     goes_on(job)
 
 
-def test_somebody_writes_into_redis(cluster: Cluster, job: Start) -> None:
+def test_somebody_writes_into_redis(cluster: Cluster, job: Attempt) -> None:
     """Training goes on whatever stands there, and once it is emptied all is as before."""
     with redis.Redis.from_url(cluster.redis.url) as server:
 

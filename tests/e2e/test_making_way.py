@@ -8,7 +8,7 @@ import time
 import pytest
 
 from baftd.wire.messages import StopRequest
-from scripts.harness.cluster import Cluster, Start
+from scripts.harness.cluster import Attempt, Cluster
 from scripts.harness.daemon import wait_until
 from scripts.harness.zygote import Zygote
 
@@ -18,7 +18,7 @@ LARGE = 200_000
 """Elements of an array: the shard is no longer so small that it is written at once whatever the cadence."""
 
 
-def stuck(cluster: Cluster, **options: object) -> Start:
+def stuck(cluster: Cluster, **options: object) -> Attempt:
     """A rank on each of two nodes; both wait behind step `LAST`."""
     start = cluster.launch(["node-a", "node-b"], steps=1_000_000, tell=True, each=[{"stuck_at": LAST}] * 2, **options)
     for rank in start.ranks:

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from baftd.wire.messages import PinReply, PinRequest
-from scripts.harness.cluster import Cluster, Start
+from scripts.harness.cluster import Attempt, Cluster
 from scripts.harness.daemon import look_for, wait_until
 from scripts.harness.zygote import Zygote
 from tests.support.cli import Cli
@@ -30,14 +30,14 @@ class Site:
         self.cluster = cluster
         self.nodes = list(cluster.nodes.values())
 
-    def launch(self, steps: int, **options: Any) -> Start:
+    def launch(self, steps: int, **options: Any) -> Attempt:
         return self.cluster.launch(list(self.cluster.nodes), steps=steps, **options)
 
     def train(self, steps: int, **options: Any) -> int:
         """Train to `steps`, which becomes durable. Return the step that the run resumed from."""
         return self.launch(steps, **options).finish()
 
-    def pause_at(self, step: int) -> Start:
+    def pause_at(self, step: int) -> Attempt:
         """Train to `step` and keep the ranks alive, with that step only in memory."""
         start = self.launch(step + 5, skip_at=step + 1, stuck_at=step + 1)
         for rank in start.ranks:

@@ -25,7 +25,7 @@ from baftd.daemon.job.local_job import RESEND_AFTER
 from baftd.errors import TryAgain
 from baftd.memory.header import SlotHeader
 from baftd.memory.slot_file import IMAGE_OFFSET
-from scripts.harness.cluster import PATIENCE, Cluster, Node, Start
+from scripts.harness.cluster import DEFAULT_TIMEOUT, Attempt, Cluster, Node
 from scripts.harness.daemon import look_for, wait_until
 from scripts.harness.numpy_trainer import ARRAYS, ELEMENTS, TrainerProcess
 from scripts.harness.zygote import Zygote
@@ -113,7 +113,7 @@ def durable_steps(cluster: Cluster) -> list[int]:
 
 
 def start_again(
-    cluster: Cluster, places: list[str], before: Start, fault: str, phase: str, survivors: str, *, since: float
+    cluster: Cluster, places: list[str], before: Attempt, fault: str, phase: str, survivors: str, *, since: float
 ) -> tuple[int, Row]:
     """All ranks of `before` were killed: train to the end on these nodes. The step that was restored, and its row."""
     assert (fault, phase) in ALONE
@@ -139,7 +139,7 @@ def named(fault: str) -> Iterator[None]:
         raise AssertionError(f"{fault} (seed {SEED}: {in_any_order()}): {error}") from error
 
 
-def train_through(cluster: Cluster, start: Start, fault: str) -> Row:
+def train_through(cluster: Cluster, start: Attempt, fault: str) -> Row:
     """Ranks train while it lasts; afterwards both nodes see commits again."""
     begin, end = FAULTS[fault]
     begin(cluster)
@@ -151,7 +151,7 @@ def train_through(cluster: Cluster, start: Start, fault: str) -> Row:
     return Row(fault, TRAINING, "train on", seconds=time.monotonic() - since)
 
 
-def end_all(cluster: Cluster, before: Start) -> tuple[int, int]:
+def end_all(cluster: Cluster, before: Attempt) -> tuple[int, int]:
     """Kill all ranks after some steps. The newest one committed, and the newest one copied to other nodes."""
     first = before.resumed()
     committed = before.wait_committed(first + 3)
@@ -161,7 +161,7 @@ def end_all(cluster: Cluster, before: Start) -> tuple[int, int]:
     return committed, copied
 
 
-def start_through(cluster: Cluster, before: Start, fault: str) -> tuple[Start, Row]:
+def start_through(cluster: Cluster, before: Attempt, fault: str) -> tuple[Attempt, Row]:
     """All ranks are killed and start again while it lasts. A node that is silent for longer than its lease may be taken
     for lost: then what was copied counts."""
     begin, end = FAULTS[fault]
@@ -170,7 +170,7 @@ def start_through(cluster: Cluster, before: Start, fault: str) -> tuple[Start, R
     begin(cluster)
     start = cluster.launch(PLACES, steps=FOREVER, pause=0.01, tell=True)
     ranks = list(zip(start.ranks, PLACES, strict=True))
-    wait_until(lambda: any(rank.greeted(cluster[node].dirs) for rank, node in ranks), "a daemon hears a rank")
+    wait_until(lambda: any(rank.has_connected(cluster[node].dirs) for rank, node in ranks), "a daemon hears a rank")
     end(cluster)
     since = time.monotonic()
     at = start.resumed()
@@ -180,7 +180,7 @@ def start_through(cluster: Cluster, before: Start, fault: str) -> tuple[Start, R
     return start, Row(fault, STARTING, "wait, then train", lost, start.source, time.monotonic() - since)
 
 
-def fetch_through(cluster: Cluster, before: Start, places: list[str], fault: str) -> tuple[Start, Row]:
+def fetch_through(cluster: Cluster, before: Attempt, places: list[str], fault: str) -> tuple[Attempt, Row]:
     """All ranks are killed and start on each other's nodes; it comes while shards are fetched. A node that is taken for
     lost meanwhile costs what was not copied."""
     begin, end = FAULTS[fault]
@@ -194,7 +194,7 @@ def fetch_through(cluster: Cluster, before: Start, places: list[str], fault: str
 
 def fetch_while(
     cluster: Cluster, places: list[str], begin: Callable[[], object], end: Callable[[], object]
-) -> tuple[Start, str, float]:
+) -> tuple[Attempt, str, float]:
     """Start all ranks, which need a shard of node-b, by a slow network. A fault begins in the middle of that, and lasts
     longer than a lease. Ranks that stop say that they should be started again, and are. The start that goes on, what
     became of the first one, and when the fault ended."""
@@ -209,7 +209,7 @@ def fetch_while(
     end()
     cluster.network.throttle("node-b", None)
     since = time.monotonic()
-    wait_until(lambda: all(map(said, start.ranks)), "all ranks resume or say why not", timeout=PATIENCE)
+    wait_until(lambda: all(map(said, start.ranks)), "all ranks resume or say why not", timeout=DEFAULT_TIMEOUT)
     failed = [event for rank in start.ranks if (event := rank.last("failed"))]
     if not failed:
         return start, "wait, then train", since
@@ -252,7 +252,7 @@ def test_training_goes_on(cluster: Cluster, rows: list[Row]) -> None:
     back = start.reached
     wait_until(
         lambda: min(cluster.committed(node, tier="durable") for node in PLACES) > back,
-        f"a durable step after step {back}", timeout=PATIENCE,
+        f"a durable step after step {back}", timeout=DEFAULT_TIMEOUT,
     )  # fmt: skip
     committed = cluster.committed("node-a")
     start.kill()
@@ -292,7 +292,9 @@ def test_a_start_while_a_daemon_restarts_elsewhere(node_zygote: Zygote, how: sig
         places = ["node-a", "node-c"]
         second = cluster.launch(places, steps=FOREVER, pause=0.01)
         ranks = list(zip(second.ranks, places, strict=True))
-        wait_until(lambda: all(rank.greeted(cluster[node].dirs) for rank, node in ranks), "the daemons hear all ranks")
+        wait_until(
+            lambda: all(rank.has_connected(cluster[node].dirs) for rank, node in ranks), "the daemons hear all ranks"
+        )
         daemon.start()
         assert second.resumed() >= first.committed
 
@@ -338,7 +340,7 @@ def test_redis_is_gone_for_a_minute(node_zygote: Zygote, request: pytest.Fixture
         at, until = first.reached, time.monotonic() + away
         wait_until(
             lambda: first.reached >= at + HOLD and time.monotonic() > until, "training without Redis",
-            timeout=away + PATIENCE,
+            timeout=away + DEFAULT_TIMEOUT,
         )  # fmt: skip
         cluster.redis.start()
         back, since = first.reached, time.monotonic()
@@ -439,7 +441,7 @@ def test_a_node_dies_at_a_start(node_zygote: Zygote, rows: list[Row], phase: str
             wait_until(lambda: bool(look_for(shm, "rank-00001.slot-*")), "node-a has a slot for what node-b sends")
         else:
             second = cluster.launch(PLACES, steps=FOREVER)
-            wait_until(lambda: second.ranks[1].greeted(gone.dirs), "its daemon hears its rank")
+            wait_until(lambda: second.ranks[1].has_connected(gone.dirs), "its daemon hears its rank")
         gone.die()
         second.kill()
         since = time.monotonic()

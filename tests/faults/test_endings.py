@@ -128,7 +128,7 @@ def test_a_handler_of_the_program_decides(run_dirs: RunDirs, zygote: Zygote, han
                 rank.process.terminate()
             for rank in both if handler == "go_on" else ():
                 rank.wait_for("signalled")
-                rank.go_on()
+                rank.proceed()
             assert [rank.wait() for rank in both] == [code] * 2, [rank.events for rank in both]
         finished = [rank.last("finished") for rank in both]
         if handler == "go_on":
@@ -146,7 +146,7 @@ def test_a_forked_worker_ends_at_once_and_its_trainer_does_not_notice(run_dirs: 
             os.kill(worker["pid"], signal.SIGTERM)
             state = Path(f"/proc/{worker['pid']}/stat")
             wait_until(lambda: state.read_text().split()[2] == "Z", "the worker did not end")
-            rank.go_on()
+            rank.proceed()
             assert rank.wait() == 0
         assert "told_to_end" not in daemon.log
 
@@ -206,7 +206,7 @@ def test_a_rank_that_waits_to_begin_or_to_finish_ends_as_soon_as_it_is_told(run_
     with Daemon(run_dirs, zygote=zygote) as daemon:
         with ranks(run_dirs, zygote, 1, {}, {}) as (lonely, missing):
             missing.kill()
-            wait_until(lambda: lonely.greeted(run_dirs), "hello")
+            wait_until(lambda: lonely.has_connected(run_dirs), "hello")
             lonely.process.terminate()
             assert lonely.wait(10) == -signal.SIGTERM
         with ranks(run_dirs, zygote, 3, {}, {"wait_at": "end"}) as (finishing, waiting):

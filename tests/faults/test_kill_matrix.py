@@ -174,7 +174,7 @@ def test_a_start_waits_for_what_the_last_daemon_left_to_be_digested(run_dirs: Ru
         with TrainerProcess(run_dirs, steps=STEPS, settle=False, wait_at=1, kill={"step": 2}, zygote=zygote) as trainer:
             trainer.wait_for("waiting", PATIENCE)
             first.process.send_signal(SIGSTOP)  # type: ignore[union-attr]
-            trainer.go_on()
+            trainer.proceed()
             assert trainer.wait(PATIENCE) == -9, trainer.events
         first.kill()
     second = FaultyDaemon(run_dirs, "journal:-1:before", zygote=zygote, **settings)

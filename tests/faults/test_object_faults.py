@@ -11,7 +11,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from scripts.harness.cluster import PATIENCE, Cluster
+from scripts.harness.cluster import DEFAULT_TIMEOUT, Cluster
 from scripts.harness.daemon import wait_until
 from scripts.harness.zygote import Zygote
 from tests.faults.test_cluster_faults import FOREVER, HOLD, PLACES, TRAINING, in_any_order
@@ -50,7 +50,7 @@ def test_nobody_waits_for_an_object_store(
 
         start = cluster.launch(PLACES, steps=FOREVER, pause=0.01, settle=False, tell=True)
         for fault in in_any_order(STORES):
-            wait_until(lambda: durable() > 0, "a durable step", timeout=PATIENCE)
+            wait_until(lambda: durable() > 0, "a durable step", timeout=DEFAULT_TIMEOUT)
             name, value = STORES[fault]
             usual = getattr(wire, name)
             setattr(wire, name, value)
@@ -61,7 +61,7 @@ def test_nobody_waits_for_an_object_store(
             ending.finish()
             setattr(wire, name, usual)
             back, since = start.reached, time.monotonic()
-            wait_until(lambda back=back: durable() > back, f"a durable step after step {back}", timeout=PATIENCE)
+            wait_until(lambda back=back: durable() > back, f"a durable step after step {back}", timeout=DEFAULT_TIMEOUT)
             rows.append(Row(fault, TRAINING, "train on", seconds=time.monotonic() - since))
             since = time.monotonic()
             again = cluster.launch(PLACES, steps=35, job=job)

@@ -15,8 +15,8 @@ from pathlib import Path
 import msgpack
 import pytest
 
-from baftd.checkpoint.model.metadata import ShardFacts
-from scripts.harness.cluster import PATIENCE, Cluster, Start
+from baftd.checkpoint.model.metadata import ShardMetadata
+from scripts.harness.cluster import DEFAULT_TIMEOUT, Attempt, Cluster
 from scripts.harness.daemon import look_for, wait_until
 from scripts.harness.zygote import Zygote
 from tests.faults import test_cluster_faults, test_ending_faults, test_object_faults
@@ -92,18 +92,18 @@ def kept(cluster: Cluster) -> dict[int, str]:
     for name, node in cluster.nodes.items():
         for path in look_for(node.dirs.shm, "rank-*.copy-?.facts"):
             with suppress(FileNotFoundError):  # the next one comes in
-                shard = ShardFacts.from_record(msgpack.unpackb(path.read_bytes())[0])
+                shard = ShardMetadata.from_record(msgpack.unpackb(path.read_bytes())[0])
                 found[shard.rank] = max(found.get(shard.rank, (0, 0, "")), (shard.token.epoch, shard.step, name))
     return {rank: name for rank, (_, _, name) in found.items()}
 
 
 def wait_copied(cluster: Cluster, node: str, step: int) -> int:
     """Until other nodes have copies of that step or of a later one, as this node knows it; of which one."""
-    wait_until(lambda: cluster.committed(node, tier="peer") >= step, f"copies of step {step}", timeout=PATIENCE)
+    wait_until(lambda: cluster.committed(node, tier="peer") >= step, f"copies of step {step}", timeout=DEFAULT_TIMEOUT)
     return cluster.committed(node, tier="peer")
 
 
-def lose(cluster: Cluster, before: Start, places: list[str], lost: list[str], fault: str, phase: str) -> Row:
+def lose(cluster: Cluster, before: Attempt, places: list[str], lost: list[str], fault: str, phase: str) -> Row:
     """These nodes are gone for good. New ones take their places, in `places` too, and all ranks start again: they go on
     for a while. The step that was restored must be one that was copied before, or a durable one."""
     copied = max(cluster.committed(name, tier="peer") for name in places if cluster[name].daemon.running)
@@ -127,7 +127,9 @@ def test_nodes_die_for_good(node_zygote: Zygote, rows: list[Row]) -> None:
         for fault, count in NODES.items():
             start = cluster.launch(places, steps=FOREVER, pause=0.02, tell=True)
             wait_copied(cluster, places[0], start.resumed() + 1)
-            wait_until(lambda: cluster.committed(places[0], tier="durable") >= 40, "a durable step", timeout=PATIENCE)
+            wait_until(
+                lambda: cluster.committed(places[0], tier="durable") >= 40, "a durable step", timeout=DEFAULT_TIMEOUT
+            )
             keeper = kept(cluster)[0]
             other = next(name for name in places[1:] if name != keeper)
             together = "each other" in fault
@@ -178,13 +180,13 @@ def test_the_node_that_leads_a_start_dies(node_zygote: Zygote) -> None:
         cluster.network.throttle(one, None)
         for number, rank_there in enumerate(second.ranks):
             if places[number] != leader:
-                assert "no node speaks for them any more" in rank_there.wait_for("failed", PATIENCE)["text"]
+                assert "no node speaks for them any more" in rank_there.wait_for("failed", DEFAULT_TIMEOUT)["text"]
         second.kill()
         third = cluster.launch([new if name == leader else name for name in places], steps=first.reached + 20)
         assert third.finish() >= copied
 
 
-def pace(start: Start) -> float:
+def pace(start: Attempt) -> float:
     """Seconds that some steps take."""
     first, since = start.reached, time.monotonic()
     wait_until(lambda: start.reached >= first + HOLD // 2, f"{HOLD // 2} steps after step {first}")

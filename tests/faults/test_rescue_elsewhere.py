@@ -43,7 +43,7 @@ def test_it_is_completed_from_another_node(broken: bool) -> None:
             dead.wait_for("waiting")
             if not broken:
                 cluster["node-c"].daemon.freeze()
-            dead.go_on()
+            dead.proceed()
             assert dead.wait(60) == -signal.SIGKILL
             if broken:
                 sender = nodes[1].daemon
@@ -80,7 +80,7 @@ def test_a_node_whose_daemon_was_away_hears_of_the_death(node_zygote: Zygote) ->
         dead.wait_for("waiting")
         stuck.wait_for("stuck")
         away.kill()
-        dead.go_on()
+        dead.proceed()
         assert dead.wait(60) == -signal.SIGKILL
         wait_until(lambda: "event=death_not_heard" in here.log, lambda: here.log[-2000:])
         away.start()

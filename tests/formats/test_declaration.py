@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from baftd.checkpoint.sharding.layout import Layout
-from baftd.checkpoint.sharding.ranges import whole
+from baftd.checkpoint.sharding.ranges import full_box
 from baftd.errors import LayoutError, UsageError
 from baftd.formats.declaration import parse_declaration
 from baftd.formats.declared_layout import layout_from_declaration
@@ -106,7 +106,7 @@ def test_the_example() -> None:
     odd = layout.tensor("odd")
     assert (odd.kind, odd.itemsize) == ("volatile", 3)
     assert odd.held[2] == (((7, 10), (0, 4)), ((5, 7), (0, 4)))
-    assert layout.tensor("scratch", owner=5).held == {5: (whole((3,)),)}
+    assert layout.tensor("scratch", owner=5).held == {5: (full_box((3,)),)}
     place = layout.place(6)
     assert place is not None
     assert (place.stages, place.coordinates, place.node) == ((1,), {"pp": 1, "dp": 1, "tp": 0}, "node-1")

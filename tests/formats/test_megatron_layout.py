@@ -14,11 +14,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from baftd.checkpoint.planning.assignment import coverage_problem, divide, everyone
+from baftd.checkpoint.planning.assignment import assign_deduplicated, assign_to_all_holders, first_gap
 from baftd.checkpoint.sharding.layout import Layout
 from baftd.checkpoint.sharding.mesh import ParallelDescription
-from baftd.checkpoint.sharding.ranges import Box, whole
-from baftd.cli.plan.sources import whole_numbers
+from baftd.checkpoint.sharding.ranges import Box, full_box
+from baftd.cli.plan.sources import parse_stage_layers
 from baftd.errors import UsageError
 from baftd.formats.megatron import flat_parts, megatron_layout, stage_runs
 from baftd.formats.presets import PRESETS, preset
@@ -114,8 +114,11 @@ def test_presets_hold_every_byte(name: str, words: str) -> None:
     padding = padded * shape.hidden * (1 if shape.tied else 2)
     assert layout.unique_bytes == (shape.elements + padding) * 14
     assert sum(volume_of(layout, tensor.name) for tensor in layout.tensors) == 4 * (shape.elements + padding)
-    for assignment, saved in ((divide(layout), layout.unique_bytes), (everyone(layout), layout.held_bytes)):
-        assert coverage_problem(layout, assignment) == ""
+    for assignment, saved in (
+        (assign_deduplicated(layout), layout.unique_bytes),
+        (assign_to_all_holders(layout), layout.held_bytes),
+    ):
+        assert first_gap(layout, assignment) is None
         assert sum(assignment.loads) == saved
 
 
@@ -229,7 +232,7 @@ def test_experts_lie_on_different_ranks_and_routers_on_all() -> None:
     assert weight.held[0] == (((0, 2), (0, 8), (0, 8)),)
     assert weight.held[3] == (((2, 4), (8, 16), (0, 8)),)
     router = layout.tensor("model.decoder.layers.0.mlp.router.weight")
-    assert all(router.held[rank] == (whole((4, 8)),) for rank in range(4))
+    assert all(router.held[rank] == (full_box((4, 8)),) for rank in range(4))
 
 
 def test_stages_may_differ() -> None:
@@ -268,7 +271,7 @@ def test_the_suggested_stages_are_taken() -> None:
             if layers % stages:
                 with pytest.raises(UsageError) as caught:
                     stage_runs(layers, stages)
-                suggested = whole_numbers(str(caught.value).split("--stage-layers ")[1].removesuffix("."))
+                suggested = parse_stage_layers(str(caught.value).split("--stage-layers ")[1].removesuffix("."))
                 assert sum(map(len, stage_runs(layers, stages, suggested))) == layers
                 assert max(suggested) - min(suggested) == 1
 

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 import pytest
 
 from scripts.harness.daemon import ROOT
-from scripts.harness.namespaces import Place, new_clocks
+from scripts.harness.namespaces import HostNamespaces, new_clocks
 from scripts.harness.network import Network, needs_namespaces
 from scripts.harness.zygote import Forked, Zygote
 
@@ -23,7 +23,7 @@ def forks() -> Iterator[Zygote]:
         yield running
 
 
-def talk(forks: Zygote, place: Place, *arguments: str) -> Forked:
+def talk(forks: Zygote, place: HostNamespaces, *arguments: str) -> Forked:
     return forks.start("tests.harness.hosts_talk", arguments, env={}, cwd=ROOT, stdout=subprocess.PIPE, place=place)
 
 
@@ -38,7 +38,7 @@ def said(process: Forked) -> list[float]:
 
 def test_links_are_cut_and_healed_and_slow(forks: Zygote) -> None:
     with Network(HOSTS) as network:
-        places = {host: Place(network.path(host)) for host in HOSTS}
+        places = {host: HostNamespaces(network.path(host)) for host in HOSTS}
         servers = [talk(forks, places[host], "serve", network.address(host)) for host in HOSTS]
         for server in servers:
             assert server.stdout is not None
@@ -74,7 +74,7 @@ def test_links_are_cut_and_healed_and_slow(forks: Zygote) -> None:
 def test_clocks_are_ahead(forks: Zygote) -> None:
     needs_namespaces()
     clocks = new_clocks(7200)
-    wall, monotonic = said(talk(forks, Place(clocks=clocks.path, wall=3600.0), "clocks"))
+    wall, monotonic = said(talk(forks, HostNamespaces(clocks=clocks.path, wall=3600.0), "clocks"))
     clocks.close()
     assert wall - time.time() == pytest.approx(3600, abs=30)
     assert monotonic - time.monotonic() == pytest.approx(7200, abs=30)

@@ -5,7 +5,7 @@ import errno
 import pytest
 
 from baftd.storage.io.file_ops import OsFiles
-from baftd.storage.io.mkdir import make_job
+from baftd.storage.io.mkdir import make_job_directory
 
 
 class RootFails(OsFiles):
@@ -21,7 +21,7 @@ class RootFails(OsFiles):
 def test_only_unsupported_sync_of_an_ancestor_is_tolerated(tmp_path, code):
     files = RootFails()
     with pytest.raises(OSError, match="cannot sync"):
-        make_job(files, str(tmp_path), "job")
+        make_job_directory(files, str(tmp_path), "job")
     files.code = code
-    make_job(files, str(tmp_path), "job")
+    make_job_directory(files, str(tmp_path), "job")
     assert (tmp_path / "job").is_dir()

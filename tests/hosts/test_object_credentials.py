@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from baftd.errors import Degraded, UsageError
-from baftd.storage.objectstore.client import ObjectStoreAt
+from baftd.storage.objectstore.client import ObjectStoreClient
 from baftd.storage.objectstore.multipart_gc import S3Uploads
 from tests.support.object_server import ObjectServer
 
@@ -69,8 +69,8 @@ def server(object_process: ObjectServer, tmp_path: Path, monkeypatch: pytest.Mon
 
 
 def test_open_store_picks_up_a_renewed_token(server: TokenServer, tmp_path: Path) -> None:
-    store = ObjectStoreAt(URL, endpoint=server.endpoint, clock=time.monotonic)
-    uploads = S3Uploads.of(URL, server.endpoint)
+    store = ObjectStoreClient(URL, endpoint=server.endpoint, clock=time.monotonic)
+    uploads = S3Uploads.for_url(URL, server.endpoint)
     assert uploads is not None
     store.put("small", b"x")
     obstore.put(store.bulk, "shard", b"x")
@@ -83,12 +83,12 @@ def test_open_store_picks_up_a_renewed_token(server: TokenServer, tmp_path: Path
         time.sleep(CACHE_SECONDS)
         assert store.create("small", b"x")
         assert obstore.put(store.bulk, "shard", b"x")["e_tag"] == '"1"'
-        assert uploads.below("job/") == []
+        assert uploads.list_pending("job/") == []
         (tmp_path / "credentials").write_text("")
 
 
 def test_obstore_that_ignores_the_prefix_is_refused(server: TokenServer, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(obstore, "__version__", "0.9.0")
     with pytest.raises(UsageError, match=r"ignores the prefix.*pip install"):
-        ObjectStoreAt(URL, endpoint=server.endpoint, clock=time.monotonic)
-    assert ObjectStoreAt("s3://bucket", endpoint=server.endpoint, clock=time.monotonic).create("small", b"x")
+        ObjectStoreClient(URL, endpoint=server.endpoint, clock=time.monotonic)
+    assert ObjectStoreClient("s3://bucket", endpoint=server.endpoint, clock=time.monotonic).create("small", b"x")

@@ -7,13 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from baftd.cli.plan.sources import _shapes, layout_file
+from baftd.capacity.sources import layout_file, read_shapes
 from baftd.coordination.redis_link import Address
 from baftd.errors import BaftError, UsageError
 from baftd.formats.mindspore_strategy import parse_strategy
 from baftd.formats.step_trace import parse_step_trace
 from baftd.settings import load_settings
-from baftd.storage.objectstore.credentials import Keys, find_keys, find_region
+from baftd.storage.objectstore.credentials import AccessKeys, find_keys, find_region
 from baftd.wire.keys import load_keys, read_allowed
 from scripts.harness.daemon import ROOT
 
@@ -29,7 +29,7 @@ FILES: dict[str, tuple[str, Callable[[Path], object]]] = {
         '{"world": 2, "order": ["dp"], "axes": {"dp": 2},\n"tensors": [{"name": "b", "shape": [8], "dtype": "F16"}]}\n',
         lambda path: layout_file(path).layout.encode(),
     ),
-    "shapes.json": ('{\n"bias": [8]\n}\n', _shapes),
+    "shapes.json": ('{\n"bias": [8]\n}\n', read_shapes),
     "strategy.json": (
         (ROOT / "tests/data/mindspore/dp1mp4_manual_json/strategy_0.json").read_text(),
         lambda path: parse_strategy(path.read_bytes(), path.name),
@@ -101,7 +101,7 @@ def test_invisible_space_is_named(tmp_path: Path, name: str) -> None:
 
 def test_aws_values_with_quotes_and_comments(tmp_path: Path) -> None:
     data = b'[default]\naws_access_key_id = "A"  # staging\naws_secret_access_key = #b;c"\n'
-    assert read(tmp_path / "credentials", data) == Keys("A", '#b;c"')
+    assert read(tmp_path / "credentials", data) == AccessKeys("A", '#b;c"')
 
 
 def test_profile_with_title_rows_and_uppercase_header(tmp_path: Path) -> None:

@@ -16,7 +16,7 @@ import pytest
 
 from baftd.errors import FormatError, JobNameError, NoRoom, UsageError
 from baftd.memory import acl
-from baftd.memory.arena import ArenaRoot, Claim, JobArena, SlotRef, sweep
+from baftd.memory.arena import ArenaRoot, JobArena, JobLiveness, SlotRef, sweep
 from tests.support.tmpfs import as_user, shm_directory, small_tmpfs
 
 MIB = 1 << 20
@@ -112,7 +112,7 @@ def test_a_directory_that_is_not_ours_alone_is_refused() -> None:
             with pytest.raises(UsageError, match="not a directory"):
                 refuse()
         with pytest.raises(UsageError, match="not a directory"):
-            sweep(root, claim=lambda _: Claim.FINISHED, retention=0, now=0)
+            sweep(root, get_liveness=lambda _: JobLiveness.FINISHED, retention=0, now=0)
         os.unlink(root.path)
         Path(root.path).write_bytes(b"")
         with pytest.raises(UsageError, match="not a directory"):
@@ -144,18 +144,18 @@ def test_no_room_for_a_slot_leaves_nothing(tmp_path: Path) -> None:
 
 
 def test_the_incarnation_lives_and_dies_with_the_memory(root: ArenaRoot) -> None:
-    assert root.incarnation() == ""
-    root.set_incarnation("ab" * 16)
-    root.set_incarnation("cd" * 16)
-    assert ArenaRoot(root.shm_dir).incarnation() == "cd" * 16
+    assert root.instance_id() == ""
+    root.set_instance_id("ab" * 16)
+    root.set_instance_id("cd" * 16)
+    assert ArenaRoot(root.shm_dir).instance_id() == "cd" * 16
     filled(root, "gpt")
     assert root.remove_if_empty() is False
-    assert root.incarnation() == "cd" * 16
+    assert root.instance_id() == "cd" * 16
     assert root.job("gpt").remove() == []
     assert root.remove_if_empty() is True
     assert not os.path.exists(root.path)
     assert root.remove_if_empty() is True
-    assert root.incarnation() == ""
+    assert root.instance_id() == ""
 
 
 def test_removing_keeps_what_is_not_ours(root: ArenaRoot) -> None:
@@ -191,14 +191,14 @@ def test_a_removed_slot_stays_under_those_who_map_it(root: ArenaRoot) -> None:
 def test_sweep_removes_what_no_job_wants(root: ArenaRoot) -> None:
     now = 1e9
     claims = {
-        "live": Claim.LIVE, "done": Claim.FINISHED, "old": Claim.UNFINISHED, "young": Claim.UNFINISHED,
-        "lost": Claim.UNKNOWN,
+        "live": JobLiveness.LIVE, "done": JobLiveness.FINISHED, "old": JobLiveness.UNFINISHED, "young": JobLiveness.UNFINISHED,
+        "lost": JobLiveness.UNKNOWN,
     }  # fmt: skip
     for name, age in (("live", 1e6), ("done", 0), ("old", 25 * HOUR), ("young", 23 * HOUR), ("lost", 1)):
         filled(root, name, age=age)
-    planned = sweep(root, claim=claims.__getitem__, retention=24 * HOUR, now=now, dry_run=True)
+    planned = sweep(root, get_liveness=claims.__getitem__, retention=24 * HOUR, now=now, dry_run=True)
     assert root.jobs() == sorted(claims)
-    done = sweep(root, claim=claims.__getitem__, retention=24 * HOUR, now=now)
+    done = sweep(root, get_liveness=claims.__getitem__, retention=24 * HOUR, now=now)
     assert done == planned
     assert [(swept.job, swept.reason) for swept in done] == [
         ("done", "the job has finished"),
@@ -211,16 +211,18 @@ def test_sweep_removes_what_no_job_wants(root: ArenaRoot) -> None:
 def test_sweep_leaves_what_a_living_process_holds(root: ArenaRoot) -> None:
     arena = filled(root, "gpt", age=1e6)
     with lock_held(arena.lock_path(0)) as pid:
-        assert arena.holders() == {0: pid}
-        assert sweep(root, claim=lambda _: Claim.FINISHED, retention=0, now=1e9) == []
-    assert arena.holders() == {}
-    assert [one.job for one in sweep(root, claim=lambda _: Claim.FINISHED, retention=0, now=1e9)] == ["gpt"]
+        assert arena.lock_holders() == {0: pid}
+        assert sweep(root, get_liveness=lambda _: JobLiveness.FINISHED, retention=0, now=1e9) == []
+    assert arena.lock_holders() == {}
+    assert [one.job for one in sweep(root, get_liveness=lambda _: JobLiveness.FINISHED, retention=0, now=1e9)] == [
+        "gpt"
+    ]
 
 
 def test_sweep_says_what_stays(root: ArenaRoot) -> None:
     arena = filled(root, "gpt")
     Path(arena.path, "notes.txt").write_text("mine")
-    (swept,) = sweep(root, claim=lambda _: Claim.FINISHED, retention=0, now=1e9)
+    (swept,) = sweep(root, get_liveness=lambda _: JobLiveness.FINISHED, retention=0, now=1e9)
     assert "kept 1 files that baftd did not create" in swept.reason
     assert os.listdir(arena.path) == ["notes.txt"]
 

@@ -10,7 +10,7 @@ import pytest
 
 from baftd.memory import freeing, preflight
 from baftd.memory.arena import ArenaRoot
-from baftd.memory.copy_files import CopyFiles
+from baftd.memory.copy_files import ReplicaFiles
 
 SIZE = 3 << 20
 
@@ -18,7 +18,7 @@ SIZE = 3 << 20
 def test_who_removes_a_large_slot_does_not_stand_still_until_its_memory_is_free(
     shm_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(freeing, "LARGE", SIZE)
+    monkeypatch.setattr(freeing, "BACKGROUND_FREE_BYTES", SIZE)
     go_on = threading.Event()
     busy = threading.Thread(target=go_on.wait, args=(20,))  # with the memory of a file that was removed before
     busy.start()
@@ -26,13 +26,13 @@ def test_who_removes_a_large_slot_does_not_stand_still_until_its_memory_is_free(
     arena = ArenaRoot(shm_path).job("gpt")
     arena.create()
     arena.create_slot(0, 0, SIZE).close()
-    os.close(CopyFiles(arena).begin(1, 0, SIZE, reuse=False))
-    with open(arena.copy_path(1, 0), "wb") as file:
+    os.close(ReplicaFiles(arena).begin(1, 0, SIZE, reuse=False))
+    with open(arena.replica_path(1, 0), "wb") as file:
         file.write(bytes(SIZE))
     arena.remove_slot(0, 0)
-    CopyFiles(arena).remove(1, 0)
+    ReplicaFiles(arena).remove(1, 0)
     assert not arena.slots()
-    assert not arena.copies()
+    assert not arena.replicas()
     assert busy.is_alive()  # nobody has waited for it
     go_on.set()
     preflight.read(shm_path)

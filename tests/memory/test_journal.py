@@ -145,14 +145,14 @@ def test_it_asks_to_be_rewritten_past_its_limit_and_not_again_at_once(path: Path
     with journal:
         big = {"x": "y" * (1 << 20)}
         for _ in range(4):
-            assert not journal.wants_rewrite
+            assert not journal.needs_rewrite
             journal.append(big)
-        assert journal.wants_rewrite
+        assert journal.needs_rewrite
         journal.rewrite([big] * 5)  # what matters is itself larger than the limit
-        assert not journal.wants_rewrite
+        assert not journal.needs_rewrite
         for _ in range(6):
             journal.append(big)
-        assert journal.wants_rewrite
+        assert journal.needs_rewrite
         journal.rewrite([{"a": 1}])
         assert journal.size < 100
         journal.append({"b": 2})

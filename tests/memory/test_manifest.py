@@ -9,8 +9,15 @@ from pathlib import Path
 
 import pytest
 
-from baftd.checkpoint.model.ids import CheckpointId, Token
-from baftd.checkpoint.model.metadata import EpochFacts, Held, ShardFacts, Source, Tier, newer_incarnation
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken
+from baftd.checkpoint.model.metadata import (
+    EpochMetadata,
+    ShardAddress,
+    ShardMetadata,
+    StoredShard,
+    TierName,
+    is_newer_incarnation,
+)
 from baftd.checkpoint.serialization.framing import encode_record
 from baftd.errors import FormatError, UsageError
 from baftd.memory import journal as journal_module
@@ -19,13 +26,13 @@ from baftd.memory.manifest import NodeManifest, node_identity
 from tests.support.tmpfs import shm_directory
 
 LIFE, NEXT_LIFE = "1" * 32, "2" * 32
-TOKENS = {epoch: Token(epoch, f"{epoch:032x}") for epoch in range(1, 5)}
+TOKENS = {epoch: FencingToken(epoch, f"{epoch:032x}") for epoch in range(1, 5)}
 
 
-def held(step: int, *, rank: int = 0, epoch: int = 1, tier: Tier = "durable", **place: object) -> Held:
+def held(step: int, *, rank: int = 0, epoch: int = 1, tier: TierName = "durable", **place: object) -> StoredShard:
     replicas = ((b"k", b"v"),)
-    facts = ShardFacts(TOKENS[epoch], rank, 4, step, step - 1, b"t" * 16, b"r" * 16, 5000, 10, b"d" * 32, replicas)
-    return Held(facts, Source(tier, "node-a", {"path": f"/x/{step}", **place}))
+    facts = ShardMetadata(TOKENS[epoch], rank, 4, step, step - 1, b"t" * 16, b"r" * 16, 5000, 10, b"d" * 32, replicas)
+    return StoredShard(facts, ShardAddress(tier, "node-a", {"path": f"/x/{step}", **place}))
 
 
 SHARD = held(3).shard.to_record()
@@ -46,7 +53,7 @@ def reopened(path: Path) -> NodeManifest:
 def test_everything_comes_back(path: Path) -> None:
     manifest = reopened(path)
     assert manifest.inventory("node-a", LIFE).shards == ()
-    epochs = [EpochFacts(TOKENS[1], 4, None), EpochFacts(TOKENS[2], 4, CheckpointId(1, 5))]
+    epochs = [EpochMetadata(TOKENS[1], 4, None), EpochMetadata(TOKENS[2], 4, CheckpointId(1, 5))]
     for epoch in (*epochs, epochs[0]):
         manifest.begin_epoch(epoch)
     shards = [held(5), held(7, slot=3), held(7, rank=1), held(6, epoch=2), held(9, tier="memory")]
@@ -115,13 +122,13 @@ def test_shards_in_memory_do_not_survive_the_memory(path: Path) -> None:
 
 def test_an_epoch_of_two_incarnations_is_a_conflict_that_is_not_written(path: Path) -> None:
     manifest = reopened(path)
-    manifest.begin_epoch(EpochFacts(TOKENS[1], 4, None))
+    manifest.begin_epoch(EpochMetadata(TOKENS[1], 4, None))
     with pytest.raises(FormatError, match="epoch 1 belongs to attempt"):
-        manifest.begin_epoch(EpochFacts(Token(1, "f" * 32), 4, None))
-    manifest.begin_epoch(EpochFacts(TOKENS[1], 4, CheckpointId(1, 3)))  # the same epoch, planned again
+        manifest.begin_epoch(EpochMetadata(FencingToken(1, "f" * 32), 4, None))
+    manifest.begin_epoch(EpochMetadata(TOKENS[1], 4, CheckpointId(1, 3)))  # the same epoch, planned again
     manifest.close()
     manifest = reopened(path)
-    assert manifest.epochs == {1: EpochFacts(TOKENS[1], 4, CheckpointId(1, 3))}
+    assert manifest.epochs == {1: EpochMetadata(TOKENS[1], 4, CheckpointId(1, 3))}
     manifest.close()
 
 
@@ -143,7 +150,7 @@ def test_the_highest_step_is_kept_without_a_sync_each_step(path: Path) -> None:
 def test_a_long_manifest_is_rewritten(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(journal_module, "REWRITE_BYTES", 20_000)
     manifest = reopened(path)
-    manifest.begin_epoch(EpochFacts(TOKENS[1], 4, None))
+    manifest.begin_epoch(EpochMetadata(TOKENS[1], 4, None))
     manifest.quarantine(CheckpointId(1, 2), "bad")
     for step in range(500):
         manifest.hold(held(step), LIFE)
@@ -180,7 +187,7 @@ def test_a_long_manifest_is_rewritten(path: Path, monkeypatch: pytest.MonkeyPatc
 )
 def test_a_record_that_makes_no_sense_is_named_and_the_rest_counts(path: Path, record: dict[str, object]) -> None:
     manifest = reopened(path)
-    manifest.begin_epoch(EpochFacts(TOKENS[1], 4, None))
+    manifest.begin_epoch(EpochMetadata(TOKENS[1], 4, None))
     manifest.close()
     with path.open("ab") as file:
         file.write(encode_record(record))
@@ -227,7 +234,7 @@ def test_a_node_keeps_its_incarnation_as_long_as_its_memory(tmp_path: Path, root
     root.create()
     second, new = node_identity(tmp_path, "node-a", root, lambda: 7)
     assert new
-    assert newer_incarnation(second, first)
+    assert is_newer_incarnation(second, first)
     assert node_identity(tmp_path, "node-a", root, lambda: 8) == (second, False)
     assert sorted(os.listdir(tmp_path)) == ["node.json"]
 
@@ -241,13 +248,13 @@ def test_a_node_that_lost_its_state_keeps_its_memory(tmp_path: Path, root: Arena
 
 def test_memory_of_an_older_life_is_a_new_one(tmp_path: Path, root: ArenaRoot) -> None:
     first, _ = node_identity(tmp_path, "node-a", root, lambda: 5)
-    root.set_incarnation("")
+    root.set_instance_id("")
     second, new = node_identity(tmp_path, "node-a", root, lambda: 6)
     assert new
-    root.set_incarnation(first)  # somebody brought the old files back
+    root.set_instance_id(first)  # somebody brought the old files back
     third, new = node_identity(tmp_path, "node-a", root, lambda: 7)
     assert new
-    assert newer_incarnation(third, second)
+    assert is_newer_incarnation(third, second)
 
 
 def test_a_daemon_killed_between_the_two_files(
@@ -261,12 +268,12 @@ def test_a_daemon_killed_between_the_two_files(
         raise KeyboardInterrupt
 
     with monkeypatch.context() as patch:
-        patch.setattr(root, "set_incarnation", killed)
+        patch.setattr(root, "set_instance_id", killed)
         with pytest.raises(KeyboardInterrupt):
             node_identity(tmp_path, "node-a", root, lambda: 6)
     third, new = node_identity(tmp_path, "node-a", root, lambda: 7)
     assert new
-    assert newer_incarnation(third, first)
+    assert is_newer_incarnation(third, first)
 
 
 @pytest.mark.parametrize(

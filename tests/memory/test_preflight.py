@@ -9,16 +9,16 @@ from pathlib import Path
 import pytest
 
 from baftd.errors import NoRoom
-from baftd.memory.preflight import CgroupLimit, Readings, Sum, check, read
+from baftd.memory.preflight import CgroupLimit, MemoryLimits, MemoryRequest, check, read
 from tests.support.tmpfs import small_tmpfs
 
 GIB = 1 << 30
 MIB = 1 << 20
 
-ROOMY = Readings("/dev/shm", 64 * GIB, 60 * GIB, "tmpfs", 128 * GIB, 100 * GIB)
+ROOMY = MemoryLimits("/dev/shm", 64 * GIB, 60 * GIB, "tmpfs", 128 * GIB, 100 * GIB)
 
 
-def refusal(readings: Readings, **asked: int) -> str:
+def refusal(readings: MemoryLimits, **asked: int) -> str:
     with pytest.raises(NoRoom) as caught:
         check("/dev/shm", readings=readings, **asked)
     return str(caught.value)
@@ -41,7 +41,7 @@ def test_the_sum_is_written_out() -> None:
     assert "file system /dev/shm, 64.0 GiB total: 60.0 GiB available" in message
     assert "mount -o remount,size=68g /dev/shm" in message
     assert "host memory" not in message
-    assert str(Sum(5 * MIB)) == "own slots 5.00 MiB"
+    assert str(MemoryRequest(5 * MIB)) == "own slots 5.00 MiB"
 
 
 def test_both_generations_are_in_the_sum() -> None:
@@ -146,7 +146,7 @@ def put(directory: Path, **files: str) -> None:
         (directory / name.replace("__", ".")).write_text(text)
 
 
-def reading(machine: Path) -> Readings:
+def reading(machine: Path) -> MemoryLimits:
     return read(machine, proc=str(machine / "proc"), cgroup=str(machine / "cgroup"))
 
 

@@ -102,7 +102,7 @@ def test_a_process_that_proc_hides_is_not_taken_for_dead(monkeypatch: pytest.Mon
             ProcessHandle.open(pid, 5)
         watched = watch(pid, 5, lock_path=None, clock=lambda: 0.0, timeout=1)
         assert watched is not None
-        assert watched.how == "heartbeat"
+        assert watched.method == "heartbeat"
         os.kill(pid, signal.SIGKILL)
         os.waitpid(pid, 0)
         assert ProcessHandle.open(pid, 5) is None
@@ -270,7 +270,7 @@ def test_the_best_watch_is_taken(lock_path: Path) -> None:
         (watch(0, 7, lock_path=None, clock=clock, timeout=1), "heartbeat"),
     ):
         assert made is not None
-        assert made.how == how
+        assert made.method == how
         assert made.alive()
         assert (made.fileno() >= 0) == (how == "pidfd")
         made.beat()

@@ -19,9 +19,9 @@ import numpy as np
 import pytest
 import xxhash
 
-from baftd.checkpoint.model.ids import Token
+from baftd.checkpoint.model.ids import FencingToken
 from baftd.checkpoint.model.slot_state import SlotState
-from baftd.checkpoint.serialization.shard import Chunk
+from baftd.checkpoint.serialization.shard import ShardChunk
 from baftd.errors import FormatError, NoRoom, UsageError
 from baftd.memory import slot_file
 from baftd.memory.header import NO_DIGEST, SlotHeader
@@ -45,7 +45,18 @@ def slot(shm: Path) -> Iterator[SlotFile]:
 
 def header(generation: int, state: SlotState = SlotState.SEALED, **changes: object) -> SlotHeader:
     made = SlotHeader(
-        state, generation, Token(1, "ab" * 16), "gpt", 0, 2, 10 * generation, generation, 5000, 10, b"t" * 16, NO_DIGEST
+        state,
+        generation,
+        FencingToken(1, "ab" * 16),
+        "gpt",
+        0,
+        2,
+        10 * generation,
+        generation,
+        5000,
+        10,
+        b"t" * 16,
+        NO_DIGEST,
     )
     return replace(made, **changes)  # type: ignore[arg-type]
 
@@ -279,7 +290,7 @@ def test_a_truncated_slot_is_an_error_not_a_signal(shm: Path) -> None:
         with pytest.raises(FormatError, match=r"before byte .*: it was truncated"):
             slot.pread(0, 2 * MIB)
         with pytest.raises(FormatError, match=r"before byte .*: it was truncated"):
-            slot.digest_chunks([Chunk(0, MIB // 2), Chunk(MIB, MIB // 2)])
+            slot.digest_chunks([ShardChunk(0, MIB // 2), ShardChunk(MIB, MIB // 2)])
         with pytest.raises(FormatError, match="SIGBUS"):
             slot.image()
         os.truncate(shm / "slot", 0)
@@ -304,7 +315,7 @@ def test_truncated_under_the_daemons_prefault(shm: Path) -> None:
 def test_digests_are_those_of_the_chunks(slot: SlotFile) -> None:
     content = np.random.default_rng(1).integers(0, 256, slot.capacity, dtype=np.uint8)
     slot.pwrite(content.tobytes(), 0)
-    chunks = [Chunk(0, 4096), Chunk(4096, MIB), Chunk(4096 + MIB, 17), Chunk(slot.capacity - 1, 1)]
+    chunks = [ShardChunk(0, 4096), ShardChunk(4096, MIB), ShardChunk(4096 + MIB, 17), ShardChunk(slot.capacity - 1, 1)]
     expected = b"".join(xxhash.xxh3_128_digest(content[o : o + n].tobytes()) for o, n in chunks)
     assert slot.digest_chunks(chunks) == expected
     answers = iter([False, False, True])

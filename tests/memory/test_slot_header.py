@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from baftd.checkpoint.model.ids import CheckpointId, Token
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.model.slot_state import SlotState
 from baftd.errors import FormatError, UsageError
 from baftd.memory.header import (
@@ -27,7 +27,7 @@ headers = st.builds(
     SlotHeader,
     state=st.sampled_from([SlotState.FILLING, SlotState.SEALED, SlotState.VERIFIED]),
     generation=st.integers(0, 2**56 - 1),
-    token=st.builds(Token, st.integers(1, 2**63), st.binary(min_size=16, max_size=16).map(bytes.hex)),
+    token=st.builds(FencingToken, st.integers(1, 2**63), st.binary(min_size=16, max_size=16).map(bytes.hex)),
     job=st.from_regex(r"[A-Za-z0-9][A-Za-z0-9_-]{0,63}", fullmatch=True),
     rank=st.integers(0, 9),
     world=st.integers(10, 2**20),
@@ -42,7 +42,7 @@ headers = st.builds(
 )
 
 HEADER = SlotHeader(
-    SlotState.SEALED, 7, Token(3, "ab" * 16), "gpt", 1, 4, 100, 99, 12345, 100, b"t" * 16, b"r" * 16, 321, 55
+    SlotState.SEALED, 7, FencingToken(3, "ab" * 16), "gpt", 1, 4, 100, 99, 12345, 100, b"t" * 16, b"r" * 16, 321, 55
 )
 
 

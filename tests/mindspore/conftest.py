@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.support.fakes.device import built
+from tests.support.fakes.device import build_library
 from tests.support.rank_launch import Launcher
 
 
@@ -30,4 +30,4 @@ def launcher() -> Iterator[Launcher]:
 @pytest.fixture(scope="session")
 def library(tmp_path_factory: pytest.TempPathFactory) -> str:
     """Build the fake runtime library from `fake_device.c`."""
-    return built(tmp_path_factory.mktemp("device"))
+    return build_library(tmp_path_factory.mktemp("device"))

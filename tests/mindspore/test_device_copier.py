@@ -14,18 +14,18 @@ import pytest
 from baft_client.windows.tracker import NO_LIMIT
 from baft_mindspore import _device
 from baftd.errors import Degraded
-from tests.support.fakes.device import FACES, PIECE, SIZES, TOTAL, Model, used_rightly
+from tests.support.fakes.device import BACKENDS, PIECE, SIZES, TOTAL, Model, check_runtime_usage
 
 SEEDS = range(8)
 
 
-@pytest.fixture(params=FACES)
+@pytest.fixture(params=BACKENDS)
 def models(request: pytest.FixtureRequest, library: str) -> Iterator[Model]:
     """A model on a device of each kind, with each of several orders."""
 
     def each() -> Iterator[Model]:
         for seed in SEEDS:
-            with used_rightly(Model(library, seed, request.param)) as made:
+            with check_runtime_usage(Model(library, seed, request.param)) as made:
                 made.copier.slots(made.slots)
                 yield made
 
@@ -44,10 +44,10 @@ def test_the_slots_hold_the_state_of_the_boundary(models: Iterator[Model], gated
             model.copier.rest()
             model.update()
             assert model.copier.flush(10.0)
-            assert model.found() == expected
+            assert model.slot_contents() == expected
             assert model.copier.check() is None
             assert model.state() != expected
-            assert model.found() == expected
+            assert model.slot_contents() == expected
 
 
 @pytest.mark.parametrize("gated", [False, True])
@@ -66,7 +66,7 @@ def test_without_a_handle_of_the_framework_s_stream_the_host_waits(models: Itera
             assert model.copier.check() is None
             model.update()
             model.device.drain()
-            assert model.found() == expected
+            assert model.slot_contents() == expected
 
 
 def test_windows_take_their_budget_after_the_operation_and_the_fence_the_rest(models: Iterator[Model]) -> None:
@@ -113,7 +113,7 @@ def test_once_gaps_are_known_each_takes_its_share(models: Iterator[Model]) -> No
                 model.copier.passed(ordinal)
                 model.device.drain()
             assert model.copier.flush(10.0)
-            assert model.found() == expected
+            assert model.slot_contents() == expected
         assert sum(shares) == TOTAL, "nothing is left for the fence"
         assert shares[0] == max(shares) > TOTAL / 3
         assert shares[0] > shares[2] + PIECE, "by their length"
@@ -136,12 +136,12 @@ def test_a_cancelled_copy_touches_no_slot_afterwards(models: Iterator[Model]) ->
             model.forward()
             model.window(0, 8192)
             model.copier.cancel()
-            before = model.found()
+            before = model.slot_contents()
             model.copier.anchor(1, NO_LIMIT)
             model.copier.rest()
             model.update()
             model.device.drain()
-            assert model.found() == before
+            assert model.slot_contents() == before
             assert model.copier.check() is None
 
 
@@ -168,7 +168,7 @@ def test_a_missing_wait_would_be_seen(library: str, monkeypatch: pytest.MonkeyPa
         model.copier.rest()
         model.update()
         model.device.drain()
-        return model.found() != expected or model.device.fake.fake_early() > 0
+        return model.slot_contents() != expected or model.device.fake.fake_early() > 0
 
     seeds = range(40)
     assert not any(torn(seed, "") for seed in seeds)
@@ -182,7 +182,9 @@ def test_a_missing_wait_would_be_seen(library: str, monkeypatch: pytest.MonkeyPa
 @pytest.mark.parametrize("gated", [False, True])
 def test_into_memory_that_is_not_locked_all_is_copied_at_the_fence(library: str, gated: bool) -> None:
     for seed in SEEDS:
-        with used_rightly(Model(library, seed, "ascend", kernel="5.10.0-216.0.0.115.oe2203sp4.aarch64")) as model:
+        with check_runtime_usage(
+            Model(library, seed, "ascend", kernel="5.10.0-216.0.0.115.oe2203sp4.aarch64")
+        ) as model:
             model.copier.slots(model.slots)
             for _ in range(2):
                 expected = model.state()
@@ -195,12 +197,12 @@ def test_into_memory_that_is_not_locked_all_is_copied_at_the_fence(library: str,
                 assert model.copier.check() is None
                 model.update()
                 model.device.drain()
-                assert model.found() == expected
+                assert model.slot_contents() == expected
 
 
 def test_there_the_deadline_is_watched_between_blocks(library: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_device, "BLOCK", 1)
-    with used_rightly(Model(library, 0, "ascend", kernel="5.10", clock=count().__next__)) as model:
+    monkeypatch.setattr(_device, "PIECES_PER_BLOCK", 1)
+    with check_runtime_usage(Model(library, 0, "ascend", kernel="5.10", clock=count().__next__)) as model:
         model.copier.slots(model.slots)
         model.copier.start(model.jobs)
         assert not model.copier.flush(3.0)
@@ -226,15 +228,15 @@ def snapshot(model: Model) -> bool:
         expected = [tensor.raw for tensor in model.tensors[:-1]]
     if not sealed:
         model.copier.cancel()
-    found = model.found()
+    found = model.slot_contents()
     assert not sealed or found[:-1] == expected
     model.update()
     model.device.drain()
-    assert model.found() == found or model.copier.lost, "nothing touches a slot any more"
+    assert model.slot_contents() == found or model.copier.lost_reason, "nothing touches a slot any more"
     return sealed
 
 
-@pytest.mark.parametrize("face", FACES)
+@pytest.mark.parametrize("face", BACKENDS)
 def test_any_call_may_fail_once(library: str, face: str) -> None:
     """What a device refuses costs one snapshot at most, and raises only where the session catches it. No slot is sealed
     that does not hold the state, or that is written to later."""
@@ -247,14 +249,14 @@ def test_any_call_may_fail_once(library: str, face: str) -> None:
         if not model.device.failed:
             break
         assert outcomes.count(False) <= 1
-        assert not model.copier.lost
+        assert not model.copier.lost_reason
         torn += outcomes.count(False)
     assert outcomes == [True, True, True]
     assert call > 150
     assert 50 < torn < call
 
 
-@pytest.mark.parametrize("face", FACES)
+@pytest.mark.parametrize("face", BACKENDS)
 def test_whatever_fails_nothing_is_given_back_that_is_in_use(library: str, face: str) -> None:
     for call in count():
         model = Model(library, call, face)
@@ -271,7 +273,7 @@ def test_whatever_fails_nothing_is_given_back_that_is_in_use(library: str, face:
     assert call > 50
 
 
-@pytest.mark.parametrize("face", FACES)
+@pytest.mark.parametrize("face", BACKENDS)
 def test_from_any_call_on_the_device_may_refuse_everything(library: str, face: str) -> None:
     """Then nobody knows what it still writes, and no snapshot is sealed any more."""
     lost = 0
@@ -283,17 +285,17 @@ def test_from_any_call_on_the_device_may_refuse_everything(library: str, face: s
         if not model.device.failed:
             break
         assert outcomes == sorted(outcomes, reverse=True)
-        lost += bool(model.copier.lost)
+        lost += bool(model.copier.lost_reason)
     assert outcomes == [True, True, True]
     assert lost > 10
 
 
-@pytest.mark.parametrize("face", FACES)
+@pytest.mark.parametrize("face", BACKENDS)
 def test_a_device_that_stands_still_is_given_up_in_time(
     library: str, face: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     now = [0.0]
-    monkeypatch.setattr(_device, "PATIENCE", 0.01)  # the runtimes wait by their own clocks
+    monkeypatch.setattr(_device, "COPY_TIMEOUT", 0.01)  # the runtimes wait by their own clocks
     model = Model(library, 0, face, clock=lambda: now[0])
     monkeypatch.setattr(model.copier, "_pause", lambda seconds: now.__setitem__(0, now[0] + 0.001))
     model.copier.slots(model.slots)
@@ -302,7 +304,7 @@ def test_a_device_that_stands_still_is_given_up_in_time(
     assert not model.copier.flush(2.0)
     assert now[0] == pytest.approx(2.0, abs=0.01)
     model.copier.cancel()
-    assert "did not finish its copies" in model.copier.lost
+    assert "did not finish its copies" in model.copier.lost_reason
     assert model.device.fake.fake_last_error() == 0
     held = model.device.fake.fake_held()
     model.copier.slots([])

@@ -13,7 +13,7 @@ import pytest
 from baft_mindspore._ascend import AscendRuntime
 from baft_mindspore._gpu import CudaRuntime
 from baftd.errors import Degraded
-from tests.support.fakes.device import FACES, Model, built, used_rightly
+from tests.support.fakes.device import BACKENDS, Model, build_library, check_runtime_usage
 
 ORDER = [
     "stream", "allocate",
@@ -46,9 +46,9 @@ def in_words(calls: list[str]) -> list[str]:
     return [word if number == 1 or word == "passed" else f"{word}*{number}" for word, number in rows]
 
 
-@pytest.mark.parametrize("face", FACES)
+@pytest.mark.parametrize("face", BACKENDS)
 def test_the_calls_of_a_snapshot_in_their_order(library: str, face: str) -> None:
-    with used_rightly(Model(library, 0, face)) as model:
+    with check_runtime_usage(Model(library, 0, face)) as model:
         model.copier.slots(model.slots)
         before = len(model.device.calls())
         model.copier.start(model.jobs, gated=True)
@@ -57,10 +57,10 @@ def test_the_calls_of_a_snapshot_in_their_order(library: str, face: str) -> None
         assert in_words(model.device.calls()[before:]) == ORDER
 
 
-@pytest.mark.parametrize("face", FACES)
+@pytest.mark.parametrize("face", BACKENDS)
 def test_saved_bytes_come_back_into_the_tensors(library: str, face: str) -> None:
     for seed in range(8):
-        with used_rightly(Model(library, seed, face)) as model:
+        with check_runtime_usage(Model(library, seed, face)) as model:
             saved = [bytes([seed + 1]) * len(tensor) for tensor in model.tensors]
             memories = [ctypes.create_string_buffer(each, len(each)) for each in saved]
             ranges = [
@@ -112,7 +112,7 @@ def test_a_refusal_is_one_sentence_and_what_to_do(library: str, what: str) -> No
 
 
 def test_an_older_cann_copies_at_the_fence(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    with used_rightly(Model(built(tmp_path, "-DOLD_CANN"), 0, "ascend")) as model:
+    with check_runtime_usage(Model(build_library(tmp_path, "-DOLD_CANN"), 0, "ascend")) as model:
         model.copier.slots(model.slots)
         said = [str(record.msg) for record in caplog.records]
         assert len(said) == 1
@@ -120,13 +120,13 @@ def test_an_older_cann_copies_at_the_fence(tmp_path: Path, caplog: pytest.LogCap
         expected = model.state()
         model.copier.start(model.jobs, gated=True)
         assert model.copier.flush(10.0)
-        assert model.found() == expected
+        assert model.slot_contents() == expected
 
 
-@pytest.mark.parametrize("face", FACES)
+@pytest.mark.parametrize("face", BACKENDS)
 def test_threads_without_the_device_may_call(library: str, face: str) -> None:
     """Hooks of a backward pass run in threads of the framework, which keep what they had."""
-    with used_rightly(Model(library, 0, face)) as model:
+    with check_runtime_usage(Model(library, 0, face)) as model:
         model.copier.slots(model.slots)
         expected = model.state()
         found: list[object] = []
@@ -138,18 +138,18 @@ def test_threads_without_the_device_may_call(library: str, face: str) -> None:
                 model.device.fake.aclrtSetDevice(device)
             else:
                 model.device.fake.cudaSetDevice(device)
-            before = model.device.place()
+            before = model.device.current_context()
             model.copier.start(model.jobs, gated=True)
             model.copier.anchor(0, 8192)
             model.copier.passed(0)
-            found.append((model.copier.flush(10.0), device is None or model.device.place() == before))
+            found.append((model.copier.flush(10.0), device is None or model.device.current_context() == before))
 
         for device in (None, 0, 1):
             thread = threading.Thread(target=elsewhere, args=(device,))
             thread.start()
             thread.join(10.0)
         assert found == [(True, True)] * 3
-        assert model.found() == expected
+        assert model.slot_contents() == expected
 
 
 def test_a_thread_that_has_no_context_yet_gets_that_of_the_device(library: str) -> None:

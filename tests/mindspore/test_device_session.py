@@ -7,7 +7,7 @@ from collections import Counter
 import pytest
 
 from baft_client.engine.factory import load_engine
-from baft_client.restore.shard_reader import RestoredImage
+from baft_client.restore.shard_reader import ShardReader
 from baft_client.source import OutcomeKind
 from baft_mindspore._ascend import AscendRuntime
 from baft_mindspore._device import StreamCopier
@@ -31,7 +31,7 @@ def sealed(daemon: ScriptedDaemon) -> dict[str, bytes]:
     """The tensors of the newest image."""
     engine = load_engine(None, prefer="python")
     try:
-        with RestoredImage(daemon.image(), engine, job="job", rank=0) as image:
+        with ShardReader(daemon.image(), engine, job="job", rank=0) as image:
             return {name: image.array(name).tobytes() for name in image.stored_names}
     finally:
         engine.stop()

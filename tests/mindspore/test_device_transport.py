@@ -14,7 +14,7 @@ import pytest
 from baft_mindspore import _transport
 from baft_mindspore._ascend import AscendRuntime
 from baft_mindspore._gpu import CudaRuntime
-from baft_mindspore._transport import Launched, Span, transport_for
+from baft_mindspore._transport import MindSporeComputeStream, ReadSpan, transport_for
 from baftd.errors import Degraded, UsageError
 from tests.support.fakes.device import Model
 
@@ -22,7 +22,7 @@ from tests.support.fakes.device import Model
 def test_on_cpu_the_session_copies_by_pointer() -> None:
     for graph in (False, True):
         transport = transport_for("CPU", graph=graph, environ={})
-        assert (transport.copier, transport.span) == (None, Span.UNTIL_UPDATE)
+        assert (transport.copier, transport.span) == (None, ReadSpan.UNTIL_UPDATE)
 
 
 def test_an_unknown_target_is_named() -> None:
@@ -35,18 +35,18 @@ def test_on_a_device_a_graph_is_copied_at_the_end_of_the_step(
     target: str, library: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     Model(library, 0, "cuda")  # a device without a history
-    monkeypatch.setattr(Launched, "synchronize", lambda self: None)
+    monkeypatch.setattr(MindSporeComputeStream, "synchronize", lambda self: None)
     monkeypatch.setattr(_transport, "AscendRuntime", partial(AscendRuntime, library=library))
     monkeypatch.setattr(_transport, "CudaRuntime", partial(CudaRuntime, libraries=[library]))
-    for graph, span in ((True, Span.STEP_END), (False, Span.UNTIL_UPDATE)):
+    for graph, span in ((True, ReadSpan.STEP_END), (False, ReadSpan.UNTIL_UPDATE)):
         transport = transport_for(target, graph=graph, environ={})
         assert transport.copier is not None
         assert transport.span is span
-    assert Launched(graph=True).stream() == 0
+    assert MindSporeComputeStream(graph=True).stream() == 0
 
 
 def test_without_its_library_a_device_is_one_sentence(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Launched, "synchronize", lambda self: None)
+    monkeypatch.setattr(MindSporeComputeStream, "synchronize", lambda self: None)
     monkeypatch.setattr(_transport, "AscendRuntime", partial(AscendRuntime, library="libnowhere.so"))
     with pytest.raises(Degraded, match=r"^libnowhere\.so cannot be loaded, so device tensors cannot be copied: "):
         transport_for("Ascend", graph=True, environ={})

@@ -12,11 +12,11 @@ import pytest
 from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.convert.mindspore import exporter
 from baftd.convert.mindspore.exporter import export_mindspore
-from baftd.convert.shard_files import ImageSource, durable_images
+from baftd.convert.shard_files import ShardLocation, durable_shards
 from baftd.storage.filesystem.tier import DirectoryTier
 from tests.support.images import make_slot, save
 from tests.support.mindspore_samples import sample
-from tests.support.mindspore_saved import held, read_back, save_job, wholes
+from tests.support.mindspore_saved import global_tensors, local_shards, read_back, save_job
 from tests.support.mindspore_tools import MindSporeTools
 
 pytestmark = pytest.mark.skipif(importlib.util.find_spec("mindspore") is None, reason="MindSpore is not installed")
@@ -28,10 +28,10 @@ def mindspore(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MindSporeToo
         yield tools
 
 
-def images_of(base: Path, name: str) -> list[ImageSource]:
+def images_of(base: Path, name: str) -> list[ShardLocation]:
     """A sample job, saved."""
     tier = DirectoryTier(base / "durable", node="n0")
-    return durable_images(tier, "gpt", save_job(tier, base, sample(name)).checkpoint)
+    return durable_shards(tier, "gpt", save_job(tier, base, sample(name)).checkpoint)
 
 
 def strategies(base: Path, name: str) -> Path:
@@ -59,10 +59,10 @@ def test_cut_anew_as_mindspore_does_it(tmp_path: Path, mindspore: MindSporeTools
     mindspore("transform", str(before), str(theirs), f"{before}.ckpt", f"{after}.ckpt")
     ours = mindspore("load", *(str(after / file) for file in files))
     made = mindspore("load", *(str(theirs / f"rank_{rank}/t{rank}.ckpt") for rank in range(len(files))))
-    values = wholes(sample(onto))
+    values = global_tensors(sample(onto))
     for rank, (mine, other) in enumerate(zip(ours.values(), made.values(), strict=True)):
         assert mine == other
-        assert mine.keys() == {*held(sample(onto), values, rank), "global_step"}
+        assert mine.keys() == {*local_shards(sample(onto), values, rank), "global_step"}
 
 
 def test_whole_tensors_as_mindspore_puts_them_together(tmp_path: Path, mindspore: MindSporeTools) -> None:
@@ -73,7 +73,7 @@ def test_whole_tensors_as_mindspore_puts_them_together(tmp_path: Path, mindspore
     mindspore("merge", str(tmp_path / "out" / "strategy"), merged)
     unified = mindspore("unify", str(tmp_path / "out"), merged, str(tmp_path / "unified"))
     found = {name: bytes.fromhex(data) for file in unified.values() for name, (_, _, data) in file.items()}
-    expected = {name: value.tobytes() for name, value in wholes(sample("dp4pp2_opt_all")).items()}
+    expected = {name: value.tobytes() for name, value in global_tensors(sample("dp4pp2_opt_all")).items()}
     assert {name: found[name] for name in expected} == expected
 
 
@@ -92,7 +92,7 @@ def test_all_types_go_both_ways(tmp_path: Path, mindspore: MindSporeTools, monke
     """What MindSpore saved is read, and written again so that MindSpore loads the same, also in several records."""
     from baftd.checkpoint.model.ids import CheckpointId
     from baftd.convert.importer import import_checkpoint
-    from baftd.convert.mindspore.importer import opened_checkpoints, shards_of
+    from baftd.convert.mindspore.importer import build_shards, opened_checkpoints
     from tests.support.images import token
 
     monkeypatch.setattr(exporter, "RECORD_BYTES", 8)
@@ -112,12 +112,12 @@ def test_all_types_go_both_ways(tmp_path: Path, mindspore: MindSporeTools, monke
         tier = DirectoryTier(tmp_path / f"durable-{number}", node="n0")
         with opened_checkpoints([tmp_path / file]) as opened:
             opened[0].check()
-            shards, left_out = shards_of(opened, None)
+            shards, left_out = build_shards(opened, None)
             assert left_out == (["note", "epoch_num"] if file == "a.ckpt" else [])
             found = import_checkpoint(
                 tier, tier.root, "odd", CheckpointId(1, 7), shards, token=token(1), parent=None, progress=lambda _: None
             )
-        images = durable_images(tier, "odd", found.checkpoint)
+        images = durable_shards(tier, "odd", found.checkpoint)
         for safetensors in (False, True):
             out = tmp_path / f"out-{number}-{safetensors}"
             export_mindspore(images, out, "odd-7", safetensors=safetensors)
@@ -146,7 +146,7 @@ def test_a_job_of_another_framework(tmp_path: Path, mindspore: MindSporeTools) -
         contents = {"model.w": part.tobytes(), "model.complex": bytes(range(16)), "model.tiny": b"abc"}
         slots.append(make_slot(tmp_path, rank=rank, world=2, entries=entries, contents=contents))
     tier = DirectoryTier(tmp_path / "durable", node="n0")
-    result = export_mindspore(durable_images(tier, "gpt", save(tier, slots).checkpoint), tmp_path / "out", "gpt-8")
+    result = export_mindspore(durable_shards(tier, "gpt", save(tier, slots).checkpoint), tmp_path / "out", "gpt-8")
     loaded = mindspore("load", *(str(path) for path in result.files))
     assert len(loaded) == 2
     for file in loaded.values():

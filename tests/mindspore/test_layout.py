@@ -9,12 +9,12 @@ import pytest
 
 pytest.importorskip("mindspore")
 
-from baft_client.snapshot.controller import ScheduleSaid
-from baft_mindspore._layout import Parts, parts_of
-from baft_mindspore._parallel import Parallel
-from baft_mindspore._schedule import idle_of_profile, schedule_of
+from baft_client.snapshot.controller import ScheduleInfo
+from baft_mindspore._layout import RankLayout, rank_layout
+from baft_mindspore._parallel import ParallelConfig
+from baft_mindspore._schedule import profiled_idle_fraction, schedule_of
 from baftd.checkpoint.sharding.layout import Layout
-from baftd.daemon.scheduling.schedules import schedules_of
+from baftd.daemon.scheduling.schedules import build_schedules
 from baftd.errors import FormatError, LayoutError, UsageError
 from baftd.formats.mindspore_layout import layout_from_parameter_layouts, layout_from_strategy_files
 from tests.formats.test_mindspore_rank import parts
@@ -24,9 +24,9 @@ from tests.support.mindspore_samples import DATA, NAMES, Sample, sample
 SAMPLES = pytest.mark.parametrize("job", [sample(name) for name in NAMES], ids=lambda job: job.name)
 
 
-def declared(job: Sample, layout: Layout, rank: int, **given: Any) -> Parts:
-    parallel = Parallel("semi_auto_parallel", job.stages)
-    return parts_of(parts(layout, rank), rank, job.world, parallel, updated=(), **given)
+def declared(job: Sample, layout: Layout, rank: int, **given: Any) -> RankLayout:
+    parallel = ParallelConfig("semi_auto_parallel", job.stages)
+    return rank_layout(parts(layout, rank), rank, job.world, parallel, updated=(), **given)
 
 
 @SAMPLES
@@ -38,12 +38,12 @@ def test_every_rank_declares_what_the_files_of_all_ranks_say(job: Sample) -> Non
     for rank in range(job.world):
         group = folder / f"group_{rank}.pb"
         found = declared(job, layout, rank, strategy=files, groups=group if group.exists() else None)
-        assert found.held == {
+        assert found.shards == {
             tensor.name: (tensor.shape, *tensor.held[rank]) for tensor in layout.tensors if rank in tensor.held
         }
         assert found.coordinates == {"pp": rank * job.stages // job.world, "device": rank % (job.world // job.stages)}
         assert found.stages == ((rank * job.stages // job.world,) if job.stages > 1 else ())
-        assert found.cuts.keys() == found.held.keys()
+        assert found.cuts.keys() == found.shards.keys()
     merged = next(folder.glob("merged.*"), None)
     if merged is not None:
         assert declared(job, layout, job.world - 1, strategy=merged) == found
@@ -53,7 +53,7 @@ def test_a_tied_embedding_is_on_both_stages_by_the_compiled_network() -> None:
     job = sample("dp2mp2pp2_tied")
     layout = layout_from_parameter_layouts(job.layouts, None, job.world, job.stages)
     found = [
-        declared(job, layout, rank, layouts=job.layouts[rank], redundancy=job.redundancy[rank]).held["net.embedding"]
+        declared(job, layout, rank, layouts=job.layouts[rank], redundancy=job.redundancy[rank]).shards["net.embedding"]
         for rank in range(8)
     ]
     assert found[:4] == found[4:]
@@ -63,33 +63,33 @@ def test_other_modes() -> None:
     shapes = {"a": (4, 2), "moment1.a": (4, 2), "norm.moving_mean": (4,), "scale": ()}
     updated = {"a", "moment1.a", "scale", "not here"}
 
-    def found(mode: str, **more: Any) -> Parts:
-        return parts_of(shapes, 1, 2, Parallel(mode, **more), updated=updated)
+    def found(mode: str, **more: Any) -> RankLayout:
+        return rank_layout(shapes, 1, 2, ParallelConfig(mode, **more), updated=updated)
 
     equal = found("data_parallel")
-    assert equal.held == {"a": ((4, 2), ((0, 4), (0, 2))), "moment1.a": ((4, 2), ((0, 4), (0, 2))), "scale": ((), ())}
+    assert equal.shards == {"a": ((4, 2), ((0, 4), (0, 2))), "moment1.a": ((4, 2), ((0, 4), (0, 2))), "scale": ((), ())}
     assert {name: cut.boxes(tensor=name, rank=0) for name, cut in equal.cuts.items()} == {
-        name: (box, box) for name, (_, box) in equal.held.items()
+        name: (box, box) for name, (_, box) in equal.shards.items()
     }
     assert (equal.stages, equal.coordinates) == ((), {"dp": 1})
-    assert found("data_parallel", optimizer_shared=True).held == {}
+    assert found("data_parallel", optimizer_shared=True).shards == {}
     for mode in ("stand_alone", "hybrid_parallel"):
-        assert found(mode) == Parts()
-    assert found("semi_auto_parallel").held == {}, "nobody says anything: each is the rank's own"
-    assert parts_of(shapes, 0, 1, Parallel("data_parallel"), updated=updated) == Parts()
+        assert found(mode) == RankLayout()
+    assert found("semi_auto_parallel").shards == {}, "nobody says anything: each is the rank's own"
+    assert rank_layout(shapes, 0, 1, ParallelConfig("data_parallel"), updated=updated) == RankLayout()
     with pytest.raises(LayoutError, match="2 ranks cannot be divided into 3 equal pipeline stages"):
         found("semi_auto_parallel", stages=3)
 
 
 def test_files_that_cannot_be_used(tmp_path: Path) -> None:
-    semi = Parallel("semi_auto_parallel")
+    semi = ParallelConfig("semi_auto_parallel")
     with pytest.raises(UsageError, match="3 strategy files were given for a job of 4 ranks in 1 pipeline stages"):
-        parts_of({}, 0, 4, semi, updated=(), strategy=[tmp_path] * 3)
+        rank_layout({}, 0, 4, semi, updated=(), strategy=[tmp_path] * 3)
     with pytest.raises(UsageError, match=r"no\.ckpt cannot be read: No such file"):
-        parts_of({}, 0, 4, semi, updated=(), strategy=tmp_path / "no.ckpt")
+        rank_layout({}, 0, 4, semi, updated=(), strategy=tmp_path / "no.ckpt")
     (tmp_path / "empty.ckpt").touch()
     with pytest.raises(FormatError, match="the strategy file is empty"):
-        parts_of({}, 0, 4, semi, updated=(), strategy=tmp_path / "empty.ckpt")
+        rank_layout({}, 0, 4, semi, updated=(), strategy=tmp_path / "empty.ckpt")
 
 
 @pytest.mark.parametrize(
@@ -111,13 +111,13 @@ def test_files_that_cannot_be_used(tmp_path: Path) -> None:
 def test_every_scheduler_makes_a_schedule_in_the_daemon(
     scheduler: str, more: dict[str, Any], name: str, stages: int
 ) -> None:
-    parallel = Parallel("semi_auto_parallel", 4, scheduler, **({"interleave": True, "micro": 8} | more))
+    parallel = ParallelConfig("semi_auto_parallel", 4, scheduler, **({"interleave": True, "micro": 8} | more))
     said = {rank: schedule_of(parallel, rank, 8, idle=0.25) for rank in range(8)}
     told = {rank: one for rank, one in said.items() if one is not None}
     assert len(told) == 8
     held = [stage for rank in range(0, 8, 2) for stage in told[rank].own]
     assert sorted(held) == list(range(stages))
-    for rank, (schedule, problem) in schedules_of(told).items():
+    for rank, (schedule, problem) in build_schedules(told).items():
         assert (problem, told[rank].name, told[rank].idle, told[rank].place) == ("", name, 0.25, rank // 2)
         assert schedule is not None
         assert schedule.links.last, "no rank waits for ever"
@@ -126,9 +126,13 @@ def test_every_scheduler_makes_a_schedule_in_the_daemon(
 
 
 def test_no_schedule() -> None:
-    for parallel in (Parallel(), Parallel("semi_auto_parallel", 1, micro=4), Parallel("semi_auto_parallel", 2)):
+    for parallel in (
+        ParallelConfig(),
+        ParallelConfig("semi_auto_parallel", 1, micro=4),
+        ParallelConfig("semi_auto_parallel", 2),
+    ):
         assert schedule_of(parallel, 0, 4) is None
-    assert schedule_of(Parallel("auto_parallel", 2, micro=4), 3, 4) == ScheduleSaid(
+    assert schedule_of(ParallelConfig("auto_parallel", 2, micro=4), 3, 4) == ScheduleInfo(
         name="1F1B", ranks=2, place=1, stages=2, own=[1], micro=4
     )
 
@@ -143,9 +147,9 @@ def test_the_profile_of_a_rank(tmp_path: Path) -> None:
 
     other = TEXT.replace("250000.000,5", "100000.000,5").replace("400000.000,-", "60000.000,-")
     first, second = profile("a_ascend_ms", 0, TEXT), profile("b_ascend_ms", 1, other)
-    assert idle_of_profile(first, 7) == idle_of_profile(tmp_path, 0) == pytest.approx(0.25)
-    assert idle_of_profile(tmp_path, 1) == idle_of_profile(second.parents[1], 1) == pytest.approx(0.1)
+    assert profiled_idle_fraction(first, 7) == profiled_idle_fraction(tmp_path, 0) == pytest.approx(0.25)
+    assert profiled_idle_fraction(tmp_path, 1) == profiled_idle_fraction(second.parents[1], 1) == pytest.approx(0.1)
     with pytest.raises(UsageError, match="has no profile of rank 2"):
-        idle_of_profile(tmp_path, 2)
+        profiled_idle_fraction(tmp_path, 2)
     with pytest.raises(UsageError, match="cannot be read"):
-        idle_of_profile(tmp_path / "no.csv", 0)
+        profiled_idle_fraction(tmp_path / "no.csv", 0)

@@ -11,8 +11,8 @@ mindspore = pytest.importorskip("mindspore")
 from mindspore import nn  # noqa: E402
 from mindspore.parallel.auto_parallel import AutoParallel  # noqa: E402
 
-from baft_mindspore._layout import lives_here  # noqa: E402
-from baft_mindspore._parallel import Parallel, chunks_of, parallel_of  # noqa: E402
+from baft_mindspore._layout import is_local  # noqa: E402
+from baft_mindspore._parallel import ParallelConfig, chunks_of, parallel_of  # noqa: E402
 from baft_mindspore._parameters import find_parameters  # noqa: E402
 
 
@@ -34,7 +34,7 @@ def context() -> Iterator[None]:
 
 
 def test_a_network_of_one_rank() -> None:
-    assert parallel_of(Blocks((0, 0))) == Parallel()
+    assert parallel_of(Blocks((0, 0))) == ParallelConfig()
 
 
 def test_the_context_and_the_pipeline_cell() -> None:
@@ -45,7 +45,9 @@ def test_the_context_and_the_pipeline_cell() -> None:
         enable_parallel_optimizer=True,
     )
     network = nn.WithLossCell(nn.PipelineCell(nn.MicroBatchInterleaved(Blocks((0, 1, 0, 1)), 2), 4), nn.MSELoss())
-    expected = Parallel("semi_auto_parallel", 2, "gpipe", interleave=True, micro=4, chunks=2, optimizer_shared=True)
+    expected = ParallelConfig(
+        "semi_auto_parallel", 2, "gpipe", interleave=True, micro=4, chunks=2, optimizer_shared=True
+    )
     assert parallel_of(network) == expected
 
 
@@ -66,10 +68,10 @@ def test_auto_parallel_counts_before_the_context(monkeypatch: pytest.MonkeyPatch
     """MindSpore sets the context by it only while it compiles."""
     network = AutoParallel(nn.PipelineCell(Blocks((0, 1)), 4), parallel_mode="semi_auto")
     network.pipeline(2, interleave=True, scheduler="zero_bubble_v")
-    assert parallel_of(network) == Parallel(), "a job of one rank"
+    assert parallel_of(network) == ParallelConfig(), "a job of one rank"
     monkeypatch.setattr(network, "_device_num", 4)
     found = parallel_of(nn.WithLossCell(network, nn.MSELoss()))
-    assert found == Parallel("semi_auto_parallel", 2, "zero_bubble_v", interleave=True, micro=4)
+    assert found == ParallelConfig("semi_auto_parallel", 2, "zero_bubble_v", interleave=True, micro=4)
 
 
 @pytest.mark.parametrize(
@@ -93,11 +95,11 @@ def test_what_an_optimizer_updates(make: Any) -> None:
 
 def test_which_parameters_a_rank_holds() -> None:
     weight = Blocks((0,)).layers[0].weight
-    cut = Parallel("semi_auto_parallel", 2)
-    assert lives_here(weight, Parallel(), graph=True)
-    assert lives_here(weight, cut, graph=False)
-    assert not lives_here(weight, cut, graph=True), "of another stage: never compiled here"
+    cut = ParallelConfig("semi_auto_parallel", 2)
+    assert is_local(weight, ParallelConfig(), graph=True)
+    assert is_local(weight, cut, graph=False)
+    assert not is_local(weight, cut, graph=True), "of another stage: never compiled here"
     weight.sliced = True
-    assert lives_here(weight, cut, graph=True)
+    assert is_local(weight, cut, graph=True)
     weight.param_info.is_pipeline_shared_param = True
-    assert not lives_here(weight, cut, graph=True)
+    assert not is_local(weight, cut, graph=True)

@@ -56,25 +56,25 @@ def test_two_updates_between_two_boundaries_are_the_loops_own_business() -> None
     optimizer.update()
     optimizer.update()
     assert len(fences) == updates.updates == 2
-    assert not updates.twice
+    assert not updates.fired_twice
 
 
 def test_a_gate_that_fires_twice_is_not_to_be_trusted() -> None:
     updates = OptimizerUpdates([Counting()], lambda: None, hooks=False)
-    updates.begins(0)
-    assert not updates.twice
-    updates.begins(0)
-    assert updates.twice
+    updates.on_update_begin(0)
+    assert not updates.fired_twice
+    updates.on_update_begin(0)
+    assert updates.fired_twice
     updates.forget()
-    assert not updates.twice
+    assert not updates.fired_twice
 
 
 def test_mindspores_optimizers_count_before_their_first_update() -> None:
     """Loss scaling begins with overflows: steps that no update comes in, which says nothing against the gate."""
-    assert OptimizerUpdates([OfMindSpore()], lambda: None, hooks=True).counting
+    assert OptimizerUpdates([OfMindSpore()], lambda: None, hooks=True).counter_trusted
     own = Counting()
     updates = OptimizerUpdates([OfMindSpore(), own], lambda: None, hooks=True)
-    assert not updates.counting
+    assert not updates.counter_trusted
     own.update()
-    updates.learn(0)
-    assert updates.counting
+    updates.check_counter(0)
+    assert updates.counter_trusted

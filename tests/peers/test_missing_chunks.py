@@ -7,8 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from baftd.errors import ProtocolError, VerificationFailed
-from baftd.peers.missing import RUN, TRIES, Missing, Run
-from baftd.peers.patience import Patience, Watch
+from baftd.peers.missing import MAX_MISMATCHES, RUN_BYTES, MissingChunks, Run
+from baftd.peers.patience import ProgressMonitor, TransferTimeouts
 
 CHUNK = 4 << 20
 
@@ -22,25 +22,25 @@ def digest(number: int) -> bytes:
     events=st.lists(st.tuples(st.integers(0, 5), st.sampled_from(["comes", "breaks", "is wrong"])), max_size=60),
 )
 def test_every_chunk_comes_once_whatever_breaks(lengths: list[int], events: list[tuple[int, str]]) -> None:
-    missing = Missing(lengths, b"".join(map(digest, range(len(lengths)))))
+    missing = MissingChunks(lengths, b"".join(map(digest, range(len(lengths)))))
     there: list[int] = []
     wrong: dict[int, int] = {}
 
     def receive(run: Run, upto: int, how: str) -> None:
         for number in run[:upto]:
-            if how == "is wrong" and wrong.get(number, 0) < TRIES - 1:
+            if how == "is wrong" and wrong.get(number, 0) < MAX_MISMATCHES - 1:
                 wrong[number] = wrong.get(number, 0) + 1
-                assert not missing.came(number, b"?" * 16)
+                assert not missing.verify_chunk(number, b"?" * 16)
             else:
-                assert missing.came(number, digest(number))
+                assert missing.verify_chunk(number, digest(number))
                 there.append(number)
-        missing.give_back(run[upto:])
+        missing.requeue(run[upto:])
 
     for upto, how in events:
         run = missing.take()
         if run is None:
             break
-        assert sum(lengths[run.start : run.stop]) <= RUN
+        assert sum(lengths[run.start : run.stop]) <= RUN_BYTES
         receive(run, upto if how == "breaks" else len(run), how)
         assert missing.done == sum(lengths[number] for number in there)
     while (run := missing.take()) is not None:
@@ -50,38 +50,38 @@ def test_every_chunk_comes_once_whatever_breaks(lengths: list[int], events: list
 
 
 def test_a_chunk_that_is_always_wrong_is_damage() -> None:
-    missing = Missing([10, 20], digest(0) + digest(1))
-    for _ in range(TRIES - 1):
-        assert not missing.came(1, digest(0))
+    missing = MissingChunks([10, 20], digest(0) + digest(1))
+    for _ in range(MAX_MISMATCHES - 1):
+        assert not missing.verify_chunk(1, digest(0))
     with pytest.raises(
         VerificationFailed, match=r"chunk 1 of 2 \(bytes 10 to 30\) did not match its digest in 3 transfers"
     ):
-        missing.came(1, digest(0))
+        missing.verify_chunk(1, digest(0))
 
 
 @pytest.mark.parametrize(("lengths", "digests"), [([1, 2], digest(1)), ([1, 0], digest(1) * 2), ([], digest(1))])
 def test_digests_and_lengths_must_fit(lengths: list[int], digests: bytes) -> None:
     with pytest.raises(ProtocolError, match="bytes of digests do not match"):
-        Missing(lengths, digests)
+        MissingChunks(lengths, digests)
 
 
 def test_silence_and_slowness_are_told_apart() -> None:
-    watch = Watch(Patience(silent=10, slow=30, rate=100), 0.0)
+    watch = ProgressMonitor(TransferTimeouts(idle=10, window=30, rate=100), 0.0)
     for now in range(1, 30):
-        watch.moved(100, now)
+        watch.record_progress(100, now)
         assert watch.problem(now) == ""
-    watch.moved(100, 30)
+    watch.record_progress(100, 30)
     assert watch.problem(30) == ""
     assert watch.problem(40) == "made no progress for 10 s"
     for now in range(41, 60):
-        watch.moved(1, now)
+        watch.record_progress(1, now)
         assert watch.problem(now) == ""
-    watch.moved(1, 60)
+    watch.record_progress(1, 60)
     assert "below the minimum" in watch.problem(60)
 
 
 def test_what_this_side_held_back_is_not_held_against_the_other() -> None:
-    watch = Watch(Patience(silent=10, slow=30, rate=100), 0.0)
+    watch = ProgressMonitor(TransferTimeouts(idle=10, window=30, rate=100), 0.0)
     watch.paused(100)
     assert watch.problem(109) == ""
     assert watch.problem(110) != ""

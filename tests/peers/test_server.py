@@ -13,10 +13,10 @@ import pytest
 
 from baftd.errors import Degraded, Unreachable
 from baftd.peers.fetch import fetch
-from baftd.peers.frames import MOST_ASKED, REQUEST, Answer, hello
-from baftd.peers.server import MOST_CALLERS, BulkServer
+from baftd.peers.frames import MAX_REQUEST_BYTES, REQUEST, Answer, hello
+from baftd.peers.server import MAX_PENDING, BulkServer
 from scripts.harness.daemon import wait_until
-from tests.support.bulk import HASTY, Offering, Shard, offering, shard
+from tests.support.bulk import SHORT_TIMEOUTS, Offering, Shard, offering, shard
 
 MIB = 1 << 20
 
@@ -67,7 +67,7 @@ def test_garbage_is_hung_up_on_and_counted(offer: Offering, said: bytes) -> None
 
 def test_who_says_nothing_makes_way(offer: Offering, one: Shard) -> None:
     """Half-open connections, as many as are borne and some more, keep nobody out."""
-    lines = [call(offer, b"BAFT") for _ in range(MOST_CALLERS + 8)]
+    lines = [call(offer, b"BAFT") for _ in range(MAX_PENDING + 8)]
     try:
         fetch(offer.peer(), one.missing(), one.part)
         assert one.arrived
@@ -77,7 +77,7 @@ def test_who_says_nothing_makes_way(offer: Offering, one: Shard) -> None:
             line.close()
 
 
-@pytest.mark.parametrize(("offset", "length"), [(0, MOST_ASKED + 1), (1, None), ((1 << 64) - 1, 2)])
+@pytest.mark.parametrize(("offset", "length"), [(0, MAX_REQUEST_BYTES + 1), (1, None), ((1 << 64) - 1, 2)])
 def test_nothing_is_sent_beyond_what_was_offered(offer: Offering, one: Shard, offset: int, length: int | None) -> None:
     asked = REQUEST.pack(offset, one.slot.length if length is None else length)
     with call(offer, hello(offer.ticket()) + asked) as line:
@@ -88,7 +88,7 @@ def test_nothing_is_sent_beyond_what_was_offered(offer: Offering, one: Shard, of
 
 def test_a_stuck_fetching_side_loses_the_slot(one: Shard) -> None:
     """It asks for all and takes nothing; one that has its ticket and never comes; one that takes too little."""
-    with offering(one, patience=HASTY) as offer:
+    with offering(one, timeouts=SHORT_TIMEOUTS) as offer:
         with call(offer, hello(offer.ticket()) + REQUEST.pack(0, one.slot.length)):
             assert "made no progress for" in offer.ended.get(timeout=5)
         offer.ticket()
@@ -175,7 +175,7 @@ def test_a_shard_can_be_offered_while_the_server_is_busy(one: Shard) -> None:
         busy.set()
         go_on.wait(20)
 
-    with offering(one, patience=HASTY) as offer:
+    with offering(one, timeouts=SHORT_TIMEOUTS) as offer:
         offer.server.offer(one.source, ended)
         assert busy.wait(10)  # the server's thread, for the silence was noticed
         many = threading.Thread(target=lambda: [offer.ticket(f"node-{number % 4}") for number in range(400)])

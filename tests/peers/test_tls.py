@@ -13,9 +13,9 @@ import pytest
 from baftd.errors import Degraded, ProtocolError, Unreachable, UsageError, VerificationFailed
 from baftd.peers import tls
 from baftd.peers.fetch import fetch
-from baftd.peers.server import MOST_CALLERS
+from baftd.peers.server import MAX_PENDING
 from scripts.harness.daemon import wait_until
-from tests.support.bulk import HASTY, Offering, Shard, Wire, offering, shard
+from tests.support.bulk import SHORT_TIMEOUTS, FaultyProxy, Offering, Shard, offering, shard
 from tests.support.images import IMAGE_OFFSET
 
 MIB = 1 << 20
@@ -34,26 +34,26 @@ def offer(one: Shard) -> Iterator[Offering]:
 
 
 def test_nothing_of_a_shard_is_seen_on_the_wire(one: Shard, offer: Offering) -> None:
-    with Wire(offer.server.address, keep=True) as wire:
+    with FaultyProxy(offer.server.address, keep=True) as wire:
         peer = offer.peer(wire=wire)
         fetch(peer, one.missing(), one.part)
     assert one.arrived
     assert offer.ended.get(timeout=5) == ""
-    assert len(wire.said) > one.slot.length
-    assert one.slot.image[:4096].strip(b"\0 ")[:64] not in wire.said
-    assert peer.ticket not in wire.heard
+    assert len(wire.downstream) > one.slot.length
+    assert one.slot.image[:4096].strip(b"\0 ")[:64] not in wire.downstream
+    assert peer.ticket not in wire.upstream
 
 
 def test_several_connections_and_broken_ones(shm_path: Path) -> None:
     with shard(shm_path, large=40 * MIB) as one, offering(one, encrypted=True) as offer:
-        with Wire(offer.server.address, cuts=[0, 100, 3000, 5 * MIB, 7 * MIB + 1]) as wire:
+        with FaultyProxy(offer.server.address, cuts=[0, 100, 3000, 5 * MIB, 7 * MIB + 1]) as wire:
             fetch(offer.peer(wire=wire), one.missing(), one.part)
         assert one.arrived
         assert wire.connections >= 6
 
 
 def test_a_flipped_bit_ends_the_connection_and_not_the_fetch(one: Shard, offer: Offering) -> None:
-    with Wire(offer.server.address, flip=2 * MIB) as wire:
+    with FaultyProxy(offer.server.address, flip=2 * MIB) as wire:
         fetch(offer.peer(wire=wire), one.missing(), one.part)
     assert one.arrived
     assert wire.connections == 2
@@ -68,10 +68,10 @@ def test_a_damaged_slot_is_an_error_here_too(one: Shard, offer: Offering) -> Non
 
 def test_a_side_that_says_nothing_is_named(one: Shard, offer: Offering) -> None:
     with (
-        Wire(offer.server.address, freeze=3 * MIB) as wire,
+        FaultyProxy(offer.server.address, freeze=3 * MIB) as wire,
         pytest.raises(Unreachable, match=r"node-b .* (made no progress for|transferred 0)"),
     ):
-        fetch(offer.peer(wire=wire), one.missing(), one.part, patience=HASTY)
+        fetch(offer.peer(wire=wire), one.missing(), one.part, timeouts=SHORT_TIMEOUTS)
 
 
 # ------------------------------------------------------------------ who is not the one
@@ -142,7 +142,7 @@ def test_one_side_encrypts_and_the_other_does_not(one: Shard, offer: Offering) -
 
 def test_half_a_greeting_keeps_nobody_out(one: Shard, offer: Offering) -> None:
     host, port = offer.server.address.split(":")
-    lines = [socket.create_connection((host, int(port)), timeout=10) for _ in range(MOST_CALLERS + 8)]
+    lines = [socket.create_connection((host, int(port)), timeout=10) for _ in range(MAX_PENDING + 8)]
     try:
         for number, line in enumerate(lines):
             line.sendall((b"\x16\x03\x01\x02\x00\x01", b"\x16", b"\x16\x03\x01\x00\x05nonse")[number % 3])

@@ -12,8 +12,8 @@ import pytest
 
 from baftd.errors import Degraded, Unreachable, VerificationFailed
 from baftd.peers.fetch import fetch
-from baftd.peers.patience import Patience
-from tests.support.bulk import HASTY, Wire, offering, sender, shard
+from baftd.peers.patience import TransferTimeouts
+from tests.support.bulk import SHORT_TIMEOUTS, FaultyProxy, offering, sender, shard
 from tests.support.images import IMAGE_OFFSET
 
 MIB = 1 << 20
@@ -57,7 +57,7 @@ def test_a_fetch_goes_on_where_the_wire_broke(shm_path: Path) -> None:
     with shard(shm_path, large=5 * MIB) as one, offering(one) as offer:
         starts = one.missing().starts
         cuts = [0, 1, 2, starts[1], starts[1] + 1, starts[2] + 2, 4 * MIB + 77, MIB + 1000, 3]
-        with Wire(offer.server.address, cuts=cuts) as wire:
+        with FaultyProxy(offer.server.address, cuts=cuts) as wire:
             fetch(offer.peer(wire=wire), one.missing(), one.part)
         assert one.arrived
         assert wire.connections == len(cuts) + 1
@@ -68,11 +68,11 @@ def test_a_fetch_goes_on_where_the_wire_broke(shm_path: Path) -> None:
 def test_a_second_call_goes_on_with_what_is_missing(shm_path: Path) -> None:
     with shard(shm_path, large=10 * MIB) as one, offering(one) as offer:
         missing = one.missing()
-        with Wire(offer.server.address, freeze=6 * MIB) as wire, pytest.raises(Unreachable):
-            fetch(offer.peer(wire=wire), missing, one.part, patience=HASTY)
+        with FaultyProxy(offer.server.address, freeze=6 * MIB) as wire, pytest.raises(Unreachable):
+            fetch(offer.peer(wire=wire), missing, one.part, timeouts=SHORT_TIMEOUTS)
         there = missing.done
         assert 4 * MIB <= there < 7 * MIB
-        with Wire(offer.server.address) as wire:
+        with FaultyProxy(offer.server.address) as wire:
             fetch(offer.peer(wire=wire), missing, one.part)
         assert wire.passed == one.slot.length - there + 1
         assert one.arrived
@@ -80,7 +80,7 @@ def test_a_second_call_goes_on_with_what_is_missing(shm_path: Path) -> None:
 
 def test_a_flipped_bit_is_noticed_and_the_chunk_sent_again(shm_path: Path) -> None:
     with shard(shm_path, large=5 * MIB) as one, offering(one) as offer:
-        with Wire(offer.server.address, flip=2 * MIB) as wire:
+        with FaultyProxy(offer.server.address, flip=2 * MIB) as wire:
             fetch(offer.peer(wire=wire), one.missing(), one.part)
         assert one.slot.length < wire.passed <= one.slot.length + 4 * MIB + 1
         assert one.arrived
@@ -101,15 +101,15 @@ def test_a_frozen_node_is_named(shm_path: Path) -> None:
     with shard(shm_path, large=5 * MIB) as one, sender(one) as (process, address, (ticket,)):
         process.send_signal(signal.SIGSTOP)
         with pytest.raises(Unreachable, match=rf"node-b \({address}\) made no progress for . s.*rank 0, step 8"):
-            fetch(one.peer(address, ticket), one.missing(), one.part, patience=HASTY)
+            fetch(one.peer(address, ticket), one.missing(), one.part, timeouts=SHORT_TIMEOUTS)
         process.send_signal(signal.SIGCONT)
 
 
 def test_a_slow_node_is_named(shm_path: Path) -> None:
     with shard(shm_path, large=5 * MIB) as one, offering(one, limiter=lambda nbytes: 0.3) as offer:
-        patience = Patience(silent=5, slow=0.5, rate=1e9)
+        patience = TransferTimeouts(idle=5, window=0.5, rate=1e9)
         with pytest.raises(Unreachable, match=r"node-b .* transferred \d+.\d+ MB/s, below the minimum of 1000 MB/s"):
-            fetch(offer.peer(), one.missing(), one.part, patience=patience)
+            fetch(offer.peer(), one.missing(), one.part, timeouts=patience)
 
 
 def test_a_node_whose_daemon_dies_is_named_at_once(shm_path: Path) -> None:

@@ -12,8 +12,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from baftd.peers.fetch import fetch
-from baftd.peers.folding import Fold
-from tests.support.bulk import Wire, offering, shard
+from baftd.peers.folding import XorAccumulator
+from tests.support.bulk import FaultyProxy, offering, shard
 
 MIB = 1 << 20
 
@@ -29,7 +29,7 @@ def test_strings_of_any_lengths_in_parts_of_any_order(
     with tempfile.TemporaryFile(dir="/dev/shm") as file:
         file.write(dice.randbytes(room))  # of no meaning
         file.flush()
-        fold = Fold(file.fileno(), room)
+        fold = XorAccumulator(file.fileno(), room)
         for _ in range(2):  # the second time in memory that was used
             fold.clear(memoryview(base) if based else None)
             expected = int.from_bytes(base, "little")
@@ -48,7 +48,7 @@ def test_strings_of_any_lengths_in_parts_of_any_order(
 
 def test_bytes_behind_the_end_are_refused() -> None:
     with tempfile.TemporaryFile(dir="/dev/shm") as file:
-        fold = Fold(file.fileno(), 100)
+        fold = XorAccumulator(file.fileno(), 100)
         fold.begin(10)
         with pytest.raises(ValueError, match="bytes 5 to 11"):
             fold.add(memoryview(bytes(6)), 5)
@@ -64,7 +64,7 @@ def test_each_chunk_is_handed_on_once_and_right(shm_path: Path) -> None:
             assert at not in taken
             taken[at] = bytes(chunk)
 
-        with Wire(offer.server.address, cuts=[5 * MIB, 1, starts[1] + 1, MIB + 1000], flip=2 * MIB) as wire:
+        with FaultyProxy(offer.server.address, cuts=[5 * MIB, 1, starts[1] + 1, MIB + 1000], flip=2 * MIB) as wire:
             fetch(offer.peer(wire=wire), one.missing(), take)
         assert b"".join(taken[at] for at in sorted(taken)) == one.slot.image
         assert sorted(taken) == list(starts[:-1])

@@ -15,8 +15,8 @@ from baftd.pipeline.ladder import RUNGS, Budget, SecondCosts, choose, options
 from baftd.pipeline.pacing import (
     BLOCK,
     NO_LIMIT,
-    RankFacts,
     RankPlan,
+    RankStats,
     copy_plan,
     expected_left,
     pace_for,
@@ -34,10 +34,10 @@ FREE = SecondCosts(0.0, 0.0)
 BUDGET = Budget(0.01)
 
 
-def facts(nbytes: int = 500 * MB, windows: tuple[float, ...] = (0.05, 0.05, 0.05, 0.05), **more: object) -> RankFacts:
+def facts(nbytes: int = 500 * MB, windows: tuple[float, ...] = (0.05, 0.05, 0.05, 0.05), **more: object) -> RankStats:
     """A rank whose windows are always the same."""
     usable = (sum(max(0.0, one - WAKE) for one in windows),) * 5
-    base = RankFacts(0, nbytes, step=0.7, windows=windows, usable=usable, spend=0.95, rate=9e9, rate_outside=9e9)
+    base = RankStats(0, nbytes, step=0.7, windows=windows, usable=usable, spend=0.95, rate=9e9, rate_outside=9e9)
     return replace(base, **more)  # type: ignore[arg-type]
 
 
@@ -149,7 +149,7 @@ def test_a_copy_of_no_time_is_granted_no_more_than_there_is() -> None:
 # ---------------------------------------------------------------- the ladder
 
 
-def _rung(one: RankFacts, costs: SecondCosts = FREE, fixed: Interval | None = None) -> tuple[str, int, str]:
+def _rung(one: RankStats, costs: SecondCosts = FREE, fixed: Interval | None = None) -> tuple[str, int, str]:
     choice = choose([one], BUDGET, costs, fixed or Interval())
     return choice.ranks[0].rung, choice.interval, choice.rung
 

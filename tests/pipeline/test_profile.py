@@ -9,11 +9,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from baftd.pipeline.costs import Belief, Paired, believe
+from baftd.pipeline.costs import CostEstimate, Paired, estimate_costs
 from baftd.pipeline.events import Event, EventKind, unpack_events
 from baftd.pipeline.interference import SecondCost
-from baftd.pipeline.profile import KEPT, WAKE, Basis, Known, Profile, low
-from baftd.pipeline.steady import MOST_PATIENCE, PATIENCE, Steady
+from baftd.pipeline.profile import KEPT, WAKE, Basis, Measurement, Profile, low_percentile
+from baftd.pipeline.steady import MOST_PATIENCE, PATIENCE, Hysteresis
 from baftd.pipeline.timeline import Step
 from tests.pipeline.trainer import Job, Machine
 
@@ -103,7 +103,7 @@ def test_stage_times_are_medians_over_micro_batches() -> None:
 
 def test_drift_is_more_than_a_tenth_and_more_than_chance() -> None:
     def basis(step: float, error: float = 0.0, count: int = 4) -> Basis:
-        return Basis(Known(step, error), Known(0.1, 0.0), Known(9e9, 0.0), count)
+        return Basis(Measurement(step, error), Measurement(0.1, 0.0), Measurement(9e9, 0.0), count)
 
     assert not basis(1.0).drifted(basis(1.09))
     assert basis(1.0).drifted(basis(1.11))
@@ -115,45 +115,45 @@ def test_drift_is_more_than_a_tenth_and_more_than_chance() -> None:
 
 
 def test_low_is_what_nine_in_ten_exceed() -> None:
-    assert low([]) == 0.0
-    assert low([3.0]) == 3.0
-    assert low(range(100)) == 10
-    assert low([5.0, 1.0, 2.0]) == 1.0
+    assert low_percentile([]) == 0.0
+    assert low_percentile([3.0]) == 3.0
+    assert low_percentile(range(100)) == 10
+    assert low_percentile([5.0, 1.0, 2.0]) == 1.0
 
 
 # ---------------------------------------------------------------- beliefs
 
 
 def test_a_handful_of_steps_overrules_the_guess() -> None:
-    found = believe(Belief(), SecondCost(2.4, 0.02, 8), None, None, 0.5)
+    found = estimate_costs(CostEstimate(), SecondCost(2.4, 0.02, 8), None, None, 0.5)
     assert found.inside == pytest.approx(2.4, rel=0.1)
     assert found.inside_error >= 0.3 * found.inside, "but not what operations cannot see"
-    assert (found.outside, found.outside_error) == (Belief().outside, Belief().outside_error)
+    assert (found.outside, found.outside_error) == (CostEstimate().outside, CostEstimate().outside_error)
 
 
 def test_pairs_overrule_operations() -> None:
-    found = believe(Belief(), SecondCost(0.1, 0.01, 60), None, Paired(0.03, 0.001, 0.1, 0.0), 0.5)
+    found = estimate_costs(CostEstimate(), SecondCost(0.1, 0.01, 60), None, Paired(0.03, 0.001, 0.1, 0.0), 0.5)
     assert 0.1 * found.inside + found.fixed == pytest.approx(0.03, rel=0.05)
     assert found.inside > 0.2, "most of it is copying, which may cost more than operations show"
 
 
 def test_what_a_small_snapshot_costs_is_no_copying() -> None:
     """Half a millisecond of copying cannot explain five."""
-    found = believe(Belief(), SecondCost(0.1, 0.01, 60), None, Paired(0.005, 0.0005, 0.0005, 0.0), 0.035)
+    found = estimate_costs(CostEstimate(), SecondCost(0.1, 0.01, 60), None, Paired(0.005, 0.0005, 0.0005, 0.0), 0.035)
     assert found.costs.fixed == pytest.approx(0.005, rel=0.1)
     assert found.inside == pytest.approx(0.1, rel=0.2)
 
 
 def test_what_was_believed_of_another_rung_fades() -> None:
-    dear = Belief(outside=4.0, fixed=0.1)
+    dear = CostEstimate(outside=4.0, fixed=0.1)
     assert dear.faded(0) == dear
-    assert dear.faded(256).outside == pytest.approx((4.0 + Belief().outside) / 2)
-    assert dear.faded(10_000).costs.outside == pytest.approx(Belief().outside)
+    assert dear.faded(256).outside == pytest.approx((4.0 + CostEstimate().outside) / 2)
+    assert dear.faded(10_000).costs.outside == pytest.approx(CostEstimate().outside)
     assert dear.faded(10_000).costs.fixed == pytest.approx(0.0, abs=1e-9)
 
 
 def test_what_pairs_say_goes_to_what_is_less_known() -> None:
-    found = believe(Belief(), SecondCost(0.1, 0.001, 60), None, Paired(0.05, 0.0005, 0.1, 0.1), 0.1)
+    found = estimate_costs(CostEstimate(), SecondCost(0.1, 0.001, 60), None, Paired(0.05, 0.0005, 0.1, 0.1), 0.1)
     assert abs(found.inside - 0.1) < abs(found.outside - 0.15)
     assert 0.1 * (found.inside + found.outside) == pytest.approx(0.05, rel=0.05)
 
@@ -166,9 +166,13 @@ def test_what_pairs_say_goes_to_what_is_less_known() -> None:
 def test_measuring_makes_no_belief_less_certain_than_the_model_and_no_cost_negative(
     inside: float, outside: float, error: float, seconds: float, noise: float, times: tuple[float, float], step: float
 ) -> None:
-    seen = believe(Belief(), SecondCost(inside, error, 5), SecondCost(outside, error, 5), None, step)
-    paired = believe(
-        Belief(), SecondCost(inside, error, 5), SecondCost(outside, error, 5), Paired(seconds, noise, *times), step
+    seen = estimate_costs(CostEstimate(), SecondCost(inside, error, 5), SecondCost(outside, error, 5), None, step)
+    paired = estimate_costs(
+        CostEstimate(),
+        SecondCost(inside, error, 5),
+        SecondCost(outside, error, 5),
+        Paired(seconds, noise, *times),
+        step,
     )
     assert paired.inside_error <= seen.inside_error * (1 + 1e-9)
     assert paired.outside_error <= seen.outside_error * (1 + 1e-9)
@@ -176,16 +180,16 @@ def test_measuring_makes_no_belief_less_certain_than_the_model_and_no_cost_negat
 
 
 def test_another_rung_begins_with_what_was_learnt_but_no_surer_than_at_first() -> None:
-    carried = Belief(1.0, 0.01, 2.0, 0.6).carried()
+    carried = CostEstimate(1.0, 0.01, 2.0, 0.6).carried()
     assert (carried.inside, carried.outside) == (1.0, 2.0)
-    assert (carried.inside_error, carried.outside_error) == (Belief().inside_error, 0.6)
+    assert (carried.inside_error, carried.outside_error) == (CostEstimate().inside_error, 0.6)
 
 
 # ---------------------------------------------------------------- patience
 
 
 def test_worse_at_once_better_with_patience_that_doubles() -> None:
-    level = Steady(1)
+    level = Hysteresis(1)
     step, waits = 0, []
     for _ in range(10):
         level.to(3, step)
@@ -205,7 +209,7 @@ def test_worse_at_once_better_with_patience_that_doubles() -> None:
 @given(seed=st.integers(0, 10**6))
 def test_noise_changes_a_level_a_bounded_number_of_times(seed: int) -> None:
     chance = random.Random(seed)
-    level, changes = Steady(1), 0
+    level, changes = Hysteresis(1), 0
     for step in range(8_000):
         wanted = chance.choice((1, 2))
         if wanted > level.level or (wanted < level.level and not level.wait(step)):

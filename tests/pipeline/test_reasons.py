@@ -7,11 +7,11 @@ import pytest
 from baftd.pipeline.interval import Interval
 from baftd.pipeline.ladder import Budget, Choice, SecondCosts, choose
 from baftd.pipeline.overhead import Estimate
-from baftd.pipeline.pacing import RankFacts
+from baftd.pipeline.pacing import RankStats
 from baftd.pipeline.reasons import job_reason
 
 AUTO = Interval()
-FACTS = RankFacts(
+FACTS = RankStats(
     rank=3, bytes=64 << 20, step=0.1, windows=(0.01, 0.01), usable=(0.02,), rate=8e9, rate_outside=8e9, held=0.00091
 )
 """Windows hold the snapshot, and the thread is held for 0.91 % of a step."""

@@ -5,10 +5,10 @@ from __future__ import annotations
 import random
 from typing import TYPE_CHECKING
 
-from baftd.checkpoint.model.ids import Token
-from baftd.checkpoint.model.metadata import ShardFacts
-from baftd.checkpoint.node.commands import StartCopies
-from baftd.checkpoint.redundancy.replica_buffers import LIGHT_PLACES, place_for
+from baftd.checkpoint.model.ids import FencingToken
+from baftd.checkpoint.model.metadata import ShardMetadata
+from baftd.checkpoint.node.commands import StartReplication
+from baftd.checkpoint.redundancy.replica_buffers import AUX_BUFFERS, choose_buffer
 from tests.simulation.world import KeptCopy, digest
 
 if TYPE_CHECKING:
@@ -25,7 +25,7 @@ class LightCopying:
         self._rng = random.Random(f"{seed} {node.name} light")
         """Of its own: what is drawn for it changes nothing else."""
         self._every = 1
-        self._under_way: tuple[Token, float] | None = None
+        self._under_way: tuple[FencingToken, float] | None = None
         """The start whose small state was copied last, and when that ends."""
 
     def begin(self) -> None:
@@ -36,9 +36,9 @@ class LightCopying:
     def _ended(self) -> None:
         """Copies have."""
         if self._node.core is not None:
-            self._node.execute(self._node.core.copy_light(self._every))
+            self._node.execute(self._node.core.set_aux_interval(self._every))
 
-    def start(self, order: StartCopies) -> None:
+    def start(self, order: StartReplication) -> None:
         """Carry the order out. Some nodes are slower than others, and some transfers end half-way."""
         node, sched = self._node, self._node.cluster.sched
         if self._under_way is not None and self._under_way[0] == order.token and sched.now < self._under_way[1]:
@@ -55,7 +55,7 @@ class LightCopying:
         self._under_way = order.token, sched.now + longest
         sched.at(longest, self._ended)
 
-    def _fetched(self, keeper: SimNode, life: int, shard: ShardFacts, slot: tuple[int, int]) -> None:
+    def _fetched(self, keeper: SimNode, life: int, shard: ShardMetadata, slot: tuple[int, int]) -> None:
         node = self._node
         if node.core is None or node.life != life:
             return
@@ -66,8 +66,8 @@ class LightCopying:
         core, machine = keeper.core, keeper.machine
         if core is not None and machine.holds(shard.token, shard.step) and digest(content) == shard.root_digest:
             copies, rank = machine.copies, shard.rank
-            held = {place: copies[rank, place].shard.checkpoint for place in LIGHT_PLACES if (rank, place) in copies}
-            place = place_for(held, (), None, core.history, LIGHT_PLACES)
+            held = {place: copies[rank, place].shard.checkpoint for place in AUX_BUFFERS if (rank, place) in copies}
+            place = choose_buffer(held, (), None, core.history, AUX_BUFFERS)
             if place is not None and self._rng.random() < 0.9:
                 copies[rank, place] = KeptCopy(shard, content, rests=True)
                 node.cluster.lighted += 1

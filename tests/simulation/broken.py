@@ -10,23 +10,23 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from baftd.checkpoint.commit.cadence import CadenceAgreement
-from baftd.checkpoint.commit.machine import JobCoordinator, Part
+from baftd.checkpoint.commit.machine import JobCoordinator, ReportedShard
 from baftd.checkpoint.model.history import History
-from baftd.checkpoint.model.ids import CheckpointId, Token
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.model.metadata import (
-    Held,
-    Inventory,
+    Effects,
     JobView,
-    Ready,
     Record,
-    Report,
-    RestoredRank,
-    ShardFacts,
-    Skipped,
+    RestoreReport,
+    ShardInventory,
+    ShardMetadata,
+    ShardReport,
+    SkipReport,
+    StoredShard,
 )
 from baftd.checkpoint.model.slot_state import SlotState
-from baftd.checkpoint.node.machine import NodeJob
-from baftd.checkpoint.node.slots import Line, Reason, Slot, SlotTable
+from baftd.checkpoint.node.machine import NodeStateMachine
+from baftd.checkpoint.node.slots import DispositionReason, Lineage, Slot, SlotTable
 from baftd.checkpoint.recovery.planner import RestorePlan, plan_restore
 from tests.simulation import broken_parity as parity
 from tests.simulation import broken_replication as copies
@@ -35,8 +35,8 @@ from tests.simulation.cluster import Rules
 __all__ = ["BROKEN", "Broken", "NoStore"]
 
 
-def _node(table: type[SlotTable]) -> type[NodeJob]:
-    return type("Node", (NodeJob,), {"table_class": table})
+def _node(table: type[SlotTable]) -> type[NodeStateMachine]:
+    return type("Node", (NodeStateMachine,), {"table_class": table})
 
 
 def _coordinator(agreement: type[CadenceAgreement]) -> type[JobCoordinator]:
@@ -46,71 +46,71 @@ def _coordinator(agreement: type[CadenceAgreement]) -> type[JobCoordinator]:
 class FreeByCount(SlotTable):
     """Keeps the two newest steps, committed or not."""
 
-    def reason(self, slot: Slot, line: Line, view: JobView | None) -> Reason:
+    def reason(self, slot: Slot, lineage: Lineage, view: JobView | None) -> DispositionReason:
         if slot.state is not SlotState.VERIFIED or slot.shard is None or slot.persisting:
-            return super().reason(slot, line, view)
-        newest = sorted((s.shard.checkpoint for s in self.contents() if s.shard is not None), reverse=True)[:2]
-        return Reason.WAITING if slot.shard.checkpoint in newest else Reason.UNREPORTED
+            return super().reason(slot, lineage, view)
+        newest = sorted((s.shard.checkpoint for s in self.verified_slots() if s.shard is not None), reverse=True)[:2]
+        return DispositionReason.WAITING if slot.shard.checkpoint in newest else DispositionReason.UNREPORTED
 
 
 class RotateReported(SlotTable):
     """Takes a reported step of unknown fate for free."""
 
-    def judge(self, shard: ShardFacts, slot: Slot, line: Line, view: JobView) -> Reason:
-        found = super().judge(shard, slot, line, view)
-        return Reason.UNREPORTED if found is Reason.WAITING else found
+    def reason_from_view(self, shard: ShardMetadata, slot: Slot, lineage: Lineage, view: JobView) -> DispositionReason:
+        found = super().reason_from_view(shard, slot, lineage, view)
+        return DispositionReason.UNREPORTED if found is DispositionReason.WAITING else found
 
 
 class NoRestorePin(SlotTable):
     """What the head epoch began from is not pinned."""
 
-    def judge(self, shard: ShardFacts, slot: Slot, line: Line, view: JobView) -> Reason:
-        found = super().judge(shard, slot, line, view)
-        return Reason.LEFT if found is Reason.RESTORE else found
+    def reason_from_view(self, shard: ShardMetadata, slot: Slot, lineage: Lineage, view: JobView) -> DispositionReason:
+        found = super().reason_from_view(shard, slot, lineage, view)
+        return DispositionReason.LEFT if found is DispositionReason.RESTORE else found
 
 
 class NoPersistPin(SlotTable):
     """A slot that a durable write reads is not pinned."""
 
-    def reason(self, slot: Slot, line: Line, view: JobView | None) -> Reason:
-        found = super().reason(slot, line, view)
-        if found is Reason.PERSIST and slot.shard is not None and view is not None:
-            return self.judge(slot.shard, slot, line, view)
+    def reason(self, slot: Slot, lineage: Lineage, view: JobView | None) -> DispositionReason:
+        found = super().reason(slot, lineage, view)
+        if found is DispositionReason.PERSIST and slot.shard is not None and view is not None:
+            return self.reason_from_view(slot.shard, slot, lineage, view)
         return found
 
 
 class NewestCommittedIsFree(SlotTable):
     """The newest committed step may be overwritten."""
 
-    def judge(self, shard: ShardFacts, slot: Slot, line: Line, view: JobView) -> Reason:
-        found = super().judge(shard, slot, line, view)
-        return Reason.UNREPORTED if found is Reason.COMMITTED else found
+    def reason_from_view(self, shard: ShardMetadata, slot: Slot, lineage: Lineage, view: JobView) -> DispositionReason:
+        found = super().reason_from_view(shard, slot, lineage, view)
+        return DispositionReason.UNREPORTED if found is DispositionReason.COMMITTED else found
 
 
-class OwnRanksOnly(NodeJob):
+class OwnRanksOnly(NodeStateMachine):
     """Keeps of what a start began from only the shards of the ranks that it has."""
 
-    def _may_go(self, table: SlotTable, slot: Slot, view: JobView) -> bool:
-        return super()._may_go(table, slot, view) or self._is_beyond(table.rank)
+    def _can_free(self, table: SlotTable, slot: Slot, view: JobView) -> bool:
+        return super()._can_free(table, slot, view) or self._is_outside_world(table.rank)
 
 
-class NothingIsRemoved(NodeJob):
+class NothingIsRemoved(NodeStateMachine):
     """Slots of ranks that a start does not have stay."""
 
-    def _is_beyond(self, rank: int) -> bool:
+    def _is_outside_world(self, rank: int) -> bool:
         return False
 
-    _is_elsewhere = _is_beyond
+    _has_moved = _is_outside_world
 
 
-class MovedStay(NodeJob):
+class MovedStay(NodeStateMachine):
     """Slots of ranks that have moved to another node stay."""
 
-    def _is_elsewhere(self, rank: int) -> bool:
+    def _has_moved(self, rank: int) -> bool:
         return False
 
 
-class ReclaimFromStale(NodeJob):
+class ReclaimFromStale(NodeStateMachine):
     """Takes slots away from fenced processes that still live."""
 
     def _change_token(self, out: Any) -> None:
@@ -121,18 +121,20 @@ class ReclaimFromStale(NodeJob):
                     self._clear(rank, slot, out)
 
 
-class AnyLifeOfTheStep(NodeJob):
+class AnyLifeOfTheStep(NodeStateMachine):
     """Looks for a step's shard by the step number alone."""
 
-    def holding(self, rank: int, checkpoint: CheckpointId) -> Slot | None:
+    def find_slot(self, rank: int, checkpoint: CheckpointId) -> Slot | None:
         table = self.tables.get(rank)
-        return next((s for s in table.contents() if s.step == checkpoint.step), None) if table is not None else None
+        return (
+            next((s for s in table.verified_slots() if s.step == checkpoint.step), None) if table is not None else None
+        )
 
 
 class NoFence(JobCoordinator):
     """Takes reports of any token."""
 
-    def report(self, report: Report, now: float) -> Any:
+    def report(self, report: ShardReport, now: float) -> Any:
         head = self.history.token
         if head is not None and report.shard.token.epoch <= head.epoch:
             report = replace(report, shard=replace(report.shard, token=head))
@@ -149,30 +151,30 @@ class NoIncarnation(JobCoordinator):
 class NoStore(JobCoordinator):
     """Believes what was said to a coordinator that is no more."""
 
-    def _admit(self, message: Any, token: Token, rank: int, world: int | None) -> Any:
-        return super()._admit(replace(message, store=self.store), token, rank, world)
+    def _validate_message(self, message: Any, token: FencingToken, rank: int, world: int | None) -> Any:
+        return super()._validate_message(replace(message, store=self.store), token, rank, world)
 
 
 class SkipsUnheard(JobCoordinator):
     """Nothing is ever declared dead."""
 
-    def _hear(self, rank: int, passed: int, held: tuple[int, ...], reason: str) -> list[Any]:
-        super()._hear(rank, passed, held, reason)
+    def _update_progress(self, rank: int, passed: int, held: tuple[int, ...], reason: str) -> list[Any]:
+        super()._update_progress(rank, passed, held, reason)
         for state in self._steps.values():
-            state.dead = None
+            state.abort_reason = None
         return []
 
-    def _missed(self, step: int) -> int | None:
+    def _rank_that_missed(self, step: int) -> int | None:
         return None
 
 
 class HeldUnheard(JobCoordinator):
     """A skip counts for its own step only; a lost one leaves the step open for ever."""
 
-    def report(self, report: Report, now: float) -> Any:
+    def report(self, report: ShardReport, now: float) -> Any:
         return super().report(replace(report, passed=-1, held=()), now)
 
-    def skip(self, skipped: Skipped, now: float) -> Any:
+    def skip(self, skipped: SkipReport, now: float) -> Any:
         held = tuple(range(skipped.step))
         return super().skip(replace(skipped, passed=skipped.step, held=held), now)
 
@@ -183,31 +185,31 @@ class HeldUnheard(JobCoordinator):
 class AlmostAll(JobCoordinator):
     """Commits when one rank is missing."""
 
-    def _complete(self, step: Any) -> bool:
+    def _is_complete(self, step: Any) -> bool:
         return len(step.memory) >= max(1, self._world - 1)
 
 
 class CountedByLoaders(JobCoordinator):
     """A checkpoint is whole in memory when all have loaded it, whoever holds the shards it is made of."""
 
-    def restored(self, restored: RestoredRank, now: float) -> Any:
+    def restored(self, restored: RestoreReport, now: float) -> Any:
         if self.history.head is not None and restored.rank == self._world - 1 and self._committed is None:
             places = dict.fromkeys(range(self._world), (restored.node, restored.incarnation))
-            return Ready((), tuple(self._commit(restored.checkpoint, places)))
+            return Effects((), tuple(self._commit(restored.checkpoint, places)))
         return super().restored(restored, now)
 
 
 class AnyWorld(JobCoordinator):
     """Lets a start go on from what another world saved, without leave."""
 
-    def plan(self, inventories: Sequence[Inventory], **kwargs: Any) -> RestorePlan:
+    def plan(self, inventories: Sequence[ShardInventory], **kwargs: Any) -> RestorePlan:
         return super().plan(inventories, **{**kwargs, "reshard": True})
 
 
 class OlderOfTheWorld(JobCoordinator):
     """Passes over what another world saved, for an older step."""
 
-    def plan(self, inventories: Sequence[Inventory], **kwargs: Any) -> RestorePlan:
+    def plan(self, inventories: Sequence[ShardInventory], **kwargs: Any) -> RestorePlan:
         world = kwargs.get("world")
         if world is None or kwargs.get("reshard"):
             return super().plan(inventories, **kwargs)
@@ -221,24 +223,25 @@ class OlderOfTheWorld(JobCoordinator):
 class ReplicasUnchecked(JobCoordinator):
     """Does not compare replicas."""
 
-    def _disagreeing(self, step: Any, part: Part) -> Part | None:
+    def _find_mismatched_replica(self, step: Any, part: ReportedShard) -> ReportedShard | None:
         return None
 
 
 class PlansUnchecked(JobCoordinator):
     """Does not ask under which plans the shards of a step were saved."""
 
-    def report(self, report: Report, now: float) -> Any:
+    def report(self, report: ShardReport, now: float) -> Any:
         return super().report(replace(report, shard=replace(report.shard, plan=b"")), now)
 
 
 class OffersAnyPlan(JobCoordinator):
     """Does not ask so when a start is planned."""
 
-    def plan(self, inventories: Sequence[Inventory], **kwargs: Any) -> RestorePlan:
+    def plan(self, inventories: Sequence[ShardInventory], **kwargs: Any) -> RestorePlan:
         bare = [
             replace(
-                inventory, shards=tuple(Held(replace(held.shard, plan=b""), held.source) for held in inventory.shards)
+                inventory,
+                shards=tuple(StoredShard(replace(held.shard, plan=b""), held.source) for held in inventory.shards),
             )
             for inventory in inventories
         ]
@@ -248,8 +251,8 @@ class OffersAnyPlan(JobCoordinator):
 class ByStepNumber(JobCoordinator):
     """Takes the step number for the identity of a checkpoint."""
 
-    def plan(self, inventories: Sequence[Inventory], **kwargs: Any) -> RestorePlan:
-        newest: dict[int, Token] = {}
+    def plan(self, inventories: Sequence[ShardInventory], **kwargs: Any) -> RestorePlan:
+        newest: dict[int, FencingToken] = {}
         for inventory in inventories:
             for held in inventory.shards:
                 token = newest.get(held.shard.step)
@@ -259,7 +262,9 @@ class ByStepNumber(JobCoordinator):
             replace(
                 inventory,
                 shards=tuple(
-                    Held(replace(held.shard, token=newest[held.shard.step], root_digest=b"", replicas=()), held.source)
+                    StoredShard(
+                        replace(held.shard, token=newest[held.shard.step], root_digest=b"", replicas=()), held.source
+                    )
                     for held in inventory.shards
                 ),
             )
@@ -281,13 +286,13 @@ class ByStepNumber(JobCoordinator):
 class QuarantineForgotten(JobCoordinator):
     """Offers quarantined checkpoints again."""
 
-    def plan(self, inventories: Sequence[Inventory], **kwargs: Any) -> RestorePlan:
+    def plan(self, inventories: Sequence[ShardInventory], **kwargs: Any) -> RestorePlan:
         history = self.history.replay(self.history.to_records())
         history._quarantined.clear()
         bare = [
             replace(
                 inventory,
-                shards=tuple(Held(replace(h.shard, replicas=()), h.source) for h in inventory.shards),
+                shards=tuple(StoredShard(replace(h.shard, replicas=()), h.source) for h in inventory.shards),
             )
             for inventory in inventories
         ]
@@ -297,7 +302,7 @@ class QuarantineForgotten(JobCoordinator):
 class SilentZero(JobCoordinator):
     """Begins at step 0 when nothing can be restored."""
 
-    def plan(self, inventories: Sequence[Inventory], **kwargs: Any) -> RestorePlan:
+    def plan(self, inventories: Sequence[ShardInventory], **kwargs: Any) -> RestorePlan:
         try:
             return super().plan(inventories, **kwargs)
         except Exception:  # noqa: BLE001 - the rule under test is that this error is not swallowed
@@ -307,13 +312,13 @@ class SilentZero(JobCoordinator):
 class ManifestEarly(JobCoordinator):
     """Calls a checkpoint durable when the manifest has been asked for, not when it is there."""
 
-    def report(self, report: Report, now: float) -> Any:
+    def report(self, report: ShardReport, now: float) -> Any:
         done = super().report(report, now)
         if self._durable.pending is None or not self._durable.pending.parts:
             return done
         self._durable.pending.complete = True
         early = self.manifest_written(self._durable.pending.checkpoint, now)
-        return Ready((*done.records, *early.records), (*done.announce, *early.announce))
+        return Effects((*done.records, *early.records), (*done.actions, *early.actions))
 
 
 class AtOnce(CadenceAgreement):
@@ -335,21 +340,21 @@ class NothingUntilThen(CadenceAgreement):
 class NoLineage(History):
     """Nothing is ever abandoned."""
 
-    def _reaches(self, epoch: int, step: int) -> bool:
+    def _includes(self, epoch: int, step: int) -> bool:
         return epoch in self._epochs
 
 
-class ForgetfulNode(NodeJob):
+class ForgetfulNode(NodeStateMachine):
     """Does not say again what was not answered."""
 
-    def _send_owed(self, out: Any) -> None:
+    def _send_unacked(self, out: Any) -> None:
         return
 
 
-class NoRejoin(NodeJob):
+class NoRejoin(NodeStateMachine):
     """Does not teach a wiped coordinator."""
 
-    def inventory(self) -> Inventory:
+    def inventory(self) -> ShardInventory:
         return replace(super().inventory(), epochs=(), highest_step=0)
 
 

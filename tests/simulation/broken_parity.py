@@ -8,19 +8,19 @@ from __future__ import annotations
 from collections.abc import Mapping
 from functools import cached_property
 
-from baftd.checkpoint.model.ids import CheckpointId, Copied
-from baftd.checkpoint.redundancy.parity import Parity
+from baftd.checkpoint.model.ids import CheckpointId, ReplicatedCheckpoint
+from baftd.checkpoint.redundancy.parity import ParityBlock
 from tests.simulation.parity_groups import Agreement
 
 __all__ = ["AnyParity", "AnyStep", "AtOnce", "any_start"]
 
 
-def any_start(kept: Mapping[int, Parity], safe: Copied | None) -> dict[int, CheckpointId]:
+def any_start(kept: Mapping[int, ParityBlock], safe: ReplicatedCheckpoint | None) -> dict[int, CheckpointId]:
     """All parity of the newest safe checkpoint counts alike, whichever start had it made."""
     return {place: parity.checkpoint for place, parity in kept.items()}
 
 
-class AnyParity(Parity):
+class AnyParity(ParityBlock):
     """Does not look what it is made of. Rules for members are tested without it: it would refuse what they let in."""
 
     def __post_init__(self) -> None:

@@ -11,12 +11,12 @@ from typing import Any
 
 from baftd.checkpoint.commit.machine import JobCoordinator
 from baftd.checkpoint.model.history import History
-from baftd.checkpoint.model.ids import CheckpointId, Copied, Token
-from baftd.checkpoint.model.metadata import Inventory, JobView, Ready, Record, Report, Verdict
-from baftd.checkpoint.node.machine import NodeJob
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken, ReplicatedCheckpoint
+from baftd.checkpoint.model.metadata import Effects, JobView, Record, ShardInventory, ShardReport, Verdict
+from baftd.checkpoint.node.machine import NodeStateMachine
 from baftd.checkpoint.node.replication import NodeReplication
-from baftd.checkpoint.node.slots import Line, Reason, Slot, SlotTable
-from baftd.checkpoint.redundancy.replica_buffers import PLACES
+from baftd.checkpoint.node.slots import DispositionReason, Lineage, Slot, SlotTable
+from baftd.checkpoint.redundancy.replica_buffers import NUM_BUFFERS
 
 __all__ = [
     "CopiedIsFree",
@@ -36,35 +36,39 @@ __all__ = [
 class CopiedIsFree(SlotTable):
     """A rank's own shard of the newest copied step goes: others hold it."""
 
-    def reason(self, slot: Slot, line: Line, view: JobView | None) -> Reason:
-        found = super().reason(slot, line, view)
-        return Reason.SUPERSEDED if found is Reason.COPIED else found
+    def reason(self, slot: Slot, lineage: Lineage, view: JobView | None) -> DispositionReason:
+        found = super().reason(slot, lineage, view)
+        return DispositionReason.SUPERSEDED if found is DispositionReason.COPIED else found
 
 
 class CopyingIsFree(SlotTable):
     """So does that of the step that is being copied."""
 
-    def reason(self, slot: Slot, line: Line, view: JobView | None) -> Reason:
-        found = super().reason(slot, line, view)
-        return Reason.SUPERSEDED if found is Reason.COPYING else found
+    def reason(self, slot: Slot, lineage: Lineage, view: JobView | None) -> DispositionReason:
+        found = super().reason(slot, lineage, view)
+        return DispositionReason.SUPERSEDED if found is DispositionReason.COPYING else found
 
 
 class DeadIsFree(SlotTable):
     """What was superseded before the coordinator came back is free, copied or not."""
 
-    def reason(self, slot: Slot, line: Line, view: JobView | None) -> Reason:
-        found = super().reason(slot, line, view)
-        if found in (Reason.COPIED, Reason.COPYING) and slot.shard is not None and view is not None:
-            judged = self.judge(slot.shard, slot, line, view)
-            return judged if judged is Reason.DEAD else found
+    def reason(self, slot: Slot, lineage: Lineage, view: JobView | None) -> DispositionReason:
+        found = super().reason(slot, lineage, view)
+        if (
+            found in (DispositionReason.COPIED, DispositionReason.COPYING)
+            and slot.shard is not None
+            and view is not None
+        ):
+            judged = self.reason_from_view(slot.shard, slot, lineage, view)
+            return judged if judged is DispositionReason.DEAD else found
         return found
 
 
-class KeepersUntold(NodeJob):
+class KeepersUntold(NodeStateMachine):
     """Who keeps copies goes by what it has heard itself."""
 
-    def hear_copied(self, copied: Copied | None) -> Any:
-        return Ready()
+    def learn_replicated(self, replicated: ReplicatedCheckpoint | None) -> Any:
+        return Effects()
 
 
 class _TrustsView(NodeReplication):
@@ -72,24 +76,26 @@ class _TrustsView(NodeReplication):
         return view
 
 
-class NobodyTeaches(NodeJob):
+class NobodyTeaches(NodeStateMachine):
     """A coordinator that was wiped is not told which step has copies."""
 
     replication_class = _TrustsView
 
-    def inventory(self) -> Inventory:
+    def inventory(self) -> ShardInventory:
         return replace(super().inventory(), copied=None)
 
 
 class SomeCopies(JobCoordinator):
     """A step is safe when the copies of all ranks but one are."""
 
-    def _take_copy(self, report: Report, records: list[Record], announce: list[Any], now: float) -> tuple[Verdict, str]:
+    def _on_peer_report(
+        self, report: ShardReport, records: list[Record], events: list[Any], now: float
+    ) -> tuple[Verdict, str]:
         if report.shard.checkpoint == self._peer.in_progress and self._world > 1:
             missing = set(range(self._world)) - set(self._peer.reporters) - {report.shard.rank}
             if len(missing) == 1:
                 self._peer.reporters[missing.pop()] = (report.node, report.incarnation)
-        return super()._take_copy(report, records, announce, now)
+        return super()._on_peer_report(report, records, events, now)
 
 
 class CopiesOfTheGone(JobCoordinator):
@@ -105,24 +111,26 @@ class CopiesOfTheGone(JobCoordinator):
 class CopiesByStepNumber(JobCoordinator):
     """Copies of one step count for the one that is being copied."""
 
-    def _take_copy(self, report: Report, records: list[Record], announce: list[Any], now: float) -> tuple[Verdict, str]:
+    def _on_peer_report(
+        self, report: ShardReport, records: list[Record], events: list[Any], now: float
+    ) -> tuple[Verdict, str]:
         if self._peer.in_progress is not None:
             report = replace(report, shard=replace(report.shard, step=self._peer.in_progress.step))
-        return super()._take_copy(report, records, announce, now)
+        return super()._on_peer_report(report, records, events, now)
 
 
 class FailedCopiesUnheard(JobCoordinator):
     """A step whose copies find no place is waited for."""
 
-    def copy_failed(self, token: Token, step: int, rank: int, reason: str, pause: float, now: float) -> Any:
-        return Ready()
+    def copy_failed(self, token: FencingToken, step: int, rank: int, reason: str, pause: float, now: float) -> Any:
+        return Effects()
 
 
 def oldest_place(
     held: Mapping[int, CheckpointId], busy: Collection[int], safe: CheckpointId | None, history: History
 ) -> int | None:
     """A new copy goes where the oldest one lies, whether that is the last whole one of a rank or not."""
-    return None if busy else min(range(PLACES), key=lambda place: held.get(place, CheckpointId(0, 0)))
+    return None if busy else min(range(NUM_BUFFERS), key=lambda place: held.get(place, CheckpointId(0, 0)))
 
 
 def soon_left(held: Collection[CheckpointId], safe: CheckpointId | None) -> bool:

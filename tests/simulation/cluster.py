@@ -8,30 +8,30 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from baftd.checkpoint.commit import machine as commit
-from baftd.checkpoint.commit.machine import CoordinatorInstruction, JobCoordinator, Policy
+from baftd.checkpoint.commit.machine import CommitPolicy, CoordinatorEvent, JobCoordinator
 from baftd.checkpoint.model.history import History
-from baftd.checkpoint.model.ids import CheckpointId, Token
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.model.metadata import (
-    Answer,
     CadenceProposal,
-    EpochFacts,
+    CoordinatorReply,
+    Effects,
+    EpochMetadata,
     JobView,
-    Ready,
     Record,
-    ShardFacts,
-    Source,
-    Writer,
-    copied_from,
-    is_lasting,
+    ShardAddress,
+    ShardMetadata,
+    WriterId,
+    is_manifest_record,
     next_incarnation,
+    replicated_from_record,
 )
 from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.node import commands
-from baftd.checkpoint.node.commands import NodeInstruction
-from baftd.checkpoint.node.machine import NodeJob
-from baftd.checkpoint.node.slots import HeaderFacts
-from baftd.checkpoint.redundancy.parity import Parity, counting
-from baftd.checkpoint.redundancy.replica_buffers import are_left, place_for
+from baftd.checkpoint.node.commands import NodeCommand
+from baftd.checkpoint.node.machine import NodeStateMachine
+from baftd.checkpoint.node.slots import SlotHeaderInfo
+from baftd.checkpoint.redundancy.parity import ParityBlock, relevant_parity
+from baftd.checkpoint.redundancy.replica_buffers import are_obsolete, choose_buffer
 from tests.simulation.aux_replication import LightCopying
 from tests.simulation.fault_model import Weather
 from tests.simulation.oracle import Oracle
@@ -52,14 +52,14 @@ __all__ = ["Cluster", "Rules", "SimCoordinator", "SimNode"]
 class Rules:
     """The classes under test. A test of the test puts a broken one in."""
 
-    node: type[NodeJob] = NodeJob
+    node: type[NodeStateMachine] = NodeStateMachine
     coordinator: type[JobCoordinator] = JobCoordinator
     history: type[History] = History
     keep_records: Callable[[Record], bool] = lambda _: True
-    place_for: Callable[..., int | None] = place_for
-    counting: Callable[..., dict[int, CheckpointId]] = counting
-    are_left: Callable[..., bool] = are_left
-    parity: type[Parity] = Parity
+    place_for: Callable[..., int | None] = choose_buffer
+    counting: Callable[..., dict[int, CheckpointId]] = relevant_parity
+    are_left: Callable[..., bool] = are_obsolete
+    parity: type[ParityBlock] = ParityBlock
     agreement: type[Agreement] = Agreement
 
 
@@ -76,12 +76,12 @@ class Cluster:
     oracle: Oracle
     machines: dict[str, Machine]
     durable: DurableDirectory
-    policy: Policy
+    policy: CommitPolicy
     slots: int
     nodes: dict[str, SimNode] = field(default_factory=dict)
-    processes: dict[Writer, Process] = field(default_factory=dict)
+    processes: dict[WriterId, Process] = field(default_factory=dict)
     coordinator: SimCoordinator = field(init=False)
-    origins: dict[Token, Token | None] = field(default_factory=dict)
+    origins: dict[FencingToken, FencingToken | None] = field(default_factory=dict)
     weather: Weather = field(default_factory=Weather)
     copies: int = 0
     """Nodes that are to keep copies of each node's shards."""
@@ -130,13 +130,13 @@ class SimCoordinator:
         if wiped:
             self.journal.clear()
             told = [record for node in self.cluster.nodes.values() for record in node.machine.journal]
-            heard = {copied_from(one["copied"]) for one in told if one["k"] == "copied"}
+            heard = {replicated_from_record(one["copied"]) for one in told if one["k"] == "copied"}
             self.cluster.oracle.wiped(heard)
         self.store = next_incarnation(self.store, self.cluster.sched.rng.getrandbits(64))
         self.core = None
         for node in self.cluster.nodes.values():
             if node.core is not None and self.cluster.sched.chance(0.8):
-                node.execute(node.core.away())
+                node.execute(node.core.coordinator_unreachable())
         self.cluster.sched.at(away, self._restart, self.store)
 
     def _restart(self, store: str) -> None:
@@ -154,7 +154,7 @@ class SimCoordinator:
             args = (*args, self.cluster.sched.now)
         self.execute(getattr(core, method)(*args))
 
-    def execute(self, ready: Ready[CoordinatorInstruction]) -> None:
+    def execute(self, ready: Effects[CoordinatorEvent]) -> None:
         """Persist, then act; a crash may come after any record."""
         cluster, core = self.cluster, self.core
         sched = cluster.sched
@@ -165,42 +165,45 @@ class SimCoordinator:
                 return
             self.journal.append(record)
             if record["k"] == "epoch":
-                facts = EpochFacts.from_record(record)
+                facts = EpochMetadata.from_record(record)
                 if facts.token in cluster.origins:
                     cluster.oracle.opened(facts, cluster.origins[facts.token])
             elif record["k"] == "durable":
                 cluster.oracle.became_durable(core.token, CheckpointId(*record["checkpoint"]))
-        for order in ready.announce:
-            if sched.tracing and not isinstance(order, Answer | commit.Publish | commit.Joined):
+        for order in ready.actions:
+            if sched.tracing and not isinstance(order, CoordinatorReply | commit.PublishView | commit.NodeJoined):
                 sched.trace("coordinator", show(order))
-            if isinstance(order, Answer | commit.Joined | commit.NotJoined) and order.node not in cluster.nodes:
+            if (
+                isinstance(order, CoordinatorReply | commit.NodeJoined | commit.NodeNotJoined)
+                and order.node not in cluster.nodes
+            ):
                 continue  # it is gone for good
-            if isinstance(order, Answer):
+            if isinstance(order, CoordinatorReply):
                 sched.send(cluster.nodes[order.node].on_answer, order)
-            elif isinstance(order, commit.Publish):
+            elif isinstance(order, commit.PublishView):
                 if all(node.name in core.nodes for node in cluster.nodes.values()):
                     cluster.oracle.published(order.view)
                 for node in cluster.nodes.values():
                     sched.send(node.on_view, order.view)
-            elif isinstance(order, commit.Joined):
+            elif isinstance(order, commit.NodeJoined):
                 if order.accepted:
                     sched.send(cluster.nodes[order.node].on_joined, order.incarnation, order.view)
-            elif isinstance(order, commit.NotJoined):
+            elif isinstance(order, commit.NodeNotJoined):
                 sched.send(cluster.nodes[order.node].on_not_joined, order.incarnation)
-            elif isinstance(order, commit.Committed):
+            elif isinstance(order, commit.CheckpointCommitted):
                 if order.tier == "memory":
                     cluster.oracle.committed(
-                        core.token, order.checkpoint, core.places, core.nodes, core.history.quarantined
+                        core.token, order.checkpoint, core.shard_nodes, core.nodes, core.history.quarantined
                     )
                 elif order.tier == "peer":
                     cluster.oracle.copied(core.token, order.checkpoint, core.nodes, cluster.copies)
             elif isinstance(order, commit.WriteManifest):
                 if order.node in cluster.nodes:
-                    sched.send(cluster.nodes[order.node].on_manifest, order, core.history.line)
-            elif isinstance(order, commit.Retain):
+                    sched.send(cluster.nodes[order.node].on_manifest, order, core.history.lineage)
+            elif isinstance(order, commit.ApplyRetention):
                 history = core.history
                 cluster.durable.retain(2, order.pinned, history.epoch, history.is_abandoned, None)
-            elif isinstance(order, commit.Finished) and order.tier == "durable":
+            elif isinstance(order, commit.JobFinished) and order.tier == "durable":
                 cluster.oracle.finished()
 
 
@@ -210,10 +213,10 @@ class SimNode:
     def __init__(self, cluster: Cluster, machine: Machine) -> None:
         self.cluster = cluster
         self.machine = machine
-        self.core: NodeJob | None = None
+        self.core: NodeStateMachine | None = None
         self.life = 0
         self.fetching: dict[int, tuple[int, int]] = {}
-        self.proposal: tuple[Token, CadenceProposal] | None = None
+        self.proposal: tuple[FencingToken, CadenceProposal] | None = None
         self.copying, self.grouping = Copying(self), Grouping(self)
         self.light = LightCopying(self, cluster.light) if cluster.light is not None else None
 
@@ -274,7 +277,9 @@ class SimNode:
         self.fetching.clear()
         self.copying, self.grouping = Copying(self), Grouping(self)
         history = cluster.rules.history.replay(machine.manifest)
-        headers: dict[tuple[int, int], HeaderFacts | None] = {key: held.header for key, held in machine.slots.items()}
+        headers: dict[tuple[int, int], SlotHeaderInfo | None] = {
+            key: held.header for key, held in machine.slots.items()
+        }
         core, ready = cluster.rules.node.rebuild(
             "job", self.name, machine.incarnation, history=history, records=machine.journal, headers=headers
         )
@@ -316,7 +321,7 @@ class SimNode:
         core = self.core
         if core is None or core.token is None:
             return
-        newest = max((step for (token, _), step in core._passed.items() if token == core.token), default=0)
+        newest = max((step for (token, _), step in core._last_steps.items() if token == core.token), default=0)
         self.proposal = core.token, CadenceProposal(self.name, every, probe, step=newest, why=f"{every} steps")
         self._say_proposal()
 
@@ -333,15 +338,15 @@ class SimNode:
     def on_view(self, view: JobView) -> None:
         """A view was published."""
         if self.core is not None:
-            self.execute(self.core.take_view(view))
+            self.execute(self.core.apply_view(view))
 
-    def on_answer(self, answer: Answer) -> None:
+    def on_answer(self, answer: CoordinatorReply) -> None:
         """The answer to something this node said."""
         if self.core is not None:
             if self.cluster.sched.tracing:
                 what = f"{answer.tier or 'skip'} rank {answer.rank} step {answer.step}"
                 self.cluster.sched.trace(self.name, f"answer to {what}: {answer.verdict.value} {answer.detail}")
-            self.execute(self.core.take_answer(answer))
+            self.execute(self.core.apply_reply(answer))
 
     def on_joined(self, incarnation: str, view: JobView) -> None:
         """The coordinator has taken this node in."""
@@ -353,13 +358,13 @@ class SimNode:
         if self.core is not None and incarnation == self.machine.incarnation:
             self.execute(self.core.not_joined())
 
-    def on_death(self, writer: Writer) -> None:
+    def on_death(self, writer: WriterId) -> None:
         """The kernel says that a process is gone."""
         if self.core is not None:
             headers = {key: self._header(key) for key in self.core.granted_to(writer)}
             self.execute(self.core.writer_dead(writer, headers))
 
-    def on_manifest(self, order: commit.WriteManifest, line: tuple[EpochFacts, ...]) -> None:
+    def on_manifest(self, order: commit.WriteManifest, line: tuple[EpochMetadata, ...]) -> None:
         """This node writes a checkpoint's manifest."""
         if self.core is None:
             return
@@ -368,7 +373,7 @@ class SimNode:
 
     def client(self, method: str, *args: Any, **kwargs: Any) -> None:
         """A message of a training process."""
-        if method == "declare":
+        if method == "register":
             self.declare(*args)
         elif self.core is not None:
             self.execute(getattr(self.core, method)(*args, **kwargs))
@@ -380,7 +385,7 @@ class SimNode:
         for slot in indices if process.token == self.core.token else ():
             self.machine.slots.setdefault((process.rank, slot), Bytes())
         self.execute(
-            self.core.declare(
+            self.core.register(
                 process.rank,
                 process.writer,
                 process.token,
@@ -390,13 +395,13 @@ class SimNode:
             )
         )
 
-    def _header(self, key: tuple[int, int]) -> HeaderFacts | None:
+    def _header(self, key: tuple[int, int]) -> SlotHeaderInfo | None:
         held = self.machine.slots.get(key)
         return held.header if held is not None else None
 
     # ------------------------------------------------------------ orders
 
-    def execute(self, ready: Ready[NodeInstruction]) -> None:
+    def execute(self, ready: Effects[NodeCommand]) -> None:
         """Persist, then act; the daemon may die after any record."""
         cluster, machine = self.cluster, self.machine
         sched, oracle = cluster.sched, cluster.oracle
@@ -407,13 +412,13 @@ class SimNode:
                 return
             if not cluster.rules.keep_records(record):
                 pass
-            elif is_lasting(record):
+            elif is_manifest_record(record):
                 machine.manifest.append(record)
             else:
                 machine.journal.append(record)
             kind = record["k"]
             if kind == "grant":
-                writer = Writer(*record["writer"])
+                writer = WriterId(*record["writer"])
                 oracle.granted(self.name, record["rank"], record["slot"], record["gen"], writer)
             elif kind == "free":
                 oracle.freed(self.name, record["rank"], record["slot"])
@@ -421,8 +426,8 @@ class SimNode:
                 oracle.freed(self.name, record["rank"], record["slot"])
                 oracle.verified_any = True
             elif kind == "copied":
-                oracle.heard(copied_from(record["copied"]))
-        for order in ready.announce:
+                oracle.heard(replicated_from_record(record["copied"]))
+        for order in ready.actions:
             if sched.tracing:
                 sched.trace(self.name, show(order))
             _ORDERS[type(order)](self, order)
@@ -449,19 +454,19 @@ class SimNode:
 
     def _free(self, order: commands.FreeSlot) -> None:
         held = self.machine.slots[(order.rank, order.slot)]
-        held.header = HeaderFacts(SlotState.FREE, order.generation)
+        held.header = SlotHeaderInfo(SlotState.FREE, order.generation)
 
     def _remove(self, order: commands.RemoveSlot) -> None:
         del self.machine.slots[(order.rank, order.slot)]
 
-    def _digest(self, order: commands.Digest) -> None:
+    def _digest(self, order: commands.VerifySlot) -> None:
         self.cluster.sched.at(self.cluster.sched.rng.uniform(0.05, 0.4), self._digested, self.life, order)
 
-    def _digested(self, life: int, order: commands.Digest) -> None:
+    def _digested(self, life: int, order: commands.VerifySlot) -> None:
         if life != self.life or self.core is None:
             return
         held = self.machine.slots[(order.rank, order.slot)]
-        shard = order.shard.verified(digest(held.content), b"", order.shard.replicas)
+        shard = order.shard.with_digests(digest(held.content), b"", order.shard.replicas)
         self.execute(self.core.digested(order.rank, order.slot, order.generation, shard))
 
     def _persist(self, order: commands.StartPersist) -> None:
@@ -485,13 +490,13 @@ class SimNode:
         else:
             self.execute(self.core.persist_failed(order.rank, shard.checkpoint, "disk full or fenced"))
 
-    def _copy(self, order: commands.StartCopies) -> None:
-        if not order.light:
+    def _copy(self, order: commands.StartReplication) -> None:
+        if not order.aux_only:
             self.protector.start(order)
         elif self.light is not None:
             self.light.start(order)
 
-    def _copy_failed(self, order: commands.SendCopyFailed) -> None:
+    def _copy_failed(self, order: commands.SendReplicationFailed) -> None:
         self.tell("copy_failed", order.token, order.step, order.rank, order.reason, order.pause)
 
     def _nothing(self, order: Any) -> None:
@@ -499,7 +504,7 @@ class SimNode:
 
     # ------------------------------------------------------------ restore
 
-    def fetch(self, rank: int, shard: ShardFacts, source: Source, done: Callable[[str], None]) -> None:
+    def fetch(self, rank: int, shard: ShardMetadata, source: ShardAddress, done: Callable[[str], None]) -> None:
         """Bring a shard into a slot of this node. `done` gets "" or what went wrong: "gone", "bad"."""
         core, machine = self.core, self.machine
         if core is None:
@@ -512,9 +517,9 @@ class SimNode:
                 continue
             for slot in made:
                 machine.slots[(rank, slot)] = Bytes()
-            ready = core.receive(rank, made or usable, made=made)
+            ready = core.receive(rank, made or usable, created=made)
             self.execute(ready)
-            place = next((o for o in ready.announce if isinstance(o, commands.ReceiveSlot)), None)
+            place = next((o for o in ready.actions if isinstance(o, commands.ReceiveSlot)), None)
             if self.core is not core:
                 done("gone")
                 return
@@ -530,8 +535,8 @@ class SimNode:
         self,
         life: int,
         place: commands.ReceiveSlot,
-        shard: ShardFacts,
-        source: Source,
+        shard: ShardMetadata,
+        source: ShardAddress,
         done: Callable[[str], None],
     ) -> None:
         cluster, core = self.cluster, self.core
@@ -553,10 +558,10 @@ class SimNode:
             self.execute(core.receive_failed(rank, place.slot, place.generation))
             done("gone" if content is None else "bad")
             return
-        cluster.oracle.writes(self.name, rank, place.slot, place.generation, Writer(0, 0))
+        cluster.oracle.writes(self.name, rank, place.slot, place.generation, WriterId(0, 0))
         held = self.machine.slots[(rank, place.slot)]
         held.content = content
-        held.header = HeaderFacts(SlotState.VERIFIED, place.generation, shard, Writer(0, 0))
+        held.header = SlotHeaderInfo(SlotState.VERIFIED, place.generation, shard, WriterId(0, 0))
         self.execute(core.received(rank, place.slot, place.generation, shard))
         done("")
 
@@ -569,19 +574,19 @@ _ORDERS: dict[type, Callable[[SimNode, Any], None]] = {
     commands.SendPersistFailed: SimNode._persist_failed,
     commands.GrantSlot: SimNode._to_process,
     commands.RefuseGrant: SimNode._nothing,
-    commands.TellCommitted: SimNode._to_process,
-    commands.TellCadence: SimNode._to_process,
+    commands.NotifyCommitted: SimNode._to_process,
+    commands.NotifyCadence: SimNode._to_process,
     commands.FenceWriter: SimNode._to_process,
-    commands.Refuse: SimNode._to_process,
+    commands.RejectMessage: SimNode._to_process,
     commands.FreeSlot: SimNode._free,
     commands.RemoveSlot: SimNode._remove,
     commands.RemoveRank: SimNode._nothing,
-    commands.Digest: SimNode._digest,
+    commands.VerifySlot: SimNode._digest,
     commands.ReceiveSlot: SimNode._nothing,
     commands.DropShard: SimNode._nothing,
     commands.StartPersist: SimNode._persist,
     commands.CancelPersist: SimNode._nothing,
-    commands.StartCopies: SimNode._copy,
-    commands.SendCopyFailed: SimNode._copy_failed,
-    commands.Superseded: SimNode._nothing,
+    commands.StartReplication: SimNode._copy,
+    commands.SendReplicationFailed: SimNode._copy_failed,
+    commands.NodeSuperseded: SimNode._nothing,
 }

@@ -27,10 +27,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from baftd.checkpoint.model.ids import CheckpointId, Copied, Token
-from baftd.checkpoint.model.metadata import EpochFacts, JobView, ShardFacts, Writer
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken, ReplicatedCheckpoint
+from baftd.checkpoint.model.metadata import EpochMetadata, JobView, ShardMetadata, WriterId
 from baftd.checkpoint.model.slot_state import SlotState
-from baftd.checkpoint.recovery.parity_sources import Rebuilding
+from baftd.checkpoint.recovery.parity_sources import ParityRebuild
 from baftd.checkpoint.recovery.planner import RestorePlan
 from tests.simulation.parity import rebuilt
 from tests.simulation.scheduler import Violation
@@ -43,7 +43,7 @@ __all__ = ["Oracle"]
 class _Obligation:
     """A checkpoint that must stay restorable, and where its shards lie: rank -> (node, incarnation)."""
 
-    token: Token
+    token: FencingToken
     checkpoint: CheckpointId
     places: Mapping[int, tuple[str, str]]
     line: int = -1
@@ -55,7 +55,7 @@ class _Copied:
     """A checkpoint with copies on other nodes. `places`: rank -> (node, incarnation) of each that holds its shard, the
     rank's own first."""
 
-    token: Token
+    token: FencingToken
     checkpoint: CheckpointId
     line: int
     places: Mapping[int, tuple[tuple[str, str], ...]]
@@ -65,9 +65,9 @@ class _Copied:
     """The parity that the members of each group keep; `places` has all of these then."""
 
     @property
-    def said(self) -> Copied:
+    def said(self) -> ReplicatedCheckpoint:
         """What the coordinator says of it."""
-        return Copied(self.checkpoint, self.start)
+        return ReplicatedCheckpoint(self.checkpoint, self.start)
 
 
 class Oracle:
@@ -76,22 +76,22 @@ class Oracle:
     def __init__(self, machines: dict[str, Machine], durable: DurableDirectory) -> None:
         self.machines = machines
         self.durable = durable
-        self.worlds: dict[Token, int] = {}
-        self.truth: dict[tuple[Token, int], int] = {}
-        self.parents: dict[Token, tuple[Token | None, CheckpointId | None]] = {}
-        self.by_checkpoint: dict[CheckpointId, Token] = {}
-        self.plans: dict[tuple[Token, int], set[bytes]] = {}
-        self.damaged: set[tuple[Token, int]] = set()
-        self.corrupt: set[tuple[Token, int]] = set()
+        self.worlds: dict[FencingToken, int] = {}
+        self.truth: dict[tuple[FencingToken, int], int] = {}
+        self.parents: dict[FencingToken, tuple[FencingToken | None, CheckpointId | None]] = {}
+        self.by_checkpoint: dict[CheckpointId, FencingToken] = {}
+        self.plans: dict[tuple[FencingToken, int], set[bytes]] = {}
+        self.damaged: set[tuple[FencingToken, int]] = set()
+        self.corrupt: set[tuple[FencingToken, int]] = set()
         self.trained_epoch = 0
         self.verified_any = False
         self.obligation: _Obligation | None = None
-        self.durable_obligation: tuple[Token, CheckpointId] | None = None
-        self.grants: dict[tuple[str, int, int], tuple[int, Writer]] = {}
+        self.durable_obligation: tuple[FencingToken, CheckpointId] | None = None
+        self.grants: dict[tuple[str, int, int], tuple[int, WriterId]] = {}
         self.reading: dict[tuple[str, int, int], int] = {}
         self.calm_from = float("inf")
         """Since when every word arrives, and every node has heard what was said before."""
-        self.decided: dict[tuple[Token, int], tuple[int, bool]] = {}
+        self.decided: dict[tuple[FencingToken, int], tuple[int, bool]] = {}
         self.commits = 0
         self.durable_commits = 0
         self.copied_obligation: _Copied | None = None
@@ -100,21 +100,21 @@ class Oracle:
         self.copied_commits = 0
         self.parity = False
         """What is safe on other nodes is parity, not copies."""
-        self.keepers: dict[tuple[Token, int], dict[int, tuple[tuple[str, str], ...]]] = {}
+        self.keepers: dict[tuple[FencingToken, int], dict[int, tuple[tuple[str, str], ...]]] = {}
         """(token, step) -> rank -> where its shard and the copies of it lie, as its node has said."""
 
     # ------------------------------------------------------------ what happens
 
-    def trained(self, token: Token, step: int, line: int) -> None:
+    def trained(self, token: FencingToken, step: int, line: int) -> None:
         """All ranks have made state(step) under this token."""
         self.truth[(token, step)] = line
         self.trained_epoch = max(self.trained_epoch, token.epoch)
 
-    def saved(self, shard: ShardFacts) -> None:
+    def saved(self, shard: ShardMetadata) -> None:
         """A rank has sealed its shard."""
         self.plans.setdefault((shard.token, shard.step), set()).add(shard.plan)
 
-    def decides(self, token: Token, step: int, rank: int, due: bool, now: float) -> None:
+    def decides(self, token: FencingToken, step: int, rank: int, due: bool, now: float) -> None:
         """A rank comes to a boundary and takes a snapshot, or leaves the step out: in peace all do the same."""
         if now < self.calm_from:
             return
@@ -128,12 +128,12 @@ class Oracle:
         if now >= self.calm_from + 3.0:
             raise Violation(f"rank {rank} has no slot for step {step}, though nothing fails")
 
-    def opened(self, facts: EpochFacts, origin: Token | None) -> None:
+    def opened(self, facts: EpochMetadata, origin: FencingToken | None) -> None:
         """An epoch (or another parent for it) has become durable at the coordinator."""
         self.parents[facts.token] = (origin, facts.parent)
         self.worlds[facts.token] = facts.world
 
-    def on_line(self, head: Token | None, token: Token, step: int) -> bool:
+    def on_line(self, head: FencingToken | None, token: FencingToken, step: int) -> bool:
         """Whether state(step) of `token` is an ancestor of `head`, computed from what the launcher did."""
         limit: int | None = None
         seen = 0
@@ -145,7 +145,7 @@ class Oracle:
             seen += 1
         return False
 
-    def granted(self, node: str, rank: int, slot: int, generation: int, writer: Writer) -> None:
+    def granted(self, node: str, rank: int, slot: int, generation: int, writer: WriterId) -> None:
         """A grant is in the node's journal."""
         self.grants[(node, rank, slot)] = (generation, writer)
 
@@ -153,7 +153,7 @@ class Oracle:
         """A slot's grant or content is given up in the node's journal."""
         self.grants.pop((node, rank, slot), None)
 
-    def writes(self, node: str, rank: int, slot: int, generation: int, writer: Writer) -> None:
+    def writes(self, node: str, rank: int, slot: int, generation: int, writer: WriterId) -> None:
         """A process is about to write into a slot."""
         where = f"{node} rank {rank} slot {slot}"
         if self.reading.get((node, rank, slot)):
@@ -173,7 +173,7 @@ class Oracle:
 
     def committed(
         self,
-        token: Token | None,
+        token: FencingToken | None,
         checkpoint: CheckpointId,
         places: Mapping[int, tuple[str, str]],
         nodes: Mapping[str, str],
@@ -206,11 +206,13 @@ class Oracle:
                 )
         self.obligation = _Obligation(origin, checkpoint, dict(places), -1 if line is None else line)
 
-    def kept(self, shard: ShardFacts, own: tuple[str, str], keepers: Mapping[str, str]) -> None:
+    def kept(self, shard: ShardMetadata, own: tuple[str, str], keepers: Mapping[str, str]) -> None:
         """Other nodes have said that they hold a rank's shard, and its own node tells the coordinator so."""
         self.keepers.setdefault((shard.token, shard.step), {})[shard.rank] = (own, *keepers.items())
 
-    def copied(self, token: Token | None, checkpoint: CheckpointId, nodes: Mapping[str, str], copies: int) -> None:
+    def copied(
+        self, token: FencingToken | None, checkpoint: CheckpointId, nodes: Mapping[str, str], copies: int
+    ) -> None:
         """The coordinator takes a checkpoint for safe on other nodes. `nodes`: the incarnations it takes to live."""
         self.copied_commits += 1
         origin = self._origin(token, checkpoint)
@@ -231,7 +233,7 @@ class Oracle:
         self.copied_obligation = _Copied(origin, checkpoint, line, dict(places), token.epoch, groups)
 
     def _groups(
-        self, token: Token, checkpoint: CheckpointId, start: int, line: int,
+        self, token: FencingToken, checkpoint: CheckpointId, start: int, line: int,
         places: Mapping[int, tuple[tuple[str, str], ...]],
     ) -> tuple[Mapping[tuple[str, str], KeptParity], ...]:  # fmt: skip
         """The parity groups of a step that is called safe in epoch `start`, as far as they live. The others of each
@@ -246,7 +248,7 @@ class Oracle:
                 continue  # one died a moment ago, and nobody could have told
             facts = groups[names][others[0]].facts
             found = facts.find(rank)
-            way = Rebuilding(facts.group, tuple(name for name in facts.group if name != own[0]), lying, start)
+            way = ParityRebuild(facts.group, tuple(name for name in facts.group if name != own[0]), lying, start)
             if found is None or rebuilt(self.machines, found[1].shard, way) != (line, rank):
                 raise Violation(f"{checkpoint} is taken for copied, but rank {rank} of {own[0]} does not come back")
         return tuple(groups.values())
@@ -256,7 +258,9 @@ class Oracle:
     ) -> KeptParity:
         group = {name for name, _ in names}
         for kept in self.machines[member[0]].parity.values():
-            if (kept.facts.checkpoint, kept.facts.start) == (checkpoint, start) and set(kept.facts.group) == group:
+            if (kept.facts.checkpoint, kept.facts.attempt_epoch) == (checkpoint, start) and set(
+                kept.facts.group
+            ) == group:
                 return kept
         raise Violation(f"{checkpoint} is taken for copied, but {member[0]} has no parity of {sorted(group)}")
 
@@ -266,7 +270,7 @@ class Oracle:
         copied = self.copied_obligation
         return copied is not None and all(self._lives(*place) for some in copied.places.values() for place in some)
 
-    def wiped(self, heard: set[Copied | None]) -> None:
+    def wiped(self, heard: set[ReplicatedCheckpoint | None]) -> None:
         """The coordinator has lost everything. What no node has `heard` to be safe was promised to nobody: the one
         before it still is."""
         copied = self.copied_obligation
@@ -274,7 +278,7 @@ class Oracle:
             self.copied_unheard = self.copied_obligation
             self.copied_obligation = self.copied_before
 
-    def heard(self, copied: Copied | None) -> None:
+    def heard(self, copied: ReplicatedCheckpoint | None) -> None:
         """A node hears that a checkpoint is safe on other nodes. The word may have been on its way when the coordinator
         was wiped."""
         late = self.copied_unheard
@@ -284,17 +288,17 @@ class Oracle:
     def published(self, view: JobView) -> None:
         """What the coordinator says to be safe on other nodes is so. It was not wiped, or all nodes have taught it."""
         safe = self.copied_obligation.said if self.copied_obligation is not None else None
-        if view.copied is not None and safe != view.copied:
-            raise Violation(f"{view.copied} is said to be safe on other nodes, but {safe or 'nothing'} is")
+        if view.replicated is not None and safe != view.replicated:
+            raise Violation(f"{view.replicated} is said to be safe on other nodes, but {safe or 'nothing'} is")
 
-    def became_durable(self, token: Token | None, checkpoint: CheckpointId) -> None:
+    def became_durable(self, token: FencingToken | None, checkpoint: CheckpointId) -> None:
         """The coordinator calls a checkpoint durable."""
         self.durable_commits += 1
         origin = self._origin(token, checkpoint)
         self._check_durable(origin, checkpoint)
         self.durable_obligation = (origin, checkpoint)
 
-    def _origin(self, head: Token | None, checkpoint: CheckpointId) -> Token:
+    def _origin(self, head: FencingToken | None, checkpoint: CheckpointId) -> FencingToken:
         seen = 0
         while head is not None and head.epoch != checkpoint.epoch and seen < 100:
             head, seen = self.parents.get(head, (None, None))[0], seen + 1
@@ -327,7 +331,7 @@ class Oracle:
 
     def planned(
         self,
-        head: Token | None,
+        head: FencingToken | None,
         plan: RestorePlan,
         *,
         free_choice: bool,
@@ -353,12 +357,12 @@ class Oracle:
             if checkpoint.step < promised.step:
                 raise Violation(f"invariant 5: {promised} is committed and there, but {checkpoint} was chosen")
 
-    def nothing(self, head: Token | None, quarantined: Mapping[CheckpointId, str]) -> None:
+    def nothing(self, head: FencingToken | None, quarantined: Mapping[CheckpointId, str]) -> None:
         """Nothing was found restorable."""
         for promised in self._promised(head, quarantined):
             raise Violation(f"invariant 5: {promised} is committed and there, but nothing was offered")
 
-    def _promised(self, head: Token | None, quarantined: Mapping[CheckpointId, str]) -> list[CheckpointId]:
+    def _promised(self, head: FencingToken | None, quarantined: Mapping[CheckpointId, str]) -> list[CheckpointId]:
         """What must be restorable for `head`: committed in memory that still lives, or durable; and undamaged."""
         found = []
         owed, kept = self.obligation, self.durable_obligation
@@ -377,7 +381,7 @@ class Oracle:
                 found.append(copied.checkpoint)
         return [checkpoint for checkpoint in found if checkpoint not in quarantined]
 
-    def begins(self, head: Token, checkpoint: CheckpointId | None) -> None:
+    def begins(self, head: FencingToken, checkpoint: CheckpointId | None) -> None:
         """The head epoch begins from `checkpoint`: what is not on its line need not be kept any more."""
         owed = self.obligation
         if owed is not None and not self.on_line(head, owed.token, owed.checkpoint.step):
@@ -391,7 +395,7 @@ class Oracle:
         if unheard is not None and not self.on_line(head, unheard.token, unheard.checkpoint.step):
             self.copied_unheard = None
 
-    def loaded(self, origin: Token, step: int, rank: int, content: Content) -> None:
+    def loaded(self, origin: FencingToken, step: int, rank: int, content: Content) -> None:
         """A rank has loaded these bytes as state(step)."""
         line = self.truth.get((origin, step))
         if line is None or content != (line, rank):
@@ -444,7 +448,7 @@ class Oracle:
         machine = self.machines[node]
         return machine.up and machine.incarnation == incarnation
 
-    def _check_durable(self, token: Token, checkpoint: CheckpointId) -> None:
+    def _check_durable(self, token: FencingToken, checkpoint: CheckpointId) -> None:
         entry = self.durable.checkpoints.get(checkpoint)
         if (
             entry is None
@@ -468,7 +472,7 @@ class Oracle:
             raise Violation(f"invariant 5: the job is finished, and {owed.checkpoint} is not durable")
         self.obligation = None
 
-    def _void(self, token: Token, checkpoint: CheckpointId) -> bool:
+    def _void(self, token: FencingToken, checkpoint: CheckpointId) -> bool:
         """Whether a bit was flipped in it on purpose: then nothing is promised."""
         return (token, checkpoint.step) in self.damaged
 

@@ -8,9 +8,9 @@ from functools import lru_cache
 from hashlib import shake_128
 from typing import TYPE_CHECKING
 
-from baftd.checkpoint.model.metadata import ShardFacts, Source
-from baftd.checkpoint.recovery.parity_sources import Rebuilding
-from baftd.checkpoint.redundancy.parity import Chunked, Parity, Run
+from baftd.checkpoint.model.metadata import ShardAddress, ShardMetadata
+from baftd.checkpoint.recovery.parity_sources import ParityRebuild
+from baftd.checkpoint.redundancy.parity import ChunkedShard, ChunkRun, ParityBlock
 from baftd.checkpoint.serialization.shard import DIGEST_BYTES
 from tests.simulation.world import Content, Machine
 
@@ -39,10 +39,10 @@ def _content(found: bytes) -> Content:
     return content if image(content) == found else (-1, int.from_bytes(found[:4], "big"))
 
 
-def chunked(shard: ShardFacts) -> Chunked:
+def chunked(shard: ShardMetadata) -> ChunkedShard:
     """The shard with its chunks."""
     lengths = CHUNKS[shard.rank % len(CHUNKS)]
-    return Chunked(replace(shard, digests=bytes(DIGEST_BYTES * len(lengths))), lengths)
+    return ChunkedShard(replace(shard, digests=bytes(DIGEST_BYTES * len(lengths))), lengths)
 
 
 def _fold(into: bytearray, part: Iterable[int], at: int) -> None:
@@ -51,30 +51,31 @@ def _fold(into: bytearray, part: Iterable[int], at: int) -> None:
             into[number] ^= byte
 
 
-def folded(facts: Parity, contents: Mapping[int, Content]) -> bytes:
+def folded(facts: ParityBlock, contents: Mapping[int, Content]) -> bytes:
     """The parity itself, of what each rank's shard holds."""
     found = bytearray(facts.length)
     for runs in facts.pieces.values():
         for run in runs:
-            _fold(found, _cut(contents[run.rank], run), run.at)
+            _fold(found, _cut(contents[run.rank], run), run.piece_offset)
     return bytes(found)
 
 
-def _cut(content: Content, run: Run) -> bytes:
+def _cut(content: Content, run: ChunkRun) -> bytes:
     return image(content)[run.start : run.start + run.length]
 
 
-def rebuilt(machines: Mapping[str, Machine], shard: ShardFacts, way: Rebuilding) -> Content | None:
+def rebuilt(machines: Mapping[str, Machine], shard: ShardMetadata, way: ParityRebuild) -> Content | None:
     """A lost shard from the part of each member that is left, portion by portion; None: something is gone that it
     takes."""
     found = bytearray(shard.image_length)
     others = dict(way.others)
-    for keeper in way.keepers:
+    for keeper in way.holders:
         kept = next(
             (
                 one
                 for one in machines[keeper].parity.values()
-                if (one.facts.group, one.facts.checkpoint, one.facts.start) == (way.group, shard.checkpoint, way.start)
+                if (one.facts.group, one.facts.checkpoint, one.facts.attempt_epoch)
+                == (way.group, shard.checkpoint, way.attempt_epoch)
                 and (lost := one.facts.find(shard.rank)) is not None
                 and lost[1].shard.root_digest == shard.root_digest
             ),
@@ -83,22 +84,22 @@ def rebuilt(machines: Mapping[str, Machine], shard: ShardFacts, way: Rebuilding)
         if kept is None:
             return None
         chunk = 0
-        while (part := kept.facts.part(shard.rank, chunk, PORTION)) is not None:
-            portion = bytearray(kept.folded[part.at : part.at + part.length])
-            for node, runs in kept.facts.beside(part).items():
+        while (part := kept.facts.rebuildable_run(shard.rank, chunk, PORTION)) is not None:
+            portion = bytearray(kept.folded[part.piece_offset : part.piece_offset + part.length])
+            for node, runs in kept.facts.overlapping_runs(part).items():
                 for run in runs:
                     content = machines[others.get(run.rank, node)].sealed(run.rank, shard.token, shard.step)
                     if content is None:
                         return None
-                    _fold(portion, _cut(content, run), run.at - part.at)
+                    _fold(portion, _cut(content, run), run.piece_offset - part.piece_offset)
             found[part.start : part.start + part.length] = portion
             chunk = part.end
     return _content(bytes(found))
 
 
-def read_kept(cluster: Cluster, shard: ShardFacts, source: Source) -> Content | None:
+def read_kept(cluster: Cluster, shard: ShardMetadata, source: ShardAddress) -> Content | None:
     """A shard as other nodes keep it: a copy, or parity. None: it is gone."""
-    way = Rebuilding.of(source)
+    way = ParityRebuild.from_source(source)
     if way is None:
         return cluster.machines[source.node].read_copy(shard.rank, source.place["copy"], shard)
     found = rebuilt(cluster.machines, shard, way)

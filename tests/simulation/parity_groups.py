@@ -6,11 +6,11 @@ from collections import deque
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, NamedTuple
 
-from baftd.checkpoint.model.ids import CheckpointId, Token
-from baftd.checkpoint.model.metadata import Held, Inventory, ShardFacts, Source
-from baftd.checkpoint.node.commands import StartCopies
-from baftd.checkpoint.redundancy.parity import Parity
-from baftd.checkpoint.redundancy.placement import Seat, grouped
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken
+from baftd.checkpoint.model.metadata import ShardAddress, ShardInventory, ShardMetadata, StoredShard
+from baftd.checkpoint.node.commands import StartReplication
+from baftd.checkpoint.redundancy.parity import ParityBlock
+from baftd.checkpoint.redundancy.placement import PlacementCandidate, assign_parity_groups
 from tests.simulation.parity import chunked, folded
 from tests.simulation.world import Content, KeptParity, digest
 
@@ -31,7 +31,7 @@ class Said(NamedTuple):
     """What a member has said last. `key`: what it is answered with."""
 
     group: tuple[str, ...]
-    shards: tuple[ShardFacts, ...]
+    shards: tuple[ShardMetadata, ...]
     key: tuple[int, int]
 
 
@@ -39,7 +39,7 @@ class Said(NamedTuple):
 class Agreement:
     """What the members of a group have said about the parity of one step."""
 
-    token: Token
+    token: FencingToken
     checkpoint: CheckpointId
     since: float
     said: dict[str, Said] = field(default_factory=dict)
@@ -62,8 +62,8 @@ class _Work:
 
     agreement: Agreement
     place: int | None = None
-    facts: Parity | None = None
-    left: deque[tuple[str, ShardFacts]] = field(default_factory=deque)
+    facts: ParityBlock | None = None
+    left: deque[tuple[str, ShardMetadata]] = field(default_factory=deque)
     contents: dict[int, Content] = field(default_factory=dict)
 
 
@@ -71,7 +71,7 @@ class _Work:
 class _Asked:
     """An order of this node's core, as far as it is carried out."""
 
-    order: StartCopies
+    order: StartReplication
     until: float
     group: tuple[str, ...] = ()
     found: dict[str, str] = field(default_factory=dict)
@@ -85,7 +85,7 @@ class Grouping:
         self._node = node
         self._key = (node.life, 0)  # an answer to a former life answers nothing
         self._asked: _Asked | None = None
-        self._seats: tuple[Token, float, list[Seat]] | None = None
+        self._seats: tuple[FencingToken, float, list[PlacementCandidate]] | None = None
         self._work: _Work | None = None
 
     @property
@@ -94,7 +94,7 @@ class Grouping:
 
     # ------------------------------------------------------------ having this node's shards protected
 
-    def start(self, order: StartCopies) -> None:
+    def start(self, order: StartReplication) -> None:
         """Carry the order out; the one before ends."""
         self._look()
         self._asked = None
@@ -107,11 +107,11 @@ class Grouping:
         cluster, node = self._node.cluster, self._node
         if not self._alive or asked is not self._asked:
             return
-        seats = [Seat(node.name), *self._find(asked.order.token)]
+        seats = [PlacementCandidate(node.name), *self._find(asked.order.token)]
         if len(seats) == 1:
             self._fail(asked, "no other node takes part in the job")
             return
-        asked.group = next(one for one in grouped(seats, cluster.group) if node.name in one)
+        asked.group = next(one for one in assign_parity_groups(seats, cluster.group) if node.name in one)
         asked.found.clear()
         self._key = (self._key[0], self._key[1] + 1)
         if cluster.sched.tracing:
@@ -119,7 +119,7 @@ class Grouping:
         for member in asked.group:
             self._ask(asked, self._key, member, cluster.sched.now + SILENT + 2 * ASK_AGAIN)
 
-    def _find(self, token: Token) -> list[Seat]:
+    def _find(self, token: FencingToken) -> list[PlacementCandidate]:
         """The other nodes of this start, as far as they answer. It is believed for a while if all do."""
         cluster, now = self._node.cluster, self._node.cluster.sched.now
         if self._seats is not None and self._seats[0] == token and now - self._seats[1] < LOOK_AGAIN:
@@ -127,7 +127,7 @@ class Grouping:
         others = [other for other in cluster.nodes.values() if other is not self._node]
         unheard = cluster.weather.unheard
         answers = {other.name: other.core for other in others if other.core and not cluster.sched.chance(unheard)}
-        seats = [Seat(name) for name, core in answers.items() if core.takes_part(token)]
+        seats = [PlacementCandidate(name) for name, core in answers.items() if core.participates_in(token)]
         if len(answers) == len(others):
             self._seats = (token, now, seats)
         return seats
@@ -180,7 +180,7 @@ class Grouping:
 
     # ------------------------------------------------------------ making parity
 
-    def encode(self, sender: SimNode, order: StartCopies, said: Said) -> None:
+    def encode(self, sender: SimNode, order: StartReplication, said: Said) -> None:
         """A member names a group; it says so again and again."""
         node, cluster = self._node, self._node.cluster
         core, coordinator = node.core, cluster.coordinator.core
@@ -188,17 +188,17 @@ class Grouping:
             return
         token, checkpoint = order.token, said.shards[0].checkpoint
         if token.epoch > core.history.epoch and coordinator is not None:
-            node.execute(core.take_view(coordinator.view))
+            node.execute(core.apply_view(coordinator.view))
         if not self._alive:
             return
         if token != core.token:
             self._answer(sender.name, said, "another start has taken over")
             return
-        node.execute(core.hear_copied(order.safe))
+        node.execute(core.learn_replicated(order.last_replicated))
         if not self._alive:
             return
         kept, wanted = [one.facts for one in node.machine.parity.values()], (checkpoint, token.epoch)
-        made = next((one for one in kept if (one.checkpoint, one.start) == wanted), None)
+        made = next((one for one in kept if (one.checkpoint, one.attempt_epoch) == wanted), None)
         if made is not None:
             self._answer(sender.name, said, "" if made.group == said.group else f"there is parity for {made.group}")
             return
@@ -217,7 +217,7 @@ class Grouping:
         elif cluster.sched.now - agreement.since >= SILENT:
             self._answer(sender.name, said, "a member did not take part")
 
-    def _join(self, token: Token, checkpoint: CheckpointId, name: str, said: Said) -> _Work:
+    def _join(self, token: FencingToken, checkpoint: CheckpointId, name: str, said: Said) -> _Work:
         """The work on this step, with what a member says. Who names another group than before ends what was made."""
         work, cluster = self._work, self._node.cluster
         known = work.agreement if work is not None else None
@@ -239,7 +239,7 @@ class Grouping:
     def _begin(self, work: _Work, group: tuple[str, ...]) -> None:
         node, cluster, said = self._node, self._node.cluster, work.agreement.said
         assert node.core is not None
-        kept, safe = {place: one.facts for place, one in node.machine.parity.items()}, node.core.newest_copied
+        kept, safe = {place: one.facts for place, one in node.machine.parity.items()}, node.core.newest_replicated
         held = cluster.rules.counting(kept, safe)
         work.place = cluster.rules.place_for(held, (), safe, node.core.history)
         shards = {other: said[other].shards for other in group if other != node.name and other in said}
@@ -269,7 +269,7 @@ class Grouping:
         took = cluster.sched.rng.uniform(0.05, cluster.transfer)
         cluster.sched.at(took, self._fetched, work, sender, sender.life, shard, (slot.index, slot.generation))
 
-    def _fetched(self, work: _Work, sender: SimNode, life: int, shard: ShardFacts, slot: tuple[int, int]) -> None:
+    def _fetched(self, work: _Work, sender: SimNode, life: int, shard: ShardMetadata, slot: tuple[int, int]) -> None:
         cluster, content = self._node.cluster, None
         if sender.core is not None and sender.life == life:
             held = sender.machine.slots.get((shard.rank, slot[0]))
@@ -302,12 +302,12 @@ class Grouping:
         if view is not None and not busy and self._node.cluster.rules.are_left(held, view.peer):
             machine.parity.clear()
 
-    def inventory(self) -> Inventory:
+    def inventory(self) -> ShardInventory:
         """What lies on this node, and all shards that its parity protects."""
         assert self._node.core is not None
         own = self._node.core.inventory()
         offers = tuple(
-            Held(one.shard, Source("peer", self._node.name, kept.facts.place(node)))
+            StoredShard(one.shard, ShardAddress("peer", self._node.name, kept.facts.location(node)))
             for _, kept in sorted(self._node.machine.parity.items())
             for node, shards in kept.facts.shards.items()
             for one in shards

@@ -7,10 +7,10 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 from baftd.checkpoint.model.ids import CheckpointId
-from baftd.checkpoint.model.metadata import Held, Inventory, ShardFacts, Source
-from baftd.checkpoint.node.commands import StartCopies
-from baftd.checkpoint.redundancy.placement import Seat, keepers
-from baftd.checkpoint.redundancy.replica_buffers import PLACES
+from baftd.checkpoint.model.metadata import ShardAddress, ShardInventory, ShardMetadata, StoredShard
+from baftd.checkpoint.node.commands import StartReplication
+from baftd.checkpoint.redundancy.placement import PlacementCandidate, rank_holders
+from baftd.checkpoint.redundancy.replica_buffers import NUM_BUFFERS
 from tests.simulation.world import KeptCopy, digest
 
 if TYPE_CHECKING:
@@ -26,7 +26,7 @@ TRIES = 12
 class _Work:
     """Copies that come in from one node."""
 
-    order: StartCopies
+    order: StartReplication
     serial: int
     place: tuple[int, int] | None = None
     ended: bool = False
@@ -36,7 +36,7 @@ class _Work:
 class _Asked:
     """An order of this node's core, as far as it is carried out."""
 
-    order: StartCopies
+    order: StartReplication
     wanted: int
     left: deque[str]
     waiting: set[str] = field(default_factory=set)
@@ -61,7 +61,7 @@ class Copying:
 
     # ------------------------------------------------------------ having copies kept
 
-    def start(self, order: StartCopies) -> None:
+    def start(self, order: StartReplication) -> None:
         """Carry the order out; the one before ends."""
         self._look()
         self._serial += 1
@@ -72,12 +72,12 @@ class Copying:
         token = order.token
         others = [other for other in cluster.nodes.values() if other is not node]
         seats = [
-            Seat(other.name, alike=int(cluster.alike))
+            PlacementCandidate(other.name, overlap=int(cluster.alike))
             for other in others
-            if other.core is not None and other.core.takes_part(token)
+            if other.core is not None and other.core.participates_in(token)
         ]
         silent = sum(other.core is None for other in others)
-        names = keepers(Seat(node.name), seats, cluster.copies)
+        names = rank_holders(PlacementCandidate(node.name), seats, cluster.copies)
         names = (*(n for n in self._before if n in names), *(n for n in names if n not in self._before))
         self._asked = _Asked(order, min(cluster.copies, len(seats) + silent), deque(names))
         for _ in range(max(1, self._asked.wanted)):
@@ -137,7 +137,7 @@ class Copying:
 
     # ------------------------------------------------------------ keeping them
 
-    def keep(self, sender: SimNode, order: StartCopies, serial: int) -> None:
+    def keep(self, sender: SimNode, order: StartReplication, serial: int) -> None:
         """Another node wants copies kept; it says so again and again."""
         node, cluster = self._node, self._node.cluster
         core, machine, coordinator = node.core, node.machine, cluster.coordinator.core
@@ -145,13 +145,13 @@ class Copying:
             return
         token = order.token
         if token.epoch > core.history.epoch and coordinator is not None:
-            node.execute(core.take_view(coordinator.view))
+            node.execute(core.apply_view(coordinator.view))
         if not self._alive:
             return
         if token != core.token:
             cluster.sched.send(sender.copying._refused, serial, node.name)
             return
-        node.execute(core.hear_copied(order.safe))
+        node.execute(core.learn_replicated(order.last_replicated))
         if not self._alive:
             return
         if all(self._has(shard) for shard in order.shards):
@@ -165,17 +165,17 @@ class Copying:
             work = self._works[sender.name] = _Work(order, serial)
             self._fetch_next(sender, work)
 
-    def _has(self, shard: ShardFacts) -> bool:
+    def _has(self, shard: ShardMetadata) -> bool:
         copies = self._node.machine.copies
         return any(
             (copy := copies.get((shard.rank, place))) is not None
             and (copy.shard.token, copy.shard.step) == (shard.token, shard.step)
-            for place in range(PLACES)
+            for place in range(NUM_BUFFERS)
         )
 
     def _held(self, rank: int) -> dict[int, CheckpointId]:
         copies = self._node.machine.copies
-        return {place: copies[rank, place].shard.checkpoint for place in range(PLACES) if (rank, place) in copies}
+        return {place: copies[rank, place].shard.checkpoint for place in range(NUM_BUFFERS) if (rank, place) in copies}
 
     def _fetch_next(self, sender: SimNode, work: _Work) -> None:
         node, cluster = self._node, self._node.cluster
@@ -185,8 +185,8 @@ class Copying:
             self._end(sender, work)
             cluster.sched.send(sender.copying._complete, work.serial, node.name, node.machine.incarnation)
             return
-        busy = [place for place in range(PLACES) if (shard.rank, place) in self._filling]
-        safe, history = node.core.newest_copied, node.core.history
+        busy = [place for place in range(NUM_BUFFERS) if (shard.rank, place) in self._filling]
+        safe, history = node.core.newest_replicated, node.core.history
         place = cluster.rules.place_for(self._held(shard.rank), busy, safe, history)
         slot = None
         if place is not None and sender.core is not None:  # like the daemon, pin the source only once a buffer is free
@@ -203,7 +203,7 @@ class Copying:
         took = cluster.sched.rng.uniform(0.05, cluster.transfer)
         cluster.sched.at(took, self._fetched, sender, sender.life, work, shard, (slot.index, slot.generation))
 
-    def _fetched(self, sender: SimNode, life: int, work: _Work, shard: ShardFacts, slot: tuple[int, int]) -> None:
+    def _fetched(self, sender: SimNode, life: int, work: _Work, shard: ShardMetadata, slot: tuple[int, int]) -> None:
         node, cluster = self._node, self._node.cluster
         content = None
         if sender.core is not None and sender.life == life:
@@ -238,17 +238,17 @@ class Copying:
         if view is None:
             return
         for rank in {rank for rank, _ in machine.copies}:
-            busy = any((rank, place) in self._filling for place in range(PLACES))
+            busy = any((rank, place) in self._filling for place in range(NUM_BUFFERS))
             if not busy and self._node.cluster.rules.are_left(self._held(rank).values(), view.peer):
-                for place in range(PLACES):
+                for place in range(NUM_BUFFERS):
                     machine.copies.pop((rank, place), None)
 
-    def inventory(self) -> Inventory:
+    def inventory(self) -> ShardInventory:
         """What lies on this node, copies of other nodes' shards among it."""
         assert self._node.core is not None
         own = self._node.core.inventory()
         copies = tuple(
-            Held(copy.shard, Source("peer", self._node.name, {"copy": place}))
+            StoredShard(copy.shard, ShardAddress("peer", self._node.name, {"copy": place}))
             for (_, place), copy in sorted(self._node.machine.copies.items())
             if not copy.rests or self._node.machine.holds(copy.shard.token, copy.shard.step)
         )

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from dataclasses import dataclass, field
 
-from baftd.checkpoint.commit.machine import Policy
+from baftd.checkpoint.commit.machine import CommitPolicy
 from tests.simulation.cluster import Cluster, Rules, SimCoordinator, SimNode
 from tests.simulation.fault_model import Weather
 from tests.simulation.oracle import Oracle
@@ -72,7 +72,7 @@ def simulate(
     world = count * per
     # Of its own, as `plans` below: what is drawn for it changes nothing else.
     words = random.Random(f"{seed} cadence")
-    policy = Policy(
+    policy = CommitPolicy(
         interval_fixed=words.random() < 0.3,
         interval=1 if rng.random() < 0.8 else 2,
         copies=copying,
@@ -299,7 +299,7 @@ class _Faults:
             for node in cluster.nodes.values()
             if node.core is not None
             for rank, table in sorted(node.core.tables.items())
-            for slot in table.contents()
+            for slot in table.verified_slots()
         ]
         if places and rng.random() < 0.7:
             name, rank, slot = rng.choice(places)

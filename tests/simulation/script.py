@@ -25,28 +25,28 @@ from collections.abc import Callable
 from typing import Any
 
 from baftd.checkpoint.commit import events
-from baftd.checkpoint.commit.machine import JobCoordinator, Policy
+from baftd.checkpoint.commit.machine import CommitPolicy, JobCoordinator
 from baftd.checkpoint.model.history import History
-from baftd.checkpoint.model.ids import Token
+from baftd.checkpoint.model.ids import FencingToken
 from baftd.checkpoint.model.metadata import (
-    Answer,
-    Held,
-    Inventory,
-    Ready,
+    CoordinatorReply,
+    Effects,
     Record,
-    ShardFacts,
-    Source,
-    Writer,
-    is_lasting,
+    ShardAddress,
+    ShardInventory,
+    ShardMetadata,
+    StoredShard,
+    WriterId,
+    is_manifest_record,
     next_incarnation,
 )
 from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.node import commands
-from baftd.checkpoint.node.machine import NodeJob
-from baftd.checkpoint.node.slots import HeaderFacts
+from baftd.checkpoint.node.machine import NodeStateMachine
+from baftd.checkpoint.node.slots import SlotHeaderInfo
 from baftd.checkpoint.recovery.planner import RestorePlan
-from baftd.checkpoint.redundancy.placement import Seat, keepers
-from baftd.checkpoint.redundancy.replica_buffers import place_for
+from baftd.checkpoint.redundancy.placement import PlacementCandidate, rank_holders
+from baftd.checkpoint.redundancy.replica_buffers import choose_buffer
 from baftd.errors import BaftError
 from tests.simulation.cluster import TIMED
 from tests.simulation.world import Bytes, DurableDirectory, KeptCopy, Machine, digest, grow
@@ -71,7 +71,7 @@ def run_script(text: str, coordinator: type[JobCoordinator] = JobCoordinator) ->
 class _Rank:
     def __init__(self, rank: int, node: str) -> None:
         self.rank, self.node = rank, node
-        self.writer = Writer(0, 0)
+        self.writer = WriterId(0, 0)
         self.grants: deque[tuple[int, int]] = deque()
         self.filling: tuple[int, int, int] | None = None
         self.alive = False
@@ -85,25 +85,25 @@ class Script:
         self.coordinator_class = coordinator
         self.said: list[str] = []
         self.machines: dict[str, Machine] = {}
-        self.cores: dict[str, NodeJob] = {}
+        self.cores: dict[str, NodeStateMachine] = {}
         self.ranks: dict[int, _Rank] = {}
         self.durable = DurableDirectory()
         self.persists: list[tuple[str, commands.StartPersist]] = []
-        self.copying: dict[str, commands.StartCopies] = {}
+        self.copying: dict[str, commands.StartReplication] = {}
         self.deaf: set[str] = set()
         self.held: dict[str, list[tuple[Any, ...]]] = {}
         self.queue: deque[tuple[Callable[..., None], tuple[Any, ...]]] = deque()
         self.journal: list[Record] = []
         self.store = next_incarnation(None, 0)
         self.core: JobCoordinator | None = None
-        self.token: Token | None = None
+        self.token: FencingToken | None = None
         self.planned: RestorePlan | None = None
-        self.lines: dict[tuple[Token, int], int] = {}
+        self.lines: dict[tuple[FencingToken, int], int] = {}
         self.line = 0
         self.pids = 100
         self.starts = 0
         self.slots = 3
-        self.policy = Policy()
+        self.policy = CommitPolicy()
 
     # ------------------------------------------------------------ commands
 
@@ -126,7 +126,7 @@ class Script:
         """Set up nodes and the coordinator."""
         self.slots = int(slots)
         steps = int(durable) if durable else None
-        self.policy = Policy(int(every), copies=bool(copies), durable=bool(durable), durable_steps=steps)
+        self.policy = CommitPolicy(int(every), copies=bool(copies), durable=bool(durable), durable_steps=steps)
         for index, group in enumerate(ranks.split("/")):
             name = f"n{index}"
             self.machines[name] = Machine(name)
@@ -167,7 +167,7 @@ class Script:
         self.core = None
         self.store = next_incarnation(self.store, 0)
         for name, core in self.cores.items():
-            self._node(name, core.away())
+            self._node(name, core.coordinator_unreachable())
 
     def do_wipe(self) -> None:
         """The coordinator's store is emptied."""
@@ -214,7 +214,7 @@ class Script:
         self._deliver()
         for rank in self.ranks.values():
             self.pids += 1
-            rank.writer, rank.alive, rank.fenced = Writer(self.pids, self.pids), True, False
+            rank.writer, rank.alive, rank.fenced = WriterId(self.pids, self.pids), True, False
             rank.grants.clear()
             rank.filling = None
             self._declare(rank)
@@ -256,7 +256,7 @@ class Script:
         mine.filling = (slot, generation, step)
         held = self.machines[mine.node].slots[(mine.rank, slot)]
         held.content = (-1, step)
-        held.header = HeaderFacts(SlotState.FILLING, generation, self._shard(mine, step), mine.writer)
+        held.header = SlotHeaderInfo(SlotState.FILLING, generation, self._shard(mine, step), mine.writer)
         self._client(mine, "begin", mine.rank, mine.writer, self._token(mine), step, slot, generation)
 
     def do_seal(self, rank: str, number: str, silently: str = "") -> None:
@@ -269,7 +269,7 @@ class Script:
         shard = self._shard(mine, step)
         held = self.machines[mine.node].slots[(mine.rank, slot)]
         held.content = (self._line(shard.token, step), mine.rank)
-        held.header = HeaderFacts(SlotState.SEALED, generation, shard, mine.writer)
+        held.header = SlotHeaderInfo(SlotState.SEALED, generation, shard, mine.writer)
         if silently:
             self.do_die(rank)
         else:
@@ -280,7 +280,7 @@ class Script:
         mine = self.ranks[int(rank)]
         mine.alive = False
         core = self.cores[mine.node]
-        headers: dict[tuple[int, int], HeaderFacts | None] = {
+        headers: dict[tuple[int, int], SlotHeaderInfo | None] = {
             key: self.machines[mine.node].slots[key].header for key in core.granted_to(mine.writer)
         }
         self._node(mine.node, core.writer_dead(mine.writer, headers))
@@ -310,16 +310,16 @@ class Script:
             if name == fail:
                 self._node(name, core.copy_failed(order.shards[0].rank, checkpoint, "no room"))
                 continue
-            keeper = keepers(Seat(name), [Seat(other) for other in self.cores], 1)[0]
-            self._node(keeper, self.cores[keeper].hear_copied(order.safe))
+            keeper = rank_holders(PlacementCandidate(name), [PlacementCandidate(other) for other in self.cores], 1)[0]
+            self._node(keeper, self.cores[keeper].learn_replicated(order.last_replicated))
             for shard in order.shards:
                 self._keep(keeper, shard, self.machines[name])
                 self._node(name, core.copied(shard.rank, checkpoint, {"nodes": [keeper]}))
 
-    def _keep(self, keeper: str, shard: ShardFacts, sender: Machine) -> None:
+    def _keep(self, keeper: str, shard: ShardMetadata, sender: Machine) -> None:
         copies, core = self.machines[keeper].copies, self.cores[keeper]
         held = {place: copy.shard.checkpoint for (rank, place), copy in copies.items() if rank == shard.rank}
-        place = place_for(held, (), core.newest_copied, core.history)
+        place = choose_buffer(held, (), core.newest_replicated, core.history)
         assert place is not None
         content = next(held.content for held in sender.slots.values() if digest(held.content) == shard.root_digest)
         copies[shard.rank, place] = KeptCopy(shard, content, rests=False)
@@ -372,8 +372,8 @@ class Script:
 
     def _start_daemon(self, name: str) -> None:
         machine = self.machines[name]
-        headers: dict[tuple[int, int], HeaderFacts | None] = {key: b.header for key, b in machine.slots.items()}
-        core, ready = NodeJob.rebuild(
+        headers: dict[tuple[int, int], SlotHeaderInfo | None] = {key: b.header for key, b in machine.slots.items()}
+        core, ready = NodeStateMachine.rebuild(
             "job",
             name,
             machine.incarnation,
@@ -404,56 +404,56 @@ class Script:
         if self.core is not None:
             self._execute(getattr(self.core, method)(*args, *((0.0,) if method in TIMED else ())))
 
-    def _execute(self, ready: Ready[events.CoordinatorInstruction]) -> None:
+    def _execute(self, ready: Effects[events.CoordinatorEvent]) -> None:
         self.journal += ready.records
-        for order in ready.announce:
-            if isinstance(order, Answer):
+        for order in ready.actions:
+            if isinstance(order, CoordinatorReply):
                 self.queue.append((self._answered, (order,)))
-            elif isinstance(order, events.Publish):
+            elif isinstance(order, events.PublishView):
                 for name in self.cores:
                     self.queue.append((self._viewed, (name, order.view)))
-            elif isinstance(order, events.Joined):
+            elif isinstance(order, events.NodeJoined):
                 self.queue.append((self._joined, (order,)))
-            elif isinstance(order, events.NotJoined):
+            elif isinstance(order, events.NodeNotJoined):
                 self._node(order.node, self.cores[order.node].not_joined())
             elif isinstance(order, events.WriteManifest):
                 assert self.core is not None
-                self.durable.commit(order.checkpoint, order.token, order.origin.world, self.core.history.line)
+                self.durable.commit(order.checkpoint, order.token, order.origin.world, self.core.history.lineage)
                 self._to_coordinator(order.node, "manifest_written", order.checkpoint)
-            elif isinstance(order, events.Committed):
+            elif isinstance(order, events.CheckpointCommitted):
                 self.said.append(f"coordinator: {order.checkpoint} is committed ({order.tier})")
-            elif isinstance(order, events.Dead):
+            elif isinstance(order, events.StepAborted):
                 self.said.append(f"coordinator: {order.checkpoint} is dead, rank {order.rank}: {order.reason}")
-            elif isinstance(order, events.Withdrawn):
+            elif isinstance(order, events.CommitWithdrawn):
                 self.said.append(f"coordinator: {order.checkpoint} has lost ranks {order.ranks}: {order.reason}")
-            elif isinstance(order, events.GivenUp) and order.tier == "peer":
+            elif isinstance(order, events.TierAborted) and order.tier == "peer":
                 self.said.append(f"coordinator: {order.checkpoint} is not copied, rank {order.rank}: {order.reason}")
-            elif isinstance(order, events.Finished):
+            elif isinstance(order, events.JobFinished):
                 self.said.append(f"coordinator: finished at {order.checkpoint} ({order.tier})")
 
-    def _answered(self, order: Answer) -> None:
+    def _answered(self, order: CoordinatorReply) -> None:
         core = self.cores.get(order.node)
         if core is not None and order.node not in self.deaf:
             if order.verdict.value in ("fenced", "stale_node", "refused", "unknown", "quarantined"):
                 self.said.append(f"{order.node}: step {order.step} of rank {order.rank}: {order.verdict.value}")
-            self._node(order.node, core.take_answer(order))
+            self._node(order.node, core.apply_reply(order))
 
     def _viewed(self, name: str, view: Any) -> None:
         if name in self.cores and name not in self.deaf:
-            self._node(name, self.cores[name].take_view(view))
+            self._node(name, self.cores[name].apply_view(view))
 
-    def _joined(self, order: events.Joined) -> None:
+    def _joined(self, order: events.NodeJoined) -> None:
         if order.accepted and self.machines[order.node].incarnation == order.incarnation:
             self._node(order.node, self.cores[order.node].joined(order.view))
 
-    def _node(self, name: str, ready: Ready[commands.NodeInstruction]) -> None:
+    def _node(self, name: str, ready: Effects[commands.NodeCommand]) -> None:
         machine = self.machines[name]
         for record in ready.records:
-            (machine.manifest if is_lasting(record) else machine.journal).append(record)
-        for order in ready.announce:
+            (machine.manifest if is_manifest_record(record) else machine.journal).append(record)
+        for order in ready.actions:
             self._carry_out(name, order)
 
-    def _carry_out(self, name: str, order: commands.NodeInstruction) -> None:
+    def _carry_out(self, name: str, order: commands.NodeCommand) -> None:
         core, machine = self.cores[name], self.machines[name]
         if isinstance(order, commands.SendJoin):
             self._to_coordinator(name, "join", name, machine.incarnation, order.inventory)
@@ -465,9 +465,9 @@ class Script:
             self._to_coordinator(name, "restored", order.restored)
         elif isinstance(order, commands.SendPersistFailed):
             self._to_coordinator(name, "durable_failed", order.token, order.step, order.rank, order.reason)
-        elif isinstance(order, commands.StartCopies):
+        elif isinstance(order, commands.StartReplication):
             self.copying[name] = order
-        elif isinstance(order, commands.SendCopyFailed):
+        elif isinstance(order, commands.SendReplicationFailed):
             self._to_coordinator(name, "copy_failed", order.token, order.step, order.rank, order.reason, order.pause)
         elif isinstance(order, commands.GrantSlot):
             rank = self.ranks[order.rank]
@@ -479,13 +479,13 @@ class Script:
             self.ranks[order.rank].fenced = True
             self.said.append(f"{name}: rank {order.rank} ({order.writer}) is fenced: {order.reason}")
         elif isinstance(order, commands.FreeSlot):
-            machine.slots[(order.rank, order.slot)].header = HeaderFacts(SlotState.FREE, order.generation)
+            machine.slots[(order.rank, order.slot)].header = SlotHeaderInfo(SlotState.FREE, order.generation)
             self.said.append(f"{name}: rank {order.rank} slot {order.slot} is free")
         elif isinstance(order, commands.RemoveSlot):
             del machine.slots[(order.rank, order.slot)]
-        elif isinstance(order, commands.Digest):
+        elif isinstance(order, commands.VerifySlot):
             content = machine.slots[(order.rank, order.slot)].content
-            shard = order.shard.verified(digest(content), b"", order.shard.replicas)
+            shard = order.shard.with_digests(digest(content), b"", order.shard.replicas)
             self.said.append(f"{name}: rank {order.rank} step {shard.step} is taken from its header and digested")
             self._node(name, core.digested(order.rank, order.slot, order.generation, shard))
         elif isinstance(order, commands.StartPersist):
@@ -500,12 +500,12 @@ class Script:
 
     def _inventories(self) -> list[Any]:
         copies = [
-            Held(copy.shard, Source("peer", name, {"copy": place}))
+            StoredShard(copy.shard, ShardAddress("peer", name, {"copy": place}))
             for name, machine in self.machines.items()
             for (_, place), copy in machine.copies.items()
         ]
         own = [core.inventory() for core in self.cores.values()]
-        return [*own, Inventory("", "", tuple(copies)), self.durable.inventory()]
+        return [*own, ShardInventory("", "", tuple(copies)), self.durable.inventory()]
 
     def _open(self, plan: RestorePlan) -> None:
         assert self.core is not None
@@ -527,14 +527,14 @@ class Script:
         if plan.checkpoint is None or self.token is None:
             return
         core, machine = self.cores[rank.node], self.machines[rank.node]
-        if core.holding(rank.rank, plan.checkpoint) is None:
+        if core.find_slot(rank.rank, plan.checkpoint) is None:
             source = plan.sources[rank.rank]
             for slot in range(self.slots):
                 machine.slots.setdefault((rank.rank, slot), Bytes())
-            self._node(rank.node, core.lay_slots(rank.rank, range(self.slots)))
+            self._node(rank.node, core.add_slots(rank.rank, range(self.slots)))
             ready = core.receive(rank.rank)
             self._node(rank.node, ready)
-            place = next(order for order in ready.announce if isinstance(order, commands.ReceiveSlot))
+            place = next(order for order in ready.actions if isinstance(order, commands.ReceiveSlot))
             held = machine.slots[(rank.rank, place.slot)]
             if source.source.tier == "memory":
                 key = (source.source.place["rank"], source.source.place["slot"])
@@ -544,10 +544,10 @@ class Script:
                 held.content = copies[rank.rank, source.source.place["copy"]].content
             else:
                 held.content = self.durable.checkpoints[plan.checkpoint].shards[rank.rank][1]
-            held.header = HeaderFacts(SlotState.VERIFIED, place.generation, source.shard)
+            held.header = SlotHeaderInfo(SlotState.VERIFIED, place.generation, source.shard)
             self._node(rank.node, core.received(rank.rank, place.slot, place.generation, source.shard))
             self.said.append(f"{rank.node}: fetches rank {rank.rank} from {source.source.node or 'the durable tier'}")
-        slot_held = core.holding(rank.rank, plan.checkpoint)
+        slot_held = core.find_slot(rank.rank, plan.checkpoint)
         assert slot_held is not None
         content = machine.slots[(rank.rank, slot_held.index)].content
         assert content == (self.line, rank.rank), f"rank {rank.rank} loaded {content}, not {(self.line, rank.rank)}"
@@ -559,7 +559,7 @@ class Script:
             machine.slots.setdefault((rank.rank, slot), Bytes())
         self._client(
             rank,
-            "declare",
+            "register",
             rank.rank,
             rank.writer,
             self._token(rank),
@@ -576,11 +576,11 @@ class Script:
         rank.filling = None
         self._client(rank, "skip", rank.rank, rank.writer, self._token(rank), step, reason, slot, generation)
 
-    def _token(self, rank: _Rank) -> Token:
+    def _token(self, rank: _Rank) -> FencingToken:
         assert self.token is not None
         return self.token
 
-    def _line(self, token: Token, step: int) -> int:
+    def _line(self, token: FencingToken, step: int) -> int:
         line = self.lines.get((token, step))
         if line is None:
             line = self.line
@@ -588,7 +588,7 @@ class Script:
                 line = self.lines.setdefault((token, number), grow(line, token, number))
         return line
 
-    def _shard(self, rank: _Rank, step: int) -> ShardFacts:
+    def _shard(self, rank: _Rank, step: int) -> ShardMetadata:
         token = self._token(rank)
         root = digest((self._line(token, step), rank.rank))
-        return ShardFacts(token, rank.rank, len(self.ranks), step, step, b"tree", root, 100)
+        return ShardMetadata(token, rank.rank, len(self.ranks), step, step, b"tree", root, 100)

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from baftd.checkpoint.model.metadata import Ready
-from baftd.checkpoint.node.machine import NodeJob
+from baftd.checkpoint.model.metadata import Effects
+from baftd.checkpoint.node.machine import NodeStateMachine
 from tests.simulation.broken import NoIncarnation
 from tests.simulation.script import run_script
 
@@ -34,7 +34,7 @@ def test_a_former_life_of_a_node_would_commit_without_the_rule() -> None:
 
 def test_what_a_plan_has_chosen_would_be_freed_without_the_hold(monkeypatch: pytest.MonkeyPatch) -> None:
     told = (SCENARIOS / "planning.txt").read_text()
-    monkeypatch.setattr(NodeJob, "hold", lambda self: None)
-    monkeypatch.setattr(NodeJob, "release", lambda self: Ready())
+    monkeypatch.setattr(NodeStateMachine, "hold", lambda self: None)
+    monkeypatch.setattr(NodeStateMachine, "release", lambda self: Effects())
     assert "n0: rank 0 slot 1 is free" not in told
     assert "n0: rank 0 slot 1 is free" in run_script(told)

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from baftd.checkpoint.model.ids import CheckpointId, Token
-from baftd.checkpoint.model.metadata import Inventory, JobView, ShardFacts
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken
+from baftd.checkpoint.model.metadata import JobView, ShardInventory, ShardMetadata
 from tests.simulation.world import shorten
 
 __all__ = ["show"]
@@ -13,13 +13,13 @@ def show(order: object) -> str:
     """An instruction in a line of the trace."""
     parts = []
     for name, value in vars(order).items():
-        if isinstance(value, Token):
+        if isinstance(value, FencingToken):
             text = shorten(value)
-        elif isinstance(value, ShardFacts):
+        elif isinstance(value, ShardMetadata):
             text = f"{shorten(value.token)} rank {value.rank} step {value.step}"
         elif isinstance(value, CheckpointId):
             text = str(value)
-        elif isinstance(value, JobView | Inventory):
+        elif isinstance(value, JobView | ShardInventory):
             continue
         elif hasattr(value, "shard"):
             text = f"{value.tier} {shorten(value.shard.token)} rank {value.shard.rank} step {value.shard.step}"

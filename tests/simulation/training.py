@@ -7,11 +7,11 @@ from collections.abc import Callable
 from typing import Any
 
 from baftd.checkpoint.model.history import BadSource, EpochConflict
-from baftd.checkpoint.model.ids import CheckpointId, Token
-from baftd.checkpoint.model.metadata import Cadence, Held, Inventory, ShardFacts, Writer
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken
+from baftd.checkpoint.model.metadata import ShardInventory, ShardMetadata, SnapshotCadence, StoredShard, WriterId
 from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.node import commands
-from baftd.checkpoint.node.slots import HeaderFacts
+from baftd.checkpoint.node.slots import SlotHeaderInfo
 from baftd.checkpoint.recovery.planner import RestorePlan
 from baftd.errors import BaftError, NothingRestorable, UsageError
 from tests.simulation.cluster import Cluster, SimNode
@@ -23,7 +23,7 @@ __all__ = ["Launcher", "Process", "Run"]
 class Process:
     """One rank: it trains, and fills the slots it was granted, at its own pace."""
 
-    def __init__(self, run: Run, rank: int, node: SimNode, writer: Writer) -> None:
+    def __init__(self, run: Run, rank: int, node: SimNode, writer: WriterId) -> None:
         self.run, self.rank, self.node, self.writer = run, rank, node, writer
         self.cluster = run.cluster
         self.token = run.token
@@ -34,7 +34,7 @@ class Process:
         self.grants: deque[tuple[int, int]] = deque()
         self.used: dict[int, int] = {}
         self.unanswered: list[tuple[int, str, tuple[Any, ...], dict[str, Any]]] = []
-        self.cadence: Cadence | None = None
+        self.cadence: SnapshotCadence | None = None
         self.reached = 0
         self.filling: tuple[int, int, int] | None = None
         self.layout = run.layout
@@ -68,7 +68,7 @@ class Process:
         self.declared = True
         count = self.cluster.slots
         indices = range(self.layout * count, (self.layout + 1) * count)
-        self._deliver(self.node.life, "declare", (self, indices), {})
+        self._deliver(self.node.life, "register", (self, indices), {})
 
     @property
     def tree(self) -> bytes:
@@ -91,17 +91,17 @@ class Process:
         if isinstance(order, commands.GrantSlot):
             if order.generation > self.used.get(order.slot, 0) and (order.slot, order.generation) not in self.grants:
                 self.grants.append((order.slot, order.generation))
-        elif isinstance(order, commands.TellCommitted):
+        elif isinstance(order, commands.NotifyCommitted):
             if order.tier == "memory":
                 self.unanswered = [kept for kept in self.unanswered if kept[0] > order.step]
-        elif isinstance(order, commands.TellCadence):
+        elif isinstance(order, commands.NotifyCadence):
             self._take_cadence(order.cadence)
         elif isinstance(order, commands.FenceWriter):
             self.fenced = True
             if self.cluster.sched.chance(0.7):
                 self.cluster.sched.at(self.cluster.sched.rng.uniform(0.0, 2.0), self.vanish)
 
-    def _take_cadence(self, cadence: Cadence) -> None:
+    def _take_cadence(self, cadence: SnapshotCadence) -> None:
         known, self.cadence = self.cadence, cadence
         missed = cadence.missed(known, self.reached) if known is not None else None
         if missed is not None:
@@ -125,7 +125,7 @@ class Process:
         if not self.alive:
             return
         self.reached = step
-        due = self.cadence is None or self.cadence.due(step)
+        due = self.cadence is None or self.cadence.is_due(step)
         self.cluster.oracle.decides(self.token, step, self.rank, due, sched.now)
         if not due:
             self.run.passed(self, step)
@@ -147,7 +147,7 @@ class Process:
         self.used[slot] = generation
         self.filling = (slot, generation, step)
         shard = self._shard(step, line, b"")
-        self._write(slot, generation, (-1, step), HeaderFacts(SlotState.FILLING, generation, shard, self.writer))
+        self._write(slot, generation, (-1, step), SlotHeaderInfo(SlotState.FILLING, generation, shard, self.writer))
         self.say(step, "begin", self.rank, self.writer, self.token, step, slot, generation)
         slow = (
             sched.rng.uniform(0.5, 4.0)
@@ -156,17 +156,17 @@ class Process:
         )
         sched.at(slow, self._fill, step, slot, generation, line)
 
-    def _shard(self, step: int, line: int, root: bytes) -> ShardFacts:
+    def _shard(self, step: int, line: int, root: bytes) -> ShardMetadata:
         replica = digest((line, -1))
         if (self.token, step) in self.cluster.oracle.corrupt and self.rank == 0:
             replica = b"flipped"
         world = self.run.world
         plan = b"plan%d" % self.division if self.cluster.weather.divisions else b""
-        return ShardFacts(
+        return ShardMetadata(
             self.token, self.rank, world, step, step, self.tree, root, 100, replicas=((b"all", replica),), plan=plan
         )
 
-    def _write(self, slot: int, generation: int, content: Content, header: HeaderFacts) -> None:
+    def _write(self, slot: int, generation: int, content: Content, header: SlotHeaderInfo) -> None:
         held = self.node.machine.slots.get((self.rank, slot))
         if held is None:
             return  # removed: the mapping still exists, but nobody else sees it
@@ -186,7 +186,7 @@ class Process:
             root = digest(content) if self.run.digests else b""
             shard = self._shard(step, line, root)
             self.cluster.oracle.saved(shard)
-            self._write(slot, generation, content, HeaderFacts(SlotState.SEALED, generation, shard, self.writer))
+            self._write(slot, generation, content, SlotHeaderInfo(SlotState.SEALED, generation, shard, self.writer))
             if sched.lossy and sched.chance(0.01):
                 sched.at(0.0, self.vanish)  # sealed, and never able to say so
                 return
@@ -202,7 +202,7 @@ class Run:
     """One start of all ranks: restore together, then step together."""
 
     def __init__(
-        self, launcher: Launcher, token: Token, plan: RestorePlan, where: dict[int, SimNode], reshard: bool
+        self, launcher: Launcher, token: FencingToken, plan: RestorePlan, where: dict[int, SimNode], reshard: bool
     ) -> None:
         self.launcher, self.cluster = launcher, launcher.cluster
         self.token, self.plan, self.where, self.reshard = token, plan, where, reshard
@@ -262,7 +262,7 @@ class Run:
         if parent is None:
             self.loaded[rank] = 0
             return
-        slot = core.holding(rank, parent)
+        slot = core.find_slot(rank, parent)
         if slot is not None and slot.shard is not None:
             held = node.machine.slots[(rank, slot.index)]
             if digest(held.content) != slot.shard.root_digest:
@@ -280,7 +280,7 @@ class Run:
         self.fetching.add(rank)
         node.fetch(rank, source.shard, source.source, lambda problem: self._fetched(rank, source, problem))
 
-    def _fetched(self, rank: int, source: Held, problem: str) -> None:
+    def _fetched(self, rank: int, source: StoredShard, problem: str) -> None:
         self.fetching.discard(rank)
         if self.over or self.training or not problem or source.shard.checkpoint != self.plan.checkpoint:
             return  # of another plan: it says nothing about this one's sources
@@ -445,10 +445,10 @@ class Launcher:
         self.rollbacks = 0
         self.restored_from: list[CheckpointId | None] = []
 
-    def new_writer(self) -> Writer:
+    def new_writer(self) -> WriterId:
         """The identity of a new process."""
         self.pids += 1
-        return Writer(self.pids, self.pids)
+        return WriterId(self.pids, self.pids)
 
     def all_here(self) -> bool:
         """Whether every daemon is up and joined."""
@@ -458,17 +458,17 @@ class Launcher:
             for node in self.cluster.nodes.values()
         )
 
-    def inventories(self) -> list[Inventory]:
+    def inventories(self) -> list[ShardInventory]:
         """What all nodes and the durable directory hold."""
         found = [node.protector.inventory() for node in self.cluster.nodes.values() if node.core is not None]
         return [*found, self.cluster.durable.inventory()]
 
-    def look(self) -> list[Inventory] | None:
+    def look(self) -> list[ShardInventory] | None:
         """The inventories, after what they prove to have been has taught the coordinator, as `Restorer.look` does: the
         last word of a node that has joined may be older than its memory. None: the coordinator has died of it."""
         found, core = self.inventories(), self.cluster.coordinator.core
         assert core is not None
-        lessons = Inventory(
+        lessons = ShardInventory(
             "",
             "",
             (),
@@ -533,7 +533,7 @@ class Launcher:
         reshard = strict is None or sched.chance(self.cluster.weather.reshards)
         self._open(plan, expected, world, lambda token: self._begin(token, plan, where, reshard))
 
-    def _begin(self, token: Token, plan: RestorePlan, where: dict[int, SimNode], reshard: bool) -> None:
+    def _begin(self, token: FencingToken, plan: RestorePlan, where: dict[int, SimNode], reshard: bool) -> None:
         self.fresh = False
         self.runs += 1
         self.reshards += plan.checkpoint is not None and plan.world != len(where)
@@ -560,16 +560,16 @@ class Launcher:
         self.rollbacks += 1
         self._open(plan, expected, plan.world, lambda token: None)
 
-    def _open(self, plan: RestorePlan, expected: int, world: int, then: Callable[[Token], None]) -> None:
+    def _open(self, plan: RestorePlan, expected: int, world: int, then: Callable[[FencingToken], None]) -> None:
         self.cluster.sched.at(self.cluster.sched.rng.uniform(0.0, 0.4), self._really_open, plan, expected, world, then)
         self.run = None
 
-    def _really_open(self, plan: RestorePlan, expected: int, world: int, then: Callable[[Token], None]) -> None:
+    def _really_open(self, plan: RestorePlan, expected: int, world: int, then: Callable[[FencingToken], None]) -> None:
         sched, coordinator = self.cluster.sched, self.cluster.coordinator
         core = coordinator.core
         if core is None or (self.run is not None and not self.run.over):
             return
-        token = Token(expected + 1, f"{sched.rng.getrandbits(128):032x}")
+        token = FencingToken(expected + 1, f"{sched.rng.getrandbits(128):032x}")
         self.cluster.origins[token] = plan.token
         try:
             ready = core.open_epoch(token.incarnation, plan, world=world, expected=expected, now=sched.now)

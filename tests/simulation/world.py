@@ -8,11 +8,18 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from baftd.checkpoint.model.ids import CheckpointId, Token
-from baftd.checkpoint.model.metadata import EpochFacts, Held, Inventory, Record, ShardFacts, Source
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken
+from baftd.checkpoint.model.metadata import (
+    EpochMetadata,
+    Record,
+    ShardAddress,
+    ShardInventory,
+    ShardMetadata,
+    StoredShard,
+)
 from baftd.checkpoint.model.slot_state import SlotState
-from baftd.checkpoint.node.slots import HeaderFacts
-from baftd.checkpoint.redundancy.parity import Parity
+from baftd.checkpoint.node.slots import SlotHeaderInfo
+from baftd.checkpoint.redundancy.parity import ParityBlock
 from baftd.storage.base.interface import DurableCheckpoint
 from baftd.storage.base.retention import to_delete
 
@@ -32,7 +39,7 @@ __all__ = [
 Content = tuple[int, int]
 """(line, rank) of a whole state; (-1, n) is garbage."""
 
-FREE_HEADER = HeaderFacts(SlotState.FREE, 0)
+FREE_HEADER = SlotHeaderInfo(SlotState.FREE, 0)
 
 
 def digest(content: Content) -> bytes:
@@ -40,12 +47,12 @@ def digest(content: Content) -> bytes:
     return b"%d.%d" % content
 
 
-def grow(line: int, token: Token, step: int) -> int:
+def grow(line: int, token: FencingToken, step: int) -> int:
     """The line after one more step under `token`."""
     return hash((line, token.epoch, int(token.incarnation, 16), step)) & (1 << 62) - 1
 
 
-def shorten(token: Token | None) -> str:
+def shorten(token: FencingToken | None) -> str:
     """`e3` for the trace."""
     return "none" if token is None else f"e{token.epoch}"
 
@@ -54,7 +61,7 @@ def shorten(token: Token | None) -> str:
 class Bytes:
     """A slot file: header and image."""
 
-    header: HeaderFacts = FREE_HEADER
+    header: SlotHeaderInfo = FREE_HEADER
     content: Content = (-1, 0)
 
 
@@ -62,7 +69,7 @@ class Bytes:
 class KeptCopy:
     """A copy of another node's shard. `rests`: it lacks what this node's own slots of the step hold as well."""
 
-    shard: ShardFacts
+    shard: ShardMetadata
     content: Content
     rests: bool
 
@@ -71,7 +78,7 @@ class KeptCopy:
 class KeptParity:
     """Parity of other nodes' shards."""
 
-    facts: Parity
+    facts: ParityBlock
     folded: bytes
 
 
@@ -97,7 +104,7 @@ class Machine:
         self.parity.clear()
         self.journal.clear()
 
-    def holds(self, token: Token, step: int) -> bool:
+    def holds(self, token: FencingToken, step: int) -> bool:
         """Whether a slot of this node has a whole shard of the step."""
         return any(
             held.header.shard is not None
@@ -106,7 +113,7 @@ class Machine:
             for held in self.slots.values()
         )
 
-    def sealed(self, rank: int, token: Token, step: int) -> Content | None:
+    def sealed(self, rank: int, token: FencingToken, step: int) -> Content | None:
         """What lies in a slot as the whole shard of that step; None: nothing does."""
         return next(
             (
@@ -128,7 +135,7 @@ class Machine:
             if owner == rank
         )
 
-    def read_copy(self, rank: int, place: int, shard: ShardFacts) -> Content | None:
+    def read_copy(self, rank: int, place: int, shard: ShardMetadata) -> Content | None:
         """The bytes of that very copy; None: it is not there, or not whole any more."""
         copy = self.copies.get((rank, place)) if self.up else None
         if copy is None or (copy.shard.token, copy.shard.step) != (shard.token, shard.step):
@@ -138,12 +145,12 @@ class Machine:
 
 @dataclass
 class _Durable:
-    token: Token
+    token: FencingToken
     parent: CheckpointId | None
     world: int
-    shards: dict[int, tuple[ShardFacts, Content]] = field(default_factory=dict)
+    shards: dict[int, tuple[ShardMetadata, Content]] = field(default_factory=dict)
     complete: bool = False
-    line: tuple[EpochFacts, ...] = ()
+    line: tuple[EpochMetadata, ...] = ()
 
 
 class DurableDirectory:
@@ -154,7 +161,7 @@ class DurableDirectory:
         self.fence = 0
         self.changed = False
 
-    def write(self, shard: ShardFacts, content: Content, parent: CheckpointId | None, token: Token) -> bool:
+    def write(self, shard: ShardMetadata, content: Content, parent: CheckpointId | None, token: FencingToken) -> bool:
         """Store a shard; False for a token that is fenced."""
         if token.epoch < self.fence:
             return False
@@ -166,7 +173,9 @@ class DurableDirectory:
         self.changed = True
         return True
 
-    def commit(self, checkpoint: CheckpointId, token: Token, world: int, line: tuple[EpochFacts, ...]) -> bool:
+    def commit(
+        self, checkpoint: CheckpointId, token: FencingToken, world: int, line: tuple[EpochMetadata, ...]
+    ) -> bool:
         """Write the manifest; False when it is fenced or a shard is missing."""
         entry = self.checkpoints.get(checkpoint)
         if entry is None or token.epoch < self.fence or len(entry.shards) != world:
@@ -174,15 +183,15 @@ class DurableDirectory:
         entry.complete, entry.line = True, line
         return True
 
-    def inventory(self) -> Inventory:
+    def inventory(self) -> ShardInventory:
         """As the storage room would list it: complete checkpoints only, with the lineage of their manifests."""
         shards, epochs = [], {}
         for entry in self.checkpoints.values():
             if entry.complete:
                 epochs.update({facts.token.epoch: facts for facts in entry.line})
-                shards += [Held(shard, Source("durable", "", {})) for shard, _ in entry.shards.values()]
+                shards += [StoredShard(shard, ShardAddress("durable", "", {})) for shard, _ in entry.shards.values()]
         highest = max((checkpoint.step for checkpoint in self.checkpoints), default=0)
-        return Inventory("", "", tuple(shards), tuple(epochs.values()), highest)
+        return ShardInventory("", "", tuple(shards), tuple(epochs.values()), highest)
 
     def retain(
         self, keep: int, pinned: tuple[CheckpointId, ...], epoch: int, abandoned: object, busy: CheckpointId | None

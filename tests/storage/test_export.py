@@ -21,11 +21,11 @@ from safetensors.numpy import load_file
 from baftd.checkpoint.model.ids import CheckpointId
 from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.convert import tensor_reader
-from baftd.convert.consolidate import Merged, Merger
-from baftd.convert.shard_files import ImageSource, durable_images
-from baftd.convert.to_safetensors import ExportResult, export_images
+from baftd.convert.consolidate import ConsolidatedTensor, Consolidator
+from baftd.convert.shard_files import ShardLocation, durable_shards
+from baftd.convert.to_safetensors import ExportResult, export_shards
 from baftd.errors import NoRoom, UsageError, VerificationFailed
-from baftd.storage.base.paths import Writer
+from baftd.storage.base.paths import WriterIdentity
 from baftd.storage.filesystem.tier import DirectoryTier
 from tests.support.fakes.faulty_files import FaultyFiles
 from tests.support.fakes.memory_files import Killed, Op
@@ -73,7 +73,7 @@ def slots_of(shm: Path, ranks: Sequence[Sequence[Part]]) -> list[Slot]:
 def export_safetensors(
     tier: DirectoryTier, job: str, checkpoint: CheckpointId, out_dir: Path, **options: Any
 ) -> ExportResult:
-    return export_images(durable_images(tier, job, checkpoint), out_dir, **options)
+    return export_shards(durable_shards(tier, job, checkpoint), out_dir, **options)
 
 
 def exported(
@@ -236,8 +236,8 @@ def test_nothing_is_named_when_a_slot_rotates(shm: Path, disk: Path) -> None:
     slot = make_slot(shm)
     from baftd.checkpoint.serialization.shard import root_digest
 
-    source = ImageSource(0, str(slot.path), 4096, slot.length, root_digest(slot.digests, slot.length))
-    assert export_images([source], disk / "good").tensors == 4
+    source = ShardLocation(0, str(slot.path), 4096, slot.length, root_digest(slot.digests, slot.length))
+    assert export_shards([source], disk / "good").tensors == 4
 
     def change(op: Op, count: int) -> None:
         if op.kind == "fsync" and op.path.endswith("index.json"):
@@ -246,10 +246,10 @@ def test_nothing_is_named_when_a_slot_rotates(shm: Path, disk: Path) -> None:
                 file.write(b"\xff")
 
     with pytest.raises(VerificationFailed, match=r"rank 0: .*slot does not match its digest"):
-        export_images([source], disk / "bad", file_ops=FaultyFiles(change))
+        export_shards([source], disk / "bad", file_ops=FaultyFiles(change))
     assert os.listdir(disk) == ["good"]
     with pytest.raises(VerificationFailed):
-        export_images([source], disk / "bad")
+        export_shards([source], disk / "bad")
 
 
 def test_bad_requests(shm: Path, disk: Path) -> None:
@@ -264,11 +264,11 @@ def test_bad_requests(shm: Path, disk: Path) -> None:
         export_safetensors(tier, "gpt", saved.checkpoint, disk / "used" / "file")
     (disk / "empty").mkdir()
     assert export_safetensors(tier, "gpt", saved.checkpoint, disk / "empty").tensors == 2
-    sources = [ImageSource(p.rank, p.path, 0, p.nbytes, p.root_digest) for p in saved.parts]
+    sources = [ShardLocation(p.rank, p.path, 0, p.nbytes, p.root_digest) for p in saved.parts]
     with pytest.raises(UsageError, match="expected shards of 2 ranks, got 1"):
-        export_images(sources[:1], disk / "x")
+        export_shards(sources[:1], disk / "x")
     with pytest.raises(UsageError, match="shard of rank 0 of 2, got rank 1"):
-        export_images([ImageSource(0, **{k: v for k, v in vars(sources[1]).items() if k != "rank"})], disk / "x")
+        export_shards([ShardLocation(0, **{k: v for k, v in vars(sources[1]).items() if k != "rank"})], disk / "x")
     Path(saved.parts[1].path).write_bytes(Path(saved.parts[1].path).read_bytes()[:-1])
     with pytest.raises(VerificationFailed, match=r"damaged.*rank-00001\.safetensors has"):
         export_safetensors(tier, "gpt", saved.checkpoint, disk / "x")
@@ -288,28 +288,28 @@ def once(number: int, error: Callable[[], BaseException]) -> Callable[[Op, int],
 def test_a_full_disk_and_a_kill_leave_nothing_named(shm: Path, disk: Path) -> None:
     tier = DirectoryTier(disk / "durable", node="n0")
     saved = save(tier, slots_of(shm, [[plain("a", random_array((3,)))]]))
-    sources = [ImageSource(p.rank, p.path, 0, p.nbytes, p.root_digest) for p in saved.parts]
+    sources = [ShardLocation(p.rank, p.path, 0, p.nbytes, p.root_digest) for p in saved.parts]
     counted = FaultyFiles()
-    export_images(sources, disk / "out" / "counted", file_ops=counted)
+    export_shards(sources, disk / "out" / "counted", file_ops=counted)
     for number in range(len(counted.log)):
         last = number == len(counted.log) - 1  # of the directory above: the name is there, only not for certain
         ops = FaultyFiles(once(number, lambda: OSError(errno.ENOSPC, "No space left on device")))
         with pytest.raises(NoRoom):
-            export_images(sources, disk / "out" / "full", file_ops=ops)
-        ops.bury()
+            export_shards(sources, disk / "out" / "full", file_ops=ops)
+        ops.close_all()
         assert sorted(os.listdir(disk / "out")) == (["counted", "full"] if last else ["counted"])
         ops = FaultyFiles(once(number, Killed))
         with pytest.raises(Killed):
-            export_images(sources, disk / "killed" / str(number) / "x", file_ops=ops)
-        ops.bury()
+            export_shards(sources, disk / "killed" / str(number) / "x", file_ops=ops)
+        ops.close_all()
         assert os.path.exists(disk / "killed" / str(number) / "x") == last
 
 
 def test_leftovers_of_dead_exports_are_removed(shm: Path, disk: Path) -> None:
     tier = DirectoryTier(disk / "durable", node="n0")
     saved = save(tier, slots_of(shm, [[plain("a", random_array((3,)))]]))
-    me = Writer.of_node(os.uname().nodename)
-    dead = Writer(me.owner, me.machine, me.alive, (os.getpid(), 1))
+    me = WriterIdentity.for_node(os.uname().nodename)
+    dead = WriterIdentity(me.owner, me.machine, me.alive, (os.getpid(), 1))
     for name in (dead.temporary("out"), me.temporary("out"), dead.temporary("other")):
         (disk / name).mkdir()
         (disk / name / "file").touch()
@@ -349,15 +349,17 @@ def test_any_cut_into_boxes_is_put_together_again(data: st.DataObject) -> None:
         assert "overlap" in notes[0]
 
 
-def merge_boxes(shape: tuple[int, ...], boxes: Sequence[tuple[tuple[int, int], ...]]) -> tuple[list[Merged], list[str]]:
-    from baftd.checkpoint.serialization.header import parse_image_header, plan_image
+def merge_boxes(
+    shape: tuple[int, ...], boxes: Sequence[tuple[tuple[int, int], ...]]
+) -> tuple[list[ConsolidatedTensor], list[str]]:
+    from baftd.checkpoint.serialization.header import parse_shard_header, plan_shard
     from tests.support.images import token
 
     images = {}
     for rank, box in enumerate(boxes):
         extent = tuple(stop - start for start, stop in box)
         entry = TensorEntry("w", "F32", extent, 4 * math.prod(extent), global_shape=shape, ranges=box)
-        plan = plan_image([entry], 4096, job="j", rank=rank, world=len(boxes))
-        images[rank] = parse_image_header(plan.render_header(token(1), step=1, updates=1, small_length=0))
-    merger = Merger(images, lambda rank, placement: repr(boxes[rank]).encode())
-    return merger.merge(), merger.notes
+        plan = plan_shard([entry], 4096, job="j", rank=rank, world=len(boxes))
+        images[rank] = parse_shard_header(plan.render_header(token(1), step=1, updates=1, aux_length=0))
+    merger = Consolidator(images, lambda rank, placement: repr(boxes[rank]).encode())
+    return merger.consolidate(), merger.notes

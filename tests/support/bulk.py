@@ -17,14 +17,14 @@ from pathlib import Path
 
 from baftd.peers import tls
 from baftd.peers.fetch import Peer
-from baftd.peers.missing import Missing
-from baftd.peers.part import Part
-from baftd.peers.patience import Patience
+from baftd.peers.missing import MissingChunks
+from baftd.peers.part import FileRange
+from baftd.peers.patience import TransferTimeouts
 from baftd.peers.server import BulkServer
 from scripts.harness.daemon import ROOT
 from tests.support.images import IMAGE_OFFSET, Slot, default_entries, make_slot
 
-HASTY = Patience(silent=0.6, slow=1.2, rate=1e6)
+SHORT_TIMEOUTS = TransferTimeouts(idle=0.6, window=1.2, rate=1e6)
 """Short timeouts for tests of idle and slow peers."""
 
 
@@ -43,18 +43,18 @@ class Shard:
         os.posix_fallocate(self.target_fd, 0, self.slot.path.stat().st_size)
 
     @property
-    def source(self) -> Part:
+    def source(self) -> FileRange:
         """Return the range to offer."""
-        return Part(self.source_fd, IMAGE_OFFSET, self.slot.length)
+        return FileRange(self.source_fd, IMAGE_OFFSET, self.slot.length)
 
     @property
-    def part(self) -> Part:
+    def part(self) -> FileRange:
         """Return the range to fetch into."""
-        return Part(self.target_fd, IMAGE_OFFSET, self.slot.length)
+        return FileRange(self.target_fd, IMAGE_OFFSET, self.slot.length)
 
-    def missing(self) -> Missing:
+    def missing(self) -> MissingChunks:
         """Return a tracker in which every chunk is missing."""
-        return Missing([length for _, length in self.slot.chunks], self.slot.digests)
+        return MissingChunks([length for _, length in self.slot.chunks], self.slot.digests)
 
     def peer(self, address: str, ticket: bytes) -> Peer:
         """Return the peer that serves this shard."""
@@ -85,14 +85,14 @@ def shard(directory: Path, large: int = 0) -> Iterator[Shard]:
 def offering(
     made: Shard,
     *,
-    patience: Patience | None = None,
+    timeouts: TransferTimeouts | None = None,
     limiter: Callable[[int], float] | None = None,
     encrypted: bool = False,
     allowed: Callable[[str], bool] = lambda node: True,
 ) -> Iterator[Offering]:
     """Run a server in this process."""
     certificates = [tls.make_certificate() for _ in range(2)] if encrypted else [None, None]
-    server = BulkServer("127.0.0.1:0", patience=patience, limiter=limiter, certificate=certificates[0], allowed=allowed)
+    server = BulkServer("127.0.0.1:0", timeouts=timeouts, limiter=limiter, certificate=certificates[0], allowed=allowed)
     server.start()
     try:
         yield Offering(made, server, certificates[1])
@@ -116,7 +116,7 @@ class Offering:
         certificate = own.public if own is not None else b""
         return self.server.offer(self.shard.source, self.ended.put, to=to, certificate=certificate)
 
-    def peer(self, *, wire: Wire | None = None, ticket: bytes | None = None) -> Peer:
+    def peer(self, *, wire: FaultyProxy | None = None, ticket: bytes | None = None) -> Peer:
         """Return the peer to fetch from, directly or through a proxy."""
         address = self.server.address if wire is None else wire.address
         made = self.shard.peer(address, ticket or self.ticket())
@@ -148,7 +148,7 @@ def sender(made: Shard, tickets: int = 1) -> Iterator[tuple[subprocess.Popen[str
         process.wait()
 
 
-class Wire:
+class FaultyProxy:
     """A TCP proxy at `address` that counts and corrupts the sender's data.
 
     Args:
@@ -174,18 +174,18 @@ class Wire:
         self._flip = flip
         self._freeze = freeze
         self._keep = keep
-        self.said = bytearray()
-        self.heard = bytearray()
+        self.downstream = bytearray()
+        self.upstream = bytearray()
         self._listener = socket.create_server(("127.0.0.1", 0))
         self._ends = threading.Event()
-        self._lines: list[socket.socket] = []
+        self._sockets: list[socket.socket] = []
         self._threads = [threading.Thread(target=self._accept)]
         self.address = f"127.0.0.1:{self._listener.getsockname()[1]}"
         self.connections = 0
         self.passed = 0
         """Bytes forwarded from the sender to the receiver."""
 
-    def __enter__(self) -> Wire:
+    def __enter__(self) -> FaultyProxy:
         self._threads[0].start()
         return self
 
@@ -194,12 +194,12 @@ class Wire:
         self._listener.shutdown(socket.SHUT_RDWR)
         self._threads[0].join()
         self._listener.close()
-        for sock in self._lines:
+        for sock in self._sockets:
             with contextlib.suppress(OSError):
                 sock.shutdown(socket.SHUT_RDWR)
         for thread in self._threads[1:]:
             thread.join()
-        for sock in self._lines:
+        for sock in self._sockets:
             sock.close()
 
     def _accept(self) -> None:
@@ -213,7 +213,7 @@ class Wire:
             except OSError:  # The sender is no longer listening.
                 near.close()
                 continue
-            self._lines += [near, far]
+            self._sockets += [near, far]
             cut = self._cuts[self.connections] if self.connections < len(self._cuts) else None
             flip = self._flip if self.connections == 0 else None
             self.connections += 1
@@ -229,7 +229,7 @@ class Wire:
         with contextlib.suppress(OSError):
             while data := near.recv(4096):
                 far.sendall(data)
-                self.heard += data if self._keep else b""
+                self.upstream += data if self._keep else b""
             far.shutdown(socket.SHUT_WR)
 
     def _down(self, far: socket.socket, near: socket.socket, cut: int | None, flip: int | None) -> None:
@@ -244,7 +244,7 @@ class Wire:
                 near.sendall(data)
                 at += len(data)
                 self.passed += len(data)
-                self.said += data if self._keep else b""
+                self.downstream += data if self._keep else b""
         for sock in (near, far):
             with contextlib.suppress(OSError):
                 sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
@@ -256,7 +256,7 @@ def _run_sender(path: str, length: int, count: int) -> None:
     fd = os.open(path, os.O_RDONLY)
     server = BulkServer("127.0.0.1:0")
     address = server.start()
-    tickets = [server.offer(Part(fd, IMAGE_OFFSET, length), lambda why: None).hex() for _ in range(count)]
+    tickets = [server.offer(FileRange(fd, IMAGE_OFFSET, length), lambda why: None).hex() for _ in range(count)]
     print(address, *tickets, flush=True)
     sys.stdin.read()
     server.close()

@@ -7,19 +7,19 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-from baftd.checkpoint.commit.machine import Policy
-from baftd.checkpoint.model.membership import NodeFacts
-from baftd.checkpoint.model.metadata import Held, next_incarnation
+from baftd.checkpoint.commit.machine import CommitPolicy
+from baftd.checkpoint.model.membership import NodeInfo
+from baftd.checkpoint.model.metadata import StoredShard, next_incarnation
 from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.node.commands import ReceiveSlot
 from baftd.coordination.inprocess import InProcessCoordinator
-from baftd.daemon.job.local_job import JobOnNode
+from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.recovery.reopen import open_job
 from baftd.daemon.replication.shard_server import offer_shard, open_bulk
 from baftd.daemon.runtime.clients import ClientTable
-from baftd.daemon.runtime.context import Context
+from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.state_files import JournalFiles
-from baftd.daemon.runtime.workers import Workers
+from baftd.daemon.runtime.workers import WorkerPools
 from baftd.errors import Unreachable
 from baftd.memory.arena import ArenaRoot
 from baftd.memory.header import SlotHeader
@@ -31,7 +31,7 @@ from tests.support.images import Slot
 JOB = "gpt"
 
 
-class Asking:
+class FakeControlChannel:
     """A control channel that calls the other node's `offer_shard` directly. `before` runs before each request."""
 
     def __init__(self) -> None:
@@ -53,12 +53,12 @@ class Asking:
 class Node:
     """One in-process node."""
 
-    context: Context
-    job: JobOnNode
+    context: DaemonContext
+    job: LocalJob
     clients: ClientTable
 
     async def start(
-        self, name: str, directory: Path, links: Asking, slot: Slot | None, *, bulk_tls: bool = False
+        self, name: str, directory: Path, links: FakeControlChannel, slot: Slot | None, *, bulk_tls: bool = False
     ) -> None:
         """Start the node with a job whose rank 0 holds `slot`, verified, or has no slot."""
         settings = Settings(
@@ -78,50 +78,50 @@ class Node:
             with arena.create_slot(slot.rank, 0, slot.length) as file:
                 write_sealed(file.path, slot)
         coordinator = InProcessCoordinator(
-            settings.state_dir, policy=Policy(), files=JournalFiles(), random_bits=lambda: 1, clock=time.monotonic
+            settings.state_dir, policy=CommitPolicy(), files=JournalFiles(), random_bits=lambda: 1, clock=time.monotonic
         )
-        self.context = Context(
+        self.context = DaemonContext(
             settings=settings,
-            incarnation=next_incarnation(None, 1),
+            instance_id=next_incarnation(None, 1),
             root=root,
             server=Server(settings.socket),
             coordinator=coordinator,
-            workers=Workers(),
+            workers=WorkerPools(),
             clock=time.monotonic,
             links=links,
         )
         self.context.bulk = await open_bulk(settings, self.context.counters, keys=bulk_tls)
-        await coordinator.start(NodeFacts(name, self.context.incarnation), lambda job, news: None)
+        await coordinator.start(NodeInfo(name, self.context.instance_id), lambda job, news: None)
         self.clients = ClientTable(lambda client: None, clock=time.monotonic, last_heard=lambda peer: 0.0)
         self.job = await open_job(self.context, self.clients, JOB)
-        await self.job.caught_up()
+        await self.job.flush()
         links.nodes[name] = self
 
-    async def wants(self, held: Held) -> ReceiveSlot:
+    async def reserve_slot_for(self, held: StoredShard) -> ReceiveSlot:
         """Open an epoch that resumes from the checkpoint of `held`, and reserve a slot for that shard."""
         coordinator, job = self.context.coordinator, self.job
         source = next(node for node in self.others() if node.context.node == held.source.node)
-        inventory = source.job.core.inventory()
+        inventory = source.job.machine.inventory()
         await coordinator.join(JOB, inventory)
         plan = await coordinator.plan(JOB, [inventory], world=1)
         history = await coordinator.history(JOB)
         view = await coordinator.open_epoch(JOB, "ab" * 16, plan, world=1, expected=history.epoch)
-        job.apply(job.core.take_view(view))
+        job.apply(job.machine.apply_view(view))
         job.files.create(0, 0, held.shard.image_length)
-        ready = job.core.receive(0, made=[0])
+        ready = job.machine.receive(0, created=[0])
         job.apply(ready)
-        return next(order for order in ready.announce if isinstance(order, ReceiveSlot))
+        return next(order for order in ready.actions if isinstance(order, ReceiveSlot))
 
     def others(self) -> list[Node]:
         """Return all reachable nodes."""
         links = self.context.links
-        assert isinstance(links, Asking)
+        assert isinstance(links, FakeControlChannel)
         return list(links.nodes.values())
 
     @property
     def sending(self) -> int:
         """Return the number of transfers that hold the slot of rank 0."""
-        slot = self.job.core.tables[0].slots[0]
+        slot = self.job.machine.tables[0].slots[0]
         assert slot.state is SlotState.VERIFIED
         return slot.sending
 
@@ -160,9 +160,9 @@ def write_sealed(path: str, slot: Slot) -> None:
 @asynccontextmanager
 async def two_nodes(
     directory: Path, slot: Slot, *, bulk_tls: tuple[bool, bool] = (False, False)
-) -> AsyncIterator[tuple[Node, Node, Asking]]:
+) -> AsyncIterator[tuple[Node, Node, FakeControlChannel]]:
     """Yield node-a with the shard in `slot`, an empty node-b, and their channel. `bulk_tls` is per node."""
-    links, nodes = Asking(), (Node(), Node())
+    links, nodes = FakeControlChannel(), (Node(), Node())
     try:
         for node, name, held, encrypts in zip(nodes, ("node-a", "node-b"), (slot, None), bulk_tls, strict=True):
             (directory / name).mkdir()

@@ -88,7 +88,7 @@ class Rig:
             assert np.array_equal(self._memory[region], array)
             rest[region] = 0xAA
         assert (rest == 0xAA).all()
-        assert self.engine.digests_of() == (expected_digests(self.arrays) if self.engine.digests else b"")
+        assert self.engine.chunk_digests() == (expected_digests(self.arrays) if self.engine.digests else b"")
 
     def close(self) -> None:
         """Stop the engine and remove the page."""
@@ -115,5 +115,5 @@ def set_pace(engine: CopyEngine, bytes_per_second: int) -> None:
         engine.native.pace(bytes_per_second)
     elif isinstance(engine, PythonEngine) and not engine._absent:
         with engine._changed:
-            engine._grants.pace, engine._not_before = bytes_per_second, 0
+            engine._gate.pace, engine._not_before = bytes_per_second, 0
             engine._notify()

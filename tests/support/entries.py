@@ -7,7 +7,7 @@ from math import prod
 
 from hypothesis import strategies as st
 
-from baftd.checkpoint.serialization.shard import LARGE, NATIVE_DTYPES, Kind, TensorEntry
+from baftd.checkpoint.serialization.shard import LARGE_TENSOR_BYTES, NATIVE_DTYPES, TensorEntry, TensorKind
 
 FOREIGN = {"C32": 4, "C64": 8, "C128": 16, "QINT8": 1, "QINT32": 4, "F8_E8M0": 1, "F8_E4M3FNUZ": 1, "F4_X2": 1, "X3": 3}
 
@@ -20,11 +20,11 @@ dtypes = st.sampled_from(sorted(NATIVE_DTYPES) + sorted(FOREIGN))
 def _one(draw: st.DrawFn, name: str) -> list[TensorEntry]:
     dtype = draw(dtypes)
     size = NATIVE_DTYPES.get(dtype) or FOREIGN[dtype]
-    kind: Kind = "stable" if draw(st.booleans()) else "volatile"
+    kind: TensorKind = "stable" if draw(st.booleans()) else "volatile"
     form = draw(st.sampled_from(["plain", "plain", "large", "strided", "sharded", "flat", "parts"]))
     shape = tuple(draw(st.lists(st.integers(0, 5), max_size=4)))
     if form == "large":
-        shape = (draw(st.integers(LARGE // size, LARGE // size + 40)),)
+        shape = (draw(st.integers(LARGE_TENSOR_BYTES // size, LARGE_TENSOR_BYTES // size + 40)),)
     if form == "strided" and shape:
         order = draw(st.permutations(range(len(shape))))
         strides = [0] * len(shape)

@@ -9,8 +9,8 @@ from dataclasses import dataclass, fields, replace
 from pathlib import Path
 from typing import Any
 
-from baftd.checkpoint.model.ids import CheckpointId, Token
-from baftd.checkpoint.serialization.header import plan_image
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken
+from baftd.checkpoint.serialization.header import plan_shard
 from baftd.checkpoint.serialization.shard import TensorEntry, digest_chunks
 from baftd.storage.base.interface import DurableCheckpoint, ShardRecord, ShardWrite, Tier
 
@@ -18,9 +18,9 @@ IMAGE_OFFSET = 4096
 PLAN = b"plan-digest-0123"
 
 
-def token(epoch: int, start: int = 1) -> Token:
+def token(epoch: int, attempt: int = 1) -> FencingToken:
     """Return a fencing token whose attempt ID is `attempt` in hexadecimal."""
-    return Token(epoch, f"{start:032x}")
+    return FencingToken(epoch, f"{attempt:032x}")
 
 
 def default_entries(rank: int = 0, large: int = 0) -> list[TensorEntry]:
@@ -43,7 +43,7 @@ class Slot:
     path: Path
     rank: int
     world: int
-    token: Token
+    token: FencingToken
     checkpoint: CheckpointId
     updates: int
     length: int
@@ -86,12 +86,12 @@ def make_slot(
     step: int = 8,
     rank: int = 0,
     world: int = 1,
-    by: Token | None = None,
+    by: FencingToken | None = None,
     entries: Sequence[TensorEntry] | None = None,
     contents: dict[str, bytes] | None = None,
     small: bytes = b"small state",
     seed: int = 0,
-    division: bytes = b"",
+    dedup_plan: bytes = b"",
     held: Sequence[TensorEntry] = (),
 ) -> Slot:
     """Create a sealed slot in `directory`. Tensors not in `contents` get random bytes from (seed, step, rank).
@@ -101,17 +101,17 @@ def make_slot(
     """
     writer_token = by or token(1)
     registered = default_entries(rank) if entries is None else list(entries)
-    plan = plan_image(registered, max(4096, len(small)), job=job, rank=rank, world=world, plan=division, held=held)
+    plan = plan_shard(registered, max(4096, len(small)), job=job, rank=rank, world=world, plan=dedup_plan, held=held)
     rng = random.Random(f"{seed} {step} {rank}")
-    image = bytearray(plan.image_length(len(small)))
-    header = plan.render_header(writer_token, step=step, updates=step, small_length=len(small))
+    image = bytearray(plan.total_length(len(small)))
+    header = plan.render_header(writer_token, step=step, updates=step, aux_length=len(small))
     image[: len(header)] = header
     for placement in plan.placements:
         content = (contents or {}).get(placement.entry.name)
         image[placement.offset : placement.offset + placement.nbytes] = (
             rng.randbytes(placement.nbytes) if content is None else content
         )
-    image[plan.small_offset :] = small
+    image[plan.aux_offset :] = small
     chunks = plan.chunks(len(small))
     path = directory / f"{job}-{writer_token.epoch}-{step}-{rank}-{seed}.slot"
     padded = -(-plan.capacity // 4096) * 4096

@@ -121,9 +121,9 @@ def first_sample(name: str) -> Sample:
     return made
 
 
-def _boxes(said: dict[str, str]) -> dict[int, Box]:
+def _boxes(ranks_by_box: dict[str, str]) -> dict[int, Box]:
     found: dict[int, Box] = {}
-    for text, ranks in said.items():
+    for text, ranks in ranks_by_box.items():
         box = tuple((int(a), int(b)) for a, _, b in (part.partition(":") for part in text.split(",")))
         found |= dict.fromkeys(ranks_in(ranks), box)
     return found

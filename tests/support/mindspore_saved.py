@@ -22,7 +22,7 @@ from tests.support.mindspore_samples import Sample, Slices
 Array = npt.NDArray[Any]
 
 
-def wholes(job: Sample) -> dict[str, Array]:
+def global_tensors(job: Sample) -> dict[str, Array]:
     """Return a value for each parameter that depends only on its name and shape."""
     names = sorted(name for name in job.shapes if not name.startswith("accu_grads."))
     return {name: np.random.default_rng([*name.encode()]).random(job.shapes[name], dtype=np.float32) for name in names}
@@ -33,14 +33,14 @@ def boxes(job: Sample) -> Slices:
 
     They do not support a manually split embedding, whose rows are listed in the samples' README.
     """
-    found = {name: job.load[name] for name in wholes(job) if name in job.load}
-    for name in wholes(job).keys() - found.keys():
+    found = {name: job.load[name] for name in global_tensors(job) if name in job.load}
+    for name in global_tensors(job).keys() - found.keys():
         starts = (0, 4, 14, 26, 32)
         found[name] = {rank: ((starts[rank], starts[rank + 1]), (0, 16)) for rank in range(4)}
     return found
 
 
-def held(job: Sample, values: Mapping[str, Array], rank: int) -> dict[str, Array]:
+def local_shards(job: Sample, values: Mapping[str, Array], rank: int) -> dict[str, Array]:
     """Return a rank's shards of `values`."""
     return {
         name: values[name][tuple(slice(*side) for side in of_rank[rank])]
@@ -51,11 +51,11 @@ def held(job: Sample, values: Mapping[str, Array], rank: int) -> dict[str, Array
 
 def save_job(tier: DirectoryTier, shm: Path, job: Sample, *, strategy: bool = True, step: int = 7) -> DurableCheckpoint:
     """Save the sample as job "gpt", with one rank-local parameter in addition to those in the strategy."""
-    values, cut = wholes(job), boxes(job)
+    values, cut = global_tensors(job), boxes(job)
     cuts = cuts_from_strategy_files(job.files, job.world, job.stages, job.shapes, sources=job.sources)
     slots = []
     for rank in range(job.world):
-        parts = held(job, values, rank)
+        parts = local_shards(job, values, rank)
         entries = [
             TensorEntry(name, "F32", part.shape, part.nbytes, "stable", values[name].shape, cut[name][rank])
             for name, part in parts.items()

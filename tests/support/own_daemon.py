@@ -7,7 +7,7 @@ import contextlib
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 
-from baftd.daemon.service import Seams, Service
+from baftd.daemon.service import Service, ServiceHooks
 from baftd.settings import Settings
 from scripts.harness.daemon import wait_until
 
@@ -16,7 +16,7 @@ __all__ = ["own_daemon"]
 
 @contextlib.contextmanager
 def own_daemon(
-    settings: Settings, seams: Seams, *, release: Callable[[], None] = lambda: None
+    settings: Settings, seams: ServiceHooks, *, release: Callable[[], None] = lambda: None
 ) -> Iterator[tuple[Service, Future[None]]]:
     """Yield the service and a future that completes when it exits.
 
@@ -32,5 +32,5 @@ def own_daemon(
             release()
             if not ended.done():
                 with contextlib.suppress(RuntimeError):  # its loop has just closed
-                    service.context.loop_call(lambda: service.stop(force=True))
+                    service.context.call_in_loop(lambda: service.stop(force=True))
             ended.result(20)

@@ -9,55 +9,55 @@ from pathlib import Path
 
 import msgpack
 
-from baftd.checkpoint.model.ids import Token
-from baftd.checkpoint.model.metadata import EpochFacts, Held
+from baftd.checkpoint.model.ids import FencingToken
+from baftd.checkpoint.model.metadata import EpochMetadata, StoredShard
 from baftd.checkpoint.node.commands import ReceiveSlot
-from baftd.checkpoint.recovery.parity_sources import Rebuilding, with_parity
+from baftd.checkpoint.recovery.parity_sources import ParityRebuild, resolve_parity
 from baftd.checkpoint.serialization.shard import TensorEntry
-from baftd.daemon.replication.parity_decoder import Rebuilder, fetch_rebuilt
-from baftd.daemon.replication.parity_encoder import Encoder
+from baftd.daemon.replication.parity_decoder import ParityDecoder, fetch_from_parity
+from baftd.daemon.replication.parity_encoder import ParityEncoder
 from baftd.daemon.runtime.wire_convert import wire_token
-from baftd.wire.messages.nodes import Encode, Kept, NodeReply, NodeRequest, Rebuild
-from tests.support.bulk_nodes import JOB, Asking, Node
+from baftd.wire.messages.nodes import EncodeParityRequest, NodeReply, NodeRequest, RebuildRequest, ReplicateReply
+from tests.support.bulk_nodes import JOB, FakeControlChannel, Node
 from tests.support.images import Slot, default_entries, make_slot
 
 __all__ = ["Group", "parity_group"]
 
 
-class Group(Asking):
+class Group(FakeControlChannel):
     """The nodes and their control channel. A node that is removed from `nodes` is unreachable."""
 
     def __init__(self, directory: Path) -> None:
         super().__init__()
         self.directory = directory
         self.slots: dict[str, Slot] = {}
-        self._encoders: dict[str, Encoder] = {}
-        self.rebuilders: dict[str, Rebuilder] = {}
+        self._encoders: dict[str, ParityEncoder] = {}
+        self.rebuilders: dict[str, ParityDecoder] = {}
 
     async def add(self, name: str, slot: Slot | None) -> Node:
         """Add a node, with or without a shard."""
         node = Node()
         (self.directory / name).mkdir()
         await node.start(name, self.directory / name, self, slot)
-        node.context.answer = lambda asking, message: self.ask(name, message, timeout=5)
-        self._encoders[name], self.rebuilders[name] = Encoder(node.context), Rebuilder(node.context)
+        node.context.handle_peer_request = lambda asking, message: self.ask(name, message, timeout=5)
+        self._encoders[name], self.rebuilders[name] = ParityEncoder(node.context), ParityDecoder(node.context)
         if slot is not None:
             self.slots[name] = slot
         return node
 
     async def ask(self, node: str, message: NodeRequest, *, timeout: float) -> NodeReply:
         """Answer a request as the daemon of `node` would."""
-        if node in self.nodes and isinstance(message, Encode):
+        if node in self.nodes and isinstance(message, EncodeParityRequest):
             return await self._encoders[node].encode(self.nodes[node].job, message)
-        if node in self.nodes and isinstance(message, Rebuild):
-            return await self.rebuilders[node].rebuild(self.nodes[node].job, message)
+        if node in self.nodes and isinstance(message, RebuildRequest):
+            return await self.rebuilders[node].decode(self.nodes[node].job, message)
         return await super().ask(node, message, timeout=timeout)
 
-    def says(self, node: str, group: Sequence[str]) -> Encode:
+    def says(self, node: str, group: Sequence[str]) -> EncodeParityRequest:
         """Return the `Encode` request that `node` sends to all members of `group`."""
-        core = self.nodes[node].job.core
+        core = self.nodes[node].job.machine
         (held,) = core.inventory().shards
-        return Encode(
+        return EncodeParityRequest(
             node=node,
             job=JOB,
             token=wire_token(core.token or held.shard.token),
@@ -68,11 +68,11 @@ class Group(Asking):
     def start_again(self) -> None:
         """Open a new epoch that resumes from the shards' step."""
         for node in self.nodes.values():
-            head = node.job.core.history.head
+            head = node.job.machine.history.head
             assert head is not None
             epoch = head.token.epoch + 1
             parent = next(slot.checkpoint for slot in self.slots.values())
-            node.job.core.history.merge([EpochFacts(Token(epoch, f"{epoch:032x}"), head.world, parent)])
+            node.job.machine.history.merge([EpochMetadata(FencingToken(epoch, f"{epoch:032x}"), head.world, parent)])
 
     async def encode(self, group: Sequence[str]) -> list[object]:
         """Have all members request encoding from each other. Return None or the exception for each request."""
@@ -81,7 +81,7 @@ class Group(Asking):
             message = self.says(node, group)
             while True:
                 reply = await self.ask(other, message, timeout=5)
-                assert isinstance(reply, Kept)
+                assert isinstance(reply, ReplicateReply)
                 if reply.complete:
                     return None
 
@@ -89,20 +89,20 @@ class Group(Asking):
             *(until_complete(node, other) for node in group for other in group), return_exceptions=True
         )
 
-    def source(self, lost: str) -> Held | None:
+    def source(self, lost: str) -> StoredShard | None:
         """Return the parity source from which a lost node's shard can be reconstructed, if any."""
-        inventories = with_parity([node.job.inventory() for node in self.nodes.values()])
+        inventories = resolve_parity([node.job.inventory() for node in self.nodes.values()])
         rank = self.slots[lost].rank
         found = [held for one in inventories for held in one.shards if held.shard.rank == rank]
-        return next((held for held in found if Rebuilding.of(held.source) is not None), None)
+        return next((held for held in found if ParityRebuild.from_source(held.source) is not None), None)
 
-    async def restore(self, lost: str, held: Held, node: Node, *, slot: int = 5) -> bool:
+    async def restore(self, lost: str, held: StoredShard, node: Node, *, slot: int = 5) -> bool:
         """Reconstruct a lost shard into slot `slot` of `node`. Return True if it matches the original."""
-        way, was = Rebuilding.of(held.source), self.slots[lost]
+        way, was = ParityRebuild.from_source(held.source), self.slots[lost]
         assert way is not None
         node.job.files.create(was.rank, slot, was.length)
         order = ReceiveSlot(was.rank, slot, 1)
-        shard = await fetch_rebuilt(node.context, node.job, order, held, way, lambda rank, done: None)
+        shard = await fetch_from_parity(node.context, node.job, order, held, way, lambda rank, done: None)
         return shard == held.shard and node.job.files.get(was.rank, slot).pread(0, was.length) == was.image
 
 

@@ -43,4 +43,4 @@ def snapshot(state: TrainingState, **small: Any) -> MemoryImage:
         for name, source in zip(stored, sources, strict=True)
     }
     entries = {name: source.entry for name, source in zip(stored, sources, strict=True)}
-    return MemoryImage(entries, data, decode(encode({**state.small(), **small})))
+    return MemoryImage(entries, data, decode(encode({**state.aux_state(), **small})))

@@ -11,7 +11,7 @@ import torch
 from torch.distributed.tensor import debug
 from torch.testing._internal.distributed.fake_pg import FakeStore
 
-from baftd.checkpoint.planning.reshard import Fill, Read, SavedTensor, Wanted, runs
+from baftd.checkpoint.planning.reshard import RangeRead, ReadPlan, ReadRequest, SavedTensor, byte_runs
 from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.checkpoint.sharding.ranges import Box, volume
 from tests.support.torch_image import MemoryImage
@@ -38,7 +38,7 @@ class MemoryShards:
         self.bytes_read = 0
 
     @property
-    def smalls(self) -> dict[int, Any]:
+    def aux_states(self) -> dict[int, Any]:
         """Return the auxiliary state of all ranks."""
         return {rank: image.small for rank, image in self.images.items()}
 
@@ -59,17 +59,17 @@ class MemoryShards:
         shape = entry.global_shape or entry.shape
         size = entry.nbytes // max(1, torch.Size(entry.shape).numel())
         out = ctypes.create_string_buffer(volume(box) * size)
-        wanted = Wanted(entry.name, entry.dtype, shape, box, size)
-        self._copy(Read(tensor, box), wanted, ctypes.addressof(out))
+        wanted = ReadRequest(entry.name, entry.dtype, shape, box, size)
+        self._copy(RangeRead(tensor, box), wanted, ctypes.addressof(out))
         return out.raw
 
-    def read(self, fill: Fill, address: int) -> None:
+    def read(self, fill: ReadPlan, address: int) -> None:
         """Copy the runs of all reads."""
         for read in fill.reads:
-            self._copy(read, fill.wanted, address)
+            self._copy(read, fill.request, address)
 
-    def _copy(self, read: Read, wanted: Wanted, address: int) -> None:
+    def _copy(self, read: RangeRead, wanted: ReadRequest, address: int) -> None:
         data = self.images[read.source.rank].data[read.source.stored_name]
-        for run in runs(read, wanted):
+        for run in byte_runs(read, wanted):
             ctypes.memmove(address + run.target, data[run.source : run.source + run.nbytes], run.nbytes)
             self.bytes_read += run.nbytes

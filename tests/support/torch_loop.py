@@ -39,7 +39,7 @@ class Loop:
 
 def settle(ckpt: baft_torch.Checkpointer) -> None:
     """Wait until the newest snapshot is committed and a slot is granted, so that the daemon's speed is irrelevant."""
-    ckpt._fence_quietly()
+    ckpt._fence_nothrow()
     assert ckpt._session.settle(10.0)
 
 

@@ -15,8 +15,8 @@ from baft_client.engine.factory import load_engine
 from baft_client.snapshot.shard_writer import ShardWriter, Snapshot, Torn
 from baft_client.source import Source
 from baft_torch._state import TrainingState
-from baftd.checkpoint.model.ids import Token
-from baftd.checkpoint.serialization.header import plan_image
+from baftd.checkpoint.model.ids import FencingToken
+from baftd.checkpoint.serialization.header import plan_shard
 from baftd.memory.control import ControlPage
 from baftd.memory.slot_file import SlotFile
 from scripts.harness.daemon import wait_until
@@ -46,7 +46,7 @@ class Bench:
         base = Path(self._dir.name)
         sources = state.refresh()
         entries = [source.entry for source in sources]
-        self.layout = plan_image(entries, 4096, job="bench", rank=0, world=1)
+        self.layout = plan_shard(entries, 4096, job="bench", rank=0, world=1)
         self.control = ControlPage.create(base / "control", rank=0)
         self.engine = load_engine(self.control, hooks=EngineHooks(hold=True))
         self._file = SlotFile.create(base / "slot", self.layout.capacity)
@@ -96,14 +96,14 @@ class Bench:
             self.control.set("hold_at", RELEASED)
             writer.close()
         if isinstance(result, Torn):
-            return Verdict(bool(wrong), result.witness, result.name)
+            return Verdict(bool(wrong), result.check, result.name)
         return Verdict(bool(wrong), "", wrong)
 
     def _begin(self, writer: ShardWriter, sources: list[Source], updates: int, audit: bool) -> Snapshot:
         return writer.begin(
             0,
             self._generation,
-            Token(1, "0" * 32),
+            FencingToken(1, "0" * 32),
             step=1,
             updates=updates,
             sources=sources,

@@ -14,7 +14,7 @@ from torch.distributed import _functional_collectives as functional
 
 from baft_client.windows.recorder import Recorder
 from baft_client.windows.tracker import NO_LIMIT, Windows
-from baft_torch._waits import Waits
+from baft_torch._waits import WaitTracker
 from baftd.pipeline.events import Event, EventKind, unpack_events
 
 
@@ -43,7 +43,7 @@ class Watch:
     def __init__(self, **options: Any) -> None:
         self.recorder, self.gate = Recorder(), Gate()
         self.windows = Windows(self.recorder)
-        self.waits = Waits(self.windows, self.recorder, **options)
+        self.waits = WaitTracker(self.windows, self.recorder, **options)
         self.step()
 
     def step(self) -> None:

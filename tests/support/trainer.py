@@ -148,7 +148,7 @@ class Trainer:
 
     def wait_for_grant(self, timeout: float = 5.0) -> None:
         """Wait until a slot is granted for the next step."""
-        state = self.session._standing
+        state = self.session._state
         with state.changed:
             assert state.changed.wait_for(lambda: state.granted > 0, timeout)
 

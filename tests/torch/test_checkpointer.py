@@ -462,7 +462,7 @@ def test_a_daemon_that_dies_and_comes_back_costs_snapshots_not_training(daemon: 
             loop.update()
             ckpt.step()
         daemon.start()
-        assert ckpt._session._link.wait_up(10.0)
+        assert ckpt._session._link.wait_connected(10.0)
         settle(ckpt)
         loop.update()
         ckpt.step()

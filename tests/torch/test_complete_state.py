@@ -219,7 +219,9 @@ def test_resume_is_exact(
         model = nn.Sequential(SETUPS[kind][0](), body)
         return model, SETUPS[kind][1](list(model.parameters()))
 
-    monkeypatch.setattr("baft_torch.Checkpointer._fits", lambda *_: False)  # reshard even though the layout is equal
+    monkeypatch.setattr(
+        "baft_torch.Checkpointer._matches_layout", lambda *_: False
+    )  # reshard even though the layout is equal
     reference, optimizer = build(0)
     for _ in range(9):
         update(reference, optimizer)

@@ -45,7 +45,7 @@ def test_losses_after_a_restart_are_those_of_the_uninterrupted_run(options: dict
     for _ in range(4):
         loop.update()
         ckpt.step()
-        ckpt._fence_quietly()
+        ckpt._fence_nothrow()
         assert ckpt._session.settle(20.0)
     assert (ckpt.counters.sealed, ckpt.counters.torn) == (4, 0)
     ckpt.close()

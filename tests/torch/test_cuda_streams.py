@@ -84,7 +84,7 @@ def run(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iter
     device = Device(request.param)
     monkeypatch.setattr(_cuda, "_CUDA", device)
     monkeypatch.setattr(_cuda, "PIECE", PIECE)
-    monkeypatch.setattr(_cuda, "POLL", 0.0)
+    monkeypatch.setattr(_cuda, "POLL_INTERVAL", 0.0)
     torch.manual_seed(request.param)
     with device.installed():
         yield Run(device)

@@ -51,7 +51,7 @@ def test_walking_300_tensors_costs_a_few_plain_looks_at_each() -> None:
 
     def walk() -> None:
         state.refresh()
-        encode({**state.small(), "rng": _rng.capture({})})
+        encode({**state.aux_state(), "rng": _rng.capture({})})
         list(state.identities())
 
     # In turns, and as a ratio: what disturbs the one disturbs the other. Usually 5 (0.44 ms against 0.09).

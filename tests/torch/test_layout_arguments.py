@@ -122,11 +122,11 @@ def test_optimizer_state_lies_where_its_parameter_does() -> None:
     assert found["optim.0.norm.step"] == ()
     # Of a tensor that ranks hold in part, a lone number is each rank's own, and known to be whole.
     assert found["optim.0.w.step"] is None
-    held = state.held_of_state(model.w, (4, 6))
+    held = state.state_shard_spec(model.w, (4, 6))
     assert (held.shape, held.box) == ((4, 6), ((2, 4), (0, 6)))
-    assert state.held_of_state(model.w, ()).problem == ""
-    assert "shape [4, 1]" in state.held_of_state(model.w, (4, 1)).problem
-    assert state.held_of_state(model.norm, (1,)).box == ((0, 1),)
+    assert state.state_shard_spec(model.w, ()).problem == ""
+    assert "shape [4, 1]" in state.state_shard_spec(model.w, (4, 1)).problem
+    assert state.state_shard_spec(model.norm, (1,)).box == ((0, 1),)
 
 
 def test_state_of_another_shape_than_its_cut_parameter_cannot_be_taken_over() -> None:
@@ -135,7 +135,7 @@ def test_state_of_another_shape_than_its_cut_parameter_cannot_be_taken_over() ->
     model.w.grad = torch.ones_like(model.w)
     optimizer.step()
     state = state_of(model, [optimizer], rank=1, world=2, parallel="tp=2")
-    bound = state.small()["not_transferable"]
+    bound = state.aux_state()["not_transferable"]
     assert set(bound) == {"optim.0.w.row_var", "optim.0.w.col_var"}
     assert "its sharding is unknown" in bound["optim.0.w.row_var"]
 
@@ -264,7 +264,7 @@ def test_names_give_layers_of_stages_one_number_each() -> None:
         "optim.0.layers.2.weight.momentum_buffer", "optim.0.layers.3.weight.momentum_buffer",
     ]  # fmt: skip
     assert state.stages == ()  # none that stands in a name
-    assert "stages" not in state.small()
+    assert "stages" not in state.aux_state()
     assert state.models.stages == (1,)
 
 
@@ -311,12 +311,12 @@ def test_a_declaration_by_hand_goes_before_all_others() -> None:
         ("model.flat", (5,), (4, 3), ((4, 9),)),
         ("model.d", (2, 3), None, None),
     ]
-    held = state.by_name()["model.flat"].held
+    held = state.by_name()["model.flat"].spec
     whole = numbered(4, 3)
     local = whole.reshape(-1)[4:9]
-    for part in held.parts:
+    for part in held.chunks:
         index = tuple(slice(*each) for each in part.box)
-        assert torch.equal(local[part.where].view(part.shape), whole[index])
+        assert torch.equal(local[part.slices].view(part.shape), whole[index])
     asked = state_of(model, layout=lambda name, tensor: "replicated" if name.endswith("flat") else None)
     assert [name for name, each in ranges(asked).items() if each is not None] == ["model.flat"]
 
@@ -372,13 +372,16 @@ def test_buffers_that_ddp_broadcasts_are_named(ranks: Any) -> None:
         return nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2))
 
     state = state_of(DistributedDataParallel(net()), world=2)
-    assert state.small()["broadcast_buffers"] == [
+    assert state.aux_state()["broadcast_buffers"] == [
         "model.1.running_mean", "model.1.running_var", "model.1.num_batches_tracked",
     ]  # fmt: skip
     assert state.data_parallel == 2
-    assert "broadcast_buffers" not in state_of(DistributedDataParallel(net(), broadcast_buffers=False), world=2).small()
+    assert (
+        "broadcast_buffers"
+        not in state_of(DistributedDataParallel(net(), broadcast_buffers=False), world=2).aux_state()
+    )
     assert state_of(net(), world=2).data_parallel is None
-    assert state_of(net(), world=1).small()["data_parallel"] == 1
+    assert state_of(net(), world=1).aux_state()["data_parallel"] == 1
 
 
 def test_a_zero_redundancy_optimizer_has_its_state_on_one_rank_each(ranks: Any) -> None:

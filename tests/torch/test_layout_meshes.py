@@ -83,7 +83,7 @@ def test_what_all_ranks_save_is_the_whole_each_range_with_its_replicas(spread: A
             be(rank, world)
             mesh = init_device_mesh("cpu", sizes, mesh_dim_names=tuple("abc"[: len(sizes)]))
             state = state_of(holder(w=shard(whole, mesh, *placements)), rank=rank, world=world)
-            assert state.remarks() == []
+            assert state.rank_local_warnings() == []
             saved = saved_of(state)
             entries[rank] = [entry for entry, _ in saved]
             for entry, data in saved:
@@ -160,18 +160,18 @@ def test_a_mesh_within_a_stage_of_the_world_mesh(ranks: Any) -> None:
         assert entries[f"model.stage{pp}.w"] == ((2 * tp, 2 * tp + 2), (0, 2))
         # Its mesh is a part of the stage: that tp ranks hold the same is not said by anything.
         assert entries[f"model.stage{pp}.norm"] is None
-        ((name, remark, count),) = state.remarks()
+        ((name, remark, count),) = state.rank_local_warnings()
         assert (name, count) == (f"model.stage{pp}.norm", 1)
         assert "2 of the 4 ranks of its stage" in remark
         assert "parallel=" in remark
-        assert state.small()["not_transferable"] == {name: remark}
+        assert state.aux_state()["not_transferable"] == {name: remark}
         assert state.stages == (pp,)
         assert state.stage_count == 2
         assert state.models.coordinates() == {"pp": pp, "dp": dp, "tp": tp}
-        assert state.small()["stages"] == [pp]
+        assert state.aux_state()["stages"] == [pp]
         item = state.by_name()[f"model.stage{pp}.norm"]
-        assert (item.base, item.held.shape, item.held.box) == ("model.norm", (4,), ((2 * dp, 2 * dp + 2),))
-        assert item.held.problem == ""  # it can be filled from another layout
+        assert (item.base, item.spec.shape, item.spec.box) == ("model.norm", (4,), ((2 * dp, 2 * dp + 2),))
+        assert item.spec.problem == ""  # it can be filled from another layout
         # The job says so: then it is.
         told = state_of(model, rank=rank, world=8, schedule=schedule, parallel="pp=2,dp=2,tp=2")
         entries = {entry.name: entry.ranges for entry in entries_of(told)}
@@ -222,8 +222,8 @@ def test_several_ranges_of_one_tensor_become_several_entries(ranks: Any) -> None
     become(1, 2)
     state = state_of(make(1), rank=1, world=2)
     (head,) = {id(item): item for item in state.by_name().values()}.values()
-    assert [row.stored_name for row in head.rows] == ["model.w@2:4,0:3", "model.w@6:8,0:3"]
-    assert [row.target().tolist() for row in head.rows] == [whole[2:4].tolist(), whole[6:8].tolist()]
+    assert [row.stored_name for row in head.siblings] == ["model.w@2:4,0:3", "model.w@6:8,0:3"]
+    assert [row.target().tolist() for row in head.siblings] == [whole[2:4].tolist(), whole[6:8].tolist()]
     data = {entry.ranges: data for entry, data in saved_of(state)}
     assert data[((6, 8), (0, 3))] == whole[6:8].numpy().tobytes()
     before = entries_of(state)
@@ -258,9 +258,9 @@ def test_ranges_that_interleave_in_memory_stay_with_their_rank(ranks: Any) -> No
         state = state_of(holder(w=shard(numbered(3, 5), mesh, _StridedShard(1, split_factor=2))), rank=rank, world=2)
         (entry,) = entries_of(state)
         assert entry.ranges is None
-        ((_, remark, _),) = state.remarks()
+        ((_, remark, _),) = state.rank_local_warnings()
         assert "along dimension 1" in remark
-        assert state.small()["not_transferable"] == {"model.w": remark}
+        assert state.aux_state()["not_transferable"] == {"model.w": remark}
 
 
 def test_partial_sums_stay_with_their_rank_and_are_never_the_whole(ranks: Any) -> None:
@@ -269,7 +269,7 @@ def test_partial_sums_stay_with_their_rank_and_are_never_the_whole(ranks: Any) -
     made = DTensor.from_local(torch.ones(3), mesh, [Partial()], run_check=False)
     state = state_of(holder(w=made), world=2)
     assert [entry.ranges for entry in entries_of(state)] == [None]
-    assert "partial sum" in state.small()["not_transferable"]["model.w"]
+    assert "partial sum" in state.aux_state()["not_transferable"]["model.w"]
 
 
 def test_a_local_tensor_that_its_placements_do_not_fit_is_an_error_with_a_way_out(ranks: Any) -> None:
@@ -310,6 +310,8 @@ def test_a_rank_that_happens_to_hold_all_of_a_cut_tensor_says_no_more_than_the_o
         optimizer.state[param] = {"step": torch.tensor(1.0), "row": torch.ones(1), "moment": moment}
         state = state_of(holder(), [optimizer], rank=rank, world=2)
         assert {entry.ranges for entry in entries_of(state)} == {None}  # of no attached module
-        assert set(state.small()["not_transferable"]) == {f"optim.0.group0.0{name}" for name in ("", ".row", ".moment")}
-        assert state.held_of_state(param, (4,)).problem
-        assert state.held_of_state(param, ()).declared is False
+        assert set(state.aux_state()["not_transferable"]) == {
+            f"optim.0.group0.0{name}" for name in ("", ".row", ".moment")
+        }
+        assert state.state_shard_spec(param, (4,)).problem
+        assert state.state_shard_spec(param, ()).registered is False

@@ -17,8 +17,9 @@ from torch.distributed.tensor._dtensor_spec import DTensorSpec
 from torch.distributed.tensor._utils import _compute_local_shape_and_global_offset
 from torch.distributed.tensor.placement_types import _StridedShard
 
-from baft_torch._placements import Part, parts_of, runs_of
-from baftd.checkpoint.sharding.ranges import Box, tiling_problem, volume
+from baft_torch._placements import Chunk, chunks_of, runs_of
+from baftd.checkpoint.sharding.overlap import tiling_problem
+from baftd.checkpoint.sharding.ranges import Box, volume
 
 MANY = settings(max_examples=150, deadline=None)
 
@@ -59,10 +60,10 @@ class Case:
     def ranks(self) -> list[tuple[int, ...]]:
         return list(product(*(range(size) for size in self.mesh)))
 
-    def parts(self, coordinate: tuple[int, ...], spec: Any = None) -> tuple[Part, ...]:
+    def parts(self, coordinate: tuple[int, ...], spec: Any = None) -> tuple[Chunk, ...]:
         found = runs_of(Sharded(self.shape, Mesh(self.mesh, coordinate), self.placements, spec))
         assert not isinstance(found, str), found
-        return parts_of(found[0])
+        return chunks_of(found[0])
 
     def elements(self) -> torch.Tensor:
         """The whole, each element its own number."""
@@ -95,19 +96,19 @@ def cut(tensor: torch.Tensor, case: Case, coordinate: tuple[int, ...], order: li
     return tensor
 
 
-def assert_holds(whole: torch.Tensor, parts: tuple[Part, ...], local: torch.Tensor) -> None:
+def assert_holds(whole: torch.Tensor, parts: tuple[Chunk, ...], local: torch.Tensor) -> None:
     """`parts` say exactly which elements of `whole` `local` has, and where in it."""
     seen = torch.zeros_like(local, dtype=torch.bool)
     for part in parts:
         box = whole[tuple(slice(start, stop) for start, stop in part.box)]
         assert tuple(box.shape) == part.shape
         if box.numel():
-            assert torch.equal(local[part.where], box)
-            seen[part.where] = True
+            assert torch.equal(local[part.slices], box)
+            seen[part.slices] = True
     assert bool(seen.all())
 
 
-def covered_alike(case: Case, held: dict[tuple[int, ...], tuple[Part, ...]]) -> None:
+def covered_alike(case: Case, held: dict[tuple[int, ...], tuple[Chunk, ...]]) -> None:
     """Together the ranks hold every element exactly once, or each of its replicas does."""
     boxes: Counter[Box] = Counter(part.box for parts in held.values() for part in parts if volume(part.box))
     assert tiling_problem(boxes, case.shape) == ""

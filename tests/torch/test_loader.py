@@ -179,14 +179,14 @@ def test_disarming_leaves_class_and_object_as_they_were() -> None:
     state = LoaderState(own)
     state.load({"iterated": True, "position": {"at": 5}}, lambda: calls.append("back"))
     assert Own.__iter__ is not original
-    state.disarm()
-    state.disarm()
+    state.remove_iter_hook()
+    state.remove_iter_hook()
     assert Own.__iter__ is original
     loader = _loader("map", 0)
     state = LoaderState(loader)
     state.load({"iterated": True, "position": None}, lambda: calls.append("back"))
     assert "_get_iterator" in vars(loader)
-    state.disarm()
+    state.remove_iter_hook()
     assert "_get_iterator" not in vars(loader)
     iter(own)
     iter(loader)

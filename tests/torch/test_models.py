@@ -10,7 +10,7 @@ from torch import nn
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 
 from baft_torch._models import ModelTree
-from baft_torch._optimizers import MOVING
+from baft_torch._optimizers import MAX_STRUCTURE_CHANGES
 from baft_torch._restore import load
 from baft_torch._state import TrainingState
 from baftd.errors import ModelMismatch, UsageError
@@ -110,7 +110,7 @@ def test_an_optimizer_whose_tree_changes_at_every_step_becomes_small_state() -> 
     optimizer = Moving([param])
     state = TrainingState(ModelTree(model), [optimizer])
     kinds = []
-    for _ in range(MOVING + 3):
+    for _ in range(MAX_STRUCTURE_CHANGES + 3):
         optimizer.step()
         kinds.append(sum(source.entry.name.startswith("optim") for source in state.refresh()))
     assert kinds[0] == 1
@@ -119,8 +119,10 @@ def test_an_optimizer_whose_tree_changes_at_every_step_becomes_small_state() -> 
     again, other = nn.Parameter(torch.zeros(2)), None
     other = Moving([again])
     load(image, TrainingState(ModelTree(nn.ParameterList([again])), [other]), image.small)
-    assert other.state[again]["n"] == MOVING + 3
-    assert torch.equal(other.state[again][f"t{MOVING + 3}"], torch.full((2,), float(MOVING + 3)))
+    assert other.state[again]["n"] == MAX_STRUCTURE_CHANGES + 3
+    assert torch.equal(
+        other.state[again][f"t{MAX_STRUCTURE_CHANGES + 3}"], torch.full((2,), float(MAX_STRUCTURE_CHANGES + 3))
+    )
 
 
 def test_a_parameter_added_to_the_optimizer_or_the_model_is_found() -> None:

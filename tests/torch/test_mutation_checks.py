@@ -15,7 +15,7 @@ import pytest
 import torch
 from torch import nn
 
-from baft_client.snapshot.shard_writer import ALL_WITNESSES
+from baft_client.snapshot.shard_writer import ALL_MUTATION_CHECKS
 from baft_torch._hooks import UpdateHooks
 from baft_torch._models import ModelTree
 from baft_torch._state import TrainingState
@@ -27,7 +27,7 @@ JUDGES: dict[str, tuple[frozenset[str], bool]] = {
     "identity": (frozenset({"identity"}), False),
     "canary": (frozenset({"canary"}), False),
     "audit": (frozenset(), True),
-    "all three": (ALL_WITNESSES, False),
+    "all three": (ALL_MUTATION_CHECKS, False),
 }
 ROWS, DIM = 64, 32
 _table: list[tuple[str, dict[str, Verdict]]] = []

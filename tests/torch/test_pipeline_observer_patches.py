@@ -14,7 +14,7 @@ import pytest
 from baft_client.windows.recorder import Recorder
 from baft_client.windows.tracker import NO_LIMIT, Windows
 from baft_torch._observe import PipelineObserver
-from baft_torch._pipeline import schedule_said
+from baft_torch._pipeline import describe_schedule
 from baftd.pipeline.events import Event, EventKind, unpack_events, unpack_order
 
 F, B, W, REDUCE = EventKind.FORWARD, EventKind.BACKWARD, EventKind.WEIGHT_GRAD, EventKind.REDUCE
@@ -215,7 +215,7 @@ def test_an_exception_leaves_no_window_open(schedule: Any, module: types.ModuleT
         module.__dict__["_batch_p2p"] = None
     seen = Seen()
     observer = seen.observe(schedule)
-    assert observer.plain is hidden
+    assert observer.infers_waits is hidden
     if hidden:
         module.__dict__["_batch_p2p"] = lambda ops, desc=None: list(ops)
     with pytest.raises(ValueError, match="here"):
@@ -377,7 +377,7 @@ class Word:
 def said(row: list[Word | None], micro: int = 2) -> list[tuple[EventKind, int, int]]:
     """The order that a schedule with this row of the table says."""
     schedule = types.SimpleNamespace(_stage=Stage(), _n_microbatches=micro, pipeline_order={1: row})
-    found = schedule_said(schedule)
+    found = describe_schedule(schedule)
     assert found is not None
     assert (found.ranks, found.place, found.stages, found.own, found.micro) == (2, 1, 2, [1], micro)
     return list(unpack_order(found.order))
@@ -405,4 +405,4 @@ def test_an_order_is_said_only_where_it_holds_together() -> None:
 
 
 def test_a_schedule_without_stages_says_nothing() -> None:
-    assert schedule_said(object()) is None
+    assert describe_schedule(object()) is None

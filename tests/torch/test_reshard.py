@@ -115,7 +115,7 @@ def saved(kind: str, salt: int = 1, **options: Any) -> MemoryShards:
 
 
 def load(shards: MemoryShards, job: Job, rank: int) -> ReshardPlan:
-    plan = plan_reshard(shards, shards.smalls, job.state, rank=rank)
+    plan = plan_reshard(shards, shards.aux_states, job.state, rank=rank)
     plan.apply(job.state)
     return plan
 
@@ -216,7 +216,7 @@ def test_from_any_mesh_to_any_other(old: Any, new: Any, rows: int, columns: int)
             live, optimizer = sharded(whole * 0, new)
             optimizer.state.clear()
             state = state_on(rank, ranks[1], live, optimizer)
-            plan_reshard(shards, shards.smalls, state, rank=rank).apply(state)
+            plan_reshard(shards, shards.aux_states, state, rank=rank).apply(state)
             assert torch.equal(live.weight.to_local(), expected.weight.to_local())
             found = optimizer.state[live.weight]["momentum_buffer"]
             assert torch.equal(found.to_local(), moment.state[expected.weight]["momentum_buffer"].to_local())
@@ -229,7 +229,7 @@ def test_from_any_mesh_to_any_other(old: Any, new: Any, rows: int, columns: int)
 def refused(shards: MemoryShards, job: Job, rank: int = 0) -> str:
     before = job.contents()
     with pytest.raises(ModelMismatch) as caught:
-        plan_reshard(shards, shards.smalls, job.state, rank=rank)
+        plan_reshard(shards, shards.aux_states, job.state, rank=rank)
     assert job.contents() == before
     return str(caught.value)
 

@@ -29,7 +29,7 @@ def moved(old: Make, old_world: int, new: Make, new_world: int) -> None:
     for rank in range(new_world):
         expected = dict(snapshot(new(rank, 1.0)).data)
         state = new(rank, -3.0)
-        plan_reshard(shards, shards.smalls, state, rank=rank).apply(state)
+        plan_reshard(shards, shards.aux_states, state, rank=rank).apply(state)
         assert dict(snapshot(state).data) == expected
 
 

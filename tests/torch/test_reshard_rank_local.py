@@ -14,7 +14,7 @@ from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor import Shard, distribute_tensor
 
-from baft_torch._agreement import Agreement
+from baft_torch._agreement import FlagReducer
 from baft_torch._layout import JobLayout
 from baft_torch._models import ModelTree
 from baft_torch._reshard import ReshardPlan, plan_reshard
@@ -39,7 +39,7 @@ def take(state: TrainingState) -> MemoryImage:
 
 def load(images: Mapping[int, MemoryImage], state: TrainingState, *, rank: int = 0, **options: Any) -> ReshardPlan:
     shards = MemoryShards(images)
-    plan = plan_reshard(shards, shards.smalls, state, rank=rank, **options)
+    plan = plan_reshard(shards, shards.aux_states, state, rank=rank, **options)
     plan.apply(state)
     return plan
 
@@ -141,7 +141,7 @@ def test_buffers_of_each_rank_are_refused_until_it_is_said_that_one_is_meant() -
     live, state = with_statistics(0, 1, 9.0, layout={"model.running_*": "replicated"})
     plan = load(images, state)
     assert live.running_mean.tolist() == [1.0] * 3
-    assert plan.said == [
+    assert plan.notes == [
         "buffers differ between replicas (model.running_mean): using the values of the first replica (rank 0), because "
         "attach(layout=) marks them as replicated"
     ]
@@ -166,7 +166,7 @@ def test_buffers_of_two_groups_of_replicas_are_not_one() -> None:
 # ---------------------------------------------------------------- another rank fails
 
 
-class AnotherFails(Agreement):
+class AnotherFails(FlagReducer):
     """The answers of a start in which another rank takes everything, and cannot be given what it needs."""
 
     def __init__(self) -> None:

@@ -10,7 +10,7 @@ import pytest
 import torch
 from torch import nn
 
-from baft_torch._agreement import Agreement
+from baft_torch._agreement import FlagReducer
 from baft_torch._layout import JobLayout
 from baft_torch._models import ModelTree
 from baft_torch._reshard import ReshardPlan, plan_reshard
@@ -65,7 +65,7 @@ def take(state: TrainingState, **small: Any) -> MemoryImage:
 
 def load(images: Sequence[MemoryImage], state: TrainingState, *, rank: int = 0, **options: Any) -> ReshardPlan:
     shards = MemoryShards(dict(enumerate(images)))
-    plan = plan_reshard(shards, shards.smalls, state, rank=rank, **options)
+    plan = plan_reshard(shards, shards.aux_states, state, rank=rank, **options)
     plan.apply(state)
     return plan
 
@@ -143,7 +143,7 @@ def test_replicas_of_stages_become_one_rank() -> None:
     live, reference = stage(0, 1, salt=2), stage(0, 1)
     expected = moments(trained([reference]), [reference])
     optimizers = trained([live], steps=0)
-    load(images, state_of(live, optimizers), agreement=Agreement())
+    load(images, state_of(live, optimizers), agreement=FlagReducer())
     assert moments(optimizers, [live]) == expected
 
 
@@ -204,7 +204,7 @@ def test_layers_counted_anew_in_each_stage_are_told_apart_by_the_stage_or_by_nam
         _, stage, layer, rest = name.split(".")
         return f"model.{2 * int(stage.removeprefix('stage')) + int(layer)}.{rest}"
 
-    load(images(names=names), state_of(whole, trained([whole], steps=0)), agreement=Agreement())
+    load(images(names=names), state_of(whole, trained([whole], steps=0)), agreement=FlagReducer())
     assert torch.equal(whole[2].weight, expected[1][0].weight)  # type: ignore[index]
     assert whole[3].running_mean.tolist() == [1.0, 1.0, 1.0]  # type: ignore[union-attr]
 
@@ -229,7 +229,7 @@ def test_tied_tensors_of_two_stages_become_one_if_they_are_equal_and_come_apart_
             images.append(take(state_of([module], trained([module]), rank=rank, world=2, schedule=schedule)))
         return images
 
-    alone = Agreement()
+    alone = FlagReducer()
     tied = Ends("emb", "head", salt=5)
     optimizers = trained([tied], steps=0)
     load(stages(), state_of(tied, optimizers), agreement=alone)
@@ -261,12 +261,12 @@ def test_without_resharding_another_layout_is_refused_with_what_to_do() -> None:
 def test_what_no_rank_of_the_new_layout_takes_is_named() -> None:
     images = pipeline([[[0]], [[1]]])
     live = [stage(1, salt=2)]
-    text = refused(images, state_of(live, trained(live, steps=0)), agreement=Agreement())
+    text = refused(images, state_of(live, trained(live, steps=0)), agreement=FlagReducer())
     assert "model.0.weight was saved by rank 0 but no rank of this layout has it" in text
     assert "optim.0.bias.exp_avg was saved by rank 0" in text
     assert "model.1" not in text
     with as_rank(0, 2):  # the other rank is asked, and (being nobody) has nothing either
-        text = refused(images, state_of(live, trained(live, steps=0), world=2), agreement=Agreement())
+        text = refused(images, state_of(live, trained(live, steps=0), world=2), agreement=FlagReducer())
     assert "model.0.weight" in text
 
 
@@ -343,7 +343,7 @@ def test_a_zero_redundancy_optimizer_and_the_one_within_it_give_each_other_their
     assert {**held[0], **held[1]} == expected
     live = stage(0, 1, 2, salt=2)
     optimizers = trained([live], [torch.optim.AdamW(live.parameters(), lr=1.0)], steps=0)
-    load(images, state_of(live, optimizers), agreement=Agreement())
+    load(images, state_of(live, optimizers), agreement=FlagReducer())
     assert moments(optimizers, [live]) == expected
     assert optimizers[0].param_groups[0]["lr"] == 0.0
 
@@ -390,7 +390,7 @@ def test_state_of_every_kind_is_cut_with_its_parameter() -> None:
             expected, reference = job(3, 1)
             reference.step()
             live, other = job(3, 2)
-            load(images, state_of(live, [other], rank=rank, world=3), rank=rank, agreement=Agreement())
+            load(images, state_of(live, [other], rank=rank, world=3), rank=rank, agreement=FlagReducer())
             want = take(state_of(expected, [reference], rank=rank, world=3))
             got = take(state_of(live, [other], rank=rank, world=3))
             assert got.data == want.data
@@ -503,10 +503,10 @@ def test_buffers_that_differ_come_from_the_first_replica_where_ddp_would_take_th
     plan = load(replicas([0.5, 0.75], [4, 4], ddp=True), state_of(live, []))
     assert live.bn.running_mean.tolist() == [0.5, 0.5]  # type: ignore[union-attr]
     assert live.count == 4
-    assert len(plan.said) == 1
+    assert len(plan.notes) == 1
     assert (
         "buffers differ between replicas (model.bn.running_mean): using the values of the first replica (rank 0)"
-        in plan.said[0]
+        in plan.notes[0]
     )
     assert plan.common.not_carried == ()
     assert plan.common.rng == {"torch": b"same"}
@@ -516,7 +516,7 @@ def test_buffers_of_equal_bytes_carry_over_and_others_that_nobody_speaks_for_are
     live = Seen()
     plan = load(replicas([0.5, 0.5], [4, 5], ddp=False), state_of(live, []))
     assert live.bn.running_mean.tolist() == [0.5, 0.5]  # type: ignore[union-attr]
-    assert plan.said == []
+    assert plan.notes == []
     assert plan.common.not_carried == ("modules.model",)
     assert live.count == 0
     text = refused(replicas([0.5, 0.75], [4, 4], ddp=False), state_of(live, []))

@@ -36,7 +36,7 @@ def attached(daemon: Daemon, loop: Loop) -> baft_torch.Checkpointer:
 
 def without_slots(ckpt: baft_torch.Checkpointer, monkeypatch: pytest.MonkeyPatch) -> None:
     """From here on no boundary finds a slot that does not wait for one, as in a loop faster than the daemon."""
-    standing: Any = ckpt._session._standing
+    standing: Any = ckpt._session._state
     take = standing.take_grant
 
     def patient(timeout: float = 0.0) -> Grant | None:

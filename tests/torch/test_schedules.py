@@ -9,7 +9,7 @@ from torch.distributed.pipelining import schedules as torch_schedules
 from torch.distributed.pipelining.stage import PipelineStage
 
 from baftd.errors import UsageError
-from baftd.pipeline import links
+from baftd.pipeline import operations
 from baftd.pipeline.events import EventKind
 from baftd.pipeline.operations import Operation
 from baftd.pipeline.schedules import build
@@ -128,19 +128,23 @@ class _Stage:
 
 def _ours(name: str, rank: int, ranks: int, micro: int) -> list[str]:
     said = []
-    for action in links._Linker(build(name, ranks, micro))._actions(rank):
-        if isinstance(action, links._Run):
+    for action in operations._Linker(build(name, ranks, micro))._actions(rank):
+        if isinstance(action, operations._Run):
             if action.needs is not None:
                 said.append(f"over receive {_letter(action.needs)}")
             kind, _, number = action.operation
             said.append("reduce" if kind is EventKind.REDUCE else f"run {kind.name[0]}{number}")
         else:
-            word = {links._Send: "fire send", links._Ask: "fire receive", links._Over: "over send"}[type(action)]
+            word = {
+                operations._Send: "fire send",
+                operations._PostRecv: "fire receive",
+                operations._WaitSend: "over send",
+            }[type(action)]
             said.append(f"{word} {_letter(action.message)}")
     return said
 
 
-def _letter(message: links._Message) -> str:
+def _letter(message: operations._Message) -> str:
     return f"{'B' if message.backward else 'F'}{message.micro}"
 
 

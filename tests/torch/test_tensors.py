@@ -13,10 +13,10 @@ from torch import nn
 
 from baft_torch._dtypes import dtype_of, tag_of
 from baft_torch._models import ModelTree
-from baft_torch._placements import parts_of, runs_of
+from baft_torch._placements import chunks_of, runs_of
 from baft_torch._restore import load
 from baft_torch._state import TrainingState
-from baft_torch._tensors import Extent, freeze_storage, is_dense, plain, reduced
+from baft_torch._tensors import MemoryLayout, collapse_expanded, freeze_storage, is_dense, local_tensor
 from baftd.checkpoint.serialization.shard import NATIVE_DTYPES
 from baftd.errors import UnsupportedTensor, UsageError
 from tests.support.torch_image import snapshot
@@ -38,7 +38,7 @@ def shard_of(tensor: torch.Tensor) -> Shard | None:
     found = runs_of(tensor)
     if isinstance(found, str):
         return None
-    parts = parts_of(found[0])
+    parts = chunks_of(found[0])
     return Shard(tuple(tensor.shape), parts[0].box) if len(parts) == 1 else None
 
 
@@ -106,7 +106,7 @@ LAYOUTS: dict[str, tuple[Callable[[], torch.Tensor], bool]] = {
 def test_every_memory_order_comes_back(layout: str) -> None:
     make, staged = LAYOUTS[layout]
     tensor = make()
-    assert Extent.of(plain(tensor, "t"), "t").staged is staged
+    assert MemoryLayout.from_tensor(local_tensor(tensor, "t"), "t").staged is staged
     into = make()
     before = (into.data_ptr(), into.stride())
     found = through(tensor, into)
@@ -258,9 +258,9 @@ def test_dense_means_that_every_byte_between_first_and_last_is_an_element(
 
 
 def test_expanded_dimensions_are_cut_to_one() -> None:
-    assert reduced(torch.ones(1, 3).expand(4, 3), "t").shape == (1, 3)
+    assert collapse_expanded(torch.ones(1, 3).expand(4, 3), "t").shape == (1, 3)
     with pytest.raises(UnsupportedTensor, match="overlap"):
-        reduced(torch.ones(8).as_strided((3, 4), (2, 1)), "t")
+        collapse_expanded(torch.ones(8).as_strided((3, 4), (2, 1)), "t")
 
 
 # ---------------------------------------------------------------- DTensor

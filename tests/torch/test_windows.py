@@ -394,8 +394,8 @@ def test_what_a_step_costs(group: None, watching: Callable[..., Watch]) -> None:
         return min(run() for _ in range(9))
 
     def tail() -> None:
-        watch.waits.schedule_returned()
-        watch.waits.forward_begins()
+        watch.waits.on_schedule_end()
+        watch.waits.on_forward_begin()
 
     waited, of_tail = microseconds(work.wait), microseconds(tail)
     watch.waits.close()

@@ -8,28 +8,28 @@ import time
 import msgpack
 import pytest
 
-from baftd.checkpoint.model.ids import CheckpointId, Token
-from baftd.checkpoint.model.metadata import EpochFacts, Held, Inventory, ShardFacts, Source
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken
+from baftd.checkpoint.model.metadata import EpochMetadata, ShardAddress, ShardInventory, ShardMetadata, StoredShard
 from baftd.checkpoint.recovery.codec import inventory_record, plan_record
 from baftd.checkpoint.recovery.planner import RestorePlan
 from baftd.errors import FormatError, ProtocolError
 from baftd.storage.base.interface import ShardRecord
 from baftd.wire.records import read_inventory, read_parts, read_plan, read_shards
 
-TOKEN = Token(3, f"{7:032x}")
+TOKEN = FencingToken(3, f"{7:032x}")
 DIGEST = bytes(range(16))
 STORED = ShardRecord(0, "node-a", "/ckpt/x", 5, DIGEST, DIGEST, DIGEST, store="ab")
 
 
-def shard(rank: int, **more: object) -> ShardFacts:
-    made = ShardFacts(TOKEN, rank, 3, 8, 7, DIGEST, DIGEST, 99, 4, replicas=((DIGEST, DIGEST),))
+def shard(rank: int, **more: object) -> ShardMetadata:
+    made = ShardMetadata(TOKEN, rank, 3, 8, 7, DIGEST, DIGEST, 99, 4, replicas=((DIGEST, DIGEST),))
     return dataclasses.replace(made, **more)  # type: ignore[arg-type]
 
 
 HELD = (
-    Held(shard(0), Source("memory", "node-a", {"slot": 2})),
-    Held(shard(1, plan=DIGEST), Source("peer", "node-b", {"copy": 1})),
-    Held(shard(2), Source("durable", "", STORED.to_fields())),
+    StoredShard(shard(0), ShardAddress("memory", "node-a", {"slot": 2})),
+    StoredShard(shard(1, plan=DIGEST), ShardAddress("peer", "node-b", {"copy": 1})),
+    StoredShard(shard(2), ShardAddress("durable", "", STORED.to_fields())),
 )
 
 
@@ -45,8 +45,8 @@ def test_all_that_nodes_tell_one_another_comes_back() -> None:
         highest_step=9,
     )
     assert read_plan(msgpack.packb(plan_record(plan))) == plan
-    epochs = (EpochFacts(TOKEN, 3, checkpoint), EpochFacts(Token(4, f"{8:032x}"), 2, None, -1))
-    inventory = Inventory("node-a", "", HELD, epochs, 9, ((checkpoint, 1, "damaged"),), ((checkpoint, "differs"),))
+    epochs = (EpochMetadata(TOKEN, 3, checkpoint), EpochMetadata(FencingToken(4, f"{8:032x}"), 2, None, -1))
+    inventory = ShardInventory("node-a", "", HELD, epochs, 9, ((checkpoint, 1, "damaged"),), ((checkpoint, "differs"),))
     assert read_inventory(msgpack.packb(inventory_record(inventory))) == inventory
     shards = [held.shard for held in HELD]
     assert read_shards(msgpack.packb([one.to_record() for one in shards])) == shards
@@ -67,4 +67,4 @@ def test_what_is_no_record_is_not_built(read: object) -> None:
 
 def test_a_number_is_not_taken_for_so_many_bytes() -> None:
     with pytest.raises(FormatError, match="expected bytes, got"):
-        ShardFacts.from_record({**shard(0).to_record(), "root": 1 << 50})
+        ShardMetadata.from_record({**shard(0).to_record(), "root": 1 << 50})

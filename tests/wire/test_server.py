@@ -375,7 +375,7 @@ def test_what_a_dead_process_had_still_sent_is_nobodys_mistake(path: Path) -> No
         for _ in range(5):
             with Connection(path) as dead:
                 dead.request(HELLO)
-                echo.call(echo.server._known.clear)
+                echo.call(echo.server._peers.clear)
                 dead._socket.send(codec.encode(Resume(job="gpt", rank=0)))
         with Connection(path) as other:
             other.request(HELLO)
@@ -421,7 +421,7 @@ def test_the_number_of_remembered_peers_is_bounded(path: Path) -> None:
                 with Connection(path) as command:
                     command.request(StatusRequest())
             assert isinstance(trainer.request(Resume(job="gpt", rank=0)), Ack), "commands must not push a trainer out"
-        assert len(echo.server._known) <= 4
+        assert len(echo.server._peers) <= 4
 
 
 # ---------------------------------------------------------------- the blocking client

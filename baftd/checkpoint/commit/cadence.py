@@ -11,21 +11,21 @@ import math
 from collections.abc import Mapping
 from dataclasses import replace
 
-from baftd.checkpoint.model.cadence import Cadence, CadenceProposal
+from baftd.checkpoint.model.cadence import CadenceProposal, SnapshotCadence
 from baftd.checkpoint.model.metadata import Record
 from baftd.errors import FormatError, UsageError
 
-__all__ = ["CADENCE_MARGIN", "CADENCE_SECONDS", "CadenceAgreement"]
+__all__ = ["CADENCE_MARGIN", "CADENCE_MARGIN_SECONDS", "CadenceAgreement"]
 
 CADENCE_MARGIN = 8
 """The minimum steps between the newest known step and the start of a new schedule, so that ranks learn of it in
 time.
 """
-CADENCE_SECONDS = 2.0
+CADENCE_MARGIN_SECONDS = 2.0
 """The same margin in seconds. Persisting and publishing the decision can take this long on a busy disk."""
-_MOST_MARGIN = 16384
+_MAX_MARGIN = 16384
 """The cap on the margin in steps, so that steps of a few microseconds do not wait for the full two seconds."""
-_MOST_PENDING = 4
+_MAX_PENDING = 4
 """The maximum number of published changes that are not yet in effect. Further changes are deferred."""
 
 
@@ -36,24 +36,24 @@ class CadenceAgreement:
         """Start with an interval of `every` steps. If `fixed` is set, proposals never change it."""
         self._first = every
         self.fixed = fixed
-        self.cadence = Cadence(0, every)
-        self._by: CadenceProposal | None = None
-        self.waits = False
+        self.cadence = SnapshotCadence(0, every)
+        self._deciding_proposal: CadenceProposal | None = None
+        self.has_deferred_change = False
         """True if a change is deferred. Call `update` again when ranks have advanced."""
         self._epoch = 0
         self._proposals: dict[str, tuple[str, CadenceProposal]] = {}
 
     @property
-    def by(self) -> CadenceProposal | None:
+    def deciding_proposal(self) -> CadenceProposal | None:
         """The proposal that determines the schedule, or None if the configured interval applies."""
-        return None if self.fixed else self._by
+        return None if self.fixed else self._deciding_proposal
 
     @property
     def proposals(self) -> Mapping[str, CadenceProposal]:
         """The proposal of each live node."""
         return {node: proposal for node, (_, proposal) in self._proposals.items()}
 
-    def begin(self, epoch: int) -> None:
+    def begin_epoch(self, epoch: int) -> None:
         """Start a new attempt. It has not trained yet, so the agreed schedule applies from its first step.
 
         Earlier proposals are discarded, because they describe ranks that no longer exist.
@@ -73,7 +73,7 @@ class CadenceAgreement:
         self._proposals[proposal.node] = (incarnation, proposal)
         return True
 
-    def leave(self, node: str, incarnation: str) -> bool:
+    def remove_node(self, node: str, incarnation: str) -> bool:
         """Discard the proposal of a lost node instance. Return True if it had one."""
         if self._proposals.get(node, ("",))[0] != incarnation:
             return False
@@ -82,7 +82,7 @@ class CadenceAgreement:
 
     # ------------------------------------------------------------ schedule changes
 
-    def settle(self, passed: int | None, highest: int) -> tuple[tuple[Record, ...], bool]:
+    def update(self, passed: int | None, highest: int) -> tuple[tuple[Record, ...], bool]:
         """Derive the schedule from the proposals, if there are any. Return the records and whether the view changed.
 
         Args:
@@ -94,22 +94,22 @@ class CadenceAgreement:
             return (), False
         longest = max(proposals, key=lambda item: (item.every, item.node))
         probe = 0 if any(item.probe == 0 for item in proposals) else max(item.probe for item in proposals)
-        previous, self._by = self._by, longest
+        previous, self._deciding_proposal = self._deciding_proposal, longest
         records = self.change(longest.every, probe, passed, highest)
-        return records, bool(records) or _said(previous) != _said(longest)
+        return records, bool(records) or _displayed_fields(previous) != _displayed_fields(longest)
 
     def change(self, every: int, probe: int, passed: int | None, highest: int) -> tuple[Record, ...]:
         """Schedule a change at a step that no rank has reached. `passed` and `highest` are as in `update`."""
         if every < 1:
             raise UsageError(f"invalid snapshot interval: expected at least 1 step, got {every}.")
         current = self.cadence
-        self.waits = False
+        self.has_deferred_change = False
         if (every, probe) == (current.every, current.probe):
             return ()
-        newest, margin = self._newest(passed, highest), self._margin()
+        newest, margin = self._newest_step(passed, highest), self._margin()
         published = (*current.earlier, replace(current, earlier=()))
-        if sum(schedule.from_step > newest for schedule in published) >= _MOST_PENDING:
-            self.waits = True
+        if sum(schedule.from_step > newest for schedule in published) >= _MAX_PENDING:
+            self.has_deferred_change = True
             return ()
         first_step = max(newest + margin, current.from_step)
         # Keep the schedule that the slowest rank may still be using, and all later ones.
@@ -117,10 +117,10 @@ class CadenceAgreement:
             (n for n, schedule in enumerate(published) if schedule.from_step <= (passed or 0) - margin), default=0
         )
         earlier = [schedule for schedule in published[first:] if schedule.from_step < first_step]
-        self.cadence = Cadence(first_step, every, probe, tuple(earlier[-_MOST_PENDING - 2 :]))
+        self.cadence = SnapshotCadence(first_step, every, probe, tuple(earlier[-_MAX_PENDING - 2 :]))
         return (self.record(),)
 
-    def _newest(self, passed: int | None, highest: int) -> int:
+    def _newest_step(self, passed: int | None, highest: int) -> int:
         """Estimate the newest step that any rank can have reached."""
         reported = max((proposal.step for _, proposal in self._proposals.values()), default=0)
         if reported:
@@ -133,14 +133,14 @@ class CadenceAgreement:
             (proposal.step_seconds for _, proposal in self._proposals.values() if proposal.step_seconds > 0),
             default=0.0,
         )
-        ahead = math.ceil(min(CADENCE_SECONDS / seconds, _MOST_MARGIN)) if seconds > 0 else 0
+        ahead = math.ceil(min(CADENCE_MARGIN_SECONDS / seconds, _MAX_MARGIN)) if seconds > 0 else 0
         return max(CADENCE_MARGIN, ahead)
 
     # ------------------------------------------------------------ records
 
     def record(self) -> Record:
         """Return the journal record of the persistent state."""
-        current, proposal = self.cadence, self.by
+        current, proposal = self.cadence, self.deciding_proposal
         record: Record = {"k": "cadence", "epoch": self._epoch, "from": current.from_step, "every": current.every}
         if current.probe:
             record["probe"] = current.probe
@@ -156,8 +156,8 @@ class CadenceAgreement:
         Raises:
             FormatError: An interval is less than 1. Missing or mistyped fields raise the corresponding built-in error.
         """
-        earlier = tuple(Cadence(int(a), int(b), int(c)) for a, b, c in record.get("earlier", ()))
-        cadence = Cadence(int(record["from"]), int(record["every"]), int(record.get("probe", 0)), earlier)
+        earlier = tuple(SnapshotCadence(int(a), int(b), int(c)) for a, b, c in record.get("earlier", ()))
+        cadence = SnapshotCadence(int(record["from"]), int(record["every"]), int(record.get("probe", 0)), earlier)
         if any(schedule.every < 1 for schedule in (cadence, *earlier)):
             raise FormatError(
                 f"invalid snapshot schedule record: expected intervals of at least 1 step, got {record['every']}."
@@ -166,9 +166,11 @@ class CadenceAgreement:
         if int(record.get("epoch", self._epoch)) != self._epoch:
             self.cadence = replace(self.cadence, from_step=0, earlier=())
         by = record.get("by")
-        self._by = None if by is None else CadenceProposal(str(by[0]), int(by[1]), rank=int(by[2]), why=str(by[3]))
+        self._deciding_proposal = (
+            None if by is None else CadenceProposal(str(by[0]), int(by[1]), rank=int(by[2]), why=str(by[3]))
+        )
 
 
-def _said(proposal: CadenceProposal | None) -> tuple[str, int, int, str] | None:
+def _displayed_fields(proposal: CadenceProposal | None) -> tuple[str, int, int, str] | None:
     """Return the fields of a proposal that are shown to users."""
     return None if proposal is None else (proposal.node, proposal.every, proposal.rank, proposal.why)

@@ -10,10 +10,10 @@ from __future__ import annotations
 from collections.abc import Callable, Container, Iterator
 from dataclasses import dataclass, field
 
-from baftd.checkpoint.commit.events import Part, Policy, WriteManifest, plan_digest
+from baftd.checkpoint.commit.events import CommitPolicy, ReportedShard, WriteManifest, plan_digest
 from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.ids import CheckpointId
-from baftd.checkpoint.model.metadata import Report
+from baftd.checkpoint.model.metadata import ShardReport
 
 __all__ = ["DurableCommitTracker", "DurableWrite"]
 
@@ -23,14 +23,14 @@ class DurableWrite:
     """A checkpoint that is being persisted, with the shards reported so far by rank."""
 
     checkpoint: CheckpointId
-    parts: dict[int, Part] = field(default_factory=dict)
+    parts: dict[int, ReportedShard] = field(default_factory=dict)
     complete: bool = False
 
 
 class DurableCommitTracker:
     """Selects the step to persist and collects its reports. Owned by the coordinator, whose history it shares."""
 
-    def __init__(self, history: History, policy: Policy, now: float) -> None:
+    def __init__(self, history: History, policy: CommitPolicy, now: float) -> None:
         self._history = history
         self._policy = policy
         self.latest: CheckpointId | None = None
@@ -97,11 +97,11 @@ class DurableCommitTracker:
         # If a write is overdue but there is nothing to write, poll at a tenth of the interval.
         return max(0.0, left) if left > 0 or self.candidate(newest, ranks_own_shards) is not None else seconds / 10
 
-    def add_report(self, report: Report, world: int) -> bool:
+    def add_report(self, report: ShardReport, world: int) -> bool:
         """Count a report for the pending write. Return True the first time that all `world` ranks have reported."""
         pending = self.pending
         assert pending is not None
-        pending.parts[report.shard.rank] = Part(report.shard, report.node, report.incarnation, report.place)
+        pending.parts[report.shard.rank] = ReportedShard(report.shard, report.node, report.incarnation, report.place)
         if len(pending.parts) != world or pending.complete:
             return False
         pending.complete = True

@@ -7,30 +7,30 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TypeAlias
 
-from baftd.checkpoint.model.ids import CheckpointId, Token
-from baftd.checkpoint.model.metadata import Answer, EpochFacts, JobView, Record, ShardFacts, Tier
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken
+from baftd.checkpoint.model.metadata import CoordinatorReply, EpochMetadata, JobView, Record, ShardMetadata, TierName
 
 __all__ = [
-    "Committed",
-    "CoordinatorInstruction",
-    "Dead",
-    "Finished",
-    "GivenUp",
-    "Joined",
-    "NotJoined",
-    "Part",
-    "Policy",
-    "Publish",
-    "Quarantined",
-    "Retain",
-    "Withdrawn",
+    "ApplyRetention",
+    "CheckpointCommitted",
+    "CheckpointQuarantined",
+    "CommitPolicy",
+    "CommitWithdrawn",
+    "CoordinatorEvent",
+    "JobFinished",
+    "NodeJoined",
+    "NodeNotJoined",
+    "PublishView",
+    "ReportedShard",
+    "StepAborted",
+    "TierAborted",
     "WriteManifest",
     "plan_digest",
 ]
 
 
 @dataclass(frozen=True)
-class Policy:
+class CommitPolicy:
     """The coordinator's configuration. If both `durable_steps` and `durable_seconds` are set, either triggers a
     write.
     """
@@ -49,10 +49,10 @@ class Policy:
 
 
 @dataclass(frozen=True)
-class Part:
+class ReportedShard:
     """One rank's verified shard, the node instance that reported it and, if it is durable, its storage location."""
 
-    shard: ShardFacts
+    shard: ShardMetadata
     node: str
     incarnation: str
     place: Record | None = None
@@ -62,14 +62,14 @@ class Part:
 
 
 @dataclass(frozen=True)
-class Publish:
+class PublishView:
     """Send the view to every node of the job."""
 
     view: JobView
 
 
 @dataclass(frozen=True)
-class Joined:
+class NodeJoined:
     """The reply to `join`. If `accepted` is False, a newer instance of the node has joined and this one must stop."""
 
     node: str
@@ -79,7 +79,7 @@ class Joined:
 
 
 @dataclass(frozen=True)
-class NotJoined:
+class NodeNotJoined:
     """The reply to `poll` if the node has not joined this coordinator or was declared lost."""
 
     node: str
@@ -87,15 +87,15 @@ class NotJoined:
 
 
 @dataclass(frozen=True)
-class Committed:
+class CheckpointCommitted:
     """The checkpoint is committed in the tier."""
 
     checkpoint: CheckpointId
-    tier: Tier
+    tier: TierName
 
 
 @dataclass(frozen=True)
-class Withdrawn:
+class CommitWithdrawn:
     """A memory commit is no longer complete, because a node that held some of its shards is lost."""
 
     checkpoint: CheckpointId
@@ -104,7 +104,7 @@ class Withdrawn:
 
 
 @dataclass(frozen=True)
-class Dead:
+class StepAborted:
     """The step will never be committed in memory."""
 
     checkpoint: CheckpointId
@@ -113,7 +113,7 @@ class Dead:
 
 
 @dataclass(frozen=True)
-class Quarantined:
+class CheckpointQuarantined:
     """A checkpoint failed verification, or replicas that must be equal differ. This should be logged as an error."""
 
     checkpoint: CheckpointId
@@ -128,18 +128,18 @@ class WriteManifest:
 
     node: str
     checkpoint: CheckpointId
-    token: Token
+    token: FencingToken
     """The token of the current attempt."""
-    origin: EpochFacts
+    origin: EpochMetadata
     """The epoch that saved the checkpoint: the current one, or the one that it resumed from."""
     updates: int
     plan_digest: bytes
-    parts: tuple[Part, ...]
+    parts: tuple[ReportedShard, ...]
     """The shards in rank order."""
 
 
 @dataclass(frozen=True)
-class GivenUp:
+class TierAborted:
     """The checkpoint will not reach the tier, because a shard could not be written or replicated.
 
     `reason` names the node.
@@ -148,40 +148,40 @@ class GivenUp:
     checkpoint: CheckpointId
     rank: int
     reason: str
-    tier: Tier = "durable"
+    tier: TierName = "durable"
 
 
 @dataclass(frozen=True)
-class Retain:
+class ApplyRetention:
     """A checkpoint has become durable. Apply the retention policy now, but never delete `pinned`."""
 
     pinned: tuple[CheckpointId, ...]
 
 
 @dataclass(frozen=True)
-class Finished:
+class JobFinished:
     """All ranks have finished. `tier` is the most durable tier that holds the last step.
 
     If it is "memory", the slots are kept and the user should be notified.
     """
 
     checkpoint: CheckpointId | None
-    tier: Tier
+    tier: TierName
 
 
-CoordinatorInstruction: TypeAlias = (
-    Answer
-    | Publish
-    | Joined
-    | NotJoined
-    | Committed
-    | Withdrawn
-    | Dead
-    | Quarantined
+CoordinatorEvent: TypeAlias = (
+    CoordinatorReply
+    | PublishView
+    | NodeJoined
+    | NodeNotJoined
+    | CheckpointCommitted
+    | CommitWithdrawn
+    | StepAborted
+    | CheckpointQuarantined
     | WriteManifest
-    | GivenUp
-    | Retain
-    | Finished
+    | TierAborted
+    | ApplyRetention
+    | JobFinished
 )
 
 

@@ -18,26 +18,26 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from baftd.checkpoint.commit.events import Policy
+from baftd.checkpoint.commit.events import CommitPolicy
 from baftd.checkpoint.model.history import History
-from baftd.checkpoint.model.ids import CheckpointId, Copied
-from baftd.checkpoint.model.metadata import Report
+from baftd.checkpoint.model.ids import CheckpointId, ReplicatedCheckpoint
+from baftd.checkpoint.model.metadata import ShardReport
 
-__all__ = ["AGAIN", "LIGHT_SECONDS", "PeerCommitTracker"]
+__all__ = ["MIN_AUX_SECONDS", "RESUME_RETRY_SECONDS", "PeerCommitTracker"]
 
-LIGHT_SECONDS = 0.5
+MIN_AUX_SECONDS = 0.5
 """Minimum seconds between auxiliary-state replications. Each costs a daemon about 8 ms of CPU at any step time."""
-AGAIN = 5.0
+RESUME_RETRY_SECONDS = 5.0
 """Minimum seconds before replication of the resume checkpoint is retried. Other steps are not: a newer one follows."""
 
 
 class PeerCommitTracker:
     """Selects the step to replicate and collects its reports. Owned by the coordinator, whose history it shares."""
 
-    def __init__(self, history: History, policy: Policy, now: float) -> None:
+    def __init__(self, history: History, policy: CommitPolicy, now: float) -> None:
         self._history = history
         self._policy = policy
-        self.latest: Copied | None = None
+        self.latest: ReplicatedCheckpoint | None = None
         """The last checkpoint that was fully replicated. It may have been abandoned since."""
         self.begin_epoch(now)
 
@@ -68,7 +68,7 @@ class PeerCommitTracker:
         policy, epoch = self._policy, self._history.epoch
         if not policy.copies or newest is None or newest in self._history.quarantined:
             return None
-        if not Copied(newest, epoch).is_news_to(self.latest):
+        if not ReplicatedCheckpoint(newest, epoch).is_newer_than(self.latest):
             return None
         if newest.epoch != epoch:
             if self.in_progress is not None or not ranks_own_shards():
@@ -76,7 +76,7 @@ class PeerCommitTracker:
             return max(0.0, self.retry_at - now)
         if newest == self._aborted or (self.in_progress is not None and self.in_progress.epoch == epoch):
             return None
-        interval = policy.copies_seconds if self._sent_tensors else min(LIGHT_SECONDS, policy.copies_seconds)
+        interval = policy.copies_seconds if self._sent_tensors else min(MIN_AUX_SECONDS, policy.copies_seconds)
         return max(0.0, self._started_at + interval - now) if self._started_at is not None else 0.0
 
     def start(self, checkpoint: CheckpointId, now: float) -> None:
@@ -86,7 +86,7 @@ class PeerCommitTracker:
             self._started_at = now
         self.reporters.clear()
 
-    def add_report(self, report: Report, world: int) -> bool:
+    def add_report(self, report: ShardReport, world: int) -> bool:
         """Count a report for `in_progress`. Return True, and end the round, once all `world` ranks have reported."""
         self.reporters[report.shard.rank] = (report.node, report.incarnation)
         self._sent_tensors = self._sent_tensors or not (report.place or {}).get("light", False)
@@ -99,7 +99,7 @@ class PeerCommitTracker:
         """Abort the current round and back off for `pause` seconds."""
         self._aborted, self.in_progress = self.in_progress, None
         self._started_at = now + pause if pause else None
-        self.retry_at = now + max(pause, AGAIN)
+        self.retry_at = now + max(pause, RESUME_RETRY_SECONDS)
 
     def remove_node(self, node: str, instance_id: str) -> None:
         """Discard the reports of a lost node instance."""

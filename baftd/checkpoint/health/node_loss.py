@@ -8,46 +8,46 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from baftd.checkpoint.model.ids import Copied, Token
-from baftd.checkpoint.model.metadata import JobView, Tier
+from baftd.checkpoint.model.ids import FencingToken, ReplicatedCheckpoint
+from baftd.checkpoint.model.metadata import JobView, TierName
 
-__all__ = ["CopyWatch", "NodeLoss", "cost_of_a_node"]
+__all__ = ["NodeLoss", "ReplicationMonitor", "node_loss_cost"]
 
-FAILING = 300.0
+MAX_FAILING_SECONDS = 300.0
 """Alert if replication has been failing for this many seconds."""
-FAILING_STEPS, SOON = 1000, 60.0
+MAX_FAILING_STEPS, MIN_FAILING_SECONDS = 1000, 60.0
 """Also alert after this many unreplicated steps, but not before this many seconds: brief failures are normal at
 startup.
 """
-SLOW = 1800.0
+MAX_LAG_SECONDS = 1800.0
 """Alert if replication lags for this many seconds without any failure."""
 
 
-class CopyWatch:
+class ReplicationMonitor:
     """Tracks how long replication has lagged behind the newest commit, and why."""
 
     def __init__(self) -> None:
-        self._of: tuple[Token | None, Copied | None] = (None, None)
+        self._key: tuple[FencingToken | None, ReplicatedCheckpoint | None] = (None, None)
         self._since: float | None = None
         self.problem = ""
         """The reason for the latest failure since the last successful replication."""
 
-    def look(self, view: JobView, now: float) -> None:
+    def observe(self, view: JobView, now: float) -> None:
         """Update from the coordinator's latest view. `now` is monotonic time in seconds."""
-        key = (view.token, view.copied)
-        if self._of != key:
-            self._of, self._since, self.problem = key, None, ""
+        key = (view.token, view.replicated)
+        if self._key != key:
+            self._key, self._since, self.problem = key, None, ""
         has_own_commit = (
             view.committed is not None and view.token is not None and view.committed.epoch == view.token.epoch
         )
         if self._since is None and has_own_commit and view.committed != view.peer:
             self._since = now
 
-    def given_up(self, reason: str) -> None:
+    def record_failure(self, reason: str) -> None:
         """Record that replication of a step was aborted."""
         self.problem = reason
 
-    def waited(self, now: float) -> float:
+    def lag_seconds(self, now: float) -> float:
         """Return the seconds for which a step has been waiting without any replication completing."""
         return now - self._since if self._since is not None else 0.0
 
@@ -67,14 +67,14 @@ class NodeLoss:
 
     steps: int
     step: int
-    tier: Tier | None
+    tier: TierName | None
     waited: float = 0.0
     why: str = ""
     late: bool = False
 
 
-def cost_of_a_node(
-    view: JobView, watch: CopyWatch, *, reached: int, now: float, copies: bool, durable: bool
+def node_loss_cost(
+    view: JobView, monitor: ReplicationMonitor, *, reached: int, now: float, copies: bool, durable: bool
 ) -> NodeLoss:
     """Return what the job would lose if any one of its nodes failed.
 
@@ -85,14 +85,14 @@ def cost_of_a_node(
         copies: True if the settings enable replication.
         durable: True if durable checkpoints survive the loss of the node.
     """
-    recoverable: list[tuple[int, Tier]] = []
-    if view.peer is not None and view.copied_now:
+    recoverable: list[tuple[int, TierName]] = []
+    if view.peer is not None and view.is_replicated_by_current_attempt:
         recoverable.append((view.peer.step, "peer"))
     if view.durable is not None and durable:
         recoverable.append((view.durable.step, "durable"))
     step, tier = max(recoverable, default=(0, None))
     steps = max(0, reached - step)
-    lag = watch.waited(now) if copies else 0.0
-    failing = lag > FAILING or (lag > SOON and steps > FAILING_STEPS)
-    late = failing if watch.problem else lag > SLOW
-    return NodeLoss(steps, step, tier, lag, watch.problem if copies else "", copies and late)
+    lag = monitor.lag_seconds(now) if copies else 0.0
+    failing = lag > MAX_FAILING_SECONDS or (lag > MIN_FAILING_SECONDS and steps > MAX_FAILING_STEPS)
+    late = failing if monitor.problem else lag > MAX_LAG_SECONDS
+    return NodeLoss(steps, step, tier, lag, monitor.problem if copies else "", copies and late)

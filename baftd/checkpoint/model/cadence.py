@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 from baftd.errors import UsageError
 
-__all__ = ["Cadence", "CadenceProposal", "is_probe"]
+__all__ = ["CadenceProposal", "SnapshotCadence", "is_probe"]
 
 
 def is_probe(step: int, one_in: int) -> bool:
@@ -29,28 +29,28 @@ def is_probe(step: int, one_in: int) -> bool:
 
 
 @dataclass(frozen=True)
-class Cadence:
+class SnapshotCadence:
     """A snapshot schedule. From `from_step` on, each step divisible by `every` is saved unless it is a probe step."""
 
     from_step: int
     every: int
     probe: int = 0
     """The probe rate: the `one_in` argument of `is_probe`."""
-    earlier: tuple[Cadence, ...] = ()
+    earlier: tuple[SnapshotCadence, ...] = ()
     """The schedules before `from_step`, oldest first and not nested. The oldest applies from the first step."""
 
-    def at(self, step: int) -> Cadence:
+    def at(self, step: int) -> SnapshotCadence:
         """Return the schedule in effect at `step`."""
         if step >= self.from_step or not self.earlier:
             return self
         return next((schedule for schedule in reversed(self.earlier) if schedule.from_step <= step), self.earlier[0])
 
-    def due(self, step: int) -> bool:
+    def is_due(self, step: int) -> bool:
         """Return True if a snapshot should be taken at `step`."""
         schedule = self.at(step)
         return step % schedule.every == 0 and not is_probe(step, schedule.probe)
 
-    def missed(self, known: Cadence, reached: int) -> int | None:
+    def missed(self, known: SnapshotCadence, reached: int) -> int | None:
         """Return the newest step up to `reached` that is due under this schedule but was not under `known`.
 
         Return None if the rank has missed no step since its last snapshot, whose report settles all earlier steps.
@@ -62,7 +62,7 @@ class Cadence:
             if self.at(newest) is not schedule:
                 step = schedule.from_step - 1  # No step has been due since this schedule began.
             elif newest > 0 and not is_probe(newest, schedule.probe):
-                return None if known.due(newest) else newest
+                return None if known.is_due(newest) else newest
             else:
                 step = newest - 1
         return None

@@ -12,11 +12,11 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 
 from baftd.checkpoint.model.divergence import Divergence
-from baftd.checkpoint.model.ids import CheckpointId, Copied, Token
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken, ReplicatedCheckpoint
 from baftd.checkpoint.model.metadata import (
-    EpochFacts,
+    EpochMetadata,
     Record,
-    checkpoint_from,
+    checkpoint_from_record,
     checkpoint_record,
 )
 from baftd.errors import FormatError, TryAgain, UsageError
@@ -50,11 +50,11 @@ class History:
     """
 
     def __init__(self) -> None:
-        self._epochs: dict[int, EpochFacts] = {}
+        self._epochs: dict[int, EpochMetadata] = {}
         self._quarantined: dict[CheckpointId, str] = {}
         self._bad: dict[tuple[CheckpointId, int, str, str], BadSource] = {}
         self._highest = 0
-        self._line: tuple[EpochFacts, ...] = ()
+        self._lineage: tuple[EpochMetadata, ...] = ()
         self._limits: dict[int, int | None] = {}
 
     # ------------------------------------------------------------ queries
@@ -62,17 +62,17 @@ class History:
     @property
     def epoch(self) -> int:
         """The number of the newest epoch, or 0 for a new job."""
-        return self._line[0].token.epoch if self._line else 0
+        return self._lineage[0].token.epoch if self._lineage else 0
 
     @property
-    def head(self) -> EpochFacts | None:
+    def head(self) -> EpochMetadata | None:
         """The newest epoch."""
-        return self._line[0] if self._line else None
+        return self._lineage[0] if self._lineage else None
 
     @property
-    def token(self) -> Token | None:
+    def token(self) -> FencingToken | None:
         """The token of the newest epoch, which is the only one that may write."""
-        return self._line[0].token if self._line else None
+        return self._lineage[0].token if self._lineage else None
 
     @property
     def highest_step(self) -> int:
@@ -80,9 +80,9 @@ class History:
         return self._highest
 
     @property
-    def line(self) -> tuple[EpochFacts, ...]:
+    def lineage(self) -> tuple[EpochMetadata, ...]:
         """The head and its ancestors, newest first."""
-        return self._line
+        return self._lineage
 
     @property
     def quarantined(self) -> dict[CheckpointId, str]:
@@ -99,22 +99,22 @@ class History:
         """For each epoch in the lineage, its last step that is in the lineage, or None if all are."""
         return dict(self._limits)
 
-    def epochs(self) -> tuple[EpochFacts, ...]:
+    def epochs(self) -> tuple[EpochMetadata, ...]:
         """Return all known epochs, oldest first."""
         return tuple(self._epochs[number] for number in sorted(self._epochs))
 
-    def find(self, epoch: int) -> EpochFacts | None:
+    def find(self, epoch: int) -> EpochMetadata | None:
         """Return the epoch with this number, if it is known."""
         return self._epochs.get(epoch)
 
-    def on_line(self, token: Token, step: int) -> bool:
+    def in_lineage(self, token: FencingToken, step: int) -> bool:
         """Return True if `step` of the attempt `token` belongs to the head epoch or is one of its ancestors."""
         known = self._epochs.get(token.epoch)
-        return known is not None and known.token == token and self._reaches(token.epoch, step)
+        return known is not None and known.token == token and self._includes(token.epoch, step)
 
     def is_abandoned(self, checkpoint: CheckpointId) -> bool:
         """Return True if the checkpoint is past a branch point or in an epoch outside the lineage."""
-        return not self._reaches(checkpoint.epoch, checkpoint.step)
+        return not self._includes(checkpoint.epoch, checkpoint.step)
 
     def descends_from(self, checkpoint: CheckpointId | None, ancestor: CheckpointId) -> bool:
         """Return True if training passed through `ancestor` on its way to `checkpoint`, or they are the same."""
@@ -147,11 +147,11 @@ class History:
             return None
         return checkpoint
 
-    def valid_copied(self, copied: Copied | None) -> Copied | None:
+    def valid_replicated(self, replicated: ReplicatedCheckpoint | None) -> ReplicatedCheckpoint | None:
         """Return `replicated` if its checkpoint is `valid`, else None."""
-        return copied if copied is not None and self.valid(copied.checkpoint) is not None else None
+        return replicated if replicated is not None and self.valid(replicated.checkpoint) is not None else None
 
-    def _reaches(self, epoch: int, step: int) -> bool:
+    def _includes(self, epoch: int, step: int) -> bool:
         if epoch not in self._limits:
             return False
         limit = self._limits[epoch]
@@ -159,7 +159,9 @@ class History:
 
     # ------------------------------------------------------------ updates
 
-    def open_epoch(self, token: Token, *, world: int, parent: CheckpointId | None, expected: int) -> tuple[Record, ...]:
+    def open_epoch(
+        self, token: FencingToken, *, world: int, parent: CheckpointId | None, expected: int
+    ) -> tuple[Record, ...]:
         """Open an epoch by compare-and-set: `expected` must be the newest epoch, and `token` must be the next one.
 
         Reopening the head with the same token and parent changes nothing.
@@ -184,9 +186,9 @@ class History:
             )
         if parent is not None and self.is_abandoned(parent) and parent.epoch not in self._epochs:
             raise UsageError(f"cannot resume from {parent}: epoch {parent.epoch} is not in the job's history.")
-        return self._add(EpochFacts(token, world, parent))
+        return self._add(EpochMetadata(token, world, parent))
 
-    def reparent(self, token: Token, parent: CheckpointId | None) -> tuple[Record, ...]:
+    def reparent(self, token: FencingToken, parent: CheckpointId | None) -> tuple[Record, ...]:
         """Give the head an older parent because the planned one failed verification.
 
         The caller must ensure that the epoch has not trained a step yet.
@@ -203,7 +205,7 @@ class History:
             raise UsageError(f"epoch {token.epoch} cannot resume from {parent}: it is not older than {head.parent}.")
         return self._add(replace(head, parent=parent, revision=head.revision + 1))
 
-    def see_step(self, step: int) -> tuple[Record, ...]:
+    def observe_step(self, step: int) -> tuple[Record, ...]:
         """Record that training has reached `step`."""
         if step <= self._highest:
             return ()
@@ -234,11 +236,11 @@ class History:
             },
         )
 
-    def is_bad(self, checkpoint: CheckpointId, rank: int, tier: str, node: str) -> BadSource | None:
+    def find_bad_source(self, checkpoint: CheckpointId, rank: int, tier: str, node: str) -> BadSource | None:
         """Return the recorded failure of this shard location, if any."""
         return self._bad.get((checkpoint, rank, tier, node))
 
-    def merge(self, epochs: Iterable[EpochFacts]) -> tuple[Record, ...]:
+    def merge(self, epochs: Iterable[EpochMetadata]) -> tuple[Record, ...]:
         """Merge epochs from a node manifest or a durable manifest. Known information takes precedence.
 
         An unknown epoch is added even if it is newer than the head, which is how a wiped coordinator recovers its head.
@@ -255,15 +257,15 @@ class History:
             if known is None:
                 records += self._add(epoch)
             elif known.token == epoch.token:
-                merged = epoch.with_annotations(known) if _later(epoch, known) else known.with_annotations(epoch)
+                merged = epoch.with_annotations(known) if _supersedes(epoch, known) else known.with_annotations(epoch)
                 if merged != known:
                     records += self._add(merged)
         return tuple(records)
 
-    def adopt(self, line: Iterable[EpochFacts]) -> tuple[Record, ...]:
+    def overwrite(self, lineage: Iterable[EpochMetadata]) -> tuple[Record, ...]:
         """Apply the coordinator's lineage, even where it contradicts the known history."""
         records: list[Record] = []
-        for epoch in sorted(line, key=lambda e: e.token.epoch):
+        for epoch in sorted(lineage, key=lambda e: e.token.epoch):
             known = self._epochs.get(epoch.token.epoch)
             if known != epoch and known is not None and known.token == epoch.token:
                 epoch = epoch.with_annotations(known)
@@ -310,11 +312,11 @@ class History:
         try:
             kind = record["k"]
             if kind == "epoch":
-                self._add(EpochFacts.from_record(record))
+                self._add(EpochMetadata.from_record(record))
             elif kind == "highest":
                 self._highest = max(self._highest, int(record["step"]))
             elif kind in ("quarantine", "bad_source"):
-                checkpoint = checkpoint_from(record["checkpoint"])
+                checkpoint = checkpoint_from_record(record["checkpoint"])
                 if checkpoint is None:
                     raise FormatError("malformed quarantine record: it has no checkpoint")
                 if kind == "quarantine":
@@ -332,9 +334,9 @@ class History:
         except (KeyError, TypeError, ValueError) as error:
             raise FormatError(f"malformed history record: {error!r}") from error
 
-    def _add(self, facts: EpochFacts) -> tuple[Record, ...]:
-        self._epochs[facts.token.epoch] = facts
-        lineage: list[EpochFacts] = []
+    def _add(self, metadata: EpochMetadata) -> tuple[Record, ...]:
+        self._epochs[metadata.token.epoch] = metadata
+        lineage: list[EpochMetadata] = []
         limits: dict[int, int | None] = {}
         epoch, limit = max(self._epochs), None
         while True:
@@ -346,14 +348,14 @@ class History:
             if known.parent is None or known.parent.epoch in limits:
                 break
             epoch, limit = known.parent.epoch, known.parent.step
-        self._line, self._limits = tuple(lineage), limits
-        if facts.parent is not None:
-            self._highest = max(self._highest, facts.parent.step)
-        return ({"k": "epoch", **facts.to_record()},)
+        self._lineage, self._limits = tuple(lineage), limits
+        if metadata.parent is not None:
+            self._highest = max(self._highest, metadata.parent.step)
+        return ({"k": "epoch", **metadata.to_record()},)
 
 
-def _later(one: EpochFacts, other: EpochFacts) -> bool:
+def _supersedes(candidate: EpochMetadata, other: EpochMetadata) -> bool:
     """Return True if `candidate` should replace `other` as the record of their epoch."""
-    if one.revision != other.revision or one.parent == other.parent:
-        return one.revision > other.revision
-    return one.parent is None or (other.parent is not None and one.parent.step < other.parent.step)
+    if candidate.revision != other.revision or candidate.parent == other.parent:
+        return candidate.revision > other.revision
+    return candidate.parent is None or (other.parent is not None and candidate.parent.step < other.parent.step)

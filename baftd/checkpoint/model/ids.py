@@ -10,8 +10,8 @@ from baftd.errors import JobNameError, UsageError
 __all__ = [
     "MAX_WORLD",
     "CheckpointId",
-    "Copied",
-    "Token",
+    "FencingToken",
+    "ReplicatedCheckpoint",
     "check_incarnation",
     "check_job_name",
     "check_pin_label",
@@ -65,7 +65,7 @@ def check_incarnation(value: str) -> str:
 
 
 @dataclass(frozen=True, order=True)
-class Token:
+class FencingToken:
     """Identifies one attempt of a job by its fencing epoch and its random attempt ID (`incarnation`).
 
     Only the newest epoch may write. Two tokens with the same epoch and different attempt IDs are in conflict, and
@@ -93,20 +93,20 @@ class CheckpointId:
 
 
 @dataclass(frozen=True)
-class Copied:
+class ReplicatedCheckpoint:
     """A checkpoint that is replicated to other nodes, and the epoch of the attempt that replicated it."""
 
     checkpoint: CheckpointId
-    start: int
+    attempt_epoch: int
 
-    def is_news_to(self, known: Copied | None) -> bool:
+    def is_newer_than(self, known: ReplicatedCheckpoint | None) -> bool:
         """Return True if this replication happened after `known`.
 
         A new attempt first replicates its resume checkpoint again, for the new placement of its ranks. That checkpoint
         may be
         older than the one replicated before, so attempts are compared first, and then checkpoints.
         """
-        return known is None or (self.start, self.checkpoint) > (known.start, known.checkpoint)
+        return known is None or (self.attempt_epoch, self.checkpoint) > (known.attempt_epoch, known.checkpoint)
 
 
 def step_directory(checkpoint: CheckpointId) -> str:

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-__all__ = ["NodeFacts", "NodeLease", "disagreement"]
+__all__ = ["NodeInfo", "NodeLease", "describe_settings_mismatch"]
 
 
 @dataclass(frozen=True)
-class NodeFacts:
+class NodeInfo:
     """A node as registered by its daemon. Empty strings mean "not set". The field names are stored in Redis."""
 
     name: str
@@ -41,18 +41,18 @@ class NodeLease:
         stopped: The daemon has announced its shutdown, possibly to restart. `alive` stays True until the lease expires.
     """
 
-    facts: NodeFacts
+    info: NodeInfo
     alive: bool
     silent: float
     stopped: bool = False
 
 
-def disagreement(node: str, nodes: Iterable[NodeLease]) -> str:
+def describe_settings_mismatch(node: str, nodes: Iterable[NodeLease]) -> str:
     """Describe how the settings of `node` differ from other live nodes. Return an empty string if they agree.
 
     Each daemon calls the coordinator with its own settings, so a job would otherwise alternate between them.
     """
-    live = [item.facts for item in nodes if item.alive and item.facts.policy]
+    live = [item.info for item in nodes if item.alive and item.info.policy]
     own = next((info.policy for info in live if info.name == node), "")
     others: dict[str, list[str]] = {}
     for info in live:
@@ -62,12 +62,12 @@ def disagreement(node: str, nodes: Iterable[NodeLease]) -> str:
         return ""
     common = set(own.split(", ")).intersection(*(policy.split(", ") for policy in others))
     descriptions = [
-        f"{_without(policy, common)} on {', '.join(names[:4])}{f' and {len(names) - 4} more' if len(names) > 4 else ''}"
+        f"{_differing_settings(policy, common)} on {', '.join(names[:4])}{f' and {len(names) - 4} more' if len(names) > 4 else ''}"
         for policy, names in sorted(others.items(), key=lambda item: -len(item[1]))
     ]
-    return f"{node} has {_without(own, common)}, but other nodes have {'; '.join(descriptions[:4])}."
+    return f"{node} has {_differing_settings(own, common)}, but other nodes have {'; '.join(descriptions[:4])}."
 
 
-def _without(policy: str, alike: set[str]) -> str:
+def _differing_settings(policy: str, common: set[str]) -> str:
     """Return the settings in `policy` that are not common to all nodes."""
-    return ", ".join(part for part in policy.split(", ") if part not in alike) or policy
+    return ", ".join(part for part in policy.split(", ") if part not in common) or policy

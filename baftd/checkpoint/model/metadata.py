@@ -13,75 +13,75 @@ from enum import Enum
 from functools import cached_property
 from typing import Any, Generic, Literal, TypeAlias, TypeVar
 
-from baftd.checkpoint.model.cadence import Cadence, CadenceProposal, is_probe
+from baftd.checkpoint.model.cadence import CadenceProposal, SnapshotCadence, is_probe
 from baftd.checkpoint.model.divergence import Divergence, merge_divergences
-from baftd.checkpoint.model.ids import CheckpointId, Copied, Token
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken, ReplicatedCheckpoint
 from baftd.errors import FormatError
 
 __all__ = [
-    "Answer",
-    "Cadence",
     "CadenceProposal",
-    "EpochFacts",
-    "Held",
-    "Inventory",
+    "CoordinatorReply",
+    "Effects",
+    "EpochMetadata",
     "JobView",
-    "Ready",
+    "RankMessage",
     "Record",
-    "Report",
-    "RestoredRank",
-    "Said",
-    "ShardFacts",
-    "Skipped",
-    "Source",
-    "Tier",
+    "RestoreReport",
+    "ShardAddress",
+    "ShardInventory",
+    "ShardMetadata",
+    "ShardReport",
+    "SkipReport",
+    "SnapshotCadence",
+    "StoredShard",
+    "TierName",
     "Verdict",
-    "Writer",
-    "checkpoint_from",
+    "WriterId",
+    "checkpoint_from_record",
     "checkpoint_record",
-    "is_lasting",
+    "is_manifest_record",
+    "is_newer_incarnation",
     "is_probe",
     "needs_fsync",
-    "newer_incarnation",
     "next_incarnation",
-    "token_from",
+    "token_from_record",
     "token_record",
 ]
 
-Tier: TypeAlias = Literal["memory", "peer", "durable"]
+TierName: TypeAlias = Literal["memory", "peer", "durable"]
 Record: TypeAlias = dict[str, Any]
 """A journal record: MessagePack types only."""
 
-Instruction = TypeVar("Instruction", covariant=True)
+ActionT = TypeVar("ActionT", covariant=True)
 
 
 @dataclass(frozen=True)
-class Ready(Generic[Instruction]):
+class Effects(Generic[ActionT]):
     """The result of one event. `records` must be persisted, in order, before any of `actions` is executed."""
 
     records: tuple[Record, ...] = ()
-    announce: tuple[Instruction, ...] = ()
+    actions: tuple[ActionT, ...] = ()
 
 
-_LASTING = frozenset({"epoch", "quarantine", "bad_source", "highest"})
-_LOSABLE = frozenset({"highest"})
+_MANIFEST_KINDS = frozenset({"epoch", "quarantine", "bad_source", "highest"})
+_NO_FSYNC_KINDS = frozenset({"highest"})
 
 
 def needs_fsync(record: Record) -> bool:
     """Return True if a history record must survive a power loss. The highest step seen is not worth an fsync."""
-    return record["k"] not in _LOSABLE
+    return record["k"] not in _NO_FSYNC_KINDS
 
 
-def is_lasting(record: Record) -> bool:
+def is_manifest_record(record: Record) -> bool:
     """Return True if a record belongs in the node manifest, which survives a reboot, and not in the slot journal."""
-    return record["k"] in _LASTING
+    return record["k"] in _MANIFEST_KINDS
 
 
 # ---------------------------------------------------------------- identities of processes and nodes
 
 
 @dataclass(frozen=True, order=True)
-class Writer:
+class WriterId:
     """Identifies a process by its PID and its start time in clock ticks since boot, which detects PID reuse."""
 
     pid: int
@@ -102,16 +102,16 @@ def next_incarnation(previous: str | None, random_bits: int) -> str:
     return f"{count:016x}{random_bits & (1 << 64) - 1:016x}"
 
 
-def newer_incarnation(one: str, other: str) -> bool:
+def is_newer_incarnation(candidate: str, other: str) -> bool:
     """Return True if the node instance `candidate` started after the instance `other`."""
-    return one[:16] > other[:16] or (one[:16] == other[:16] and one > other)
+    return candidate[:16] > other[:16] or (candidate[:16] == other[:16] and candidate > other)
 
 
 # ---------------------------------------------------------------- shards
 
 
 @dataclass(frozen=True)
-class ShardFacts:
+class ShardMetadata:
     """Describes one rank's shard of one step, from its header and digests.
 
     Attributes:
@@ -126,7 +126,7 @@ class ShardFacts:
             everything that it holds.
     """
 
-    token: Token
+    token: FencingToken
     rank: int
     world: int
     step: int
@@ -144,7 +144,9 @@ class ShardFacts:
         """The checkpoint that the shard belongs to."""
         return CheckpointId(self.token.epoch, self.step)
 
-    def verified(self, root_digest: bytes, digests: bytes, replicas: tuple[tuple[bytes, bytes], ...]) -> ShardFacts:
+    def with_digests(
+        self, root_digest: bytes, digests: bytes, replicas: tuple[tuple[bytes, bytes], ...]
+    ) -> ShardMetadata:
         """Return a copy with the given digests."""
         return replace(self, root_digest=root_digest, digests=digests, replicas=replicas)
 
@@ -168,47 +170,47 @@ class ShardFacts:
         return record
 
     @staticmethod
-    def from_record(record: Record) -> ShardFacts:
+    def from_record(record: Record) -> ShardMetadata:
         """Decode the result of `to_record`. Raise `FormatError` if it is malformed."""
         try:
-            return ShardFacts(
-                token=token_from(record["token"]),
+            return ShardMetadata(
+                token=token_from_record(record["token"]),
                 rank=int(record["rank"]),
                 world=int(record["world"]),
                 step=int(record["step"]),
                 updates=int(record["updates"]),
-                tree_digest=_bytes(record["tree"]),
-                root_digest=_bytes(record["root"]),
+                tree_digest=_require_bytes(record["tree"]),
+                root_digest=_require_bytes(record["root"]),
                 image_length=int(record["image"]),
                 small_length=int(record["small"]),
-                digests=_bytes(record["digests"]),
-                replicas=tuple((_bytes(key), _bytes(digest)) for key, digest in record["replicas"]),
-                plan=_bytes(record.get("plan", b"")),
+                digests=_require_bytes(record["digests"]),
+                replicas=tuple((_require_bytes(key), _require_bytes(digest)) for key, digest in record["replicas"]),
+                plan=_require_bytes(record.get("plan", b"")),
             )
         except (KeyError, TypeError, ValueError, OverflowError) as error:
             raise FormatError(f"malformed shard record: {error!r}") from error
 
 
-def _bytes(value: object) -> bytes:
+def _require_bytes(value: object) -> bytes:
     """Check that `value` is bytes. Converting it instead would turn an integer into that many zeros."""
     if not isinstance(value, bytes):
         raise TypeError(f"expected bytes, got {value!r:.80}")
     return value
 
 
-def token_record(token: Token) -> list[Any]:
+def token_record(token: FencingToken) -> list[Any]:
     """Encode a token as `[epoch, attempt ID]`."""
     return [token.epoch, token.incarnation]
 
 
-def token_from(value: Any) -> Token:
+def token_from_record(value: Any) -> FencingToken:
     """Decode the result of `token_record`. Raise `FormatError` if it is malformed."""
     if not (isinstance(value, list | tuple) and len(value) == 2):
         raise FormatError(f"malformed fencing token: {value!r}")
     epoch, incarnation = value
     if not (isinstance(epoch, int) and isinstance(incarnation, str)):
         raise FormatError(f"malformed fencing token: {value!r}")
-    return Token(epoch, incarnation)
+    return FencingToken(epoch, incarnation)
 
 
 def checkpoint_record(checkpoint: CheckpointId | None) -> list[int] | None:
@@ -216,7 +218,7 @@ def checkpoint_record(checkpoint: CheckpointId | None) -> list[int] | None:
     return None if checkpoint is None else [checkpoint.epoch, checkpoint.step]
 
 
-def checkpoint_from(value: Any) -> CheckpointId | None:
+def checkpoint_from_record(value: Any) -> CheckpointId | None:
     """Decode the result of `checkpoint_record`. Raise `FormatError` if it is malformed."""
     if value is None:
         return None
@@ -225,30 +227,34 @@ def checkpoint_from(value: Any) -> CheckpointId | None:
     return CheckpointId(value[0], value[1])
 
 
-def copied_record(copied: Copied | None) -> tuple[int, int, int] | None:
+def replicated_record(replicated: ReplicatedCheckpoint | None) -> tuple[int, int, int] | None:
     """Encode a replicated checkpoint as `(epoch, step, attempt epoch)`. None stays None."""
-    return None if copied is None else (copied.checkpoint.epoch, copied.checkpoint.step, copied.start)
+    return (
+        None
+        if replicated is None
+        else (replicated.checkpoint.epoch, replicated.checkpoint.step, replicated.attempt_epoch)
+    )
 
 
-def copied_entry(copied: Copied | None) -> Record:
+def replicated_journal_entry(replicated: ReplicatedCheckpoint | None) -> Record:
     """Return the journal record of the last replicated checkpoint."""
-    return {"k": "copied", "copied": copied_record(copied)}
+    return {"k": "copied", "copied": replicated_record(replicated)}
 
 
-def copied_from(value: Any) -> Copied | None:
+def replicated_from_record(value: Any) -> ReplicatedCheckpoint | None:
     """Decode the result of `replicated_record`. Raise `FormatError` if it is malformed."""
     if value is None:
         return None
     if not (isinstance(value, list | tuple) and len(value) == 3 and all(isinstance(x, int) for x in value)):
         raise FormatError(f"malformed replicated checkpoint: {value!r}")
-    return Copied(CheckpointId(value[0], value[1]), value[2])
+    return ReplicatedCheckpoint(CheckpointId(value[0], value[1]), value[2])
 
 
 # ---------------------------------------------------------------- node -> coordinator
 
 
 @dataclass(frozen=True)
-class Report:
+class ShardReport:
     """Reports that a shard is verified in a tier. It is idempotent, and is resent until it is acknowledged.
 
     `passed` and `held` make a lost skip harmless. A step up to `passed` that is not in `held` can never reappear, so
@@ -267,21 +273,21 @@ class Report:
     store: str
     node: str
     incarnation: str
-    shard: ShardFacts
-    tier: Tier
+    shard: ShardMetadata
+    tier: TierName
     passed: int
     held: tuple[int, ...]
     place: Record | None = None
 
 
 @dataclass(frozen=True)
-class Skipped:
+class SkipReport:
     """Reports that the rank has no snapshot of `step` and never will. The other fields are as in `ShardReport`."""
 
     store: str
     node: str
     incarnation: str
-    token: Token
+    token: FencingToken
     rank: int
     step: int
     reason: str
@@ -290,7 +296,7 @@ class Skipped:
 
 
 @dataclass(frozen=True)
-class RestoredRank:
+class RestoreReport:
     """Reports that a rank has loaded `checkpoint`. It is resent until it is acknowledged.
 
     `held` lists the saving ranks whose verified shards are on this node. They differ from the loading ranks if the
@@ -301,13 +307,13 @@ class RestoredRank:
     store: str
     node: str
     incarnation: str
-    token: Token
+    token: FencingToken
     rank: int
     checkpoint: CheckpointId
     held: tuple[int, ...]
 
 
-Said: TypeAlias = Report | Skipped | RestoredRank
+RankMessage: TypeAlias = ShardReport | SkipReport | RestoreReport
 """A message from a node to the coordinator about one rank. Each gets a `CoordinatorReply`."""
 
 
@@ -334,7 +340,7 @@ class Verdict(Enum):
 
 
 @dataclass(frozen=True)
-class EpochFacts:
+class EpochMetadata:
     """One epoch of a job.
 
     Attributes:
@@ -346,7 +352,7 @@ class EpochFacts:
             later.
     """
 
-    token: Token
+    token: FencingToken
     world: int
     parent: CheckpointId | None
     revision: int = 0
@@ -357,13 +363,13 @@ class EpochFacts:
         """Return the divergence that covers a step of this epoch, if any."""
         return next((mark for mark in self.divergences if mark.covers(step)), None)
 
-    def with_annotations(self, other: EpochFacts) -> EpochFacts:
+    def with_annotations(self, other: EpochMetadata) -> EpochMetadata:
         """Add the annotations of another record of the same epoch."""
         known = [flag for flag in (self.has_committed, other.has_committed) if flag is not None]
         divergences = merge_divergences((*self.divergences, *other.divergences))
         return replace(self, has_committed=max(known, default=None), divergences=divergences)
 
-    def at(self, step: int) -> CheckpointId:
+    def checkpoint_at(self, step: int) -> CheckpointId:
         """Return the checkpoint that `step` refers to in this epoch: the parent, or one of the epoch's own later
         steps.
         """
@@ -388,17 +394,17 @@ class EpochFacts:
         return record
 
     @staticmethod
-    def from_record(record: Record) -> EpochFacts:
+    def from_record(record: Record) -> EpochMetadata:
         """Decode the result of `to_record`. Raise `FormatError` if it is malformed."""
         try:
-            return EpochFacts(
-                token_from(record["token"]),
+            return EpochMetadata(
+                token_from_record(record["token"]),
                 int(record["world"]),
-                checkpoint_from(record["parent"]),
+                checkpoint_from_record(record["parent"]),
                 int(record.get("revision", 0)),
                 bool(record["has_committed"]) if "has_committed" in record else None,
                 tuple(
-                    Divergence(int(start), stop and int(stop), int(rank), str(tensor), checkpoint_from(finite))
+                    Divergence(int(start), stop and int(stop), int(rank), str(tensor), checkpoint_from_record(finite))
                     for start, stop, rank, tensor, finite in record.get("divergences", ())
                 ),
             )
@@ -426,69 +432,71 @@ class JobView:
 
     store: str
     version: int
-    line: tuple[EpochFacts, ...]
+    lineage: tuple[EpochMetadata, ...]
     committed: CheckpointId | None
     durable: CheckpointId | None
-    dead: tuple[int, ...]
+    aborted: tuple[int, ...]
     persist: tuple[int, ...]
     quarantined: tuple[CheckpointId, ...]
-    cadence: Cadence
+    cadence: SnapshotCadence
     finished: bool = False
-    copied: Copied | None = None
-    copying: CheckpointId | None = None
+    replicated: ReplicatedCheckpoint | None = None
+    replicating: CheckpointId | None = None
     cadence_by: CadenceProposal | None = None
     """The proposal that determines the schedule, with the node and rank that need it. None if there is no proposal."""
 
     @property
-    def token(self) -> Token | None:
+    def token(self) -> FencingToken | None:
         """The job's current token, or None before its first epoch."""
-        return self.line[0].token if self.line else None
+        return self.lineage[0].token if self.lineage else None
 
     @cached_property
     def persisting(self) -> frozenset[CheckpointId]:
         """The checkpoints that `persist` refers to. One of them may be the resume checkpoint."""
-        return frozenset(self.line[0].at(step) for step in self.persist) if self.line else frozenset()
+        return frozenset(self.lineage[0].checkpoint_at(step) for step in self.persist) if self.lineage else frozenset()
 
     @property
     def peer(self) -> CheckpointId | None:
         """The newest checkpoint in the lineage that is replicated to other nodes."""
-        return None if self.copied is None else self.copied.checkpoint
+        return None if self.replicated is None else self.replicated.checkpoint
 
     @property
-    def copied_now(self) -> bool:
+    def is_replicated_by_current_attempt(self) -> bool:
         """True if the current attempt made the replicas. Those of an earlier attempt may have been on lost nodes."""
-        return self.copied is not None and self.token is not None and self.copied.start == self.token.epoch
+        return (
+            self.replicated is not None and self.token is not None and self.replicated.attempt_epoch == self.token.epoch
+        )
 
     @cached_property
     def restored(self) -> CheckpointId | None:
         """The resume checkpoint, which is pinned until the head epoch commits its own step. None if there is none."""
-        return None if not self.line or self.begun else self.line[0].parent
+        return None if not self.lineage or self.has_own_commit else self.lineage[0].parent
 
     @cached_property
     def last_finite(self) -> CheckpointId | None:
         """The newest checkpoint in memory that the head epoch has not marked as diverged."""
-        if self.committed is None or not self.line:
+        if self.committed is None or not self.lineage:
             return self.restored
-        mark = self.line[0].divergence(self.committed.step)
+        mark = self.lineage[0].divergence(self.committed.step)
         return self.committed if mark is None else mark.last_finite
 
     @cached_property
-    def begun(self) -> bool:
+    def has_own_commit(self) -> bool:
         """True if the head epoch has committed its own step in any tier."""
-        head = self.line[0].token.epoch if self.line else 0
+        head = self.lineage[0].token.epoch if self.lineage else 0
         return any(c is not None and c.epoch == head for c in (self.committed, self.durable))
 
 
 @dataclass(frozen=True)
-class Answer:
+class CoordinatorReply:
     """The coordinator's reply to one `RankMessage`, with the view after that message was processed."""
 
     node: str
     incarnation: str
     rank: int
-    token: Token
+    token: FencingToken
     step: int
-    tier: Tier | None
+    tier: TierName | None
     """None in the reply to a `SkipReport` or `RestoreReport`."""
     verdict: Verdict
     view: JobView
@@ -499,28 +507,28 @@ class Answer:
 
 
 @dataclass(frozen=True)
-class Source:
+class ShardAddress:
     """A location from which one rank's shard can be read.
 
     `node` is empty for shared durable storage. `place` is opaque to this module: a slot index and generation, or the
     storage layer's record.
     """
 
-    tier: Tier
+    tier: TierName
     node: str
     place: Record
 
 
 @dataclass(frozen=True)
-class Held:
+class StoredShard:
     """A verified shard and its location."""
 
-    shard: ShardFacts
-    source: Source
+    shard: ShardMetadata
+    source: ShardAddress
 
 
 @dataclass(frozen=True)
-class Inventory:
+class ShardInventory:
     """The shards and history found in one node's memory or in one durable directory.
 
     `epochs` and `highest_step` can rebuild a wiped coordinator.
@@ -528,13 +536,13 @@ class Inventory:
 
     node: str
     incarnation: str
-    shards: tuple[Held, ...]
-    epochs: tuple[EpochFacts, ...] = ()
+    shards: tuple[StoredShard, ...]
+    epochs: tuple[EpochMetadata, ...] = ()
     highest_step: int = 0
     bad: tuple[tuple[CheckpointId, int, str], ...] = ()
     """(checkpoint, rank, reason) for damaged or unreadable shards, so that a restore can explain why it skipped a
     step.
     """
     quarantined: tuple[tuple[CheckpointId, str], ...] = ()
-    copied: Copied | None = None
+    copied: ReplicatedCheckpoint | None = None
     """The last replicated checkpoint known to this node. It may have been abandoned since."""

@@ -8,46 +8,46 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TypeAlias
 
-from baftd.checkpoint.model.ids import CheckpointId, Copied, Token
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken, ReplicatedCheckpoint
 from baftd.checkpoint.model.metadata import (
-    Cadence,
-    Inventory,
-    Ready,
+    Effects,
     Record,
-    Report,
-    RestoredRank,
-    ShardFacts,
-    Skipped,
-    Tier,
-    Writer,
+    RestoreReport,
+    ShardInventory,
+    ShardMetadata,
+    ShardReport,
+    SkipReport,
+    SnapshotCadence,
+    TierName,
+    WriterId,
 )
 
 __all__ = [
     "CancelPersist",
-    "Digest",
     "DropShard",
+    "EffectsBuilder",
     "FenceWriter",
     "FreeSlot",
     "GrantSlot",
-    "NodeInstruction",
-    "Out",
+    "NodeCommand",
+    "NodeSuperseded",
+    "NotifyCadence",
+    "NotifyCommitted",
     "ReceiveSlot",
-    "Refuse",
     "RefuseGrant",
+    "RejectMessage",
     "RemoveRank",
     "RemoveSlot",
-    "Rescue",
-    "SendCopyFailed",
+    "SalvageSlot",
     "SendJoin",
     "SendPersistFailed",
+    "SendReplicationFailed",
     "SendReport",
     "SendRestored",
     "SendSkip",
-    "StartCopies",
     "StartPersist",
-    "Superseded",
-    "TellCadence",
-    "TellCommitted",
+    "StartReplication",
+    "VerifySlot",
 ]
 
 # ---------------------------------------------------------------- to the coordinator
@@ -57,48 +57,48 @@ __all__ = [
 class SendJoin:
     """Join or rejoin the coordinator, which does not know this node or has lost its state."""
 
-    inventory: Inventory
+    inventory: ShardInventory
 
 
 @dataclass(frozen=True)
 class SendReport:
     """Report that a shard is verified in a tier. `resend` repeats it until it is acknowledged."""
 
-    report: Report
+    report: ShardReport
 
 
 @dataclass(frozen=True)
 class SendSkip:
     """Report a skipped snapshot. `resend` repeats it until this step or a later one is acknowledged."""
 
-    skipped: Skipped
+    skipped: SkipReport
 
 
 @dataclass(frozen=True)
 class SendRestored:
     """Report that a rank has loaded the resume checkpoint. `resend` repeats it until it is acknowledged."""
 
-    restored: RestoredRank
+    restored: RestoreReport
 
 
 @dataclass(frozen=True)
 class SendPersistFailed:
     """Report that a rank's durable write failed. `resend` repeats it until the coordinator aborts the step."""
 
-    token: Token
+    token: FencingToken
     step: int
     rank: int
     reason: str
 
 
 @dataclass(frozen=True)
-class SendCopyFailed:
+class SendReplicationFailed:
     """Report that a rank's shard could not be replicated. `resend` repeats it until the coordinator aborts the step.
 
     `pause` is the number of seconds to wait before replicating another step.
     """
 
-    token: Token
+    token: FencingToken
     step: int
     rank: int
     reason: str
@@ -113,8 +113,8 @@ class GrantSlot:
     """Allow the trainer to fill the slot once, under this generation. The same grant may be sent again."""
 
     rank: int
-    writer: Writer
-    token: Token
+    writer: WriterId
+    token: FencingToken
     slot: int
     generation: int
 
@@ -124,30 +124,30 @@ class RefuseGrant:
     """Notify the trainer that no slot is available, until the next grant. `reason` says what each slot holds."""
 
     rank: int
-    writer: Writer
-    token: Token
+    writer: WriterId
+    token: FencingToken
     reason: str
 
 
 @dataclass(frozen=True)
-class TellCommitted:
+class NotifyCommitted:
     """Notify the trainer that all shards of the step are verified in the tier."""
 
     rank: int
-    writer: Writer
-    token: Token
+    writer: WriterId
+    token: FencingToken
     step: int
-    tier: Tier
+    tier: TierName
 
 
 @dataclass(frozen=True)
-class TellCadence:
+class NotifyCadence:
     """Notify the trainer of the snapshot schedule."""
 
     rank: int
-    writer: Writer
-    token: Token
-    cadence: Cadence
+    writer: WriterId
+    token: FencingToken
+    cadence: SnapshotCadence
 
 
 @dataclass(frozen=True)
@@ -157,16 +157,16 @@ class FenceWriter:
     """
 
     rank: int
-    writer: Writer
+    writer: WriterId
     reason: str
 
 
 @dataclass(frozen=True)
-class Refuse:
+class RejectMessage:
     """Reject an invalid message from a trainer. `message` is the message type."""
 
     rank: int
-    writer: Writer
+    writer: WriterId
     message: str
     reason: str
 
@@ -199,13 +199,13 @@ class RemoveRank:
 
 
 @dataclass(frozen=True)
-class Digest:
+class VerifySlot:
     """Compute the digests of a sealed slot, then call `digested` or `digest_failed`."""
 
     rank: int
     slot: int
     generation: int
-    shard: ShardFacts
+    shard: ShardMetadata
 
 
 @dataclass(frozen=True)
@@ -218,7 +218,7 @@ class ReceiveSlot:
 
 
 @dataclass(frozen=True)
-class Rescue:
+class SalvageSlot:
     """Complete the partial snapshot of a dead rank from replicas, then call `salvaged` or `receive_failed`.
 
     The slot already holds all data that is unique to the rank. `shard` has no digests. `copied` is
@@ -228,7 +228,7 @@ class Rescue:
     rank: int
     slot: int
     generation: int
-    shard: ShardFacts
+    shard: ShardMetadata
     copied: int = 0
 
 
@@ -253,8 +253,8 @@ class StartPersist:
     rank: int
     slot: int
     generation: int
-    shard: ShardFacts
-    token: Token
+    shard: ShardMetadata
+    token: FencingToken
 
 
 @dataclass(frozen=True)
@@ -266,7 +266,7 @@ class CancelPersist:
 
 
 @dataclass(frozen=True)
-class StartCopies:
+class StartReplication:
     """Replicate shards to other nodes, then call `copied` or `copy_failed` for each. Cancels the previous request.
 
     Attributes:
@@ -278,54 +278,54 @@ class StartCopies:
         aux_only: Replicate only auxiliary state, concurrently with any other request. Nothing waits for the result.
     """
 
-    token: Token
+    token: FencingToken
     checkpoint: CheckpointId | None
-    shards: tuple[ShardFacts, ...]
-    safe: Copied | None = None
-    light: bool = False
+    shards: tuple[ShardMetadata, ...]
+    last_replicated: ReplicatedCheckpoint | None = None
+    aux_only: bool = False
 
 
 @dataclass(frozen=True)
-class Superseded:
+class NodeSuperseded:
     """Stop the daemon: a newer instance of this node has joined the coordinator, so two daemons share one name."""
 
     incarnation: str
 
 
-NodeInstruction: TypeAlias = (
+NodeCommand: TypeAlias = (
     SendJoin
     | SendReport
     | SendSkip
     | SendRestored
     | SendPersistFailed
-    | SendCopyFailed
+    | SendReplicationFailed
     | GrantSlot
     | RefuseGrant
-    | TellCommitted
-    | TellCadence
+    | NotifyCommitted
+    | NotifyCadence
     | FenceWriter
-    | Refuse
+    | RejectMessage
     | FreeSlot
     | RemoveSlot
     | RemoveRank
-    | Digest
-    | Rescue
+    | VerifySlot
+    | SalvageSlot
     | ReceiveSlot
     | DropShard
     | StartPersist
     | CancelPersist
-    | StartCopies
-    | Superseded
+    | StartReplication
+    | NodeSuperseded
 )
 
 
 @dataclass
-class Out:
+class EffectsBuilder:
     """Collects the records and commands that result from one event."""
 
     records: list[Record] = field(default_factory=list)
-    announce: list[NodeInstruction] = field(default_factory=list)
+    actions: list[NodeCommand] = field(default_factory=list)
 
-    def ready(self) -> Ready[NodeInstruction]:
+    def build(self) -> Effects[NodeCommand]:
         """Return the collected effects."""
-        return Ready(tuple(self.records), tuple(self.announce))
+        return Effects(tuple(self.records), tuple(self.actions))

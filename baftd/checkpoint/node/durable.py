@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 
-from baftd.checkpoint.model.ids import CheckpointId, Token
-from baftd.checkpoint.model.metadata import JobView, Report, ShardFacts
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken
+from baftd.checkpoint.model.metadata import JobView, ShardMetadata, ShardReport
 from baftd.checkpoint.node.commands import (
     CancelPersist,
-    Out,
+    EffectsBuilder,
     SendPersistFailed,
     StartPersist,
 )
@@ -22,7 +22,7 @@ class NodeDurableWrites:
 
     def __init__(self, tables: Mapping[int, SlotTable]) -> None:
         self._tables = tables
-        self._reports: dict[tuple[int, int], Report] = {}
+        self._reports: dict[tuple[int, int], ShardReport] = {}
         self._acked: set[tuple[int, int]] = set()
         self._failures: dict[tuple[int, int], str] = {}
 
@@ -32,7 +32,9 @@ class NodeDurableWrites:
         self._acked.clear()
         self._failures.clear()
 
-    def apply_view(self, view: JobView, is_responsible: Callable[[int, CheckpointId], bool], out: Out) -> None:
+    def apply_view(
+        self, view: JobView, is_responsible: Callable[[int, CheckpointId], bool], out: EffectsBuilder
+    ) -> None:
         """Start the writes that the view requests, cancel the others and discard their results."""
         wanted = set(view.persist)
         for key in [key for key in self._reports if key[1] not in wanted]:
@@ -40,18 +42,18 @@ class NodeDurableWrites:
             self._acked.discard(key)
         self._failures = {key: reason for key, reason in self._failures.items() if key[1] in wanted}
         for rank, table in self._tables.items():
-            for slot in table.contents():
+            for slot in table.verified_slots():
                 assert slot.shard is not None
                 shard = slot.shard
                 requested = shard.checkpoint in view.persisting and is_responsible(rank, shard.checkpoint)
                 if slot.persisting and not requested:
-                    out.announce.append(CancelPersist(rank, shard.checkpoint))
+                    out.actions.append(CancelPersist(rank, shard.checkpoint))
                 elif requested and not slot.persisting and not self.has_result(rank, shard.step):
                     assert view.token is not None
                     slot.persisting = True
-                    out.announce.append(StartPersist(rank, slot.index, slot.generation, shard, view.token))
+                    out.actions.append(StartPersist(rank, slot.index, slot.generation, shard, view.token))
 
-    def end_write(self, rank: int, checkpoint: CheckpointId) -> ShardFacts | None:
+    def end_write(self, rank: int, checkpoint: CheckpointId) -> ShardMetadata | None:
         """Release the slot that a write was reading and return its shard, or None if there is no such write."""
         for slot in self._tables.get(rank) or ():
             if slot.persisting and slot.shard is not None and slot.shard.checkpoint == checkpoint:
@@ -63,7 +65,7 @@ class NodeDurableWrites:
         """Return True if the rank's write of `step` has succeeded or failed."""
         return (rank, step) in self._reports or (rank, step) in self._failures
 
-    def add_report(self, report: Report) -> None:
+    def add_report(self, report: ShardReport) -> None:
         """Keep a success report until the coordinator no longer requests the step."""
         self._reports[(report.shard.rank, report.shard.step)] = report
 
@@ -80,7 +82,7 @@ class NodeDurableWrites:
         """Mark all reports for resending."""
         self._acked.clear()
 
-    def unacked(self, token: Token) -> Iterator[Report | SendPersistFailed]:
+    def unacked(self, token: FencingToken) -> Iterator[ShardReport | SendPersistFailed]:
         """Yield the reports and failures that the coordinator has not acknowledged."""
         yield from (report for key, report in self._reports.items() if key not in self._acked)
         for (rank, step), reason in self._failures.items():

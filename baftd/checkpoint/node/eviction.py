@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.ids import CheckpointId
-from baftd.checkpoint.model.metadata import Inventory, ShardFacts
+from baftd.checkpoint.model.metadata import ShardInventory, ShardMetadata
 from baftd.checkpoint.recovery.planner import plan_restore
 from baftd.errors import NothingRestorable
 
@@ -15,7 +15,7 @@ __all__ = ["checkpoint_at_risk"]
 
 
 def checkpoint_at_risk(
-    history: History, local: Iterable[ShardFacts], inventories: Sequence[Inventory], *, exhaustive: bool
+    history: History, local: Iterable[ShardMetadata], inventories: Sequence[ShardInventory], *, exhaustive: bool
 ) -> CheckpointId | None:
     """Return the newest checkpoint that freeing the `local` shards could destroy, or None if freeing them is safe.
 
@@ -34,13 +34,13 @@ def checkpoint_at_risk(
     except NothingRestorable:
         fallback = None
 
-    def is_complete(checkpoint: CheckpointId, world: int, among: Sequence[Inventory]) -> bool:
+    def is_complete(checkpoint: CheckpointId, world: int, among: Sequence[ShardInventory]) -> bool:
         ranks = {
             held.shard.rank
             for inventory in among
             for held in inventory.shards
             if held.shard.checkpoint == checkpoint
-            and not history.is_bad(checkpoint, held.shard.rank, held.source.tier, held.source.node)
+            and not history.find_bad_source(checkpoint, held.shard.rank, held.source.tier, held.source.node)
         }
         return len(ranks) >= world
 

@@ -19,78 +19,87 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from baftd.checkpoint.model.history import History
-from baftd.checkpoint.model.ids import CheckpointId, Copied, Token
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken, ReplicatedCheckpoint
 from baftd.checkpoint.model.metadata import (
-    Answer,
-    Held,
-    Inventory,
+    CoordinatorReply,
+    Effects,
     JobView,
-    Ready,
     Record,
-    Report,
-    RestoredRank,
-    ShardFacts,
-    Skipped,
-    Source,
-    Tier,
+    RestoreReport,
+    ShardAddress,
+    ShardInventory,
+    ShardMetadata,
+    ShardReport,
+    SkipReport,
+    StoredShard,
+    TierName,
     Verdict,
-    Writer,
-    checkpoint_from,
+    WriterId,
+    checkpoint_from_record,
     checkpoint_record,
-    copied_from,
-    newer_incarnation,
-    token_from,
+    is_newer_incarnation,
+    replicated_from_record,
+    token_from_record,
     token_record,
 )
 from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.node.commands import (
-    Digest,
     DropShard,
+    EffectsBuilder,
     FenceWriter,
     FreeSlot,
     GrantSlot,
-    NodeInstruction,
-    Out,
+    NodeCommand,
+    NodeSuperseded,
+    NotifyCadence,
+    NotifyCommitted,
     ReceiveSlot,
-    Refuse,
     RefuseGrant,
+    RejectMessage,
     RemoveRank,
     RemoveSlot,
-    Rescue,
+    SalvageSlot,
     SendJoin,
     SendPersistFailed,
     SendReport,
     SendRestored,
     SendSkip,
-    Superseded,
-    TellCadence,
-    TellCommitted,
+    VerifySlot,
 )
 from baftd.checkpoint.node.durable import NodeDurableWrites
 from baftd.checkpoint.node.replication import NodeReplication
-from baftd.checkpoint.node.slots import DAEMON, Fate, HeaderFacts, Reason, Slot, SlotTable, rebuild_table, slot_record
+from baftd.checkpoint.node.slots import (
+    DAEMON,
+    Disposition,
+    DispositionReason,
+    Slot,
+    SlotHeaderInfo,
+    SlotTable,
+    rebuild_table,
+    slot_record,
+)
 from baftd.errors import RankError
 
-__all__ = ["NodeJob"]
+__all__ = ["NodeStateMachine"]
 
 
 @dataclass
-class Client:
+class RegisteredTrainer:
     """The process that trains a rank on this node, after it has registered its layout."""
 
-    writer: Writer
-    token: Token
+    writer: WriterId
+    token: FencingToken
     world: int
     tree_digest: bytes
-    passed: int = -1
+    last_step: int = -1
     """The newest step that it has sealed or skipped."""
-    refused: str = ""
+    refusal_reason: str = ""
     """The reason given with the last `RefuseGrant`; empty after a grant."""
     finished: bool = False
     """The process takes no more snapshots."""
 
 
-class NodeJob:
+class NodeStateMachine:
     """The state of one job on one node. `history` mirrors the coordinator's epoch history.
 
     Records of kind `epoch`, `quarantine` and `highest` go to the node manifest, which survives a reboot and can rebuild
@@ -108,13 +117,13 @@ class NodeJob:
         self.history = history or History()
         self.tables: dict[int, SlotTable] = {}
         self._view: JobView | None = None
-        self._away = False
+        self._unreachable = False
         self._joined = False
-        self._holds = 0
-        self._clients: dict[int, Client] = {}
-        self._passed: dict[tuple[Token, int], int] = {}
+        self._restore_holds = 0
+        self._trainers: dict[int, RegisteredTrainer] = {}
+        self._last_steps: dict[tuple[FencingToken, int], int] = {}
         self._store = ""
-        self._skips: dict[int, Skipped] = {}
+        self._skips: dict[int, SkipReport] = {}
         self._restored: dict[int, tuple[CheckpointId, bool]] = {}
         """For each rank that has loaded the resume checkpoint here: the checkpoint and whether the coordinator
         acknowledged it.
@@ -131,8 +140,8 @@ class NodeJob:
         *,
         history: History,
         records: Iterable[Record],
-        headers: Mapping[tuple[int, int], HeaderFacts | None],
-    ) -> tuple[NodeJob, Ready[NodeInstruction]]:
+        headers: Mapping[tuple[int, int], SlotHeaderInfo | None],
+    ) -> tuple[NodeStateMachine, Effects[NodeCommand]]:
         """Rebuild the state after a daemon restart that preserved the slots.
 
         The caller must then call `writer_dead` for each writer that has exited. Until the first coordinator view
@@ -144,13 +153,13 @@ class NodeJob:
             headers: The header of each existing slot file by (rank, slot), or None if it is unreadable.
         """
         self = cls(job, node, incarnation, history=history)
-        out = Out()
+        out = EffectsBuilder()
         journal = list(records)
         for record in journal:
             if record["k"] == "copied":
-                self._replication.latest = copied_from(record["copied"])
+                self._replication.latest = replicated_from_record(record["copied"])
             elif record["k"] == "loaded":
-                self._recall_loaded(record)
+                self._replay_loaded(record)
         for rank in sorted({rank for rank, _ in headers}):
             table = self.table_class(rank)
             rank_headers = {slot: header for (owner, slot), header in headers.items() if owner == rank}
@@ -158,17 +167,17 @@ class NodeJob:
             self.tables[rank] = table
             for slot in table:
                 if slot.state is SlotState.SEALED and slot.shard is not None:
-                    out.announce.append(Digest(rank, slot.index, slot.generation, slot.shard))
+                    out.actions.append(VerifySlot(rank, slot.index, slot.generation, slot.shard))
                 elif slot.state is SlotState.VERIFIED:
                     slot.reported = True  # It may have been reported before the restart.
                 if slot.shard is not None:
-                    out.records += self.history.see_step(slot.shard.step)
-        return self, out.ready()
+                    out.records += self.history.observe_step(slot.shard.step)
+        return self, out.build()
 
     # ------------------------------------------------------------ queries
 
     @property
-    def token(self) -> Token | None:
+    def token(self) -> FencingToken | None:
         """The job's newest fencing token known to this node."""
         return self.history.token
 
@@ -187,12 +196,12 @@ class NodeJob:
         table = self.tables.get(rank)
         return table.describe(self.history, self._view) if table else []
 
-    def holding(self, rank: int, checkpoint: CheckpointId) -> Slot | None:
+    def find_slot(self, rank: int, checkpoint: CheckpointId) -> Slot | None:
         """Return the slot that holds the rank's verified shard of a checkpoint of a known epoch, if any."""
         epoch, table = self.history.find(checkpoint.epoch), self.tables.get(rank)
-        return table.content(epoch.token, checkpoint.step) if epoch is not None and table is not None else None
+        return table.find(epoch.token, checkpoint.step) if epoch is not None and table is not None else None
 
-    def granted_to(self, writer: Writer) -> list[tuple[int, int]]:
+    def granted_to(self, writer: WriterId) -> list[tuple[int, int]]:
         """Return (rank, slot) for every slot that the process may be writing to."""
         return [
             (rank, slot.index)
@@ -201,7 +210,7 @@ class NodeJob:
             if slot.state is SlotState.FILLING and slot.writer == writer
         ]
 
-    def writers(self) -> set[Writer]:
+    def writers(self) -> set[WriterId]:
         """Return the processes that may be writing to a slot. After `rebuild`, call `writer_dead` for the dead ones."""
         return {
             slot.writer
@@ -210,15 +219,18 @@ class NodeJob:
             if slot.state is SlotState.FILLING and slot.writer is not None and slot.writer != DAEMON
         }
 
-    def inventory(self) -> Inventory:
+    def inventory(self) -> ShardInventory:
         """Return the shards and history of this node, for the coordinator or for restore planning."""
         shards = tuple(
-            Held(slot.shard, Source("memory", self.node, {"rank": rank, "slot": slot.index, "gen": slot.generation}))
+            StoredShard(
+                slot.shard,
+                ShardAddress("memory", self.node, {"rank": rank, "slot": slot.index, "gen": slot.generation}),
+            )
             for rank, table in sorted(self.tables.items())
-            for slot in table.contents()
+            for slot in table.verified_slots()
             if slot.shard is not None
         )
-        return Inventory(
+        return ShardInventory(
             self.node,
             self.incarnation,
             shards,
@@ -229,7 +241,7 @@ class NodeJob:
             self._replication.latest,
         )
 
-    def takes_part(self, token: Token) -> bool:
+    def participates_in(self, token: FencingToken) -> bool:
         """Return True if `token` is the job's newest and ranks of that attempt have loaded or saved a shard here.
 
         Their processes need not be alive, or have reconnected after a daemon restart.
@@ -240,9 +252,9 @@ class NodeJob:
 
     # ------------------------------------------------------------ trainer events
 
-    def declare(
-        self, rank: int, writer: Writer, token: Token, *, world: int, tree_digest: bytes, slots: Sequence[int]
-    ) -> Ready[NodeInstruction]:
+    def register(
+        self, rank: int, writer: WriterId, token: FencingToken, *, world: int, tree_digest: bytes, slots: Sequence[int]
+    ) -> Effects[NodeCommand]:
         """Register a trainer's layout, which uses the existing slot files `slots`. The rank's other slots are retired.
 
         A trainer registers again after a reconnect or a layout change. Its unused grants are then repeated.
@@ -250,194 +262,194 @@ class NodeJob:
         Raises:
             RankError: Another process with the same token has registered the rank.
         """
-        out = Out()
-        known = self._clients.get(rank)
+        out = EffectsBuilder()
+        known = self._trainers.get(rank)
         if known is not None and known.token == token and known.writer != writer:
             raise RankError(
                 f"rank {rank} of job {self.job} is claimed by both {writer} and {known.writer} on node {self.node}.",
                 hint="Give every process its own rank.",
             )
-        if self._fenced(rank, writer, token, out):
-            return out.ready()
-        client = Client(writer, token, world, tree_digest, self._passed.get((token, rank), -1))
-        self._clients[rank] = client
+        if self._reject_if_stale(rank, writer, token, out):
+            return out.build()
+        client = RegisteredTrainer(writer, token, world, tree_digest, self._last_steps.get((token, rank), -1))
+        self._trainers[rank] = client
         # Registration implies that the rank has loaded. This recovers the fact if the daemon died after it was
         # reported.
-        self._has_loaded(rank, token, out)
+        self._record_loaded(rank, token, out)
         table = self._table(rank)
-        table.lay(slots)
+        table.set_active(slots)
         self._drop_unused(rank, table, writer, out)
         for slot in table:
             if slot.writer == writer and slot.state is SlotState.FILLING and slot.step is None:
-                out.announce.append(GrantSlot(rank, writer, token, slot.index, slot.generation))
+                out.actions.append(GrantSlot(rank, writer, token, slot.index, slot.generation))
         if self._view is not None:
-            out.announce.append(TellCadence(rank, writer, token, self._view.cadence))
-            self._tell_committed(rank, client, None, out)
-        return self._settle(out)
+            out.actions.append(NotifyCadence(rank, writer, token, self._view.cadence))
+            self._notify_committed(rank, client, None, out)
+        return self._reconcile(out)
 
-    def shed(self, rank: int, writer: Writer, keep: Collection[int]) -> Ready[NodeInstruction]:
+    def shrink_slots(self, rank: int, writer: WriterId, keep: Collection[int]) -> Effects[NodeCommand]:
         """Free space for a layout that does not fit: retire all of the rank's slots except `keep`.
 
         Retired slots are removed once their contents are not needed. The trainer must register before it fills another
         slot.
         """
-        out = Out()
+        out = EffectsBuilder()
         table = self._table(rank)
-        table.lay(keep)
+        table.set_active(keep)
         self._drop_unused(rank, table, writer, out)
-        return self._settle(out)
+        return self._reconcile(out)
 
-    def make_way(self, ranks: Collection[int]) -> Ready[NodeInstruction]:
+    def evict_other_ranks(self, ranks: Collection[int]) -> Effects[NodeCommand]:
         """Free space to fetch the shards of `ranks`: retire the slots of all other ranks that have no trainer here."""
         for rank, table in self.tables.items():
-            if rank not in ranks and rank not in self._clients:
-                table.lay(())
-        return self._settle(Out())
+            if rank not in ranks and rank not in self._trainers:
+                table.set_active(())
+        return self._reconcile(EffectsBuilder())
 
-    def remove_free_slots(self) -> Ready[NodeInstruction]:
+    def remove_free_slots(self) -> Effects[NodeCommand]:
         """Remove all empty slots. The caller guarantees that no trainer of the job is running on this node."""
         for table in self.tables.values():
-            table.lay(slot.index for slot in table if slot.state is not SlotState.FREE and not slot.retired)
-        return self._settle(Out())
+            table.set_active(slot.index for slot in table if slot.state is not SlotState.FREE and not slot.retired)
+        return self._reconcile(EffectsBuilder())
 
-    def lay_slots(self, rank: int, slots: Sequence[int]) -> Ready[NodeInstruction]:
+    def add_slots(self, rank: int, slots: Sequence[int]) -> Effects[NodeCommand]:
         """Add slots to the rank's current ones, either for a fetch or because they are now ready to be filled."""
-        self._table(rank).lay({*slots, *(slot.index for slot in self._table(rank) if not slot.retired)})
-        return self._settle(Out())
+        self._table(rank).set_active({*slots, *(slot.index for slot in self._table(rank) if not slot.retired)})
+        return self._reconcile(EffectsBuilder())
 
     def begin(
-        self, rank: int, writer: Writer, token: Token, step: int, slot: int, generation: int
-    ) -> Ready[NodeInstruction]:
+        self, rank: int, writer: WriterId, token: FencingToken, step: int, slot: int, generation: int
+    ) -> Effects[NodeCommand]:
         """Record that the trainer has started to fill a granted slot with the state of `step`."""
-        out = Out()
-        granted = self._granted(rank, writer, slot, generation)
-        fenced = self._fenced(rank, writer, token, out)
+        out = EffectsBuilder()
+        granted = self._granted_slot(rank, writer, slot, generation)
+        fenced = self._reject_if_stale(rank, writer, token, out)
         if granted is not None:
             granted.step = step  # Also for a fenced process, which may still be writing.
         elif not fenced and generation > self._generation(rank, slot):
-            out.announce.append(
-                Refuse(rank, writer, "begin", f"slot {slot} was not granted at generation {generation}")
+            out.actions.append(
+                RejectMessage(rank, writer, "begin", f"slot {slot} was not granted at generation {generation}")
             )
         if fenced:
-            return out.ready()
-        out.records += self.history.see_step(step)
-        return self._settle(out)
+            return out.build()
+        out.records += self.history.observe_step(step)
+        return self._reconcile(out)
 
     def seal(
-        self, rank: int, writer: Writer, shard: ShardFacts, slot: int, generation: int, *, digested: bool
-    ) -> Ready[NodeInstruction]:
+        self, rank: int, writer: WriterId, shard: ShardMetadata, slot: int, generation: int, *, digested: bool
+    ) -> Effects[NodeCommand]:
         """Record that a slot holds a complete snapshot and that the trainer's mutation checks passed.
 
         If `digested` is False, `shard` has no digests yet and the daemon is asked to compute them.
         """
-        out = Out()
-        granted = self._granted(rank, writer, slot, generation)
-        if self._fenced(rank, writer, shard.token, out):
+        out = EffectsBuilder()
+        granted = self._granted_slot(rank, writer, slot, generation)
+        if self._reject_if_stale(rank, writer, shard.token, out):
             if granted is not None:  # By sealing, the fenced process confirms that it has stopped writing.
                 self._clear(rank, granted, out)
-            return self._settle(out)
+            return self._reconcile(out)
         if granted is None:
             if generation > self._generation(rank, slot):
-                out.announce.append(
-                    Refuse(rank, writer, "seal", f"slot {slot} was not granted at generation {generation}")
+                out.actions.append(
+                    RejectMessage(rank, writer, "seal", f"slot {slot} was not granted at generation {generation}")
                 )
-            return out.ready()
-        trainer = self._clients.get(rank)
+            return out.build()
+        trainer = self._trainers.get(rank)
         if trainer is None or trainer.token != shard.token:
-            out.announce.append(Refuse(rank, writer, "declare", f"rank {rank} has not registered its layout"))
-            return out.ready()
-        problem = self._unfit(trainer, shard, rank)
+            out.actions.append(RejectMessage(rank, writer, "declare", f"rank {rank} has not registered its layout"))
+            return out.build()
+        problem = self._validate_shard(trainer, shard, rank)
         if problem:
             self._clear(rank, granted, out)
-            out.announce.append(DropShard(rank, shard.checkpoint, problem))
-            return self._settle(out)
+            out.actions.append(DropShard(rank, shard.checkpoint, problem))
+            return self._reconcile(out)
         granted.state, granted.shard, granted.step = SlotState.SEALED, shard, shard.step
-        self._pass(rank, shard.token, shard.step)
-        out.records += self.history.see_step(shard.step)
+        self._advance(rank, shard.token, shard.step)
+        out.records += self.history.observe_step(shard.step)
         if digested:
-            self._verify(rank, granted, shard, out)
+            self._on_verified(rank, granted, shard, out)
         else:
-            out.announce.append(Digest(rank, granted.index, granted.generation, shard))
-        return self._settle(out)
+            out.actions.append(VerifySlot(rank, granted.index, granted.generation, shard))
+        return self._reconcile(out)
 
-    def _unfit(self, client: Client, shard: ShardFacts, rank: int) -> str:
+    def _validate_shard(self, trainer: RegisteredTrainer, shard: ShardMetadata, rank: int) -> str:
         """Return the reason why a sealed shard must be dropped, or an empty string if it is valid."""
-        if shard.rank != rank or shard.world != client.world:
-            return f"expected a shard of rank {rank} of {client.world}, got rank {shard.rank} of {shard.world}"
-        if shard.tree_digest != client.tree_digest:
+        if shard.rank != rank or shard.world != trainer.world:
+            return f"expected a shard of rank {rank} of {trainer.world}, got rank {shard.rank} of {shard.world}"
+        if shard.tree_digest != trainer.tree_digest:
             return "its layout differs from the registered layout"
-        if shard.step in self._table(rank).held(shard.token):
+        if shard.step in self._table(rank).live_steps(shard.token):
             return "the rank already has a snapshot of this step"
-        if shard.step <= client.passed:
-            return f"the rank has already passed step {client.passed}"
+        if shard.step <= trainer.last_step:
+            return f"the rank has already passed step {trainer.last_step}"
         return ""
 
-    def digested(self, rank: int, slot: int, generation: int, shard: ShardFacts) -> Ready[NodeInstruction]:
+    def digested(self, rank: int, slot: int, generation: int, shard: ShardMetadata) -> Effects[NodeCommand]:
         """Record the digests computed for a sealed slot. If its header has a root digest, the two must match."""
-        out = Out()
-        sealed = self._sealed(rank, slot, generation)
+        out = EffectsBuilder()
+        sealed = self._sealed_slot(rank, slot, generation)
         if sealed is None or sealed.shard is None:
-            return out.ready()
+            return out.build()
         if any(sealed.shard.root_digest) and sealed.shard.root_digest != shard.root_digest:
             return self.digest_failed(rank, slot, generation, "its contents do not match the digest in its header")
-        self._verify(rank, sealed, shard, out)
-        return self._settle(out)
+        self._on_verified(rank, sealed, shard, out)
+        return self._reconcile(out)
 
-    def digest_failed(self, rank: int, slot: int, generation: int, reason: str) -> Ready[NodeInstruction]:
+    def digest_failed(self, rank: int, slot: int, generation: int, reason: str) -> Effects[NodeCommand]:
         """Drop a sealed slot that failed verification and report its step as skipped."""
-        out = Out()
-        sealed = self._sealed(rank, slot, generation)
+        out = EffectsBuilder()
+        sealed = self._sealed_slot(rank, slot, generation)
         if sealed is not None and sealed.shard is not None:
             shard = sealed.shard
-            out.announce.append(DropShard(rank, shard.checkpoint, reason))
+            out.actions.append(DropShard(rank, shard.checkpoint, reason))
             self._clear(rank, sealed, out)
             self._skip(rank, shard.token, shard.step, reason, out)
-        return self._settle(out)
+        return self._reconcile(out)
 
     def skip(
         self,
         rank: int,
-        writer: Writer,
-        token: Token,
+        writer: WriterId,
+        token: FencingToken,
         step: int,
         reason: str,
         slot: int | None = None,
         generation: int = 0,
-    ) -> Ready[NodeInstruction]:
+    ) -> Effects[NodeCommand]:
         """Record that the rank skipped `step`. `slot` and `generation` are set if it had started to fill a slot."""
-        out = Out()
-        granted = self._granted(rank, writer, slot, generation) if slot is not None else None
+        out = EffectsBuilder()
+        granted = self._granted_slot(rank, writer, slot, generation) if slot is not None else None
         if granted is not None:
             self._clear(rank, granted, out)
-        if not self._fenced(rank, writer, token, out) and step not in self._table(rank).held(token):
-            out.records += self.history.see_step(step)
+        if not self._reject_if_stale(rank, writer, token, out) and step not in self._table(rank).live_steps(token):
+            out.records += self.history.observe_step(step)
             self._skip(rank, token, step, reason, out)
-        return self._settle(out)
+        return self._reconcile(out)
 
-    def give_up(self, rank: int, writer: Writer, slot: int, generation: int) -> Ready[NodeInstruction]:
+    def discard_slot(self, rank: int, writer: WriterId, slot: int, generation: int) -> Effects[NodeCommand]:
         """Free a slot that the trainer has stopped filling. No skip is reported, because its step number is not
         trusted.
         """
-        out = Out()
-        granted = self._granted(rank, writer, slot, generation)
+        out = EffectsBuilder()
+        granted = self._granted_slot(rank, writer, slot, generation)
         if granted is not None:
             self._clear(rank, granted, out)
-        return self._settle(out)
+        return self._reconcile(out)
 
-    def finish(self, rank: int, writer: Writer) -> Ready[NodeInstruction]:
+    def finish(self, rank: int, writer: WriterId) -> Effects[NodeCommand]:
         """Revoke the unused grant of a process that takes no more snapshots, and stop granting it slots."""
-        out = Out()
-        trainer = self._clients.get(rank)
+        out = EffectsBuilder()
+        trainer = self._trainers.get(rank)
         if trainer is not None and trainer.writer == writer:
             trainer.finished = True
         for slot in self.tables.get(rank) or ():
             if slot.state is SlotState.FILLING and slot.writer == writer and slot.step is None:
                 self._clear(rank, slot, out)
-        return self._settle(out)
+        return self._reconcile(out)
 
     def writer_dead(
-        self, writer: Writer, headers: Mapping[tuple[int, int], HeaderFacts | None]
-    ) -> Ready[NodeInstruction]:
+        self, writer: WriterId, headers: Mapping[tuple[int, int], SlotHeaderInfo | None]
+    ) -> Effects[NodeCommand]:
         """Handle the exit of a trainer.
 
         A slot that it sealed but did not report is verified as usual. A slot that it was filling is dropped, unless it
@@ -447,7 +459,7 @@ class NodeJob:
         Args:
             headers: The header of each slot in `granted_to(writer)`, read after the process exited.
         """
-        out = Out()
+        out = EffectsBuilder()
         for rank, slot in self.granted_to(writer):
             granted = self.tables[rank].slots[slot]
             header = headers.get((rank, slot))
@@ -458,36 +470,41 @@ class NodeJob:
                 and header.generation == granted.generation
                 and shard.token == self.token
                 and shard.rank == rank
-                and shard.step not in self._table(rank).held(shard.token)
-                and shard.step > self._passed.get((shard.token, rank), -1)
+                and shard.step not in self._table(rank).live_steps(shard.token)
+                and shard.step > self._last_steps.get((shard.token, rank), -1)
             )
             if not is_current or header is None or shard is None:
                 self._clear(rank, granted, out)
             elif header.state in (SlotState.SEALED, SlotState.VERIFIED):
                 granted.state, granted.shard, granted.step = SlotState.SEALED, shard, shard.step
-                self._pass(rank, shard.token, shard.step)
-                out.announce.append(Digest(rank, slot, granted.generation, shard))
-            elif header.marked:
-                granted.writer, granted.left_by, granted.step = DAEMON, writer, shard.step
-                out.announce.append(Rescue(rank, slot, granted.generation, shard, header.copied))
+                self._advance(rank, shard.token, shard.step)
+                out.actions.append(VerifySlot(rank, slot, granted.generation, shard))
+            elif header.has_boundary_digest:
+                granted.writer, granted.dead_writer, granted.step = DAEMON, writer, shard.step
+                out.actions.append(SalvageSlot(rank, slot, granted.generation, shard, header.copied))
             else:
                 self._clear(rank, granted, out)
-        for rank in [rank for rank, trainer in self._clients.items() if trainer.writer == writer]:
-            del self._clients[rank]
-        return self._settle(out)
+        for rank in [rank for rank, trainer in self._trainers.items() if trainer.writer == writer]:
+            del self._trainers[rank]
+        return self._reconcile(out)
 
-    def rescued(self, rank: int, slot: int, generation: int, shard: ShardFacts) -> Ready[NodeInstruction]:
+    def salvaged(self, rank: int, slot: int, generation: int, shard: ShardMetadata) -> Effects[NodeCommand]:
         """Accept a dead rank's slot that was completed from replicas and verified. It is then an ordinary shard."""
-        out = Out()
-        granted = self._granted(rank, DAEMON, slot, generation)
+        out = EffectsBuilder()
+        granted = self._granted_slot(rank, DAEMON, slot, generation)
         if granted is not None:
-            if shard.token == self.token and shard.step > self._passed.get((shard.token, rank), -1):
-                granted.state, granted.shard, granted.step, granted.left_by = SlotState.SEALED, shard, shard.step, None
-                self._pass(rank, shard.token, shard.step)
-                self._verify(rank, granted, shard, out)
+            if shard.token == self.token and shard.step > self._last_steps.get((shard.token, rank), -1):
+                granted.state, granted.shard, granted.step, granted.dead_writer = (
+                    SlotState.SEALED,
+                    shard,
+                    shard.step,
+                    None,
+                )
+                self._advance(rank, shard.token, shard.step)
+                self._on_verified(rank, granted, shard, out)
             else:
                 self._clear(rank, granted, out)
-        return self._settle(out)
+        return self._reconcile(out)
 
     # ------------------------------------------------------------ restore
 
@@ -498,21 +515,21 @@ class NodeJob:
         previous
         attempt that is still running, or from a sealed slot that a restarted daemon has just verified.
         """
-        self._holds += 1
+        self._restore_holds += 1
 
-    def release(self) -> Ready[NodeInstruction]:
+    def release(self) -> Effects[NodeCommand]:
         """End a `hold`, then free and grant slots as usual."""
-        self._holds -= 1
-        return self._settle(Out())
+        self._restore_holds -= 1
+        return self._reconcile(EffectsBuilder())
 
     @property
-    def planning(self) -> bool:
+    def is_planning_restore(self) -> bool:
         """True while a restore is being planned."""
-        return self._holds > 0
+        return self._restore_holds > 0
 
     def receive(
-        self, rank: int, fitting: Collection[int] | None = None, *, made: Collection[int] = ()
-    ) -> Ready[NodeInstruction]:
+        self, rank: int, fitting: Collection[int] | None = None, *, created: Collection[int] = ()
+    ) -> Effects[NodeCommand]:
         """Request a slot for a shard to be fetched. The result is `ReceiveSlot`, or `RefuseGrant` addressed to
         `DAEMON`.
 
@@ -521,62 +538,66 @@ class NodeJob:
             fitting: The indices of the slots that are large enough, or None if all are.
             created: Slots that were just created for this fetch.
         """
-        out = Out()
+        out = EffectsBuilder()
         table = self._table(rank)
-        if made:
-            table.lay({*made, *(slot.index for slot in table if not slot.retired)})
+        if created:
+            table.set_active({*created, *(slot.index for slot in table if not slot.retired)})
         slot = self._choose(table, fitting)
         if self.token is None:
-            return out.ready()
+            return out.build()
         if slot is None:
-            out.announce.append(RefuseGrant(rank, DAEMON, self.token, self._why_none(rank)))
-            return out.ready()
+            out.actions.append(RefuseGrant(rank, DAEMON, self.token, self._explain_no_slot(rank)))
+            return out.build()
         self._grant(rank, slot, DAEMON, self.token, out)
-        out.announce.append(ReceiveSlot(rank, slot.index, slot.generation))
-        return out.ready()
+        out.actions.append(ReceiveSlot(rank, slot.index, slot.generation))
+        return out.build()
 
-    def received(self, rank: int, slot: int, generation: int, shard: ShardFacts) -> Ready[NodeInstruction]:
+    def received(self, rank: int, slot: int, generation: int, shard: ShardMetadata) -> Effects[NodeCommand]:
         """Accept a fetched and verified shard. It is dropped unless it belongs to the current epoch's resume
         checkpoint.
         """
-        out = Out()
-        granted = self._granted(rank, DAEMON, slot, generation)
+        out = EffectsBuilder()
+        granted = self._granted_slot(rank, DAEMON, slot, generation)
         if granted is not None:
             view = self._view
-            if view is None or shard.checkpoint != view.restored or not self.history.on_line(shard.token, shard.step):
+            if (
+                view is None
+                or shard.checkpoint != view.restored
+                or not self.history.in_lineage(shard.token, shard.step)
+            ):
                 self._clear(rank, granted, out)
-                out.announce.append(DropShard(rank, shard.checkpoint, "the job no longer resumes from this checkpoint"))
+                out.actions.append(DropShard(rank, shard.checkpoint, "the job no longer resumes from this checkpoint"))
             else:
                 granted.step = shard.step
-                granted.reported = granted.answered = True
+                granted.reported = granted.acked = True
                 self._make_verified(rank, granted, shard, out)
-        return self._settle(out)
+        return self._reconcile(out)
 
-    def receive_failed(self, rank: int, slot: int, generation: int) -> Ready[NodeInstruction]:
+    def receive_failed(self, rank: int, slot: int, generation: int) -> Effects[NodeCommand]:
         """Free a slot after a failed fetch or salvage."""
-        out = Out()
-        granted = self._granted(rank, DAEMON, slot, generation)
+        out = EffectsBuilder()
+        granted = self._granted_slot(rank, DAEMON, slot, generation)
         if granted is not None:
             self._clear(rank, granted, out)
-        return self._settle(out)
+        return self._reconcile(out)
 
-    def damaged(self, rank: int, checkpoint: CheckpointId, reason: str) -> Ready[NodeInstruction]:
+    def damaged(self, rank: int, checkpoint: CheckpointId, reason: str) -> Effects[NodeCommand]:
         """Drop a verified shard whose bytes no longer match their digest.
 
         The caller must also call the coordinator's `source_failed`, so that no restore plan uses the shard.
         """
-        out = Out()
-        slot = self.holding(rank, checkpoint)
+        out = EffectsBuilder()
+        slot = self.find_slot(rank, checkpoint)
         if slot is not None and not slot.persisting and not slot.sending:
             self._clear(rank, slot, out)
-            out.announce.append(DropShard(rank, checkpoint, reason))
-        return self._settle(out)
+            out.actions.append(DropShard(rank, checkpoint, reason))
+        return self._reconcile(out)
 
-    def restored(self, rank: int, token: Token) -> Ready[NodeInstruction]:
+    def restored(self, rank: int, token: FencingToken) -> Effects[NodeCommand]:
         """Record that the rank's trainer has loaded the resume checkpoint from this node's slots."""
-        out = Out()
-        self._has_loaded(rank, token, out)
-        return out.ready()
+        out = EffectsBuilder()
+        self._record_loaded(rank, token, out)
+        return out.build()
 
     def loaded_records(self) -> list[Record]:
         """Return journal records of the ranks that have loaded the resume checkpoint here.
@@ -590,10 +611,10 @@ class NodeJob:
         checkpoint = checkpoint_record(self._restored[rank][0])
         return {"k": "loaded", "rank": rank, "token": token_record(self.token), "checkpoint": checkpoint}
 
-    def _recall_loaded(self, record: Record) -> None:
+    def _replay_loaded(self, record: Record) -> None:
         """Replay a record of `loaded_records`, unless it is from an earlier attempt or the epoch was reparented."""
-        head, checkpoint = self.history.head, checkpoint_from(record["checkpoint"])
-        if head is not None and (token_from(record["token"]), checkpoint) == (head.token, head.parent):
+        head, checkpoint = self.history.head, checkpoint_from_record(record["checkpoint"])
+        if head is not None and (token_from_record(record["token"]), checkpoint) == (head.token, head.parent):
             assert checkpoint is not None
             self._restored[int(record["rank"])] = (checkpoint, False)
 
@@ -604,18 +625,18 @@ class NodeJob:
         table = self.tables.get(rank)
         if table is None:
             return set()
-        return {slot.index for slot in table if table.reason(slot, self.history, self._view) is Reason.UNDO}
+        return {slot.index for slot in table if table.reason(slot, self.history, self._view) is DispositionReason.UNDO}
 
-    def drop_undo(self) -> Ready[NodeInstruction]:
+    def drop_undo(self) -> Effects[NodeCommand]:
         """Free the undo slots of all ranks because the new branch needs their memory."""
-        out = Out()
+        out = EffectsBuilder()
         for rank, table in self.tables.items():
-            for index in sorted(self.undo_slots(rank)) if not self._holds else ():
-                table.slots[index].retired |= rank not in self._clients
+            for index in sorted(self.undo_slots(rank)) if not self._restore_holds else ():
+                table.slots[index].retired |= rank not in self._trainers
                 self._clear(rank, table.slots[index], out)
-        return self._settle(out)
+        return self._reconcile(out)
 
-    def _keep_for_undo(self, newest: CheckpointId | None, out: Out) -> None:
+    def _keep_for_undo(self, newest: CheckpointId | None, out: EffectsBuilder) -> None:
         """Mark the previous epoch's newest checkpoint if the current epoch has abandoned it.
 
         One checkpoint is marked at a time: after consecutive rollbacks, the one that was trained last.
@@ -625,7 +646,7 @@ class NodeJob:
         verified = [
             (rank, slot, slot.shard.checkpoint)
             for rank, table in self.tables.items()
-            for slot in table.contents()
+            for slot in table.verified_slots()
             if slot.shard is not None
         ]
         keep = max([newest, *(checkpoint for _, slot, checkpoint in verified if slot.undo)])
@@ -636,241 +657,247 @@ class NodeJob:
 
     # ------------------------------------------------------------ coordinator events
 
-    def joined(self, view: JobView) -> Ready[NodeInstruction]:
+    def joined(self, view: JobView) -> Effects[NodeCommand]:
         """Handle a successful join or rejoin, and send everything that is unacknowledged."""
-        out = Out()
-        self._away = False
-        self._take_view(view, out)
+        out = EffectsBuilder()
+        self._unreachable = False
+        self._apply_view(view, out)
         epoch = view.token.epoch if view.token is not None else 0
         # Ignore a late reply from a replaced coordinator, or from one that does not know our newest epoch yet.
         if view.store == self._store and epoch >= self.history.epoch:
             self._joined = True
-            self._forget_answers()  # Late acknowledgments predate the loss of this node's lease.
-            self._send_owed(out)
-        return self._settle(out)
+            self._reset_acks()  # Late acknowledgments predate the loss of this node's lease.
+            self._send_unacked(out)
+        return self._reconcile(out)
 
-    def not_joined(self) -> Ready[NodeInstruction]:
+    def not_joined(self) -> Effects[NodeCommand]:
         """Rejoin because the coordinator does not know this node, or no longer does."""
-        out = Out()
+        out = EffectsBuilder()
         self._joined = False
-        self._forget_answers()  # The coordinator has withdrawn this node's shards.
-        out.announce.append(SendJoin(self.inventory()))
-        return out.ready()
+        self._reset_acks()  # The coordinator has withdrawn this node's shards.
+        out.actions.append(SendJoin(self.inventory()))
+        return out.build()
 
-    def away(self) -> Ready[NodeInstruction]:
+    def coordinator_unreachable(self) -> Effects[NodeCommand]:
         """Record that the coordinator is unreachable. Training continues in the slots that may be overwritten."""
-        self._away = True
-        return self._settle(Out())
+        self._unreachable = True
+        return self._reconcile(EffectsBuilder())
 
-    def resend(self) -> Ready[NodeInstruction]:
+    def resend(self) -> Effects[NodeCommand]:
         """Resend everything that is unacknowledged. Called on a timer and when the coordinator is reachable again."""
-        out = Out()
-        self._away = False
+        out = EffectsBuilder()
+        self._unreachable = False
         if not self._joined:
-            out.announce.append(SendJoin(self.inventory()))
+            out.actions.append(SendJoin(self.inventory()))
         else:
-            self._send_owed(out)
-        return out.ready()
+            self._send_unacked(out)
+        return out.build()
 
-    def take_view(self, view: JobView) -> Ready[NodeInstruction]:
+    def apply_view(self, view: JobView) -> Effects[NodeCommand]:
         """Apply a view that the coordinator has published."""
-        out = Out()
-        return self._settle(out) if self._take_view(view, out) else out.ready()
+        out = EffectsBuilder()
+        return self._reconcile(out) if self._apply_view(view, out) else out.build()
 
-    def take_answer(self, answer: Answer) -> Ready[NodeInstruction]:
+    def apply_reply(self, reply: CoordinatorReply) -> Effects[NodeCommand]:
         """Apply the coordinator's reply to a `ShardReport`, `SkipReport` or `RestoreReport`."""
-        out = Out()
-        if answer.node != self.node or answer.incarnation != self.incarnation:
-            return out.ready()
-        if answer.verdict is Verdict.STALE_NODE:
-            out.announce.append(Superseded(self.incarnation))
-            return out.ready()
-        changed = self._take_view(answer.view, out)
-        if answer.view.store == self._store:  # The verdict of a replaced coordinator is meaningless.
-            if answer.verdict is Verdict.UNKNOWN:
-                self._forget_answers()
-                self._join(out)
-            elif answer.token == self.token:
-                self._mark(answer, out)
-                changed = changed or answer.verdict is not Verdict.PENDING
-        return self._settle(out) if changed else out.ready()
+        out = EffectsBuilder()
+        if reply.node != self.node or reply.incarnation != self.incarnation:
+            return out.build()
+        if reply.verdict is Verdict.STALE_NODE:
+            out.actions.append(NodeSuperseded(self.incarnation))
+            return out.build()
+        changed = self._apply_view(reply.view, out)
+        if reply.view.store == self._store:  # The verdict of a replaced coordinator is meaningless.
+            if reply.verdict is Verdict.UNKNOWN:
+                self._reset_acks()
+                self._rejoin(out)
+            elif reply.token == self.token:
+                self._acknowledge(reply, out)
+                changed = changed or reply.verdict is not Verdict.PENDING
+        return self._reconcile(out) if changed else out.build()
 
-    def _mark(self, answer: Answer, out: Out) -> None:
-        rank, step = answer.rank, answer.step
-        if answer.tier == "memory":
-            slot = self._table(rank).content(answer.token, step)
+    def _acknowledge(self, reply: CoordinatorReply, out: EffectsBuilder) -> None:
+        rank, step = reply.rank, reply.step
+        if reply.tier == "memory":
+            slot = self._table(rank).find(reply.token, step)
             if slot is None:
                 return
-            slot.answered = True
-            if answer.verdict in (Verdict.DEAD, Verdict.QUARANTINED, Verdict.REFUSED):
-                slot.dead = True
-            if answer.verdict in (Verdict.QUARANTINED, Verdict.REFUSED) and slot.shard is not None:
-                out.announce.append(DropShard(rank, slot.shard.checkpoint, answer.detail))
-        elif answer.tier == "durable":
+            slot.acked = True
+            if reply.verdict in (Verdict.DEAD, Verdict.QUARANTINED, Verdict.REFUSED):
+                slot.obsolete = True
+            if reply.verdict in (Verdict.QUARANTINED, Verdict.REFUSED) and slot.shard is not None:
+                out.actions.append(DropShard(rank, slot.shard.checkpoint, reply.detail))
+        elif reply.tier == "durable":
             self._durable.acknowledge(rank, step)
-        elif answer.tier == "peer":
+        elif reply.tier == "peer":
             self._replication.acknowledge(rank, step)
         else:
             pending_skip = self._skips.get(rank)
-            if answer.verdict is Verdict.DEAD and pending_skip is not None and pending_skip.step <= step:
+            if reply.verdict is Verdict.DEAD and pending_skip is not None and pending_skip.step <= step:
                 del self._skips[rank]
             restored = self._restored.get(rank)
-            if restored is not None and restored[0].step == step and answer.verdict is not Verdict.DEAD:
+            if restored is not None and restored[0].step == step and reply.verdict is not Verdict.DEAD:
                 self._restored[rank] = (restored[0], True)
 
-    def _take_view(self, view: JobView, out: Out) -> bool:
+    def _apply_view(self, view: JobView, out: EffectsBuilder) -> bool:
         """Apply a view. Return False if it is stale and was ignored."""
         if self._store and view.store != self._store:
-            if not newer_incarnation(view.store, self._store):
+            if not is_newer_incarnation(view.store, self._store):
                 return False
-            self._forget_answers()
-            self._join(out)
+            self._reset_acks()
+            self._rejoin(out)
         elif self._view is not None and view.version <= self._view.version and view.store == self._view.store:
             return False
         self._store = view.store
         epoch = view.token.epoch if view.token is not None else 0
         if epoch < self.history.epoch:  # The coordinator was wiped and knows less than this node.
-            self._join(out)
+            self._rejoin(out)
             return False
         self._replication.mark_in_doubt(self._view, view)
         previous, old_token = self._view, self.token
-        out.records += self.history.adopt(view.line)
+        out.records += self.history.overwrite(view.lineage)
         for checkpoint in view.quarantined:
             out.records += self.history.quarantine(checkpoint, "by the coordinator")
         if view.committed is not None:  # Even on a node without ranks: all other nodes that know the step may be lost.
-            out.records += self.history.see_step(view.committed.step)
-        self._replication.learn(view.copied, out)
+            out.records += self.history.observe_step(view.committed.step)
+        self._replication.learn(view.replicated, out)
         view = self._view = self._replication.merge_into(view)
         if self.token != old_token:
             self._change_token(out)
             if previous is not None:
                 self._keep_for_undo(previous.last_finite or previous.committed, out)
-        self._take_persist(view, out)
-        self._take_copying(view, out)
-        self._replication.replicate_aux_state(view, self._shards_of, out)
-        for rank, trainer in self._clients.items():
-            self._tell_committed(rank, trainer, previous, out)
+        self._update_durable_writes(view, out)
+        self._update_replication(view, out)
+        self._replication.replicate_aux_state(view, self._local_shards, out)
+        for rank, trainer in self._trainers.items():
+            self._notify_committed(rank, trainer, previous, out)
             if previous is None or previous.cadence != view.cadence:
-                out.announce.append(TellCadence(rank, trainer.writer, trainer.token, view.cadence))
+                out.actions.append(NotifyCadence(rank, trainer.writer, trainer.token, view.cadence))
         return True
 
-    def _forget_answers(self) -> None:
+    def _reset_acks(self) -> None:
         for table in self.tables.values():
             for slot in table:
-                slot.answered = False
+                slot.acked = False
         self._durable.reset_acks()
         self._replication.reset_acks()
         self._restored = {rank: (checkpoint, False) for rank, (checkpoint, _) in self._restored.items()}
 
-    def _join(self, out: Out) -> None:
+    def _rejoin(self, out: EffectsBuilder) -> None:
         if self._joined:
             self._joined = False
-            out.announce.append(SendJoin(self.inventory()))
+            out.actions.append(SendJoin(self.inventory()))
 
-    def _change_token(self, out: Out) -> None:
+    def _change_token(self, out: EffectsBuilder) -> None:
         token = self.token
-        for rank in [rank for rank, trainer in self._clients.items() if trainer.token != token]:
-            trainer = self._clients.pop(rank)
-            out.announce.append(FenceWriter(rank, trainer.writer, self._fence_reason()))
-        self._passed = {key: step for key, step in self._passed.items() if key[0] == token}
+        for rank in [rank for rank, trainer in self._trainers.items() if trainer.token != token]:
+            trainer = self._trainers.pop(rank)
+            out.actions.append(FenceWriter(rank, trainer.writer, self._fence_reason()))
+        self._last_steps = {key: step for key, step in self._last_steps.items() if key[0] == token}
         self._skips.clear()
         self._durable.clear()
         self._restored.clear()
 
-    def _tell_committed(self, rank: int, client: Client, before: JobView | None, out: Out) -> None:
+    def _notify_committed(
+        self, rank: int, trainer: RegisteredTrainer, previous: JobView | None, out: EffectsBuilder
+    ) -> None:
         view = self._view
         if view is None:
             return
-        commits: tuple[tuple[Tier, CheckpointId | None, CheckpointId | None], ...] = (
-            ("memory", view.committed, before.committed if before else None),
-            ("peer", view.peer, before.peer if before else None),
-            ("durable", view.durable, before.durable if before else None),
+        commits: tuple[tuple[TierName, CheckpointId | None, CheckpointId | None], ...] = (
+            ("memory", view.committed, previous.committed if previous else None),
+            ("peer", view.peer, previous.peer if previous else None),
+            ("durable", view.durable, previous.durable if previous else None),
         )
         for tier, current, earlier in commits:
-            if current is not None and current != earlier and current.epoch == client.token.epoch:
-                out.announce.append(TellCommitted(rank, client.writer, client.token, current.step, tier))
+            if current is not None and current != earlier and current.epoch == trainer.token.epoch:
+                out.actions.append(NotifyCommitted(rank, trainer.writer, trainer.token, current.step, tier))
 
     # ------------------------------------------------------------ reports to the coordinator
 
-    def _verify(self, rank: int, slot: Slot, shard: ShardFacts, out: Out) -> None:
+    def _on_verified(self, rank: int, slot: Slot, shard: ShardMetadata, out: EffectsBuilder) -> None:
         self._make_verified(rank, slot, shard, out)
-        if shard.token == self.token and self._online:
+        if shard.token == self.token and self._is_online:
             self._report(rank, slot, out)
         if self._view is not None:
-            self._take_persist(self._view, out)
+            self._update_durable_writes(self._view, out)
 
-    def _skip(self, rank: int, token: Token, step: int, reason: str, out: Out) -> None:
+    def _skip(self, rank: int, token: FencingToken, step: int, reason: str, out: EffectsBuilder) -> None:
         if token != self.token:
             return
-        self._pass(rank, token, step)
+        self._advance(rank, token, step)
         known = self._skips.get(rank)
         if known is None or known.token != token or known.step <= step:
-            self._skips[rank] = Skipped(self._store, self.node, self.incarnation, token, rank, step, reason, -1, ())
-        if self._online:
-            out.announce.append(SendSkip(self._fill_skip(self._skips[rank])))
+            self._skips[rank] = SkipReport(self._store, self.node, self.incarnation, token, rank, step, reason, -1, ())
+        if self._is_online:
+            out.actions.append(SendSkip(self._refresh_skip(self._skips[rank])))
 
-    def _report(self, rank: int, slot: Slot, out: Out) -> None:
+    def _report(self, rank: int, slot: Slot, out: EffectsBuilder) -> None:
         assert slot.shard is not None
         slot.reported = True
-        out.announce.append(
+        out.actions.append(
             SendReport(
-                self._fill_report(Report(self._store, self.node, self.incarnation, slot.shard, "memory", -1, ()))
+                self._refresh_report(
+                    ShardReport(self._store, self.node, self.incarnation, slot.shard, "memory", -1, ())
+                )
             )
         )
 
-    def _fill_report(self, report: Report) -> Report:
+    def _refresh_report(self, report: ShardReport) -> ShardReport:
         """Return the report with the current store and the rank's current progress."""
-        passed, held = self._standing(report.shard.rank, report.shard.token)
-        return Report(
+        passed, held = self._rank_progress(report.shard.rank, report.shard.token)
+        return ShardReport(
             self._store, report.node, report.incarnation, report.shard, report.tier, passed, held, report.place
         )
 
-    def _fill_skip(self, skip: Skipped) -> Skipped:
-        passed, held = self._standing(skip.rank, skip.token)
-        return Skipped(
+    def _refresh_skip(self, skip: SkipReport) -> SkipReport:
+        passed, held = self._rank_progress(skip.rank, skip.token)
+        return SkipReport(
             self._store, skip.node, skip.incarnation, skip.token, skip.rank, skip.step, skip.reason, passed, held
         )
 
-    def _send_owed(self, out: Out) -> None:
+    def _send_unacked(self, out: EffectsBuilder) -> None:
         token = self.token
         if token is None:
             return
         for rank, table in self.tables.items():
-            for slot in table.contents():
-                if slot.shard is not None and slot.shard.token == token and not (slot.answered or slot.dead):
+            for slot in table.verified_slots():
+                if slot.shard is not None and slot.shard.token == token and not (slot.acked or slot.obsolete):
                     self._report(rank, slot, out)
             skip = self._skips.get(rank)
             if skip is not None:
-                out.announce.append(SendSkip(self._fill_skip(skip)))
+                out.actions.append(SendSkip(self._refresh_skip(skip)))
             restored = self._restored.get(rank)
             if restored is not None and not restored[1]:
                 self._send_restored(rank, token, restored[0], out)
         self._send_all(self._durable.unacked(token), out)
-        self._owe_copies(out)
+        self._send_replication_results(out)
 
-    def _send_all(self, messages: Iterable[Report | NodeInstruction], out: Out) -> None:
+    def _send_all(self, messages: Iterable[ShardReport | NodeCommand], out: EffectsBuilder) -> None:
         for message in messages:
-            out.announce.append(SendReport(self._fill_report(message)) if isinstance(message, Report) else message)
+            out.actions.append(
+                SendReport(self._refresh_report(message)) if isinstance(message, ShardReport) else message
+            )
 
-    def _has_loaded(self, rank: int, token: Token, out: Out) -> None:
+    def _record_loaded(self, rank: int, token: FencingToken, out: EffectsBuilder) -> None:
         """Record and report that a rank has loaded the resume checkpoint, unless the epoch has committed its own
         step.
         """
         head, view = self.history.head, self._view
-        if head is None or head.token != token or head.parent is None or (view is not None and view.begun):
+        if head is None or head.token != token or head.parent is None or (view is not None and view.has_own_commit):
             return
         if self._restored.get(rank, (None, False)) == (head.parent, True):
             return
         if rank not in self._restored or self._restored[rank][0] != head.parent:
             self._restored[rank] = (head.parent, False)
             out.records.append(self._loaded_record(rank))
-        if self._online:
+        if self._is_online:
             self._send_restored(rank, token, head.parent, out)
 
-    def _send_restored(self, rank: int, token: Token, checkpoint: CheckpointId, out: Out) -> None:
-        held = tuple(sorted(owner for owner in self.tables if self.holding(owner, checkpoint) is not None))
-        out.announce.append(
-            SendRestored(RestoredRank(self._store, self.node, self.incarnation, token, rank, checkpoint, held))
+    def _send_restored(self, rank: int, token: FencingToken, checkpoint: CheckpointId, out: EffectsBuilder) -> None:
+        held = tuple(sorted(owner for owner in self.tables if self.find_slot(owner, checkpoint) is not None))
+        out.actions.append(
+            SendRestored(RestoreReport(self._store, self.node, self.incarnation, token, rank, checkpoint, held))
         )
 
     # ------------------------------------------------------------ peer replication
@@ -881,44 +908,44 @@ class NodeJob:
         A `preemptible` pin does not keep a superseded step from being overwritten when the trainer has no other slot.
         The receiver then finds a digest mismatch and discards the transfer.
         """
-        slot = self.holding(rank, checkpoint)
+        slot = self.find_slot(rank, checkpoint)
         if slot is not None:
             slot.sending += 1
             slot.preemptible += preemptible
         return slot
 
-    def sent(self, rank: int, slot: int, generation: int, *, preemptible: bool = False) -> Ready[NodeInstruction]:
+    def sent(self, rank: int, slot: int, generation: int, *, preemptible: bool = False) -> Effects[NodeCommand]:
         """Release the hold that `send` took, whether or not the transfer succeeded."""
         table = self.tables.get(rank)
         source = table.slots.get(slot) if table is not None else None
         if source is not None and source.generation == generation and source.sending:
             source.sending -= 1
             source.preemptible -= preemptible
-        return self._settle(Out())
+        return self._reconcile(EffectsBuilder())
 
     @property
-    def newest_copied(self) -> Copied | None:
+    def newest_replicated(self) -> ReplicatedCheckpoint | None:
         """The newest replicated checkpoint in the lineage. Known even before the first coordinator view arrives."""
-        return self.history.valid_copied(self._replication.latest)
+        return self.history.valid_replicated(self._replication.latest)
 
-    def hear_copied(self, copied: Copied | None) -> Ready[NodeInstruction]:
+    def learn_replicated(self, replicated: ReplicatedCheckpoint | None) -> Effects[NodeCommand]:
         """Learn the last replicated checkpoint from another node of the same attempt.
 
         A replica holder's view may lag behind the sender's, and it would then overwrite a replica that is still needed.
         """
-        out = Out()
-        if not self._replication.learn(copied, out) or self._view is None:
-            return out.ready()
+        out = EffectsBuilder()
+        if not self._replication.learn(replicated, out) or self._view is None:
+            return out.build()
         self._view = self._replication.merge_into(self._view)
-        return self._settle(out)
+        return self._reconcile(out)
 
-    def copied_record(self) -> Record:
+    def replicated_record(self) -> Record:
         """Return the journal record of the last replicated checkpoint. A wiped coordinator relearns it from the
         nodes.
         """
         return self._replication.record()
 
-    def copy_light(self, every: int) -> Ready[NodeInstruction]:
+    def set_aux_interval(self, every: int) -> Effects[NodeCommand]:
         """Replicate the auxiliary state of each snapshot whose number is a multiple of `every`.
 
         0 disables it until the next attempt, which starts at 1. Use powers of two, so that nodes with different values
@@ -926,12 +953,12 @@ class NodeJob:
         have all steps of the slower node in common.
         """
         self._replication.set_aux_interval(every)
-        return self._settle(Out())
+        return self._reconcile(EffectsBuilder())
 
-    def copied(self, rank: int, checkpoint: CheckpointId, place: Record) -> Ready[NodeInstruction]:
+    def copied(self, rank: int, checkpoint: CheckpointId, location: Record) -> Effects[NodeCommand]:
         """Report that the replicas of the rank's shard are verified. `location` says where they are stored."""
-        out = Out()
-        slot = self.holding(rank, checkpoint)
+        out = EffectsBuilder()
+        slot = self.find_slot(rank, checkpoint)
         token = self.token
         if (
             checkpoint == self._replication.in_progress
@@ -941,100 +968,100 @@ class NodeJob:
         ):
             # Report under the current token: the attempt may have resumed from this shard.
             shard = replace(slot.shard, token=token)
-            self._replication.add_report(Report(self._store, self.node, self.incarnation, shard, "peer", -1, (), place))
-            self._owe_copies(out)
-        return out.ready()
+            self._replication.add_report(
+                ShardReport(self._store, self.node, self.incarnation, shard, "peer", -1, (), location)
+            )
+            self._send_replication_results(out)
+        return out.build()
 
-    def copy_failed(
-        self, rank: int, checkpoint: CheckpointId, reason: str, pause: float = 0.0
-    ) -> Ready[NodeInstruction]:
+    def copy_failed(self, rank: int, checkpoint: CheckpointId, reason: str, pause: float = 0.0) -> Effects[NodeCommand]:
         """Report that the rank's shard could not be replicated. No other step is tried for `pause` seconds."""
-        out = Out()
+        out = EffectsBuilder()
         if checkpoint == self._replication.in_progress:
-            self._fail_copies(rank, reason, out, pause)
-        return out.ready()
+            self._fail_replication(rank, reason, out, pause)
+        return out.build()
 
-    def _take_copying(self, view: JobView, out: Out) -> None:
+    def _update_replication(self, view: JobView, out: EffectsBuilder) -> None:
         """Start or stop replication as the view requests, and report a failure if a local shard is missing."""
-        self._replication.apply_view(view, self._shards_of, out)
-        wanted = view.copying
+        self._replication.apply_view(view, self._local_shards, out)
+        wanted = view.replicating
         if wanted is None or self._replication.failure is not None:
             return
         # Check on every view, because a trainer may have reconnected to a restarted daemon in the meantime.
-        for rank, trainer in self._clients.items():
-            if trainer.token == view.token and self.holding(rank, wanted) is None:
-                self._fail_copies(rank, f"node {self.node} has no verified shard of this step", out)
+        for rank, trainer in self._trainers.items():
+            if trainer.token == view.token and self.find_slot(rank, wanted) is None:
+                self._fail_replication(rank, f"node {self.node} has no verified shard of this step", out)
                 return
 
-    def _answers_for(self, rank: int, checkpoint: CheckpointId) -> bool:
+    def _is_responsible_for(self, rank: int, checkpoint: CheckpointId) -> bool:
         """Return True if this node reports for the rank. It may also hold resume shards of ranks that have moved."""
         return checkpoint.epoch == self.history.epoch or rank in self._restored
 
-    def _shards_of(self, checkpoint: CheckpointId) -> tuple[ShardFacts, ...]:
+    def _local_shards(self, checkpoint: CheckpointId) -> tuple[ShardMetadata, ...]:
         """Return the verified shards of this node's ranks."""
-        ranks = [rank for rank in sorted(self.tables) if self._answers_for(rank, checkpoint)]
-        slots = (self.holding(rank, checkpoint) for rank in ranks)
+        ranks = [rank for rank in sorted(self.tables) if self._is_responsible_for(rank, checkpoint)]
+        slots = (self.find_slot(rank, checkpoint) for rank in ranks)
         return tuple(slot.shard for slot in slots if slot is not None and slot.shard is not None)
 
-    def _fail_copies(self, rank: int, reason: str, out: Out, pause: float = 0.0) -> None:
+    def _fail_replication(self, rank: int, reason: str, out: EffectsBuilder, pause: float = 0.0) -> None:
         self._replication.failure = (rank, reason, pause)
-        self._owe_copies(out)
+        self._send_replication_results(out)
 
-    def _owe_copies(self, out: Out) -> None:
+    def _send_replication_results(self, out: EffectsBuilder) -> None:
         """Send the replication results that are unacknowledged."""
-        if self._online and self.token is not None:
+        if self._is_online and self.token is not None:
             self._send_all(self._replication.unacked(self.token), out)
 
     # ------------------------------------------------------------ durable tier
 
-    def persisted(self, rank: int, checkpoint: CheckpointId, place: Record) -> Ready[NodeInstruction]:
+    def persisted(self, rank: int, checkpoint: CheckpointId, location: Record) -> Effects[NodeCommand]:
         """Report that the durable write of the rank's shard is complete. `location` is the storage layer's record."""
-        out = Out()
+        out = EffectsBuilder()
         shard = self._durable.end_write(rank, checkpoint)
-        if shard is not None and self._wants(checkpoint) and self.token is not None:
+        if shard is not None and self._is_persist_requested(checkpoint) and self.token is not None:
             # Report under the current token: the attempt may have resumed from this shard.
             shard = replace(shard, token=self.token)
-            report = Report(self._store, self.node, self.incarnation, shard, "durable", -1, (), place)
+            report = ShardReport(self._store, self.node, self.incarnation, shard, "durable", -1, (), location)
             self._durable.add_report(report)
-            if self._online:
-                out.announce.append(SendReport(self._fill_report(report)))
-        return self._settle(out)
+            if self._is_online:
+                out.actions.append(SendReport(self._refresh_report(report)))
+        return self._reconcile(out)
 
-    def persist_failed(self, rank: int, checkpoint: CheckpointId, reason: str) -> Ready[NodeInstruction]:
+    def persist_failed(self, rank: int, checkpoint: CheckpointId, reason: str) -> Effects[NodeCommand]:
         """Handle a durable write that failed or was stopped by `CancelPersist`."""
-        out = Out()
-        if self._durable.end_write(rank, checkpoint) is not None and self._wants(checkpoint):
+        out = EffectsBuilder()
+        if self._durable.end_write(rank, checkpoint) is not None and self._is_persist_requested(checkpoint):
             self._fail_durable(rank, checkpoint.step, reason, out)
-        return self._settle(out)
+        return self._reconcile(out)
 
-    def _take_persist(self, view: JobView, out: Out) -> None:
-        self._durable.apply_view(view, self._answers_for, out)
+    def _update_durable_writes(self, view: JobView, out: EffectsBuilder) -> None:
+        self._durable.apply_view(view, self._is_responsible_for, out)
         token, wanted = view.token, set(view.persist)
         if token is None:
             return
-        for rank, trainer in self._clients.items():
+        for rank, trainer in self._trainers.items():
             for step in wanted:
                 if trainer.token != token or self._durable.has_result(rank, step):
                     continue
                 # `SlotTable.live_steps` would miss a step that is superseded in memory but still held by its durable
                 # write.
-                checkpoint = view.line[0].at(step)
+                checkpoint = view.lineage[0].checkpoint_at(step)
                 if not any(s.shard is not None and s.shard.checkpoint == checkpoint for s in self._table(rank)):
                     self._fail_durable(rank, step, f"node {self.node} has no verified shard of this step", out)
 
-    def _wants(self, checkpoint: CheckpointId) -> bool:
+    def _is_persist_requested(self, checkpoint: CheckpointId) -> bool:
         return self._view is not None and checkpoint in self._view.persisting
 
-    def _fail_durable(self, rank: int, step: int, reason: str, out: Out) -> None:
+    def _fail_durable(self, rank: int, step: int, reason: str, out: EffectsBuilder) -> None:
         self._durable.add_failure(rank, step, reason)
-        if self._online and self.token is not None:
-            out.announce.append(SendPersistFailed(self.token, step, rank, reason))
+        if self._is_online and self.token is not None:
+            out.actions.append(SendPersistFailed(self.token, step, rank, reason))
 
     # ------------------------------------------------------------ slot allocation
 
     @property
-    def _online(self) -> bool:
-        return self._joined and not self._away
+    def _is_online(self) -> bool:
+        return self._joined and not self._unreachable
 
     def _table(self, rank: int) -> SlotTable:
         return self.tables.setdefault(rank, self.table_class(rank))
@@ -1044,7 +1071,7 @@ class NodeJob:
         found = table.slots.get(slot) if table else None
         return found.generation if found else -1
 
-    def _granted(self, rank: int, writer: Writer, slot: int | None, generation: int) -> Slot | None:
+    def _granted_slot(self, rank: int, writer: WriterId, slot: int | None, generation: int) -> Slot | None:
         """Return the slot if it is still granted to this writer under this generation."""
         table = self.tables.get(rank)
         found = table.slots.get(slot) if table is not None and slot is not None else None
@@ -1052,7 +1079,7 @@ class NodeJob:
             return None
         return found if found.generation == generation and found.writer == writer else None
 
-    def _sealed(self, rank: int, slot: int, generation: int) -> Slot | None:
+    def _sealed_slot(self, rank: int, slot: int, generation: int) -> Slot | None:
         table = self.tables.get(rank)
         found = table.slots.get(slot) if table is not None else None
         if found is None or found.state is not SlotState.SEALED:
@@ -1063,54 +1090,59 @@ class NodeJob:
         token = self.token
         return f"job {self.job} is now running as epoch {token.epoch}" if token else f"job {self.job} is not known"
 
-    def _fenced(self, rank: int, writer: Writer, token: Token, out: Out) -> bool:
+    def _reject_if_stale(self, rank: int, writer: WriterId, token: FencingToken, out: EffectsBuilder) -> bool:
         """Return True, and fence or reject the writer, if its token is not the current one."""
         if token == self.token:
             return False
         if token.epoch > self.history.epoch:
-            out.announce.append(Refuse(rank, writer, "token", f"epoch {token.epoch} is not known on node {self.node}"))
+            out.actions.append(
+                RejectMessage(rank, writer, "token", f"epoch {token.epoch} is not known on node {self.node}")
+            )
             return True
-        out.announce.append(FenceWriter(rank, writer, self._fence_reason()))
+        out.actions.append(FenceWriter(rank, writer, self._fence_reason()))
         return True
 
-    def _pass(self, rank: int, token: Token, step: int) -> None:
-        last_step = self._passed[(token, rank)] = max(step, self._passed.get((token, rank), -1))
-        trainer = self._clients.get(rank)
+    def _advance(self, rank: int, token: FencingToken, step: int) -> None:
+        last_step = self._last_steps[(token, rank)] = max(step, self._last_steps.get((token, rank), -1))
+        trainer = self._trainers.get(rank)
         if trainer is not None and trainer.token == token:
-            trainer.passed = last_step
+            trainer.last_step = last_step
 
-    def _standing(self, rank: int, token: Token) -> tuple[int, tuple[int, ...]]:
+    def _rank_progress(self, rank: int, token: FencingToken) -> tuple[int, tuple[int, ...]]:
         """Return the rank's newest sealed or skipped step, and the steps that it holds."""
-        held = self._table(rank).held(token)
-        return max([self._passed.get((token, rank), -1), *held]), held
+        held = self._table(rank).live_steps(token)
+        return max([self._last_steps.get((token, rank), -1), *held]), held
 
-    def _make_verified(self, rank: int, slot: Slot, shard: ShardFacts, out: Out) -> None:
+    def _make_verified(self, rank: int, slot: Slot, shard: ShardMetadata, out: EffectsBuilder) -> None:
         slot.state, slot.shard, slot.writer = SlotState.VERIFIED, shard, None
         out.records.append(slot_record("verified", rank, slot))
 
-    def _settle(self, out: Out) -> Ready[NodeInstruction]:
+    def _reconcile(self, out: EffectsBuilder) -> Effects[NodeCommand]:
         """Free the slots that are no longer needed and grant the next ones."""
         history, view, verified, empty = self.history, self._view, SlotState.VERIFIED, SlotState.FREE
         for rank, table in self.tables.items():
-            rank_is_gone = self._is_beyond(rank) or self._is_elsewhere(rank)
+            rank_is_gone = self._is_outside_world(rank) or self._has_moved(rank)
             for slot in list(table.slots.values()):
                 slot.retired = slot.retired or rank_is_gone
                 if slot.state is verified and slot.shard is not None and view is not None:
-                    if not slot.dead and table.judge(slot.shard, slot, history, view).fate is Fate.FREE:
-                        slot.dead = True
-                    if not self._holds and self._may_go(table, slot, view):
+                    if (
+                        not slot.obsolete
+                        and table.reason_from_view(slot.shard, slot, history, view).fate is Disposition.FREE
+                    ):
+                        slot.obsolete = True
+                    if not self._restore_holds and self._can_free(table, slot, view):
                         self._clear(rank, slot, out)
                 if slot.retired and slot.state is empty:
                     table.remove(slot.index)
-                    out.announce.append(RemoveSlot(rank, slot.index))
-            if rank_is_gone and not table.slots and not table.gone:
-                table.gone = True
-                out.announce.append(RemoveRank(rank))
-        for rank, trainer in self._clients.items():
-            self._offer(rank, trainer, out)
-        return out.ready()
+                    out.actions.append(RemoveSlot(rank, slot.index))
+            if rank_is_gone and not table.slots and not table.rank_removed:
+                table.rank_removed = True
+                out.actions.append(RemoveRank(rank))
+        for rank, trainer in self._trainers.items():
+            self._grant_next(rank, trainer, out)
+        return out.build()
 
-    def _is_beyond(self, rank: int) -> bool:
+    def _is_outside_world(self, rank: int) -> bool:
         """Return True if the rank no longer exists because the world size shrank.
 
         Its slots are no longer granted, and are removed once their contents are not needed.
@@ -1121,85 +1153,87 @@ class NodeJob:
             and view is not None
             and view.token == head.token
             and rank >= head.world
-            and rank not in self._clients
+            and rank not in self._trainers
         )
 
-    def _is_elsewhere(self, rank: int) -> bool:
+    def _has_moved(self, rank: int) -> bool:
         """Return True if the rank now runs on another node: this attempt has committed a step, but has no slot here.
 
         A local trainer that has not yet reconnected to a restarted daemon does have such a slot.
         """
         view, token = self._view, self.token
-        if view is None or view.token != token or view.committed is None or rank in self._clients:
+        if view is None or view.token != token or view.committed is None or rank in self._trainers:
             return False
         return view.committed.epoch == self.history.epoch and not any(
             (slot.token if slot.shard is None else slot.shard.token) == token for slot in self.tables[rank]
         )
 
-    def _may_go(self, table: SlotTable, slot: Slot, view: JobView) -> bool:
+    def _can_free(self, table: SlotTable, slot: Slot, view: JobView) -> bool:
         """Return True if a verified slot can be freed.
 
         Abandoned contents are normally kept until the slot is needed, but not in a retired slot: the new layout needs
         its memory.
         """
         reason = table.reason(slot, self.history, view)
-        return (slot.dead and reason.fate is Fate.FREE) or (slot.retired and reason is Reason.LEFT)
+        return (slot.obsolete and reason.fate is Disposition.FREE) or (
+            slot.retired and reason is DispositionReason.LEFT
+        )
 
-    def _offer(self, rank: int, client: Client, out: Out) -> None:
+    def _grant_next(self, rank: int, trainer: RegisteredTrainer, out: EffectsBuilder) -> None:
         """Grant the trainer its next slot.
 
         While another slot is being filled, grant only one that is free or kept only for auxiliary-state replicas,
         because
         overwriting any other slot would cost a snapshot.
         """
-        if client.finished or client.token != self.token or (self._view is not None and self._view.finished):
+        if trainer.finished or trainer.token != self.token or (self._view is not None and self._view.finished):
             return
         table = self._table(rank)
-        granted = [s for s in table if s.state is SlotState.FILLING and s.writer == client.writer]
+        granted = [s for s in table if s.state is SlotState.FILLING and s.writer == trainer.writer]
         if any(slot.step is None for slot in granted):
             return
         slot = self._choose(table)
-        spare = (Reason.EMPTY, Reason.LIGHT)
+        spare = (DispositionReason.EMPTY, DispositionReason.LIGHT)
         if slot is not None and granted and table.reason(slot, self.history, self._view) not in spare:
             return
         if slot is not None:
-            self._grant(rank, slot, client.writer, client.token, out)
-            out.announce.append(GrantSlot(rank, client.writer, client.token, slot.index, slot.generation))
-            client.refused = ""
+            self._grant(rank, slot, trainer.writer, trainer.token, out)
+            out.actions.append(GrantSlot(rank, trainer.writer, trainer.token, slot.index, slot.generation))
+            trainer.refusal_reason = ""
         elif not granted:
-            reason = self._why_none(rank)
-            if reason != client.refused:
-                client.refused = reason
-                out.announce.append(RefuseGrant(rank, client.writer, client.token, reason))
+            reason = self._explain_no_slot(rank)
+            if reason != trainer.refusal_reason:
+                trainer.refusal_reason = reason
+                out.actions.append(RefuseGrant(rank, trainer.writer, trainer.token, reason))
 
     def _choose(self, table: SlotTable, fitting: Collection[int] | None = None) -> Slot | None:
         slot = table.choose(self.history, self._view, fitting)
-        return None if slot is not None and self._holds and slot.state is not SlotState.FREE else slot
+        return None if slot is not None and self._restore_holds and slot.state is not SlotState.FREE else slot
 
-    def _why_none(self, rank: int) -> str:
+    def _explain_no_slot(self, rank: int) -> str:
         table = self._table(rank)
         usable = [slot for slot in table if not slot.retired]
         if not usable:
             return f"rank {rank} has no slots on node {self.node}"
-        reasons = [f"slot {slot.index}: {table.why(slot, self.history, self._view)}" for slot in usable]
-        prefix = "the coordinator is unreachable; " if not self._online else ""
-        prefix += "a restore is being planned; " if self._holds else ""
+        reasons = [f"slot {slot.index}: {table.describe_slot(slot, self.history, self._view)}" for slot in usable]
+        prefix = "the coordinator is unreachable; " if not self._is_online else ""
+        prefix += "a restore is being planned; " if self._restore_holds else ""
         return f"{prefix}no slot of rank {rank} is free: {'; '.join(reasons)}"
 
-    def _grant(self, rank: int, slot: Slot, writer: Writer, token: Token, out: Out) -> None:
+    def _grant(self, rank: int, slot: Slot, writer: WriterId, token: FencingToken, out: EffectsBuilder) -> None:
         if slot.state is not SlotState.FREE:
             self._clear(rank, slot, out)
         slot.generation += 1
         slot.state, slot.writer, slot.token = SlotState.FILLING, writer, token
         out.records.append(slot_record("grant", rank, slot))
 
-    def _drop_unused(self, rank: int, table: SlotTable, writer: Writer, out: Out) -> None:
+    def _drop_unused(self, rank: int, table: SlotTable, writer: WriterId, out: EffectsBuilder) -> None:
         """Free the writer's grants in retired slots. A trainer that changes its layout is not filling any slot."""
         for slot in table:
             if slot.writer == writer and slot.state is SlotState.FILLING and slot.retired:
                 self._clear(rank, slot, out)
 
-    def _clear(self, rank: int, slot: Slot, out: Out) -> None:
+    def _clear(self, rank: int, slot: Slot, out: EffectsBuilder) -> None:
         slot.clear()
         out.records.append(slot_record("free", rank, slot))
-        out.announce.append(FreeSlot(rank, slot.index, slot.generation))
+        out.actions.append(FreeSlot(rank, slot.index, slot.generation))

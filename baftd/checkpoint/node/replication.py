@@ -14,18 +14,18 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 
 from baftd.checkpoint.model.history import History
-from baftd.checkpoint.model.ids import CheckpointId, Copied, Token
-from baftd.checkpoint.model.metadata import JobView, Record, Report, ShardFacts, copied_entry
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken, ReplicatedCheckpoint
+from baftd.checkpoint.model.metadata import JobView, Record, ShardMetadata, ShardReport, replicated_journal_entry
 from baftd.checkpoint.node.commands import (
-    Out,
-    SendCopyFailed,
-    StartCopies,
+    EffectsBuilder,
+    SendReplicationFailed,
+    StartReplication,
 )
 from baftd.checkpoint.node.slots import SlotTable
 
 __all__ = ["NodeReplication"]
 
-_ShardLookup = Callable[[CheckpointId], tuple[ShardFacts, ...]]
+_ShardLookup = Callable[[CheckpointId], tuple[ShardMetadata, ...]]
 """Returns the verified shards of a checkpoint that this node is responsible for."""
 
 
@@ -39,22 +39,22 @@ class NodeReplication:
         """The checkpoint that is being replicated."""
         self.failure: tuple[int, str, float] | None = None
         """(rank, reason, seconds to back off) if `in_progress` could not be replicated."""
-        self.latest: Copied | None = None
+        self.latest: ReplicatedCheckpoint | None = None
         """The last checkpoint known to be replicated. It may have been abandoned since."""
-        self._reports: dict[int, Report] = {}
+        self._reports: dict[int, ShardReport] = {}
         self._acked: set[int] = set()
-        self._aux_interval: dict[Token | None, int] | None = None
+        self._aux_interval: dict[FencingToken | None, int] | None = None
         """Per attempt, replicate the auxiliary state of one in N snapshots (1 in later attempts). None disables it."""
-        self._aux_steps: tuple[tuple[Token, CheckpointId], ...] = ()
+        self._aux_steps: tuple[tuple[FencingToken, CheckpointId], ...] = ()
         """The last two (attempt, checkpoint) pairs selected for auxiliary-state replication, newest first."""
 
     def record(self) -> Record:
         """Return the journal record of `latest`. A wiped coordinator relearns it from the nodes."""
-        return copied_entry(self.latest)
+        return replicated_journal_entry(self.latest)
 
-    def learn(self, replicated: Copied | None, out: Out) -> bool:
+    def learn(self, replicated: ReplicatedCheckpoint | None, out: EffectsBuilder) -> bool:
         """Record a replicated checkpoint. Return True if it is newer than `latest`."""
-        if replicated is None or not replicated.is_news_to(self.latest):
+        if replicated is None or not replicated.is_newer_than(self.latest):
             return False
         self.latest = replicated
         out.records.append(self.record())
@@ -62,8 +62,8 @@ class NodeReplication:
 
     def merge_into(self, view: JobView) -> JobView:
         """Put `latest` into a view, so that a wiped coordinator that knows less does not cause it to be freed."""
-        replicated = self._history.valid_copied(self.latest)
-        return view if view.copied == replicated else replace(view, copied=replicated)
+        replicated = self._history.valid_replicated(self.latest)
+        return view if view.replicated == replicated else replace(view, replicated=replicated)
 
     def mark_in_doubt(self, previous: JobView | None, view: JobView) -> None:
         """Keep the step that was being replicated when the coordinator was replaced.
@@ -73,23 +73,23 @@ class NodeReplication:
         """
         replaced = previous is not None and view.store != previous.store
         for table in self._tables.values() if replaced or view.committed is not None else ():
-            for slot in table.contents():
+            for slot in table.verified_slots():
                 in_progress = replaced and slot.shard is not None and slot.shard.checkpoint == self.in_progress
-                slot.doubted = view.committed is None and (slot.doubted or in_progress)
+                slot.in_doubt = view.committed is None and (slot.in_doubt or in_progress)
 
-    def apply_view(self, view: JobView, local_shards: _ShardLookup, out: Out) -> None:
+    def apply_view(self, view: JobView, local_shards: _ShardLookup, out: EffectsBuilder) -> None:
         """Start or stop replication as the coordinator's view requests."""
-        wanted = view.copying
+        wanted = view.replicating
         if wanted != self.in_progress and view.token is not None:
             self.in_progress, self.failure = wanted, None
             self._reports.clear()
             self._acked.clear()
             shards = local_shards(wanted) if wanted is not None else ()
-            out.announce.append(StartCopies(view.token, wanted if shards else None, shards, self.latest))
+            out.actions.append(StartReplication(view.token, wanted if shards else None, shards, self.latest))
 
     # ------------------------------------------------------------ reports
 
-    def add_report(self, report: Report) -> None:
+    def add_report(self, report: ShardReport) -> None:
         """Keep a rank's success report until the coordinator acknowledges it."""
         self._reports[report.shard.rank] = report
         self._acked.discard(report.shard.rank)
@@ -103,13 +103,13 @@ class NodeReplication:
         """Mark all reports for resending."""
         self._acked.clear()
 
-    def unacked(self, token: Token) -> Iterator[Report | SendCopyFailed]:
+    def unacked(self, token: FencingToken) -> Iterator[ShardReport | SendReplicationFailed]:
         """Yield the reports and the failure that the coordinator has not acknowledged."""
         if self.in_progress is None:
             return
         yield from (report for rank, report in self._reports.items() if rank not in self._acked)
         if self.failure is not None:
-            yield SendCopyFailed(token, self.in_progress.step, *self.failure)
+            yield SendReplicationFailed(token, self.in_progress.step, *self.failure)
 
     # ------------------------------------------------------------ auxiliary state
 
@@ -120,7 +120,7 @@ class NodeReplication:
             self._aux_steps = ()
             self._mark_aux_slots()
 
-    def replicate_aux_state(self, view: JobView, local_shards: _ShardLookup, out: Out) -> None:
+    def replicate_aux_state(self, view: JobView, local_shards: _ShardLookup, out: EffectsBuilder) -> None:
         """Start replicating the auxiliary state of the newest committed step if it is due."""
         newest, token = view.committed, view.token
         if self._aux_interval is None or newest is None or token is None or (token, newest) in self._aux_steps:
@@ -131,10 +131,10 @@ class NodeReplication:
         self._aux_steps = ((token, newest), *self._aux_steps[:1])
         self._mark_aux_slots()
         if shards := local_shards(newest):
-            out.announce.append(StartCopies(token, newest, shards, light=True))
+            out.actions.append(StartReplication(token, newest, shards, aux_only=True))
 
     def _mark_aux_slots(self) -> None:
         wanted = {checkpoint for _, checkpoint in self._aux_steps}
         for table in self._tables.values():
-            for slot in table.contents():
-                slot.light = slot.shard is not None and slot.shard.checkpoint in wanted
+            for slot in table.verified_slots():
+                slot.backs_aux_replicas = slot.shard is not None and slot.shard.checkpoint in wanted

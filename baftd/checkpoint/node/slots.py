@@ -19,36 +19,36 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import Protocol
 
-from baftd.checkpoint.model.ids import Token
-from baftd.checkpoint.model.metadata import JobView, Record, ShardFacts, Writer, token_from, token_record
+from baftd.checkpoint.model.ids import FencingToken
+from baftd.checkpoint.model.metadata import JobView, Record, ShardMetadata, WriterId, token_from_record, token_record
 from baftd.checkpoint.model.slot_state import SlotState
 from baftd.errors import FormatError
 
 __all__ = [
     "DAEMON",
-    "Fate",
-    "HeaderFacts",
-    "Reason",
+    "Disposition",
+    "DispositionReason",
     "Slot",
+    "SlotHeaderInfo",
     "SlotTable",
     "rebuild_table",
     "slot_record",
     "table_records",
 ]
 
-DAEMON = Writer(0, 0)
+DAEMON = WriterId(0, 0)
 """The writer of a slot that the daemon fills itself, when it fetches a shard for a restore."""
 
 
 @dataclass(frozen=True)
-class HeaderFacts:
+class SlotHeaderInfo:
     """The contents of a slot header as read by the daemon. `shard` and `writer` are set unless the slot is FREE."""
 
     state: SlotState
     generation: int
-    shard: ShardFacts | None = None
-    writer: Writer | None = None
-    marked: bool = False
+    shard: ShardMetadata | None = None
+    writer: WriterId | None = None
+    has_boundary_digest: bool = False
     """The slot is FILLING and holds all data that is unique to its rank. See `baftd.checkpoint.recovery.salvage`."""
     copied: int = 0
     """Bytes of stable tensors that are also present: their copy had finished, and nothing can have modified them
@@ -56,7 +56,7 @@ class HeaderFacts:
     """
 
 
-class Fate(Enum):
+class Disposition(Enum):
     """What may be done with a slot's contents."""
 
     KEEP = "keep"
@@ -67,44 +67,44 @@ class Fate(Enum):
     """The contents are no longer needed."""
 
 
-class Reason(Enum):
+class DispositionReason(Enum):
     """The reason for a slot's disposition, with a description for logs and status output."""
 
-    EMPTY = Fate.FREE, "free"
-    GRANTED = Fate.KEEP, "granted"
-    DIGESTING = Fate.KEEP, "being verified"
-    PERSIST = Fate.KEEP, "pinned (persist)"
-    SEND = Fate.KEEP, "pinned (send)"
-    RESTORE = Fate.KEEP, "pinned (restore)"
-    COMMITTED = Fate.KEEP, "newest committed"
-    LAST_FINITE = Fate.KEEP, "the last finite checkpoint"
-    COPYING = Fate.KEEP, "being replicated"
-    COPIED = Fate.KEEP, "newest replicated"
-    UNHEARD = Fate.KEEP, "waiting for the coordinator"
-    AHEAD = Fate.KEEP, "from an epoch that the coordinator does not know yet"
-    WAITING = Fate.KEEP, "waiting for the other ranks"
-    UNREPORTED = Fate.ROTATE, "not reported yet"
-    LEFT = Fate.ROTATE, "abandoned"
-    UNDO = Fate.ROTATE, "abandoned, kept so that the rollback can be undone"
-    PREEMPTIBLE = Fate.ROTATE, "superseded, still read by a background transfer"
-    LIGHT = Fate.ROTATE, "needed by auxiliary-state replicas"
-    ABANDONED = Fate.FREE, "abandoned"
-    QUARANTINED = Fate.FREE, "quarantined"
-    SUPERSEDED = Fate.FREE, "a newer step is committed"
-    DEAD = Fate.FREE, "aborted: a rank has no snapshot of this step"
+    EMPTY = Disposition.FREE, "free"
+    GRANTED = Disposition.KEEP, "granted"
+    DIGESTING = Disposition.KEEP, "being verified"
+    PERSIST = Disposition.KEEP, "pinned (persist)"
+    SEND = Disposition.KEEP, "pinned (send)"
+    RESTORE = Disposition.KEEP, "pinned (restore)"
+    COMMITTED = Disposition.KEEP, "newest committed"
+    LAST_FINITE = Disposition.KEEP, "the last finite checkpoint"
+    COPYING = Disposition.KEEP, "being replicated"
+    COPIED = Disposition.KEEP, "newest replicated"
+    UNHEARD = Disposition.KEEP, "waiting for the coordinator"
+    AHEAD = Disposition.KEEP, "from an epoch that the coordinator does not know yet"
+    WAITING = Disposition.KEEP, "waiting for the other ranks"
+    UNREPORTED = Disposition.ROTATE, "not reported yet"
+    LEFT = Disposition.ROTATE, "abandoned"
+    UNDO = Disposition.ROTATE, "abandoned, kept so that the rollback can be undone"
+    PREEMPTIBLE = Disposition.ROTATE, "superseded, still read by a background transfer"
+    LIGHT = Disposition.ROTATE, "needed by auxiliary-state replicas"
+    ABANDONED = Disposition.FREE, "abandoned"
+    QUARANTINED = Disposition.FREE, "quarantined"
+    SUPERSEDED = Disposition.FREE, "a newer step is committed"
+    DEAD = Disposition.FREE, "aborted: a rank has no snapshot of this step"
 
-    def __init__(self, fate: Fate, words: str) -> None:
-        self.fate = fate
-        self.words = words
+    def __init__(self, disposition: Disposition, description: str) -> None:
+        self.fate = disposition
+        self.words = description
 
 
-class Line(Protocol):
+class Lineage(Protocol):
     """The part of `History` that is needed to determine a slot's disposition."""
 
     @property
     def epoch(self) -> int: ...
 
-    def on_line(self, token: Token, step: int) -> bool: ...
+    def in_lineage(self, token: FencingToken, step: int) -> bool: ...
 
 
 @dataclass
@@ -114,15 +114,15 @@ class Slot:
     index: int
     generation: int = 0
     state: SlotState = SlotState.FREE
-    writer: Writer | None = None
-    token: Token | None = None
+    writer: WriterId | None = None
+    token: FencingToken | None = None
     step: int | None = None
-    shard: ShardFacts | None = None
+    shard: ShardMetadata | None = None
     reported: bool = False
     """A memory report has been sent, so the coordinator may know about these contents."""
-    answered: bool = False
+    acked: bool = False
     """The coordinator has acknowledged that report."""
-    dead: bool = False
+    obsolete: bool = False
     """The coordinator has declared the step aborted or superseded. This is final, even while the slot is held."""
     persisting: bool = False
     """A durable write is reading the slot."""
@@ -132,24 +132,26 @@ class Slot:
     """How many of those transfers may be interrupted when training needs the slot."""
     undo: bool = False
     """The slot holds the checkpoint that was the newest when a rollback abandoned it."""
-    doubted: bool = False
+    in_doubt: bool = False
     """The step was being replicated when the coordinator was lost, so other nodes may consider it the newest
     replicated.
     """
-    light: bool = False
+    backs_aux_replicas: bool = False
     """Other nodes hold or are receiving this step's auxiliary state. Those replicas rely on the tensors in this
     slot.
     """
     retired: bool = False
     """The slot belongs to an older layout. It is no longer granted, and is removed once it is free."""
-    left_by: Writer | None = None
+    dead_writer: WriterId | None = None
     """The process that died while filling the slot, if the daemon is salvaging it."""
 
     def clear(self) -> None:
         """Reset the grant and the contents, but keep the generation."""
         self.state, self.writer, self.token, self.step, self.shard = SlotState.FREE, None, None, None, None
-        self.left_by = None
-        self.reported = self.answered = self.dead = self.persisting = self.doubted = self.light = self.undo = False
+        self.dead_writer = None
+        self.reported = self.acked = self.obsolete = self.persisting = self.in_doubt = self.backs_aux_replicas = (
+            self.undo
+        ) = False
         self.sending = self.preemptible = 0
 
 
@@ -163,7 +165,7 @@ class SlotTable:
     """The generations of removed slots. A recreated slot continues from there, so that late messages cannot match
     it.
     """
-    gone: bool = False
+    rank_removed: bool = False
     """The rank does not run here in the current attempt, its slots are removed, and the daemon has been notified."""
 
     def __iter__(self) -> Iterator[Slot]:
@@ -171,12 +173,12 @@ class SlotTable:
 
     # ------------------------------------------------------------ layout
 
-    def lay(self, indices: Iterable[int]) -> list[Slot]:
+    def set_active(self, indices: Iterable[int]) -> list[Slot]:
         """Make `indices` the active slots, creating missing ones and retiring the rest. Return the newly retired
         slots.
         """
         wanted = set(indices)
-        self.gone = False
+        self.rank_removed = False
         for index in sorted(wanted - set(self.slots)):
             self.slots[index] = Slot(index, self.removed.pop(index, 0))
         retired = []
@@ -194,19 +196,21 @@ class SlotTable:
 
     # ------------------------------------------------------------ queries
 
-    def filling(self, writer: Writer) -> Slot | None:
+    def filling(self, writer: WriterId) -> Slot | None:
         """Return the slot that is granted to this writer, if any."""
         return next((s for s in self if s.state is SlotState.FILLING and s.writer == writer), None)
 
-    def content(self, token: Token, step: int) -> Slot | None:
+    def find(self, token: FencingToken, step: int) -> Slot | None:
         """Return the verified slot that holds `step` of the attempt `token`, if any."""
-        return next((s for s in self.contents() if s.shard and s.shard.token == token and s.shard.step == step), None)
+        return next(
+            (s for s in self.verified_slots() if s.shard and s.shard.token == token and s.shard.step == step), None
+        )
 
-    def contents(self) -> Iterator[Slot]:
+    def verified_slots(self) -> Iterator[Slot]:
         """Iterate over the verified slots."""
         return (s for s in self if s.state is SlotState.VERIFIED and s.shard is not None)
 
-    def held(self, token: Token) -> tuple[int, ...]:
+    def live_steps(self, token: FencingToken) -> tuple[int, ...]:
         """Return the sealed or verified steps of the attempt `token` that can still be committed.
 
         Aborted and superseded steps are excluded, even if a hold keeps them in memory for a while.
@@ -214,86 +218,89 @@ class SlotTable:
         steps = [
             slot.shard.step
             for slot in self.slots.values()
-            if slot.shard is not None and not slot.dead and slot.state >= SlotState.SEALED and slot.shard.token == token
+            if slot.shard is not None
+            and not slot.obsolete
+            and slot.state >= SlotState.SEALED
+            and slot.shard.token == token
         ]
         return tuple(sorted(steps))
 
     # ------------------------------------------------------------ disposition
 
-    def judge(self, shard: ShardFacts, slot: Slot, line: Line, view: JobView) -> Reason:
+    def reason_from_view(self, shard: ShardMetadata, slot: Slot, lineage: Lineage, view: JobView) -> DispositionReason:
         """Classify a verified shard according to the coordinator's view, ignoring local holds."""
-        in_lineage = line.on_line(shard.token, shard.step)
+        in_lineage = lineage.in_lineage(shard.token, shard.step)
         checkpoint = shard.checkpoint
         if in_lineage:
             if checkpoint == view.restored:
-                return Reason.RESTORE
+                return DispositionReason.RESTORE
             if checkpoint == view.committed:
-                return Reason.COMMITTED
+                return DispositionReason.COMMITTED
             if checkpoint == view.last_finite:
-                return Reason.LAST_FINITE
+                return DispositionReason.LAST_FINITE
         if checkpoint in view.quarantined:
-            return Reason.QUARANTINED
+            return DispositionReason.QUARANTINED
         if not in_lineage:
-            if shard.token.epoch > line.epoch:
-                return Reason.AHEAD
-            if view.begun:
-                return Reason.ABANDONED
-            return Reason.UNDO if slot.undo else Reason.LEFT
+            if shard.token.epoch > lineage.epoch:
+                return DispositionReason.AHEAD
+            if view.has_own_commit:
+                return DispositionReason.ABANDONED
+            return DispositionReason.UNDO if slot.undo else DispositionReason.LEFT
         if view.committed is not None and shard.step < view.committed.step:
-            return Reason.SUPERSEDED
+            return DispositionReason.SUPERSEDED
         if shard.token == view.token:
-            if slot.dead or shard.step in view.dead:
-                return Reason.DEAD
+            if slot.obsolete or shard.step in view.aborted:
+                return DispositionReason.DEAD
             if not slot.reported:
-                return Reason.UNREPORTED
-        return Reason.WAITING
+                return DispositionReason.UNREPORTED
+        return DispositionReason.WAITING
 
-    def reason(self, slot: Slot, line: Line, view: JobView | None) -> Reason:
+    def reason(self, slot: Slot, lineage: Lineage, view: JobView | None) -> DispositionReason:
         """Return why the slot must be kept or may be reused. `view` is None before the first coordinator view."""
         state, shard = slot.state, slot.shard
         if state is SlotState.FREE:
-            return Reason.EMPTY
+            return DispositionReason.EMPTY
         if state is SlotState.FILLING:
-            return Reason.GRANTED
+            return DispositionReason.GRANTED
         if state is SlotState.SEALED or shard is None:
-            return Reason.DIGESTING
+            return DispositionReason.DIGESTING
         if slot.persisting:
-            return Reason.PERSIST
+            return DispositionReason.PERSIST
         if slot.sending > slot.preemptible:
-            return Reason.SEND
+            return DispositionReason.SEND
         if view is None:
-            return Reason.UNHEARD
-        reason = self.judge(shard, slot, line, view)
-        if reason.fate is not Fate.KEEP and shard.checkpoint in view.persisting:
-            return Reason.PERSIST
+            return DispositionReason.UNHEARD
+        reason = self.reason_from_view(shard, slot, lineage, view)
+        if reason.fate is not Disposition.KEEP and shard.checkpoint in view.persisting:
+            return DispositionReason.PERSIST
         # A new coordinator knows of no newer commit, so it reports a superseded slot as aborted.
-        if reason in (Reason.SUPERSEDED, Reason.DEAD):
+        if reason in (DispositionReason.SUPERSEDED, DispositionReason.DEAD):
             if shard.checkpoint == view.peer:
-                return Reason.COPIED
-            if slot.doubted or shard.checkpoint == view.copying:
-                return Reason.COPYING
+                return DispositionReason.COPIED
+            if slot.in_doubt or shard.checkpoint == view.replicating:
+                return DispositionReason.COPYING
             if slot.sending:
-                return Reason.PREEMPTIBLE
-            if slot.light and not slot.retired and reason is Reason.SUPERSEDED:
-                return Reason.LIGHT
-        return Reason.SEND if slot.sending else reason
+                return DispositionReason.PREEMPTIBLE
+            if slot.backs_aux_replicas and not slot.retired and reason is DispositionReason.SUPERSEDED:
+                return DispositionReason.LIGHT
+        return DispositionReason.SEND if slot.sending else reason
 
-    def fate(self, slot: Slot, line: Line, view: JobView | None) -> Fate:
+    def disposition(self, slot: Slot, lineage: Lineage, view: JobView | None) -> Disposition:
         """Return what may be done with the slot."""
-        return self.reason(slot, line, view).fate
+        return self.reason(slot, lineage, view).fate
 
-    def why(self, slot: Slot, line: Line, view: JobView | None) -> str:
+    def describe_slot(self, slot: Slot, lineage: Lineage, view: JobView | None) -> str:
         """Describe the slot's contents and the reason why they are kept."""
-        reason = self.reason(slot, line, view)
-        if reason is Reason.EMPTY:
+        reason = self.reason(slot, lineage, view)
+        if reason is DispositionReason.EMPTY:
             return reason.words
-        if reason is Reason.GRANTED:
+        if reason is DispositionReason.GRANTED:
             return f"granted to {slot.writer} for {'its next step' if slot.step is None else f'step {slot.step}'}"
         if slot.shard is None:
             return reason.words
         return f"step {slot.shard.step} of epoch {slot.shard.token.epoch}: {reason.words}"
 
-    def choose(self, line: Line, view: JobView | None, fitting: Collection[int] | None = None) -> Slot | None:
+    def choose(self, lineage: Lineage, view: JobView | None, fitting: Collection[int] | None = None) -> Slot | None:
         """Return the slot to grant next, or None: a free slot, else abandoned contents, else the oldest unreported
         step.
 
@@ -305,27 +312,38 @@ class SlotTable:
         free = [s for s in usable if s.state is SlotState.FREE]
         if free:
             return min(free, key=lambda s: (s.generation, s.index))
-        reusable = [s for s in usable if self.fate(s, line, view) is not Fate.KEEP and not self._is_news(s, line, view)]
+        reusable = [
+            s
+            for s in usable
+            if self.disposition(s, lineage, view) is not Disposition.KEEP
+            and not self._is_newest_unreported(s, lineage, view)
+        ]
         if not reusable:
             return None
 
         def order(s: Slot) -> tuple[int, ...]:
             assert s.shard is not None
-            return (line.on_line(s.shard.token, s.shard.step), s.undo, s.sending, s.shard.token.epoch, s.shard.step)
+            return (
+                lineage.in_lineage(s.shard.token, s.shard.step),
+                s.undo,
+                s.sending,
+                s.shard.token.epoch,
+                s.shard.step,
+            )
 
         return min(reusable, key=order)
 
-    def _is_news(self, slot: Slot, line: Line, view: JobView | None) -> bool:
+    def _is_newest_unreported(self, slot: Slot, lineage: Lineage, view: JobView | None) -> bool:
         """Return True if the slot holds the rank's newest step and that step has not been reported."""
         shard = slot.shard
-        if shard is None or self.reason(slot, line, view) is not Reason.UNREPORTED:
+        if shard is None or self.reason(slot, lineage, view) is not DispositionReason.UNREPORTED:
             return False
-        return self.held(shard.token)[-1:] == (shard.step,)
+        return self.live_steps(shard.token)[-1:] == (shard.step,)
 
-    def describe(self, line: Line, view: JobView | None) -> list[str]:
+    def describe(self, lineage: Lineage, view: JobView | None) -> list[str]:
         """Return one line for each slot, for `baftd status`."""
         return [
-            f"slot {slot.index}: {slot.state.name} {self.why(slot, line, view)}"
+            f"slot {slot.index}: {slot.state.name} {self.describe_slot(slot, lineage, view)}"
             for slot in sorted(self, key=lambda s: s.index)
         ]
 
@@ -337,7 +355,7 @@ def slot_record(kind: str, rank: int, slot: Slot) -> Record:
     """Return the journal record of a slot transition. `kind` is "grant", "verified" or "free"."""
     record: Record = {"k": kind, "rank": rank, "slot": slot.index, "gen": slot.generation}
     if kind == "grant":
-        writer = slot.left_by or slot.writer  # A restarted daemon finds this writer dead and restarts the salvage.
+        writer = slot.dead_writer or slot.writer  # A restarted daemon finds this writer dead and restarts the salvage.
         assert writer is not None
         assert slot.token is not None
         record["writer"] = [writer.pid, writer.start]
@@ -360,7 +378,7 @@ def table_records(table: SlotTable) -> list[Record]:
 
 
 def rebuild_table(
-    table: SlotTable, records: Iterable[Record], headers: Mapping[int, HeaderFacts | None]
+    table: SlotTable, records: Iterable[Record], headers: Mapping[int, SlotHeaderInfo | None]
 ) -> list[Record]:
     """Fill an empty table from the journal and from newer information in the slot headers. Return new journal records.
 
@@ -385,9 +403,9 @@ def rebuild_table(
         if index not in known or (header is not None and header.generation > slot.generation):
             slot.clear()
             if header is not None:
-                _trust_header(slot, header)
+                _restore_from_header(slot, header)
         elif slot.state is SlotState.VERIFIED:
-            if header is None or header.generation != slot.generation or not _same(slot, header):
+            if header is None or header.generation != slot.generation or not _matches_header(slot, header):
                 slot.clear()
         elif slot.state is SlotState.FILLING and header is not None and header.generation == slot.generation:
             if header.state in (SlotState.SEALED, SlotState.VERIFIED) and header.shard is not None:
@@ -409,9 +427,13 @@ def _replay(table: SlotTable, record: Record) -> int:
         slot.generation = generation
         if record["k"] == "grant":
             pid, start = record["writer"]
-            slot.state, slot.writer, slot.token = SlotState.FILLING, Writer(pid, start), token_from(record["token"])
+            slot.state, slot.writer, slot.token = (
+                SlotState.FILLING,
+                WriterId(pid, start),
+                token_from_record(record["token"]),
+            )
         elif record["k"] == "verified":
-            slot.shard = ShardFacts.from_record(record["shard"])
+            slot.shard = ShardMetadata.from_record(record["shard"])
             slot.state, slot.step = SlotState.VERIFIED, slot.shard.step
             slot.undo = bool(record.get("undo"))
         return index
@@ -419,7 +441,7 @@ def _replay(table: SlotTable, record: Record) -> int:
         raise FormatError(f"malformed slot record: {error!r}") from error
 
 
-def _trust_header(slot: Slot, header: HeaderFacts) -> None:
+def _restore_from_header(slot: Slot, header: SlotHeaderInfo) -> None:
     slot.generation = header.generation
     if header.state in (SlotState.SEALED, SlotState.VERIFIED) and header.shard is not None:
         slot.state, slot.shard, slot.step = SlotState.SEALED, header.shard, header.shard.step
@@ -428,7 +450,7 @@ def _trust_header(slot: Slot, header: HeaderFacts) -> None:
         slot.step = header.shard.step
 
 
-def _same(slot: Slot, header: HeaderFacts) -> bool:
+def _matches_header(slot: Slot, header: SlotHeaderInfo) -> bool:
     shard = slot.shard
     return (
         shard is not None

@@ -30,43 +30,42 @@ from typing import TYPE_CHECKING, Literal, NamedTuple, TypeAlias
 
 import numpy as np
 
-from baftd.checkpoint.planning.balance import divide_fairly
-from baftd.checkpoint.sharding.ranges import Box, Cell, flat_boxes, said, volume
+from baftd.checkpoint.planning.balance import balance_loads
+from baftd.checkpoint.sharding.ranges import Box, Cell, flat_boxes, format_box, volume
 from baftd.errors import UsageError
 
 if TYPE_CHECKING:
     from baftd.checkpoint.sharding.layout import Layout
-    from baftd.checkpoint.sharding.tensor_layout import Holding
+    from baftd.checkpoint.sharding.tensor_layout import ShardingSpec
 
 __all__ = [
     "Assignment",
-    "Gap",
-    "Held",
-    "Mode",
-    "Piece",
+    "AssignmentMode",
+    "CellPiece",
+    "CoverageGap",
+    "HeldRanges",
     "ReplicaClass",
-    "Share",
-    "coverage_problem",
-    "divide",
-    "everyone",
+    "SavedRange",
+    "assign_deduplicated",
+    "assign_to_all_holders",
     "first_gap",
-    "written",
+    "header_name_bytes",
 ]
 
-Mode: TypeAlias = Literal["divided", "all"]
+AssignmentMode: TypeAlias = Literal["divided", "all"]
 
 SLACK = 64
 """A rank may exceed its exact quota by 1 / SLACK of its load, so that splits can fall between rows."""
 
 
-class Share(NamedTuple):
+class SavedRange(NamedTuple):
     """A range that a rank saves. `tensor` indexes `Layout.tensors`, and `box` is in global coordinates."""
 
     tensor: int
     box: Box
 
 
-class Piece(NamedTuple):
+class CellPiece(NamedTuple):
     """Elements `[start, stop)`, in row-major order, of a cell with several holders. `cell` indexes the tensor's
     cells.
     """
@@ -91,7 +90,7 @@ class ReplicaClass:
     taken: Mapping[int, int]
 
 
-class Held(NamedTuple):
+class HeldRanges(NamedTuple):
     """Ranges of one or more tensors that each of `ranks` holds.
 
     Attributes:
@@ -106,16 +105,16 @@ class Held(NamedTuple):
     replicated: bool
 
 
-class _Group(NamedTuple):
+class _TensorGroup(NamedTuple):
     """Tensors with the same sharding, as ascending indices into `Layout.tensors`."""
 
-    holding: Holding
+    holding: ShardingSpec
     itemsize: int
     replicated: bool
     tensors: tuple[int, ...]
     name_bytes: int
     """The total size of their names in a shard header."""
-    whole: bool = False
+    unsplit: bool = False
     """True if their cells must not be split."""
 
 
@@ -133,7 +132,7 @@ class Assignment:
     """
 
     layout: Layout
-    mode: Mode
+    mode: AssignmentMode
     capacity: tuple[int, ...] | None
     loads: tuple[int, ...]
     entries: tuple[int, ...]
@@ -141,44 +140,44 @@ class Assignment:
     classes: tuple[ReplicaClass, ...]
     optimum: float
     """The lowest possible peak `fill` among ranks with a window if elements were divisible, or 0 if no rank has one."""
-    _groups: tuple[_Group, ...]
-    _pieces: Mapping[int, tuple[Piece, ...]]
+    _groups: tuple[_TensorGroup, ...]
+    _pieces: Mapping[int, tuple[CellPiece, ...]]
 
-    def of(self, rank: int) -> tuple[Share, ...]:
+    def ranges_of(self, rank: int) -> tuple[SavedRange, ...]:
         """Return the ranges that a rank saves, sorted by tensor and box. The result is not cached."""
-        ranges: list[Share] = []
+        ranges: list[SavedRange] = []
         for index in self._groups_of.get(rank, ()):
             group = self._groups[index]
             if self.mode == "all" or not group.replicated:
                 boxes: Sequence[Box] = group.holding.held[rank]
             else:
                 boxes = self._sole[index].get(rank, ())
-            ranges += [Share(tensor, box) for tensor in group.tensors for box in boxes]
+            ranges += [SavedRange(tensor, box) for tensor in group.tensors for box in boxes]
         for piece in self._pieces.get(rank, ()):
             cell = self.layout.tensors[piece.tensor].cells()[piece.cell]
-            ranges += [Share(piece.tensor, box) for box in _boxes(cell.box, piece.start, piece.stop)]
+            ranges += [SavedRange(piece.tensor, box) for box in _boxes(cell.box, piece.start, piece.stop)]
         return tuple(sorted(ranges))
 
-    def held_by(self, holders: tuple[int, ...]) -> tuple[Share, ...]:
+    def held_by(self, holders: tuple[int, ...]) -> tuple[SavedRange, ...]:
         """Return the ranges of the class with these holders, sorted by tensor and box. The result is not cached."""
-        ranges: list[Share] = []
+        ranges: list[SavedRange] = []
         for group in self._groups:
             boxes: Sequence[Box] = ()
             if group.replicated:
                 boxes = [cell.box for cell in group.holding.cells if cell.holders == holders]
             elif len(holders) == 1:
                 boxes = group.holding.held.get(holders[0], ())
-            ranges += [Share(tensor, box) for tensor in group.tensors for box in boxes]
+            ranges += [SavedRange(tensor, box) for tensor in group.tensors for box in boxes]
         return tuple(sorted(ranges))
 
-    def holdings(self) -> Iterator[Held]:
+    def held_ranges(self) -> Iterator[HeldRanges]:
         """Yield all ranges of the layout, regardless of which rank saves them, in a deterministic order."""
         for group in self._groups:
             pattern = group.holding.pattern
             size = volume(tuple((0, length) for length in pattern.shape))
             for ranks, elements in zip(group.holding.ranks, pattern.elements, strict=True):
                 nbytes = elements * group.itemsize * len(group.tensors)
-                yield Held(ranks, nbytes, elements == size, group.replicated)
+                yield HeldRanges(ranks, nbytes, elements == size, group.replicated)
 
     def bytes_of(self, rank: int) -> int:
         """Return the bytes that a rank saves."""
@@ -206,7 +205,7 @@ class Assignment:
         return max((fill for rank in range(len(self.loads)) if (fill := self.fill(rank)) is not None), default=0.0)
 
     @cached_property
-    def fullest(self) -> int:
+    def most_loaded_rank(self) -> int:
         """The rank with the largest `fill`. A rank with a load but no window comes before all others."""
         ranks = range(len(self.loads))
         return max(ranks, key=lambda rank: (rank in self._no_window, self.fill(rank) or self.loads[rank], -rank))
@@ -253,12 +252,12 @@ class Assignment:
         return [_sole_boxes(group.holding.cells) if group.replicated else {} for group in self._groups]
 
 
-def divide(
+def assign_deduplicated(
     layout: Layout,
     capacity: Mapping[int, int] | None = None,
     *,
-    whole: Collection[int] = (),
-    kept: Collection[int] = (),
+    unsplit: Collection[int] = (),
+    no_dedup: Collection[int] = (),
 ) -> Assignment:
     """Split replicated ranges among their holders so that each byte is saved once.
 
@@ -271,8 +270,8 @@ def divide(
     Raises:
         UsageError: A rank's capacity is missing or negative.
     """
-    capacities = None if capacity is None else _checked(layout.world, capacity)
-    groups = _grouped(layout, frozenset(whole), frozenset(kept))
+    capacities = None if capacity is None else _validate_capacity(layout.world, capacity)
+    groups = _group_tensors(layout, frozenset(unsplit), frozenset(no_dedup))
     loads, entries, names = ([0] * layout.world for _ in range(3))
     members: dict[tuple[int, ...], list[tuple[int, int, int]]] = defaultdict(list)  # holders -> (bytes, group, cell)
     for group_index, group in enumerate(groups):
@@ -294,7 +293,7 @@ def divide(
     sizes = [
         sum(nbytes * len(groups[group_index].tensors) for nbytes, group_index, _ in members[key]) for key in shared
     ]
-    quotas = divide_fairly(list(zip(shared, sizes, strict=True)), dict(enumerate(loads)), weights)
+    quotas = balance_loads(list(zip(shared, sizes, strict=True)), dict(enumerate(loads)), weights)
     quota = list(loads)
     classes_of = [0] * layout.world
     for parts in quotas:
@@ -302,9 +301,9 @@ def divide(
             quota[rank] += part
             classes_of[rank] += 1
     slack = [quota[rank] // (SLACK * max(1, classes_of[rank])) for rank in range(layout.world)]
-    pieces: dict[int, list[Piece]] = defaultdict(list)
+    pieces: dict[int, list[CellPiece]] = defaultdict(list)
     for holders, size, parts in zip(shared, sizes, quotas, strict=True):
-        assigned = _hand_out(members[holders], groups, parts, slack, pieces)
+        assigned = _assign_cells(members[holders], groups, parts, slack, pieces)
         classes.append(ReplicaClass(holders, size, assigned))
         for rank, nbytes in assigned.items():
             loads[rank] += nbytes
@@ -314,7 +313,7 @@ def divide(
             # A piece that begins or ends within a row is several boxes.
             boxes = len(_boxes(tensor.cells()[piece.cell].box, piece.start, piece.stop))
             entries[rank] += boxes
-            names[rank] += boxes * written(tensor.name)
+            names[rank] += boxes * header_name_bytes(tensor.name)
     fills = (quota[rank] / weights[rank] for rank in range(layout.world) if weights[rank])
     return Assignment(
         layout=layout,
@@ -330,10 +329,10 @@ def divide(
     )
 
 
-def everyone(layout: Layout, capacity: Mapping[int, int] | None = None) -> Assignment:
+def assign_to_all_holders(layout: Layout, capacity: Mapping[int, int] | None = None) -> Assignment:
     """Assign every range to all of its holders. `capacity` only affects `Assignment.fill`."""
-    capacities = None if capacity is None else _checked(layout.world, capacity)
-    groups = _grouped(layout)
+    capacities = None if capacity is None else _validate_capacity(layout.world, capacity)
+    groups = _group_tensors(layout)
     loads, entries, names, unique = ([0] * layout.world for _ in range(4))
     sizes: dict[tuple[int, ...], int] = defaultdict(int)
     for group in groups:
@@ -363,25 +362,19 @@ def everyone(layout: Layout, capacity: Mapping[int, int] | None = None) -> Assig
 
 
 @dataclass(frozen=True)
-class Gap:
+class CoverageGap:
     """A range that an assignment does not save exactly once. `rank` is the rank assigned to it, if any."""
 
     tensor: str
     ranges: str
     rank: int | None
-    what: str
+    description: str
 
     def __str__(self) -> str:
-        return f"tensor {self.tensor!r}: {self.what}"
+        return f"tensor {self.tensor!r}: {self.description}"
 
 
-def coverage_problem(layout: Layout, assignment: Assignment) -> str:
-    """Describe the first coverage gap, or return an empty string if there is none."""
-    gap = first_gap(layout, assignment)
-    return "" if gap is None else str(gap)
-
-
-def first_gap(layout: Layout, assignment: Assignment) -> Gap | None:
+def first_gap(layout: Layout, assignment: Assignment) -> CoverageGap | None:
     """Return the first place where an assignment fails to cover a layout, or None.
 
     With deduplication, each element of a replicated tensor must be saved by exactly one rank that holds it. A valid
@@ -413,33 +406,35 @@ def first_gap(layout: Layout, assignment: Assignment) -> Gap | None:
                     return gap
     for (tensor, _), extra in assigned.items():
         rank = extra[0][2]
-        return Gap(layout.tensors[tensor].name, "", rank, f"rank {rank} is assigned a range that is not deduplicated")
+        return CoverageGap(
+            layout.tensors[tensor].name, "", rank, f"rank {rank} is assigned a range that is not deduplicated"
+        )
     return None
 
 
-def _cell_gap(name: str, cell: Cell, size: int, given: list[tuple[int, int, int]]) -> Gap | None:
+def _cell_gap(name: str, cell: Cell, size: int, pieces: list[tuple[int, int, int]]) -> CoverageGap | None:
     """Return the first place where the pieces do not cover a cell exactly once, or None."""
     covered = 0
-    for start, stop, rank in [*sorted(given), (size, size + 1, None)]:
+    for start, stop, rank in [*sorted(pieces), (size, size + 1, None)]:
         if rank is not None and rank not in cell.holders:
-            ranges = said(cell.box)
-            return Gap(name, ranges, rank, f"rank {rank} is assigned part of {ranges}, which it does not hold")
+            ranges = format_box(cell.box)
+            return CoverageGap(name, ranges, rank, f"rank {rank} is assigned part of {ranges}, which it does not hold")
         if rank is not None and not 0 <= start < stop <= size:
-            return Gap(
+            return CoverageGap(
                 name,
-                said(cell.box),
+                format_box(cell.box),
                 rank,
-                f"rank {rank} is assigned the invalid elements {start}:{stop} of {said(cell.box)}",
+                f"rank {rank} is assigned the invalid elements {start}:{stop} of {format_box(cell.box)}",
             )
         if start != covered:
             problem = "is not saved by any rank" if start > covered else "is saved twice"
-            ranges = ", ".join(map(said, _boxes(cell.box, *sorted((start, covered)))))
-            return Gap(name, ranges, rank, f"{ranges} {problem}")
+            ranges = ", ".join(map(format_box, _boxes(cell.box, *sorted((start, covered)))))
+            return CoverageGap(name, ranges, rank, f"{ranges} {problem}")
         covered = stop
     return None
 
 
-def written(name: str) -> int:
+def header_name_bytes(name: str) -> int:
     """Return the bytes that a name takes in a shard's JSON header.
 
     The name appears twice, once within a nested JSON string, and everything except printable ASCII is escaped.
@@ -450,7 +445,7 @@ def written(name: str) -> int:
     return len(once) + len(json.dumps(once)) - 2
 
 
-def _checked(world: int, capacity: Mapping[int, int]) -> tuple[int, ...]:
+def _validate_capacity(world: int, capacity: Mapping[int, int]) -> tuple[int, ...]:
     for rank in range(world):
         if rank not in capacity:
             raise UsageError(f"the capacity of rank {rank} is missing.", hint=f"Give one for each of {world} ranks.")
@@ -462,23 +457,23 @@ def _checked(world: int, capacity: Mapping[int, int]) -> tuple[int, ...]:
     return tuple(capacity[rank] for rank in range(world))
 
 
-def _grouped(
-    layout: Layout, whole: frozenset[int] = frozenset(), kept: frozenset[int] = frozenset()
-) -> tuple[_Group, ...]:
+def _group_tensors(
+    layout: Layout, unsplit: frozenset[int] = frozenset(), no_dedup: frozenset[int] = frozenset()
+) -> tuple[_TensorGroup, ...]:
     """Group the tensors by sharding, itemsize and deduplication options."""
     groups: dict[tuple[int, int, bool, bool], list[int]] = defaultdict(list)
     for holding, indices in layout.by_holding:
         for index in indices:
             tensor = layout.tensors[index]
-            replicated = tensor.replicated and index not in kept
-            groups[id(holding), tensor.itemsize, replicated, index in whole].append(index)
+            replicated = tensor.replicated and index not in no_dedup
+            groups[id(holding), tensor.itemsize, replicated, index in unsplit].append(index)
     return tuple(
-        _Group(
+        _TensorGroup(
             layout.tensors[indices[0]].holding,
             itemsize,
             replicated,
             tuple(indices),
-            sum(written(layout.tensors[index].name) for index in indices),
+            sum(header_name_bytes(layout.tensors[index].name) for index in indices),
             is_unsplit,
         )
         for (_, itemsize, replicated, is_unsplit), indices in groups.items()
@@ -486,7 +481,7 @@ def _grouped(
 
 
 def _add_held(
-    group: _Group, loads: list[int], entries: list[int] | None = None, names: list[int] | None = None
+    group: _TensorGroup, loads: list[int], entries: list[int] | None = None, names: list[int] | None = None
 ) -> None:
     """Add a group that every holder saves in full to the per-rank totals."""
     count = len(group.tensors)
@@ -507,12 +502,12 @@ def _sole_boxes(cells: Sequence[Cell]) -> Mapping[int, list[Box]]:
     return by_rank
 
 
-def _hand_out(
+def _assign_cells(
     members: Sequence[tuple[int, int, int]],
-    groups: Sequence[_Group],
-    goal: Mapping[int, int],
+    groups: Sequence[_TensorGroup],
+    quota: Mapping[int, int],
     slack: Sequence[int],
-    pieces: dict[int, list[Piece]],
+    pieces: dict[int, list[CellPiece]],
 ) -> dict[int, int]:
     """Assign the cells of one class, largest first, each to the rank with the largest remaining quota.
 
@@ -527,7 +522,7 @@ def _hand_out(
     Returns:
         The bytes assigned to each rank.
     """
-    heap = [(-nbytes, rank) for rank, nbytes in goal.items()]
+    heap = [(-nbytes, rank) for rank, nbytes in quota.items()]
     heapq.heapify(heap)
     assigned: dict[int, int] = defaultdict(int)
     ordered = sorted(members, key=lambda member: (-member[0], member[1], member[2]))
@@ -539,10 +534,10 @@ def _hand_out(
             offset = 0
             while offset < size:
                 remaining, rank = -heap[0][0], heap[0][1]
-                if group.whole or (size - offset) * itemsize <= remaining + slack[rank]:
+                if group.unsplit or (size - offset) * itemsize <= remaining + slack[rank]:
                     end = size
                 else:
-                    unit = _unit(box, slack[rank] // itemsize)
+                    unit = _split_unit(box, slack[rank] // itemsize)
                     end = (offset + remaining // itemsize) // unit * unit
                     if end <= offset:
                         end = min(size, offset - offset % unit + unit)
@@ -550,7 +545,7 @@ def _hand_out(
                 if offset and rank_pieces and rank_pieces[-1][:2] == (tensor, index) and rank_pieces[-1].stop == offset:
                     rank_pieces[-1] = rank_pieces[-1]._replace(stop=end)
                 else:
-                    rank_pieces.append(Piece(tensor, index, offset, end))
+                    rank_pieces.append(CellPiece(tensor, index, offset, end))
                 added = (end - offset) * itemsize
                 assigned[rank] += added
                 if added < remaining:
@@ -561,7 +556,7 @@ def _hand_out(
     return dict(sorted(assigned.items()))
 
 
-def _unit(box: Box, most: int) -> int:
+def _split_unit(box: Box, limit: int) -> int:
     """Return the granularity, in elements, at which to split a box.
 
     It is the largest power-of-two number of rows with at most `limit` elements. If one row is too large, rows of the
@@ -571,8 +566,8 @@ def _unit(box: Box, most: int) -> int:
     inner = prod(stop - start for start, stop in box)
     for start, stop in box:
         inner //= stop - start
-        if inner <= most:
-            return int(inner << ((most // inner).bit_length() - 1))
+        if inner <= limit:
+            return int(inner << ((limit // inner).bit_length() - 1))
     return 1
 
 

@@ -21,10 +21,10 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from math import gcd
 
-__all__ = ["divide_fairly", "water_fill"]
+__all__ = ["balance_loads", "water_fill"]
 
 
-def divide_fairly(
+def balance_loads(
     amounts: Sequence[tuple[Sequence[int], int]], load: Mapping[int, int], capacity: Mapping[int, int]
 ) -> list[dict[int, int]]:
     """Return, for each amount, the part that each holder takes.
@@ -52,10 +52,10 @@ def divide_fairly(
                 ((index, holders),) = part.items()
                 result[index] = water_fill(amounts[index][1], holders, base_load, weight)
                 continue
-            problem = _Problem(part, {index: amounts[index][1] for index in part}, base_load, weight)
+            problem = _FlowProblem(part, {index: amounts[index][1] for index in part}, base_load, weight)
             overloaded = problem.solve()
             if overloaded is None:
-                for index, parts in problem.taken().items():
+                for index, parts in problem.solution().items():
                     result[index] = parts
                 continue
             high_amounts, high_holders = overloaded
@@ -89,7 +89,7 @@ def water_fill(
         holder: (numerator * capacity[holder] - load.get(holder, 0) * denominator, denominator)
         for holder in sorted(recipients)
     }
-    return _whole(amount, exact)
+    return _round_to_integers(amount, exact)
 
 
 class _Ratio:
@@ -109,7 +109,7 @@ class _Ratio:
     __hash__ = None  # type: ignore[assignment]
 
 
-def _whole(amount: int, exact: Mapping[int, tuple[int, int]]) -> dict[int, int]:
+def _round_to_integers(amount: int, exact: Mapping[int, tuple[int, int]]) -> dict[int, int]:
     """Round fractions to integers that sum to `amount`, by the largest-remainder method."""
     parts = {holder: numerator // denominator for holder, (numerator, denominator) in exact.items()}
     shortfall = amount - sum(parts.values())
@@ -145,7 +145,7 @@ def _components(members: Mapping[int, tuple[int, ...]], within: frozenset[int]) 
     return list(groups.values())
 
 
-class _Problem:
+class _FlowProblem:
     """Amounts connected by shared holders. Holders with equal amounts, capacity and load are merged into one node."""
 
     def __init__(
@@ -188,14 +188,14 @@ class _Problem:
         self._scale = denominator
         spare = [c * numerator - base * denominator for c, base in zip(self._capacity, self._load, strict=True)]
         remaining = [size * denominator for size in self._sizes]
-        _saturate(self._holders, self._holds, remaining, spare, self._flow)
-        amounts, nodes = _reachable(self._holders, self._holds, remaining, spare, self._flow)
+        _max_flow(self._holders, self._holds, remaining, spare, self._flow)
+        amounts, nodes = _min_cut(self._holders, self._holds, remaining, spare, self._flow)
         if not nodes:
             return None
         holders = frozenset(holder for node in nodes for holder in self._groups[node])
         return {self._numbers[index] for index in amounts}, holders
 
-    def taken(self) -> dict[int, dict[int, int]]:
+    def solution(self) -> dict[int, dict[int, int]]:
         """Return the part of each amount that each holder takes."""
         result = {}
         for index, number in enumerate(self._numbers):
@@ -205,15 +205,15 @@ class _Problem:
                 if flow
                 for holder in self._groups[node]
             }
-            result[number] = _whole(self._sizes[index], exact)
+            result[number] = _round_to_integers(self._sizes[index], exact)
         return result
 
 
-def _saturate(
+def _max_flow(
     holders: Sequence[Sequence[int]],
     holds: Sequence[Sequence[int]],
-    left: list[int],
-    room: list[int],
+    remaining: list[int],
+    spare: list[int],
     flow: list[dict[int, int]],
 ) -> None:
     """Compute a maximum flow from amounts (`remaining`) to nodes (`spare`, negative means none) with Dinic's algorithm.
@@ -222,31 +222,31 @@ def _saturate(
     """
     for index, nodes in enumerate(holders):  # Start with a greedy flow, so that few augmenting paths are needed.
         for node in nodes:
-            part = min(left[index], room[node])
+            part = min(remaining[index], spare[node])
             if part > 0:
                 flow[index][node] = part
-                left[index] -= part
-                room[node] -= part
-            if not left[index]:
+                remaining[index] -= part
+                spare[node] -= part
+            if not remaining[index]:
                 break
     while True:
-        depth, node_depth = _levels(holders, holds, left, room, flow)
+        depth, node_depth = _levels(holders, holds, remaining, spare, flow)
         if node_depth is None:
             return
-        _blocking(holders, holds, left, room, flow, depth, node_depth)
+        _blocking_flow(holders, holds, remaining, spare, flow, depth, node_depth)
 
 
 def _levels(
     holders: Sequence[Sequence[int]],
     holds: Sequence[Sequence[int]],
-    left: Sequence[int],
-    room: Sequence[int],
+    remaining: Sequence[int],
+    spare: Sequence[int],
     flow: Sequence[Mapping[int, int]],
 ) -> tuple[list[int], list[int] | None]:
     """Return the BFS depths of amounts and nodes. The latter is None if no spare capacity is reachable."""
-    depth = [0 if rest else -1 for rest in left]
-    node_depth = [-1] * len(room)
-    layer = [index for index, rest in enumerate(left) if rest]
+    depth = [0 if rest else -1 for rest in remaining]
+    node_depth = [-1] * len(spare)
+    layer = [index for index, rest in enumerate(remaining) if rest]
     while layer:
         reached = []
         found = False
@@ -255,7 +255,7 @@ def _levels(
                 if node_depth[node] < 0:
                     node_depth[node] = depth[index] + 1
                     reached.append(node)
-                    found = found or room[node] > 0
+                    found = found or spare[node] > 0
         if found:
             return depth, node_depth
         layer = []
@@ -267,20 +267,20 @@ def _levels(
     return depth, None
 
 
-def _blocking(
+def _blocking_flow(
     holders: Sequence[Sequence[int]],
     holds: Sequence[Sequence[int]],
-    left: list[int],
-    room: list[int],
+    remaining: list[int],
+    spare: list[int],
     flow: list[dict[int, int]],
     depth: Sequence[int],
     node_depth: Sequence[int],
 ) -> None:
     """Augment along shortest paths until all are blocked. A path alternates between amounts and nodes."""
     next_node = [0] * len(holders)
-    next_amount = [0] * len(room)
-    for start in range(len(left)):
-        while left[start]:
+    next_amount = [0] * len(spare)
+    for start in range(len(remaining)):
+        while remaining[start]:
             path = [start]  # Amounts are at even positions, nodes at odd ones.
             while path:
                 if len(path) % 2:
@@ -296,7 +296,7 @@ def _blocking(
                             next_amount[path[-1]] += 1
                     continue
                 node = path[-1]
-                if room[node] > 0:
+                if spare[node] > 0:
                     break
                 reverse_arcs = holds[node]
                 while next_amount[node] < len(reverse_arcs) and not (
@@ -312,28 +312,28 @@ def _blocking(
             if not path:
                 break
             reverse_flows = [flow[path[position + 1]][path[position]] for position in range(1, len(path) - 1, 2)]
-            part = min(left[start], room[path[-1]], *reverse_flows)
-            left[start] -= part
-            room[path[-1]] -= part
+            part = min(remaining[start], spare[path[-1]], *reverse_flows)
+            remaining[start] -= part
+            spare[path[-1]] -= part
             for position in range(0, len(path), 2):
                 flow[path[position]][path[position + 1]] = flow[path[position]].get(path[position + 1], 0) + part
                 if position:
                     flow[path[position]][path[position - 1]] -= part
 
 
-def _reachable(
+def _min_cut(
     holders: Sequence[Sequence[int]],
     holds: Sequence[Sequence[int]],
-    left: Sequence[int],
-    room: Sequence[int],
+    remaining: Sequence[int],
+    spare: Sequence[int],
     flow: Sequence[Mapping[int, int]],
 ) -> tuple[set[int], set[int]]:
     """Return the amounts and nodes on the overloaded side of the minimum cut.
 
     These are reachable from an amount that did not fit, or from a node whose base load already exceeds the average.
     """
-    amounts = {index for index, rest in enumerate(left) if rest}
-    nodes = {node for node, rest in enumerate(room) if rest < 0}
+    amounts = {index for index, rest in enumerate(remaining) if rest}
+    nodes = {node for node, rest in enumerate(spare) if rest < 0}
     todo = [(True, index) for index in amounts] + [(False, node) for node in nodes]
     while todo:
         is_amount, vertex = todo.pop()

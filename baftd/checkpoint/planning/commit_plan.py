@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Literal
 
-from baftd.checkpoint.planning.assignment import Assignment, Mode, Share, first_gap
+from baftd.checkpoint.planning.assignment import Assignment, AssignmentMode, SavedRange, first_gap
 from baftd.checkpoint.sharding.layout import Layout
 from baftd.errors import LayoutError
 
@@ -67,10 +67,10 @@ class CommitPlan:
             ]
         aux = [PlanPart("small", (rank,), 0) for rank in range(world)]
         plan = CommitPlan(assignment, generation, (*ranges, *aux))
-        plan.prove()
+        plan.validate()
         return plan
 
-    def prove(self) -> None:
+    def validate(self) -> None:
         """Raise `LayoutError`, naming the tensor, rank and range, if the parts do not cover the layout."""
         gap = first_gap(self.layout, self.assignment)
         if gap is not None:
@@ -87,7 +87,7 @@ class CommitPlan:
         return self.assignment.layout
 
     @property
-    def mode(self) -> Mode:
+    def mode(self) -> AssignmentMode:
         """Whether replicated ranges are deduplicated ("divided") or saved by every holder ("all")."""
         return self.assignment.mode
 
@@ -101,8 +101,12 @@ class CommitPlan:
         present = frozenset(ranks)
         return tuple(part for part in self.parts if present.isdisjoint(part.shards))
 
-    def ranges(self, part: PlanPart) -> tuple[Share, ...]:
+    def ranges(self, part: PlanPart) -> tuple[SavedRange, ...]:
         """Return the ranges of a part. The result is not cached."""
         if part.kind == "small":
             return ()
-        return self.assignment.of(part.shards[0]) if self.mode == "divided" else self.assignment.held_by(part.shards)
+        return (
+            self.assignment.ranges_of(part.shards[0])
+            if self.mode == "divided"
+            else self.assignment.held_by(part.shards)
+        )

@@ -18,18 +18,18 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from math import prod
 
-from baftd.checkpoint.planning.assignment import divide
+from baftd.checkpoint.planning.assignment import assign_deduplicated
 from baftd.checkpoint.planning.commit_plan import CommitPlan
 from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.checkpoint.sharding.layout import Layout
 from baftd.checkpoint.sharding.ranges import Box, contains
-from baftd.checkpoint.sharding.slicing import Cut
+from baftd.checkpoint.sharding.slicing import EntrySlice
 
-__all__ = ["Division", "divide_declared"]
+__all__ = ["DedupPlan", "plan_dedup"]
 
 
 @dataclass(frozen=True)
-class Division:
+class DedupPlan:
     """The slices that each rank saves.
 
     Attributes:
@@ -39,15 +39,15 @@ class Division:
     """
 
     plan: bytes
-    cuts: tuple[tuple[Cut, ...], ...]
+    slices: tuple[tuple[EntrySlice, ...], ...]
     nbytes: tuple[int, ...]
 
 
-def divide_declared(
-    declared: Mapping[int, Sequence[TensorEntry]],
-    uncut: Mapping[int, Collection[int]],
+def plan_dedup(
+    registered: Mapping[int, Sequence[TensorEntry]],
+    unsplittable: Mapping[int, Collection[int]],
     capacity: Mapping[int, int] | None = None,
-) -> Division:
+) -> DedupPlan:
     """Deduplicate the tensors that the ranks of a job have registered.
 
     Args:
@@ -58,7 +58,7 @@ def divide_declared(
     Raises:
         LayoutError: Ranks disagree about a tensor, or their ranges of it are inconsistent.
     """
-    layout = Layout.of_entries(declared, world=len(declared))
+    layout = Layout.of_entries(registered, world=len(registered))
     tensor_indices = {
         tensor.name: tensor_index for tensor_index, tensor in enumerate(layout.tensors) if tensor.owner is None
     }
@@ -70,7 +70,7 @@ def divide_declared(
         if tensor.owner is not None and (tensor_index := tensor_indices.get(tensor.name)) is not None
     }
     saved_in_full: dict[int, list[int]] = defaultdict(list)
-    for rank, entries in declared.items():
+    for rank, entries in registered.items():
         for entry_index, entry in enumerate(entries):
             tensor_index = None if entry.ranges is None else tensor_indices.get(entry.name)
             if tensor_index is None or entry.ranges is None or not layout.tensors[tensor_index].replicated:
@@ -78,7 +78,7 @@ def divide_declared(
                 continue
             if len(entry.ranges) != len(entry.global_shape or ()) or entry.nbytes % max(1, prod(entry.shape)):
                 no_dedup.add(tensor_index)
-            if entry.aliases or entry.strides is not None or entry_index in uncut.get(rank, ()):
+            if entry.aliases or entry.strides is not None or entry_index in unsplittable.get(rank, ()):
                 unsplit.add(tensor_index)
             entry_indices[rank, tensor_index, entry.ranges] = entry_index
     for tensor_index in tensor_indices.values():
@@ -88,15 +88,15 @@ def divide_declared(
     for (rank, tensor_index, _), entry_index in entry_indices.items():
         if tensor_index in no_dedup:
             saved_in_full[rank].append(entry_index)
-    plan = CommitPlan.of(divide(layout, capacity, whole=unsplit, kept=no_dedup))
-    slices: list[tuple[Cut, ...]] = []
-    for rank in sorted(declared):
-        rank_slices = [Cut(entry_index, None) for entry_index in saved_in_full[rank]]
-        for tensor_index, box in plan.assignment.of(rank):
+    plan = CommitPlan.of(assign_deduplicated(layout, capacity, unsplit=unsplit, no_dedup=no_dedup))
+    slices: list[tuple[EntrySlice, ...]] = []
+    for rank in sorted(registered):
+        rank_slices = [EntrySlice(entry_index, None) for entry_index in saved_in_full[rank]]
+        for tensor_index, box in plan.assignment.ranges_of(rank):
             tensor = layout.tensors[tensor_index]
             if tensor.owner is not None or not tensor.replicated or tensor_index in no_dedup:
                 continue  # Already included in full.
             cell = next(cell.box for cell in tensor.cells() if contains(cell.box, box))
-            rank_slices.append(Cut(entry_indices[rank, tensor_index, cell], None if cell == box else box))
+            rank_slices.append(EntrySlice(entry_indices[rank, tensor_index, cell], None if cell == box else box))
         slices.append(tuple(sorted(rank_slices, key=lambda item: (item.entry, item.ranges or ()))))
-    return Division(plan.digest, tuple(slices), plan.assignment.loads)
+    return DedupPlan(plan.digest, tuple(slices), plan.assignment.loads)

@@ -18,18 +18,27 @@ from math import prod
 from typing import TYPE_CHECKING, NamedTuple
 
 from baftd.checkpoint.planning.tensor_index import (
+    GlobalTensor,
     Problem,
     SameBytes,
     SavedPart,
     SavedSet,
     SavedTensor,
-    WholeTensor,
     boxes_of,
-    error_of,
     is_flat,
+    to_layout_error,
 )
 from baftd.checkpoint.serialization.shard import TensorEntry
-from baftd.checkpoint.sharding.ranges import Box, intersection, row_major, said, said_all, subtract, volume, whole
+from baftd.checkpoint.sharding.ranges import (
+    Box,
+    format_box,
+    format_boxes,
+    full_box,
+    intersection,
+    row_major_strides,
+    subtract,
+    volume,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -38,29 +47,29 @@ if TYPE_CHECKING:
     from baftd.checkpoint.sharding.layout import Layout
 
 __all__ = [
-    "Fill",
-    "Geometry",
+    "ByteRun",
+    "GlobalTensor",
     "Problem",
-    "Read",
-    "Run",
+    "RangeRead",
+    "ReadGeometry",
+    "ReadPlan",
+    "ReadRequest",
     "SameBytes",
     "SavedPart",
     "SavedSet",
     "SavedTensor",
-    "Wanted",
-    "WholeTensor",
     "boxes_of",
-    "error_of",
+    "byte_runs",
     "find_reads",
-    "geometry",
     "plan_reads",
-    "reshard",
-    "runs",
+    "plan_reshard",
+    "read_geometry",
+    "to_layout_error",
 ]
 
 
 @dataclass(frozen=True)
-class Wanted:
+class ReadRequest:
     """A box of one tensor that a rank of the new layout needs, as a row-major buffer.
 
     Attributes:
@@ -86,17 +95,17 @@ class Wanted:
     @classmethod
     def of(
         cls, name: str, dtype: str, shape: tuple[int, ...], ranges: Sequence[tuple[int, int]] | None, itemsize: int
-    ) -> tuple[Wanted, ...]:
+    ) -> tuple[ReadRequest, ...]:
         """Return the requests for `ranges` as given in a `TensorEntry`. Their buffers are contiguous, in this order.
 
         None means the whole tensor. A single range over a tensor that is not one-dimensional is a flat range.
         """
-        boxes = (whole(shape),) if ranges is None else boxes_of(shape, tuple(ranges))
+        boxes = (full_box(shape),) if ranges is None else boxes_of(shape, tuple(ranges))
         return tuple(cls(name, dtype, shape, box, itemsize) for box in boxes)
 
 
 @dataclass(frozen=True)
-class Read:
+class RangeRead:
     """A box, in global coordinates, to be read from one saved tensor that contains it."""
 
     source: SavedTensor
@@ -104,14 +113,14 @@ class Read:
 
 
 @dataclass(frozen=True)
-class Fill:
+class ReadPlan:
     """The reads that cover each element of a request exactly once."""
 
-    wanted: Wanted
-    reads: tuple[Read, ...]
+    request: ReadRequest
+    reads: tuple[RangeRead, ...]
 
 
-class Run(NamedTuple):
+class ByteRun(NamedTuple):
     """Contiguous bytes to copy. `source` is the offset in the saved entry, and `target` in the request's buffer."""
 
     source: int
@@ -119,7 +128,7 @@ class Run(NamedTuple):
     nbytes: int
 
 
-class Geometry(NamedTuple):
+class ReadGeometry(NamedTuple):
     """A strided view of a read. `shape` is in elements. Offsets and strides are in bytes, relative as in `ByteRun`."""
 
     shape: tuple[int, ...]
@@ -133,8 +142,8 @@ class Geometry(NamedTuple):
 
 
 def plan_reads(
-    saved: SavedSet, wanted: Sequence[Wanted], *, rank: int | None = None, load: dict[int, int] | None = None
-) -> tuple[Fill, ...]:
+    saved: SavedSet, requests: Sequence[ReadRequest], *, rank: int | None = None, load: dict[int, int] | None = None
+) -> tuple[ReadPlan, ...]:
     """Return a read plan for each request, in order. The result is deterministic.
 
     Among replicas, the reader's own rank is preferred, then the shard of the previous read, then the least-read shard.
@@ -148,54 +157,54 @@ def plan_reads(
     Raises:
         LayoutError: Requested data is missing or incompatible. The error covers all problems and details up to 20.
     """
-    plans, problems = find_reads(saved, wanted, rank=rank, load=load)
+    plans, problems = find_reads(saved, requests, rank=rank, load=load)
     if problems:
-        raise error_of(problems)
+        raise to_layout_error(problems)
     return plans
 
 
 def find_reads(
-    saved: SavedSet, wanted: Sequence[Wanted], *, rank: int | None = None, load: dict[int, int] | None = None
-) -> tuple[tuple[Fill, ...], tuple[Problem, ...]]:
+    saved: SavedSet, requests: Sequence[ReadRequest], *, rank: int | None = None, load: dict[int, int] | None = None
+) -> tuple[tuple[ReadPlan, ...], tuple[Problem, ...]]:
     """Like `plan_reads`, but return the valid plans together with all problems instead of raising."""
     load = {} if load is None else load
-    plans: list[Fill] = []
+    plans: list[ReadPlan] = []
     problems: list[Problem] = []
-    for request in wanted:
-        result = _fill(saved, request, rank, load)
-        if isinstance(result, Fill):
+    for request in requests:
+        result = _plan_read(saved, request, rank, load)
+        if isinstance(result, ReadPlan):
             plans.append(result)
         else:
             problems.append(result)
     return tuple(plans), tuple(problems)
 
 
-def _fill(saved: SavedSet, want: Wanted, rank: int | None, load: dict[int, int]) -> Fill | Problem:
-    if not volume(want.box):
-        return Fill(want, ())
-    tensor = saved.look_up(want.name, want.from_rank)
+def _plan_read(saved: SavedSet, request: ReadRequest, rank: int | None, load: dict[int, int]) -> ReadPlan | Problem:
+    if not volume(request.box):
+        return ReadPlan(request, ())
+    tensor = saved.look_up(request.name, request.from_rank)
     if isinstance(tensor, Problem):
-        return Problem(want.name, rank, said(want.box), tensor.why, tensor.hint)
-    if (tensor.dtype, tensor.shape) != (want.dtype, want.shape):
-        reason = f"it was saved as {tensor.dtype} {list(tensor.shape)} but is loaded as {want.dtype} {list(want.shape)}"
-        return Problem(want.name, rank, said(want.box), reason)
-    if tensor.itemsize != want.itemsize:
+        return Problem(request.name, rank, format_box(request.box), tensor.why, tensor.hint)
+    if (tensor.dtype, tensor.shape) != (request.dtype, request.shape):
+        reason = f"it was saved as {tensor.dtype} {list(tensor.shape)} but is loaded as {request.dtype} {list(request.shape)}"
+        return Problem(request.name, rank, format_box(request.box), reason)
+    if tensor.itemsize != request.itemsize:
         reason = (
             f"it was saved with {tensor.itemsize or 'a fractional number of'} bytes per element but is loaded with "
-            f"{want.itemsize}"
+            f"{request.itemsize}"
         )
-        return Problem(want.name, rank, said(want.box), reason)
-    cells, missing = _cover(tensor.near(want.box), want.box, rank)
+        return Problem(request.name, rank, format_box(request.box), reason)
+    cells, missing = _cover(tensor.near(request.box), request.box, rank)
     if missing:
-        return Problem(want.name, rank, said_all(missing), "no rank saved this range")
-    reads: list[Read] = []
+        return Problem(request.name, rank, format_boxes(missing), "no rank saved this range")
+    reads: list[RangeRead] = []
     last: int | None = None
     for box, part in sorted(cells, key=lambda cell: cell[0]):
-        source = _choose(part.holders, rank, last, load)
+        source = _choose_replica(part.holders, rank, last, load)
         last = source.rank
-        load[last] = load.get(last, 0) + volume(box) * want.itemsize
-        reads.append(Read(source, box))
-    return Fill(want, tuple(reads))
+        load[last] = load.get(last, 0) + volume(box) * request.itemsize
+        reads.append(RangeRead(source, box))
+    return ReadPlan(request, tuple(reads))
 
 
 def _cover(parts: Sequence[SavedPart], box: Box, rank: int | None) -> tuple[list[tuple[Box, SavedPart]], list[Box]]:
@@ -205,7 +214,7 @@ def _cover(parts: Sequence[SavedPart], box: Box, rank: int | None) -> tuple[list
         return common, []
     if len(common) > 1:
         # Among overlapping parts, prefer the reader's own, then the largest.
-        common.sort(key=lambda cell: (not _has(cell[1], rank), -volume(cell[0]), cell[0]))
+        common.sort(key=lambda cell: (not _is_held_by(cell[1], rank), -volume(cell[0]), cell[0]))
     cells: list[tuple[Box, SavedPart]] = []
     uncovered: list[Box] = [box]
     for overlap, part in common:
@@ -223,11 +232,13 @@ def _cover(parts: Sequence[SavedPart], box: Box, rank: int | None) -> tuple[list
     return cells, sorted(uncovered)
 
 
-def _has(part: SavedPart, rank: int | None) -> bool:
+def _is_held_by(part: SavedPart, rank: int | None) -> bool:
     return any(tensor.rank == rank for tensor in part.holders)
 
 
-def _choose(holders: Sequence[SavedTensor], rank: int | None, last: int | None, load: Mapping[int, int]) -> SavedTensor:
+def _choose_replica(
+    holders: Sequence[SavedTensor], rank: int | None, last: int | None, load: Mapping[int, int]
+) -> SavedTensor:
     if len(holders) == 1:
         return holders[0]
     for preferred in (rank, last):
@@ -240,7 +251,7 @@ def _choose(holders: Sequence[SavedTensor], rank: int | None, last: int | None, 
     return min(order, key=lambda tensor: load.get(tensor.rank, 0))
 
 
-def reshard(
+def plan_reshard(
     old: Layout,
     savers: Assignment,
     new: Layout,
@@ -248,7 +259,7 @@ def reshard(
     same_bytes: SameBytes | None = None,
     base: Callable[[str], str] = str,
     exact: bool = False,
-) -> dict[int, tuple[Fill, ...]]:
+) -> dict[int, tuple[ReadPlan, ...]]:
     """Plan the reads of each rank of `new` from the shards that `savers` produced for `old`.
 
     Each rank gets one plan per box, in the tensor order of `new` and then in storage order. The read load is balanced
@@ -261,7 +272,7 @@ def reshard(
     saved: dict[int, list[tuple[str, TensorEntry]]] = {}
     for rank in range(old.world):
         saved[rank] = []
-        for index, box in savers.of(rank):
+        for index, box in savers.ranges_of(rank):
             tensor = old.tensors[index]
             part = tuple(stop - start for start, stop in box)
             is_sharded = tensor.owner is None
@@ -275,42 +286,44 @@ def reshard(
                 ranges=box if is_sharded else None,
                 aliases=tensor.aliases,
             )
-            saved[rank].append((f"{tensor.name}@{said(box)}", entry))
+            saved[rank].append((f"{tensor.name}@{format_box(box)}", entry))
     saved_set = SavedSet.of(saved, same_bytes, base=base, exact=exact)
-    requests: dict[int, list[Wanted]] = {rank: [] for rank in range(new.world)}
+    requests: dict[int, list[ReadRequest]] = {rank: [] for rank in range(new.world)}
     for tensor in new.tensors:
         for rank, boxes in tensor.held.items():
-            requests[rank] += [Wanted(tensor.name, tensor.dtype, tensor.shape, box, tensor.itemsize) for box in boxes]
-    plans: dict[int, tuple[Fill, ...]] = {}
+            requests[rank] += [
+                ReadRequest(tensor.name, tensor.dtype, tensor.shape, box, tensor.itemsize) for box in boxes
+            ]
+    plans: dict[int, tuple[ReadPlan, ...]] = {}
     problems: list[Problem] = []
     load: dict[int, int] = {}
     for rank, rank_requests in requests.items():
         plans[rank], more = find_reads(saved_set, rank_requests, rank=rank, load=load)
         problems += more
     if problems:
-        raise error_of(problems)
+        raise to_layout_error(problems)
     return plans
 
 
 # ---------------------------------------------------------------------------------------------- byte offsets
 
 
-def geometry(read: Read, wanted: Wanted) -> Geometry:
+def read_geometry(read: RangeRead, request: ReadRequest) -> ReadGeometry:
     """Locate a read in the saved entry and in the request's buffer, respecting the entry's strides and flat ranges."""
-    size = wanted.itemsize
+    size = request.itemsize
     entry = read.source.entry
     shape = tuple(stop - start for start, stop in read.box)
     starts = [start for start, _ in read.box]
-    if entry.ranges is not None and is_flat(wanted.shape, entry.ranges):
-        strides = row_major(wanted.shape)
+    if entry.ranges is not None and is_flat(request.shape, entry.ranges):
+        strides = row_major_strides(request.shape)
         offset = sum(s * step for s, step in zip(starts, strides, strict=True)) - entry.ranges[0][0]
     else:
         origin = [start for start, _ in entry.ranges] if entry.ranges is not None else [0] * len(starts)
-        strides = entry.strides if entry.strides is not None else row_major(entry.shape)
+        strides = entry.strides if entry.strides is not None else row_major_strides(entry.shape)
         offset = sum((s - o) * step for s, o, step in zip(starts, origin, strides, strict=True))
-    target_strides = row_major(tuple(stop - start for start, stop in wanted.box))
-    target = sum((s - start) * step for s, (start, _), step in zip(starts, wanted.box, target_strides, strict=True))
-    return Geometry(
+    target_strides = row_major_strides(tuple(stop - start for start, stop in request.box))
+    target = sum((s - start) * step for s, (start, _), step in zip(starts, request.box, target_strides, strict=True))
+    return ReadGeometry(
         shape,
         offset * size,
         tuple(step * size for step in strides),
@@ -319,9 +332,9 @@ def geometry(read: Read, wanted: Wanted) -> Geometry:
     )
 
 
-def runs(read: Read, wanted: Wanted) -> Iterator[Run]:
+def byte_runs(read: RangeRead, request: ReadRequest) -> Iterator[ByteRun]:
     """Yield the maximal byte runs that are contiguous in both the saved entry and the buffer, in target order."""
-    view = geometry(read, wanted)
+    view = read_geometry(read, request)
     # Dimensions as (count, source stride, target stride), innermost last. Contiguous neighbors are merged.
     merged: list[tuple[int, int, int]] = []
     steps = zip(view.shape, view.source_strides, view.target_strides, strict=True)
@@ -331,10 +344,10 @@ def runs(read: Read, wanted: Wanted) -> Iterator[Run]:
         if merged and merged[-1][1] == count * source and merged[-1][2] == count * target:
             count *= merged.pop()[0]
         merged.append((count, source, target))
-    length = wanted.itemsize
+    length = request.itemsize
     if merged and merged[-1][1:] == (length, length):
         length *= merged.pop()[0]
-    last: Run | None = None
+    last: ByteRun | None = None
     for index in product(*(range(count) for count, _, _ in merged)):
         source_at, target_at = view.source_offset, view.target_offset
         for i, (_, source, target) in zip(index, merged, strict=True):
@@ -342,10 +355,10 @@ def runs(read: Read, wanted: Wanted) -> Iterator[Run]:
             target_at += i * target
         # If the entry has another memory order, two runs may be adjacent where an outer dimension advances.
         if last is not None and (last.source + last.nbytes, last.target + last.nbytes) == (source_at, target_at):
-            last = Run(last.source, last.target, last.nbytes + length)
+            last = ByteRun(last.source, last.target, last.nbytes + length)
             continue
         if last is not None:
             yield last
-        last = Run(source_at, target_at, length)
+        last = ByteRun(source_at, target_at, length)
     if last is not None:
         yield last

@@ -14,26 +14,26 @@ import numpy as np
 import numpy.typing as npt
 
 from baftd.checkpoint.serialization.shard import NATIVE_DTYPES, TensorEntry
-from baftd.checkpoint.sharding.ranges import Box, flat_boxes, said, volume, whole
+from baftd.checkpoint.sharding.ranges import Box, flat_boxes, format_box, full_box, volume
 from baftd.display import join_limited
 from baftd.errors import LayoutError
 
 __all__ = [
+    "GlobalTensor",
     "Problem",
     "SameBytes",
     "SavedPart",
     "SavedSet",
     "SavedTensor",
-    "WholeTensor",
     "boxes_of",
     "element_size",
-    "error_of",
     "is_flat",
+    "to_layout_error",
 ]
 
-MAX_NAMED = 20
+MAX_LISTED_PROBLEMS = 20
 """Maximum number of problems listed in one error. The rest are only counted."""
-MANY = 16
+VECTORIZE_MIN_PARTS = 16
 """Number of parts from which overlap queries use numpy."""
 
 
@@ -66,10 +66,12 @@ class Problem:
         return f"tensor {self.tensor!r}{where}{rank}: {self.why}"
 
 
-def error_of(problems: Sequence[Problem], what: str = "cannot load the checkpoint into this layout") -> LayoutError:
+def to_layout_error(
+    problems: Sequence[Problem], what: str = "cannot load the checkpoint into this layout"
+) -> LayoutError:
     """Combine `problems` into one error for the caller to raise."""
-    named = "; ".join(map(str, problems[:MAX_NAMED]))
-    more = f"; and {len(problems) - MAX_NAMED} more" if len(problems) > MAX_NAMED else ""
+    named = "; ".join(map(str, problems[:MAX_LISTED_PROBLEMS]))
+    more = f"; and {len(problems) - MAX_LISTED_PROBLEMS} more" if len(problems) > MAX_LISTED_PROBLEMS else ""
     first = problems[0]
     hint = next((problem.hint for problem in problems if problem.hint), "")
     return LayoutError(f"{what}: {named}{more}.", hint=hint, tensor=first.tensor, rank=first.rank, ranges=first.ranges)
@@ -84,7 +86,7 @@ class SavedPart:
 
 
 @dataclass(frozen=True)
-class WholeTensor:
+class GlobalTensor:
     """All saved parts of one tensor.
 
     `itemsize` is the number of bytes per element, or 0 if that is not a whole number or there are no elements.
@@ -124,7 +126,7 @@ class SavedSet:
     compare_stable: bool = False
     """Compare the replicas of stable tensors too. By default only volatile replicas are compared."""
     _by_base: dict[str, list[tuple[str, SavedTensor]]] = field(default_factory=dict, repr=False)
-    _found: dict[tuple[str, int | None], WholeTensor | Problem] = field(default_factory=dict, repr=False)
+    _found: dict[tuple[str, int | None], GlobalTensor | Problem] = field(default_factory=dict, repr=False)
 
     @classmethod
     def of(
@@ -156,7 +158,7 @@ class SavedSet:
         """Return everything saved under `name`, ordered by rank. The result is empty for an unknown name."""
         return tuple(tensor for _, tensor in self._by_base.get(self.base(name), ()))
 
-    def find(self, name: str, from_rank: int | None = None) -> WholeTensor:
+    def find(self, name: str, from_rank: int | None = None) -> GlobalTensor:
         """Return the saved parts of a tensor, optionally only those saved by `from_rank`.
 
         Raises:
@@ -164,10 +166,10 @@ class SavedSet:
         """
         found = self.look_up(name, from_rank)
         if isinstance(found, Problem):
-            raise error_of([found])
+            raise to_layout_error([found])
         return found
 
-    def look_up(self, name: str, from_rank: int | None = None) -> WholeTensor | Problem:
+    def look_up(self, name: str, from_rank: int | None = None) -> GlobalTensor | Problem:
         """Look up a tensor like `find`, but return a `Problem` instead of raising."""
         base = self.base(name)
         saved = self._by_base.get(base, [])
@@ -181,7 +183,7 @@ class SavedSet:
 
     def _describe(
         self, name: str, saved: Sequence[tuple[str, SavedTensor]], from_rank: int | None
-    ) -> WholeTensor | Problem:
+    ) -> GlobalTensor | Problem:
         if not saved:
             reason = "not found in the checkpoint" if from_rank is None else f"not saved by rank {from_rank}"
             return Problem(name, None, "", reason)
@@ -190,17 +192,17 @@ class SavedSet:
             groups.setdefault(exact, []).append(tensor)
         if self.exact and name in groups:
             groups = {name: groups[name]}
-        found: WholeTensor | None = None
+        found: GlobalTensor | None = None
         for tensors in groups.values():
-            one = self._group(name, tensors)
+            one = self._combine(name, tensors)
             if isinstance(one, Problem):
                 return one
             if found is None:
                 found = one
                 continue
-            both = self._united(found, one)
+            both = self._merge_if_identical(found, one)
             if both is None:
-                ranks = _ranks(tensor for _, tensor in saved)
+                ranks = _format_ranks(tensor for _, tensor in saved)
                 return Problem(
                     name,
                     None,
@@ -212,13 +214,13 @@ class SavedSet:
         assert found is not None
         return found
 
-    def _group(self, name: str, tensors: Sequence[SavedTensor]) -> WholeTensor | Problem:
+    def _combine(self, name: str, tensors: Sequence[SavedTensor]) -> GlobalTensor | Problem:
         """Combine the tensors that were saved under one exact name."""
         first = tensors[0].entry
         sharded = [tensor for tensor in tensors if tensor.entry.ranges is not None]
         local = [tensor for tensor in tensors if tensor.entry.ranges is None]
         if sharded and local:
-            reason = f"saved with ranges by {_ranks(sharded)} but without ranges by {_ranks(local)}"
+            reason = f"saved with ranges by {_format_ranks(sharded)} but without ranges by {_format_ranks(local)}"
             return Problem(name, None, "", reason)
         shape = first.shape if local else first.global_shape or ()
         for tensor in tensors:
@@ -230,13 +232,17 @@ class SavedSet:
                     f"{tensor.rank} saved {entry.dtype} {list(entry_shape or ())}"
                 )
                 return Problem(name, None, "", reason)
-            if local and tensor is not tensors[0] and not self._equal(tensors[0], tensor, whole(shape), unknown=False):
+            if (
+                local
+                and tensor is not tensors[0]
+                and not self._equal(tensors[0], tensor, full_box(shape), unknown=False)
+            ):
                 differ = "differ" if self.same_bytes is not None else "could not be compared"
-                reason = f"the rank-local copies of {_ranks(local)} {differ}, so no other rank can load it"
+                reason = f"the rank-local copies of {_format_ranks(local)} {differ}, so no other rank can load it"
                 return Problem(name, None, "", reason)
         parts: dict[Box, list[SavedTensor]] = {}
         for tensor in tensors:
-            for box in _held(tensor.entry):
+            for box in _entry_boxes(tensor.entry):
                 parts.setdefault(box, []).append(tensor)
         for box, holders in parts.items():
             # Stable replicas are normally trusted. Volatile tensors change between updates, so ranks may diverge.
@@ -244,10 +250,10 @@ class SavedSet:
                 must_compare = self.compare_stable or other.entry.kind == "volatile"
                 if must_compare and not self._equal(holders[0], other, box, unknown=True):
                     reason = f"the replicas of ranks {holders[0].rank} and {other.rank} differ"
-                    return Problem(name, None, said(box), reason)
-        return _whole_tensor(name, first.dtype, shape, element_size([tensor.entry for tensor in tensors]), parts)
+                    return Problem(name, None, format_box(box), reason)
+        return _build_global_tensor(name, first.dtype, shape, element_size([tensor.entry for tensor in tensors]), parts)
 
-    def _united(self, a: WholeTensor, b: WholeTensor) -> WholeTensor | None:
+    def _merge_if_identical(self, a: GlobalTensor, b: GlobalTensor) -> GlobalTensor | None:
         """Merge two tensors that share a base name, or return None unless all their parts are identical."""
         if (a.dtype, a.shape) != (b.dtype, b.shape) or {p.box for p in a.parts} != {p.box for p in b.parts}:
             return None
@@ -256,7 +262,7 @@ class SavedSet:
             if not self._equal(part.holders[0], others[part.box][0], part.box, unknown=False):
                 return None
         parts = {part.box: [*part.holders, *others[part.box]] for part in a.parts}
-        return _whole_tensor(a.name, a.dtype, a.shape, a.itemsize or b.itemsize, parts)
+        return _build_global_tensor(a.name, a.dtype, a.shape, a.itemsize or b.itemsize, parts)
 
     def _equal(self, a: SavedTensor, b: SavedTensor, box: Box, *, unknown: bool) -> bool:
         if a == b:
@@ -264,18 +270,18 @@ class SavedSet:
         return unknown if self.same_bytes is None else self.same_bytes(a, b, box)
 
 
-def _whole_tensor(
+def _build_global_tensor(
     name: str, dtype: str, shape: tuple[int, ...], itemsize: int, parts: Mapping[Box, Iterable[SavedTensor]]
-) -> WholeTensor:
+) -> GlobalTensor:
     ordered = tuple(
         SavedPart(box, tuple(sorted(parts[box], key=lambda tensor: (tensor.rank, tensor.stored_name))))
         for box in sorted(parts)
     )
     bounds = None
-    if len(ordered) >= MANY and shape:
+    if len(ordered) >= VECTORIZE_MIN_PARTS and shape:
         table = np.array([part.box for part in ordered], dtype=np.int64).reshape(len(ordered), len(shape), 2)
         bounds = table[:, :, 0], table[:, :, 1]
-    return WholeTensor(name, dtype, shape, itemsize, ordered, bounds)
+    return GlobalTensor(name, dtype, shape, itemsize, ordered, bounds)
 
 
 def element_size(entries: Sequence[TensorEntry]) -> int:
@@ -306,13 +312,13 @@ def is_flat(shape: Sequence[int], ranges: Sequence[tuple[int, int]]) -> bool:
     return len(ranges) != len(shape)
 
 
-def _held(entry: TensorEntry) -> tuple[Box, ...]:
+def _entry_boxes(entry: TensorEntry) -> tuple[Box, ...]:
     if entry.ranges is None or entry.global_shape is None:
-        return boxes_of(entry.shape, whole(entry.shape))
+        return boxes_of(entry.shape, full_box(entry.shape))
     return boxes_of(entry.global_shape, entry.ranges)
 
 
-def _ranks(tensors: Iterable[SavedTensor]) -> str:
+def _format_ranks(tensors: Iterable[SavedTensor]) -> str:
     ranks = sorted({tensor.rank for tensor in tensors})
     some = join_limited([str(rank) for rank in ranks])
     return f"rank {some}" if len(ranks) == 1 else f"ranks {some}"

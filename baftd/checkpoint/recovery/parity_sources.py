@@ -11,14 +11,14 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
-from baftd.checkpoint.model.ids import CheckpointId, Token
-from baftd.checkpoint.model.metadata import Held, Inventory, Record, ShardFacts, Source
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken
+from baftd.checkpoint.model.metadata import Record, ShardAddress, ShardInventory, ShardMetadata, StoredShard
 
-__all__ = ["Rebuilding", "with_parity"]
+__all__ = ["ParityRebuild", "resolve_parity"]
 
 
 @dataclass(frozen=True)
-class Rebuilding:
+class ParityRebuild:
     """How to rebuild a lost shard, as stored in `ShardAddress.place`.
 
     Attributes:
@@ -29,22 +29,22 @@ class Rebuilding:
     """
 
     group: tuple[str, ...]
-    keepers: tuple[str, ...]
+    holders: tuple[str, ...]
     others: tuple[tuple[int, str], ...]
-    start: int
+    attempt_epoch: int
 
     def to_record(self) -> Record:
         """Encode as a `ShardAddress.place`."""
         others = [list(pair) for pair in self.others]
-        return {"group": list(self.group), "keepers": list(self.keepers), "others": others, "start": self.start}
+        return {"group": list(self.group), "keepers": list(self.holders), "others": others, "start": self.attempt_epoch}
 
     @staticmethod
-    def of(source: Source) -> Rebuilding | None:
+    def from_source(source: ShardAddress) -> ParityRebuild | None:
         """Return the rebuild that a source describes, or None if the source is an existing shard."""
         place = source.place
         if "keepers" not in place:
             return None
-        return Rebuilding(
+        return ParityRebuild(
             tuple(map(str, place["group"])),
             tuple(map(str, place["keepers"])),
             tuple((int(rank), str(node)) for rank, node in place["others"]),
@@ -52,70 +52,72 @@ class Rebuilding:
         )
 
 
-class _Name(NamedTuple):
+class _ShardKey(NamedTuple):
     """Identifies a shard by attempt, step, rank and contents."""
 
-    token: Token
+    token: FencingToken
     step: int
     rank: int
     root: bytes
 
     @staticmethod
-    def of(shard: ShardFacts) -> _Name:
-        return _Name(shard.token, shard.step, shard.rank, shard.root_digest)
+    def of(shard: ShardMetadata) -> _ShardKey:
+        return _ShardKey(shard.token, shard.step, shard.rank, shard.root_digest)
 
 
 @dataclass
-class _Group:
+class _ParityGroup:
     """The shards of one step that a group's parity protects, by parity holder and then by original node."""
 
-    offers: dict[str, dict[str, list[Held]]] = field(default_factory=dict)
+    protected: dict[str, dict[str, list[StoredShard]]] = field(default_factory=dict)
 
 
-def with_parity(inventories: Sequence[Inventory]) -> tuple[Inventory, ...]:
+def resolve_parity(inventories: Sequence[ShardInventory]) -> tuple[ShardInventory, ...]:
     """Replace the parity entries in inventories with one source for each shard that can be rebuilt.
 
     For a shard that cannot be rebuilt, `ShardInventory.bad` names the nodes whose data is missing.
     """
-    groups: dict[tuple[Token, int, int, tuple[str, ...]], _Group] = {}
-    locations: dict[_Name, str] = {}
-    filtered: list[Inventory] = []
+    groups: dict[tuple[FencingToken, int, int, tuple[str, ...]], _ParityGroup] = {}
+    locations: dict[_ShardKey, str] = {}
+    filtered: list[ShardInventory] = []
     for inventory in inventories:
-        kept: list[Held] = []
+        kept: list[StoredShard] = []
         for stored in inventory.shards:
             place, shard = stored.source.place, stored.shard
             if "parity" not in place:
                 kept.append(stored)
                 if stored.source.tier != "durable":
-                    locations.setdefault(_Name.of(shard), stored.source.node)
+                    locations.setdefault(_ShardKey.of(shard), stored.source.node)
                 continue
             start = int(place["start"])
-            group = groups.setdefault((shard.token, shard.step, start, tuple(map(str, place["parity"]))), _Group())
-            group.offers.setdefault(stored.source.node, {}).setdefault(str(place["of"]), []).append(stored)
+            group = groups.setdefault(
+                (shard.token, shard.step, start, tuple(map(str, place["parity"]))), _ParityGroup()
+            )
+            group.protected.setdefault(stored.source.node, {}).setdefault(str(place["of"]), []).append(stored)
         filtered.append(replace(inventory, shards=tuple(kept)))
-    sources: list[Held] = []
+    sources: list[StoredShard] = []
     bad: list[tuple[CheckpointId, int, str]] = []
     for (_, _, start, members), group in groups.items():
-        for result in _rebuilt(members, start, group, locations):
-            if isinstance(result, Held):
+        for result in _resolve_group(members, start, group, locations):
+            if isinstance(result, StoredShard):
                 sources.append(result)
             else:
                 bad.append(result)
-    return (*filtered, Inventory("", "", tuple(sources), bad=tuple(bad))) if groups else tuple(filtered)
+    return (*filtered, ShardInventory("", "", tuple(sources), bad=tuple(bad))) if groups else tuple(filtered)
 
 
-def _rebuilt(
-    names: tuple[str, ...], start: int, group: _Group, lying: Mapping[_Name, str]
-) -> Iterator[Held | tuple[CheckpointId, int, str]]:
+def _resolve_group(
+    members: tuple[str, ...], start: int, group: _ParityGroup, locations: Mapping[_ShardKey, str]
+) -> Iterator[StoredShard | tuple[CheckpointId, int, str]]:
     """Yield, for each shard of the group, a source or the reason why it cannot be rebuilt."""
-    shards = {node: node_shards for by_node in group.offers.values() for node, node_shards in by_node.items()}
+    shards = {node: node_shards for by_node in group.protected.values() for node, node_shards in by_node.items()}
     for lost, node_shards in shards.items():
-        holders = tuple(node for node in names if node != lost)
-        missing = {node for node in holders if node not in group.offers}
+        holders = tuple(node for node in members if node != lost)
+        missing = {node for node in holders if node not in group.protected}
         others: list[tuple[int, str]] = []
-        for node in holders if len(names) > 2 else ():
+        for node in holders if len(members) > 2 else ():
             for stored in shards.get(node, ()):  # A node whose parity is lost may not be listed.
-                location = lying.get(_Name.of(stored.shard))
+                location = locations.get(_ShardKey.of(stored.shard))
                 if location is None:
                     missing.add(node)
                 else:
@@ -123,8 +125,10 @@ def _rebuilt(
         for stored in node_shards:
             if missing:
                 reason = f"the data of {', '.join(sorted(missing))} is also missing"
-                reason = f"it was on node {lost} and cannot be rebuilt from the parity of {', '.join(names)}: {reason}"
+                reason = (
+                    f"it was on node {lost} and cannot be rebuilt from the parity of {', '.join(members)}: {reason}"
+                )
                 yield stored.shard.checkpoint, stored.shard.rank, reason
             else:
-                rebuild = Rebuilding(names, holders, tuple(others), start)
-                yield Held(stored.shard, Source("peer", holders[0], rebuild.to_record()))
+                rebuild = ParityRebuild(members, holders, tuple(others), start)
+                yield StoredShard(stored.shard, ShardAddress("peer", holders[0], rebuild.to_record()))

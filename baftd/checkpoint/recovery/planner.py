@@ -14,15 +14,15 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from baftd.checkpoint.model.history import History
-from baftd.checkpoint.model.ids import CheckpointId, Token
-from baftd.checkpoint.model.metadata import EpochFacts, Held, Inventory, ShardFacts, Tier
-from baftd.checkpoint.recovery.parity_sources import Rebuilding, with_parity
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken
+from baftd.checkpoint.model.metadata import EpochMetadata, ShardInventory, ShardMetadata, StoredShard, TierName
+from baftd.checkpoint.recovery.parity_sources import ParityRebuild, resolve_parity
 from baftd.errors import NothingRestorable, UsageError
 
-__all__ = ["Remains", "RestorePlan", "name_ranks", "plan_restore", "restorable", "what_remains"]
+__all__ = ["RecoveryPoints", "RestorePlan", "format_ranks", "plan_restore", "recovery_points", "restorable"]
 
 _TIERS = ("memory", "peer", "durable")
-_MOST_REASONS = 20
+_MAX_REASONS = 20
 
 
 @dataclass(frozen=True)
@@ -37,10 +37,10 @@ class RestorePlan:
     """
 
     checkpoint: CheckpointId | None
-    token: Token | None
+    token: FencingToken | None
     updates: int
     world: int
-    sources: Mapping[int, Held]
+    sources: Mapping[int, StoredShard]
     passed_over: tuple[str, ...]
     highest_step: int
 
@@ -50,7 +50,7 @@ class RestorePlan:
         return self.checkpoint.step if self.checkpoint else 0
 
     @property
-    def divided(self) -> bool:
+    def is_deduplicated(self) -> bool:
         """True if replicated ranges were saved only once, so that a rank's state is spread over several shards."""
         return any(stored.shard.plan for stored in self.sources.values())
 
@@ -65,7 +65,7 @@ class RestorePlan:
         return self.highest_step - self.step
 
 
-def name_ranks(ranks: Iterable[int], limit: int = 8) -> str:
+def format_ranks(ranks: Iterable[int], limit: int = 8) -> str:
     """Format ranks for a message, as `rank 3` or `ranks 0-3, 7`."""
     spans: list[list[int]] = []
     for rank in sorted(set(ranks)):
@@ -81,7 +81,7 @@ def name_ranks(ranks: Iterable[int], limit: int = 8) -> str:
 
 def plan_restore(
     history: History,
-    inventories: Sequence[Inventory],
+    inventories: Sequence[ShardInventory],
     *,
     world: int | None = None,
     step: int | None = None,
@@ -111,7 +111,7 @@ def plan_restore(
         raise UsageError("fresh=True starts from step 0 and cannot be combined with a step.")
     if step is not None and at_most is not None:
         raise UsageError("specify either a step or an upper bound for it, not both.")
-    inventories = with_parity(inventories)
+    inventories = resolve_parity(inventories)
     candidates = _collect(history, inventories)
     highest = max(
         [history.highest_step, *(i.highest_step for i in inventories), *(c.step for c in candidates)],
@@ -126,29 +126,38 @@ def plan_restore(
             continue
         if at_most is not None and checkpoint.step > at_most:
             continue
-        chosen = _judge(history, checkpoint, candidates[checkpoint], prefer or {}, explicit=checkpoint == selected)
+        chosen = _select_sources(
+            history, checkpoint, candidates[checkpoint], prefer or {}, explicit=checkpoint == selected
+        )
         if isinstance(chosen, str):
             reasons[checkpoint] = f"step {checkpoint.step} (epoch {checkpoint.epoch}): {chosen}"
             continue
         first = chosen[0].shard
         if world is not None and first.world != world and not reshard:
-            raise _other_world(checkpoint, first.world, world)
+            raise _world_size_error(checkpoint, first.world, world)
         # Do not report branches that were abandoned before this checkpoint was saved. They are kept for days.
         skipped = [text for newer, text in reasons.items() if newer > checkpoint or not history.is_abandoned(newer)]
         return RestorePlan(
-            checkpoint, first.token, first.updates, first.world, chosen, tuple(skipped[:_MOST_REASONS]), highest
+            checkpoint, first.token, first.updates, first.world, chosen, tuple(skipped[:_MAX_REASONS]), highest
         )
-    raise NothingRestorable(_nothing(highest, step, at_most, list(reasons.values())), hint=_hint(step, at_most))
+    raise NothingRestorable(
+        _nothing_restorable_message(highest, step, at_most, list(reasons.values())),
+        hint=_nothing_restorable_hint(step, at_most),
+    )
 
 
-def _select_step(history: History, found: Mapping[CheckpointId, _Candidate], step: int) -> CheckpointId | None:
+def _select_step(
+    history: History, candidates: Mapping[CheckpointId, _RestoreCandidate], step: int
+) -> CheckpointId | None:
     """Return the checkpoint that a step number refers to. Raises `UsageError` if it is ambiguous."""
-    matches = sorted(checkpoint for checkpoint in found if checkpoint.step == step)
+    matches = sorted(checkpoint for checkpoint in candidates if checkpoint.step == step)
     current = [checkpoint for checkpoint in matches if not history.is_abandoned(checkpoint)]
     if current:
         return current[-1]
     complete = [
-        match for match in matches if not isinstance(_judge(history, match, found[match], {}, explicit=True), str)
+        match
+        for match in matches
+        if not isinstance(_select_sources(history, match, candidates[match], {}, explicit=True), str)
     ]
     if len(complete) > 1:
         epochs = ", ".join(str(checkpoint.epoch) for checkpoint in complete)
@@ -156,18 +165,18 @@ def _select_step(history: History, found: Mapping[CheckpointId, _Candidate], ste
     return max(complete or matches, default=None)
 
 
-def restorable(history: History, inventories: Sequence[Inventory]) -> list[CheckpointId]:
+def restorable(history: History, inventories: Sequence[ShardInventory]) -> list[CheckpointId]:
     """Return every checkpoint that can be selected explicitly, abandoned and diverged ones too, oldest first."""
-    candidates = _collect(history, with_parity(inventories))
+    candidates = _collect(history, resolve_parity(inventories))
     return sorted(
         checkpoint
         for checkpoint in candidates
-        if not isinstance(_judge(history, checkpoint, candidates[checkpoint], {}, explicit=True), str)
+        if not isinstance(_select_sources(history, checkpoint, candidates[checkpoint], {}, explicit=True), str)
     )
 
 
 @dataclass(frozen=True)
-class Remains:
+class RecoveryPoints:
     """The checkpoints that a stopped job can resume from. None means that there is none.
 
     Attributes:
@@ -178,79 +187,81 @@ class Remains:
 
     newest: CheckpointId | None
     safe: CheckpointId | None
-    tier: Tier | None
+    tier: TierName | None
 
 
-def what_remains(history: History, inventories: Sequence[Inventory]) -> Remains:
+def recovery_points(history: History, inventories: Sequence[ShardInventory]) -> RecoveryPoints:
     """Compute the recovery points from the inventories of all live nodes and of the durable tier."""
-    candidates = _collect(history, with_parity(inventories))
+    candidates = _collect(history, resolve_parity(inventories))
     newest: CheckpointId | None = None
     fatal: frozenset[str] | None = None  # Nodes that every newer checkpoint depends on. None means all nodes.
     for checkpoint in sorted(candidates, key=history.order, reverse=True):
         epoch, shards = history.find(checkpoint.epoch), candidates[checkpoint].shards
-        if epoch is None or isinstance(_judge(history, checkpoint, candidates[checkpoint], {}), str):
+        if epoch is None or isinstance(_select_sources(history, checkpoint, candidates[checkpoint], {}), str):
             continue
         newest = newest or checkpoint
         ranks = range(epoch.world)
-        usable = [[stored for stored in shards[rank] if _unusable(history, epoch, stored) is None] for rank in ranks]
+        usable = [
+            [stored for stored in shards[rank] if _unusable_reason(history, epoch, stored) is None] for rank in ranks
+        ]
         in_memory = [[stored for stored in sources if stored.source.tier != "durable"] for sources in usable]
-        if _both(fatal, _indispensable(in_memory)) == frozenset():
-            return Remains(newest, checkpoint, "peer")
-        fatal = _both(fatal, _indispensable(usable))
+        if _intersect(fatal, _critical_nodes(in_memory)) == frozenset():
+            return RecoveryPoints(newest, checkpoint, "peer")
+        fatal = _intersect(fatal, _critical_nodes(usable))
         if fatal == frozenset():
-            return Remains(newest, checkpoint, "durable")
-    return Remains(newest, None, None)
+            return RecoveryPoints(newest, checkpoint, "durable")
+    return RecoveryPoints(newest, None, None)
 
 
-def _both(one: frozenset[str] | None, other: frozenset[str] | None) -> frozenset[str] | None:
+def _intersect(one: frozenset[str] | None, other: frozenset[str] | None) -> frozenset[str] | None:
     return other if one is None else one if other is None else one & other
 
 
-def _indispensable(places: Sequence[Sequence[Held]]) -> frozenset[str] | None:
+def _critical_nodes(sources_by_rank: Sequence[Sequence[StoredShard]]) -> frozenset[str] | None:
     """Return the nodes whose failure would lose some rank's shard, or None if a shard is already lost."""
     nodes: frozenset[str] = frozenset()
-    for sources in places:
+    for sources in sources_by_rank:
         if not sources:
             return None
-        nodes |= frozenset.intersection(*(_needs(stored) for stored in sources))
+        nodes |= frozenset.intersection(*(_required_nodes(stored) for stored in sources))
     return nodes
 
 
-def _needs(held: Held) -> frozenset[str]:
+def _required_nodes(stored: StoredShard) -> frozenset[str]:
     """Return the nodes that must all be alive for this source to be readable."""
-    rebuild = Rebuilding.of(held.source)
+    rebuild = ParityRebuild.from_source(stored.source)
     if rebuild is not None:
-        return frozenset((*rebuild.keepers, *(node for _, node in rebuild.others)))
-    return frozenset({held.source.node} - {""})
+        return frozenset((*rebuild.holders, *(node for _, node in rebuild.others)))
+    return frozenset({stored.source.node} - {""})
 
 
 @dataclass
-class _Candidate:
+class _RestoreCandidate:
     """The shards found for one checkpoint by rank, and (rank, reason) for those that are unusable."""
 
-    shards: dict[int, list[Held]]
+    shards: dict[int, list[StoredShard]]
     bad: list[tuple[int, str]]
 
 
-def _collect(history: History, inventories: Sequence[Inventory]) -> dict[CheckpointId, _Candidate]:
-    candidates: dict[CheckpointId, _Candidate] = {}
+def _collect(history: History, inventories: Sequence[ShardInventory]) -> dict[CheckpointId, _RestoreCandidate]:
+    candidates: dict[CheckpointId, _RestoreCandidate] = {}
     for inventory in inventories:
         for stored in inventory.shards:
-            candidate = candidates.setdefault(stored.shard.checkpoint, _Candidate({}, []))
+            candidate = candidates.setdefault(stored.shard.checkpoint, _RestoreCandidate({}, []))
             candidate.shards.setdefault(stored.shard.rank, []).append(stored)
         for checkpoint, rank, reason in inventory.bad:
-            candidates.setdefault(checkpoint, _Candidate({}, [])).bad.append((rank, reason))
+            candidates.setdefault(checkpoint, _RestoreCandidate({}, [])).bad.append((rank, reason))
     return candidates
 
 
-def _judge(
+def _select_sources(
     history: History,
     checkpoint: CheckpointId,
-    candidate: _Candidate,
+    candidate: _RestoreCandidate,
     prefer: Mapping[int, str],
     *,
     explicit: bool = False,
-) -> dict[int, Held] | str:
+) -> dict[int, StoredShard] | str:
     """Return a source for every rank, or why the checkpoint is unusable. `explicit` means an operator selected it."""
     reason = history.quarantined.get(checkpoint)
     if reason is not None:
@@ -259,18 +270,18 @@ def _judge(
         return "abandoned: training resumed from an earlier step"
     divergence = history.divergence(checkpoint)
     # A diverged checkpoint becomes an epoch's parent only by an operator's choice. A guessed parent is not one.
-    if divergence and not explicit and not any(e.parent == checkpoint and e.revision >= 0 for e in history.line):
+    if divergence and not explicit and not any(e.parent == checkpoint and e.revision >= 0 for e in history.lineage):
         return f"diverged: {divergence}"
     epoch = history.find(checkpoint.epoch)
     if epoch is None:
         return f"epoch {checkpoint.epoch} is not in the job's history, so its shards cannot be attributed to a run"
-    chosen: dict[int, Held] = {}
+    chosen: dict[int, StoredShard] = {}
     missing: list[int] = []
     bad = list(candidate.bad)
     for rank in range(epoch.world):
-        usable: list[Held] = []
+        usable: list[StoredShard] = []
         for stored in candidate.shards.get(rank, ()):
-            problem = _unusable(history, epoch, stored)
+            problem = _unusable_reason(history, epoch, stored)
             if problem is None:
                 usable.append(stored)
             else:
@@ -284,7 +295,7 @@ def _judge(
             missing.append(rank)
     if missing:
         details = [f"rank {rank}: {text}" for rank, text in bad if rank in missing]
-        return f"no verified shard of {name_ranks(missing)}" + (f" ({'; '.join(details[:4])})" if details else "")
+        return f"no verified shard of {format_ranks(missing)}" + (f" ({'; '.join(details[:4])})" if details else "")
     mismatched = next((rank for rank, stored in chosen.items() if stored.shard.plan != chosen[0].shard.plan), None)
     if mismatched is not None:
         return f"ranks 0 and {mismatched} saved it under different deduplication plans, so some ranges may be missing"
@@ -294,25 +305,25 @@ def _judge(
     return chosen
 
 
-def _unusable(history: History, epoch: EpochFacts, held: Held) -> str | None:
+def _unusable_reason(history: History, epoch: EpochMetadata, stored: StoredShard) -> str | None:
     """Return why a shard cannot be used for its checkpoint, or None if it can."""
-    shard, source = held.shard, held.source
+    shard, source = stored.shard, stored.source
     if shard.token != epoch.token or shard.world != epoch.world:
         return f"the shard belongs to another run of the job (attempt ID {shard.token.incarnation[:8]})"
-    known = history.is_bad(shard.checkpoint, shard.rank, source.tier, source.node)
+    known = history.find_bad_source(shard.checkpoint, shard.rank, source.tier, source.node)
     return known.reason if known is not None else None
 
 
-def _preference(held: Held, node: str | None) -> tuple[int, int, str]:
+def _preference(stored: StoredShard, node: str | None) -> tuple[int, int, str]:
     """Return a sort key that prefers local memory, then other nodes' memory, then durable storage."""
     return (
-        int(held.source.node != node or held.source.tier != "memory"),
-        _TIERS.index(held.source.tier),
-        held.source.node,
+        int(stored.source.node != node or stored.source.tier != "memory"),
+        _TIERS.index(stored.source.tier),
+        stored.source.node,
     )
 
 
-def _replicas_differ(shards: Sequence[ShardFacts]) -> tuple[int, int] | None:
+def _replicas_differ(shards: Sequence[ShardMetadata]) -> tuple[int, int] | None:
     seen: dict[bytes, tuple[bytes, int]] = {}
     for shard in shards:
         for key, digest in shard.replicas:
@@ -322,7 +333,7 @@ def _replicas_differ(shards: Sequence[ShardFacts]) -> tuple[int, int] | None:
     return None
 
 
-def _other_world(checkpoint: CheckpointId, saved: int, starting: int) -> UsageError:
+def _world_size_error(checkpoint: CheckpointId, saved: int, starting: int) -> UsageError:
     """Build the error for a world size mismatch.
 
     It is not `NothingRestorable`: the checkpoint is intact, and a caller that retries with fresh=True would lose it.
@@ -335,7 +346,7 @@ def _other_world(checkpoint: CheckpointId, saved: int, starting: int) -> UsageEr
     )
 
 
-def _nothing(highest: int, step: int | None, at_most: int | None, reasons: Sequence[str]) -> str:
+def _nothing_restorable_message(highest: int, step: int | None, at_most: int | None, reasons: Sequence[str]) -> str:
     summary = (
         f"step {step} cannot be restored"
         if step is not None
@@ -344,14 +355,14 @@ def _nothing(highest: int, step: int | None, at_most: int | None, reasons: Seque
         else "no step can be restored"
     )
     details = (
-        "; ".join(reasons[:_MOST_REASONS])
+        "; ".join(reasons[:_MAX_REASONS])
         if reasons
         else "no verified shard was found on any node or in durable storage"
     )
     return f"{summary}: the job had reached step {highest}. {details[0].upper()}{details[1:]}."
 
 
-def _hint(step: int | None, at_most: int | None) -> str:
+def _nothing_restorable_hint(step: int | None, at_most: int | None) -> str:
     if step is not None or at_most is not None:
         return "Run `baftd list` to see the available checkpoints."
     return "Start the daemons of the missing nodes, or train from step 0 under a new job name."

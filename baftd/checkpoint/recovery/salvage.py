@@ -11,9 +11,16 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from baftd.checkpoint.serialization.shard import DIGEST_BYTES, BytesLike, ImageMap, Placement, TensorEntry, root_digest
+from baftd.checkpoint.serialization.shard import (
+    DIGEST_BYTES,
+    BytesLike,
+    ShardMap,
+    TensorEntry,
+    TensorPlacement,
+    root_digest,
+)
 
-__all__ = ["RescuePlan", "Taken", "boundary_chunks", "boundary_digest", "digests_of", "plan_rescue"]
+__all__ = ["ReplicaRead", "SalvagePlan", "boundary_chunks", "boundary_digest", "plan_salvage", "tensor_digests"]
 
 
 def boundary_digest(digests: BytesLike, image_length: int) -> bytes:
@@ -21,7 +28,7 @@ def boundary_digest(digests: BytesLike, image_length: int) -> bytes:
     return root_digest(digests, image_length)
 
 
-def _key(entry: TensorEntry) -> tuple[object, ...] | None:
+def _replica_key(entry: TensorEntry) -> tuple[object, ...] | None:
     """Return a key that is equal on ranks that hold the same stable range, or None if the tensor is unique to its
     rank.
     """
@@ -31,61 +38,63 @@ def _key(entry: TensorEntry) -> tuple[object, ...] | None:
 
 
 @dataclass(frozen=True)
-class Taken:
+class ReplicaRead:
     """A tensor to be copied from another rank's shard."""
 
     rank: int
     """The rank whose shard is read."""
-    there: Placement
-    here: Placement
+    source: TensorPlacement
+    target: TensorPlacement
 
 
 @dataclass(frozen=True)
-class RescuePlan:
+class SalvagePlan:
     """The sources of a shard's stable tensors."""
 
-    taken: tuple[Taken, ...]
-    own: tuple[Placement, ...]
+    reads: tuple[ReplicaRead, ...]
+    unique: tuple[TensorPlacement, ...]
     """Tensors that no other rank holds."""
 
     @property
     def nbytes(self) -> int:
         """The bytes to be read from replicas."""
-        return sum(read.here.nbytes for read in self.taken)
+        return sum(read.target.nbytes for read in self.reads)
 
 
-def plan_rescue(image: ImageMap, replicas: Mapping[int, ImageMap]) -> RescuePlan:
+def plan_salvage(shard: ShardMap, replicas: Mapping[int, ShardMap]) -> SalvagePlan:
     """Find each stable tensor of the shard in other ranks' shards, reading from as few ranks as needed in rank order.
 
     Deduplicated shards have no replicas, so all of their tensors are `unique`.
     """
-    missing = {p.index: (p, _key(p.entry)) for p in image.placements if p.entry.kind == "stable" and p.nbytes}
-    reads: list[Taken] = []
+    missing = {p.index: (p, _replica_key(p.entry)) for p in shard.placements if p.entry.kind == "stable" and p.nbytes}
+    reads: list[ReplicaRead] = []
     for rank, other in sorted(replicas.items()):
         if not missing:
             break
-        if image.plan or other.plan:
+        if shard.plan or other.plan:
             continue
-        by_key = {key: p for p in other.placements if (key := _key(p.entry)) is not None}
+        by_key = {key: p for p in other.placements if (key := _replica_key(p.entry)) is not None}
         for index, (target, key) in list(missing.items()):
             source = by_key.get(key) if key is not None else None
             if source is not None:
-                reads.append(Taken(rank, source, target))
+                reads.append(ReplicaRead(rank, source, target))
                 del missing[index]
-    return RescuePlan(tuple(reads), tuple(placement for placement, _ in missing.values()))
+    return SalvagePlan(tuple(reads), tuple(placement for placement, _ in missing.values()))
 
 
-def boundary_chunks(image: ImageMap, small_length: int) -> Sequence[int]:
+def boundary_chunks(shard: ShardMap, aux_length: int) -> Sequence[int]:
     """Return the indices of the chunks that the boundary digest covers: all except those of stable tensors."""
     stable = {
         index
-        for placement in image.placements
+        for placement in shard.placements
         if placement.entry.kind == "stable"
         for index in range(placement.first_chunk, placement.first_chunk + placement.chunk_count)
     }
-    return [index for index in range(len(image.chunks(small_length))) if index not in stable]
+    return [index for index in range(len(shard.chunks(aux_length))) if index not in stable]
 
 
-def digests_of(digests: bytes, place: Placement) -> bytes:
+def tensor_digests(digests: bytes, placement: TensorPlacement) -> bytes:
     """Return one tensor's slice of a shard's chunk digests."""
-    return digests[DIGEST_BYTES * place.first_chunk : DIGEST_BYTES * (place.first_chunk + place.chunk_count)]
+    return digests[
+        DIGEST_BYTES * placement.first_chunk : DIGEST_BYTES * (placement.first_chunk + placement.chunk_count)
+    ]

@@ -16,17 +16,17 @@ from dataclasses import dataclass
 from itertools import combinations
 from typing import TypeAlias
 
-from baftd.checkpoint.model.metadata import Tier
-from baftd.checkpoint.redundancy.replica_plan import Protection
+from baftd.checkpoint.model.metadata import TierName
+from baftd.checkpoint.redundancy.replica_plan import ReplicaPlan
 from baftd.errors import UsageError
 
-__all__ = ["Nodes", "Survival", "survivability"]
+__all__ = ["FaultTolerance", "NodeSet", "fault_tolerance"]
 
-Nodes: TypeAlias = frozenset[str]
+NodeSet: TypeAlias = frozenset[str]
 
 
 @dataclass(frozen=True)
-class Survival:
+class FaultTolerance:
     """The node failures that a step survives.
 
     Attributes:
@@ -35,52 +35,56 @@ class Survival:
     """
 
     nodes: tuple[str, ...]
-    protection: Protection
-    most: int
+    replica_plan: ReplicaPlan
+    max_failures: int
     durable: bool
-    breaking: tuple[Nodes, ...]
+    fatal_sets: tuple[NodeSet, ...]
 
-    def tier(self, lost: Collection[str]) -> Tier | None:
+    def tier(self, lost: Collection[str]) -> TierName | None:
         """Return the slowest tier needed to recover after losing the nodes `lost`, or None if recovery is impossible.
 
         "peer" means replicas or parity on other nodes. "durable" means a step that may be older by the durable
         interval.
         """
         failed = frozenset(lost).intersection(self.nodes)
-        if any(fatal <= failed for node in failed for fatal in _breaking(node, self.protection)):
+        if any(fatal <= failed for node in failed for fatal in _fatal_sets(node, self.replica_plan)):
             return "durable" if self.durable else None
         return "peer" if failed else "memory"
 
     def survives_any(self, count: int) -> bool:
         """Return True if a step stays in memory after any `count` failures. Raise `UsageError` above `max_failures`."""
-        if count > self.most:
-            raise UsageError(f"cannot evaluate the loss of {count} nodes: only up to {self.most} were analyzed.")
-        return all(len(fatal) > count for fatal in self.breaking)
+        if count > self.max_failures:
+            raise UsageError(
+                f"cannot evaluate the loss of {count} nodes: only up to {self.max_failures} were analyzed."
+            )
+        return all(len(fatal) > count for fatal in self.fatal_sets)
 
 
-def survivability(nodes: Iterable[str], protection: Protection, *, most: int = 2, durable: bool = False) -> Survival:
+def fault_tolerance(
+    nodes: Iterable[str], replica_plan: ReplicaPlan, *, max_failures: int = 2, durable: bool = False
+) -> FaultTolerance:
     """Analyze the loss of up to `max_failures` of the `nodes` that run the job's ranks."""
     ordered = tuple(sorted(set(nodes)))
-    found = (fatal for node in ordered for fatal in _breaking(node, protection))
-    return Survival(ordered, protection, most, durable, _smallest(found, most))
+    found = (fatal for node in ordered for fatal in _fatal_sets(node, replica_plan))
+    return FaultTolerance(ordered, replica_plan, max_failures, durable, _minimal_sets(found, max_failures))
 
 
-def _breaking(node: str, protection: Protection) -> Iterator[Nodes]:
+def _fatal_sets(node: str, replica_plan: ReplicaPlan) -> Iterator[NodeSet]:
     """Yield the minimal sets of nodes whose loss destroys the shards of `node`."""
-    others = [other for other in protection.group_of(node) if other != node]
+    others = [other for other in replica_plan.group_of(node) if other != node]
     if others:
         yield from (frozenset((node, other)) for other in others)
     else:
-        yield frozenset((node, *protection.peers.get(node, ())))
+        yield frozenset((node, *replica_plan.peers.get(node, ())))
 
 
-def _smallest(sets: Iterable[Nodes], most: int) -> tuple[Nodes, ...]:
+def _minimal_sets(sets: Iterable[NodeSet], max_size: int) -> tuple[NodeSet, ...]:
     """Return the sets of at most `max_size` nodes that contain no other set, by size and then name."""
-    minimal: set[Nodes] = set()
+    minimal: set[NodeSet] = set()
     for candidate in sorted(
-        {nodes for nodes in sets if len(nodes) <= most}, key=lambda nodes: (len(nodes), sorted(nodes))
+        {nodes for nodes in sets if len(nodes) <= max_size}, key=lambda nodes: (len(nodes), sorted(nodes))
     ):
-        smaller: Iterable[Nodes]
+        smaller: Iterable[NodeSet]
         if 1 << len(candidate) < len(minimal):
             smaller = (frozenset(nodes) for size in range(1, len(candidate)) for nodes in combinations(candidate, size))
             contained = any(nodes in minimal for nodes in smaller)

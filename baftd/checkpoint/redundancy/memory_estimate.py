@@ -16,15 +16,15 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from baftd.checkpoint.planning.assignment import Assignment
-from baftd.checkpoint.redundancy.replica_buffers import PLACES
-from baftd.checkpoint.redundancy.replica_plan import Protection, Redundancy
+from baftd.checkpoint.redundancy.replica_buffers import NUM_BUFFERS
+from baftd.checkpoint.redundancy.replica_plan import Redundancy, ReplicaPlan
 from baftd.checkpoint.serialization.shard import PAGE
 from baftd.display import format_bytes
 
 __all__ = [
     "NodeMemory",
+    "describe_shortfall",
     "memory_per_node",
-    "room_problem",
     "slot_bytes",
     "slots_per_rank",
 ]
@@ -71,18 +71,18 @@ class NodeMemory:
         return tuple((label, nbytes) for label, nbytes in named if nbytes)
 
 
-def slots_per_rank(mode: Redundancy, *, nodes: int, durable: bool, given: int | None = None) -> int:
+def slots_per_rank(mode: Redundancy, *, nodes: int, durable: bool, configured: int | None = None) -> int:
     """Return the number of slots that the daemon creates for each rank. A `configured` number is used unchanged."""
-    if given is not None:
-        return given
+    if configured is not None:
+        return configured
     if nodes > 1:
         return 5 if mode in ("auto", "peer", "parity") else 4
     return 4 if durable else 3
 
 
-def slot_bytes(assignment: Assignment, rank: int, small_room: int) -> int:
+def slot_bytes(assignment: Assignment, rank: int, aux_capacity: int) -> int:
     """Return the size of one slot file of the rank, with `aux_capacity` bytes for auxiliary state."""
-    return PAGE + _pages(_header_bytes(assignment, rank) + assignment.loads[rank] + small_room)
+    return PAGE + _round_to_pages(_header_bytes(assignment, rank) + assignment.loads[rank] + aux_capacity)
 
 
 def _header_bytes(assignment: Assignment, rank: int) -> int:
@@ -90,16 +90,16 @@ def _header_bytes(assignment: Assignment, rank: int) -> int:
     if assignment.mode == "divided":  # The header then also lists the ranges that the rank holds.
         entries, names = assignment.held[rank]
         header += _HEADER_ENTRY * entries + names
-    return _pages(header)
+    return _round_to_pages(header)
 
 
 def memory_per_node(
     assignment: Assignment,
     node_of_rank: Mapping[int, str],
-    protection: Protection,
+    replica_plan: ReplicaPlan,
     *,
     durable: bool = False,
-    small_room: int = 1 << 20,
+    aux_capacity: int = 1 << 20,
     slots: int | None = None,
     before: Mapping[str, NodeMemory] | None = None,
 ) -> dict[str, NodeMemory]:
@@ -113,19 +113,19 @@ def memory_per_node(
     unique: dict[str, int] = defaultdict(int)
     """The bytes of a node's shards that no other node can have: headers and auxiliary state."""
     for rank in range(assignment.layout.world):
-        shard[node_of_rank[rank]] += slot_bytes(assignment, rank, small_room)
-        unique[node_of_rank[rank]] += _header_bytes(assignment, rank) + _pages(small_room)
+        shard[node_of_rank[rank]] += slot_bytes(assignment, rank, aux_capacity)
+        unique[node_of_rank[rank]] += _header_bytes(assignment, rank) + _round_to_pages(aux_capacity)
     received: dict[str, int] = defaultdict(int)
-    for node, holders in protection.peers.items():
+    for node, holders in replica_plan.peers.items():
         for holder, nbytes in holders.items():
-            received[holder] += PLACES * (unique[node] + _pages(nbytes))
+            received[holder] += NUM_BUFFERS * (unique[node] + _round_to_pages(nbytes))
     parity: dict[str, int] = {}
-    for group in protection.groups:
+    for group in replica_plan.groups:
         for node in group:
             others = [shard[other] for other in group if other != node and other in shard]
             if others:
-                parity[node] = PLACES * _pages(-(-max(others) // (len(group) - 1)))
-    slot_count = slots_per_rank(protection.mode, nodes=len(shard), durable=durable, given=slots)
+                parity[node] = NUM_BUFFERS * _round_to_pages(-(-max(others) // (len(group) - 1)))
+    slot_count = slots_per_rank(replica_plan.mode, nodes=len(shard), durable=durable, configured=slots)
     old = before or {}
     return {
         node: NodeMemory(
@@ -138,7 +138,7 @@ def memory_per_node(
     }
 
 
-def room_problem(memory: Mapping[str, NodeMemory], limit: int) -> str:
+def describe_shortfall(memory: Mapping[str, NodeMemory], limit: int) -> str:
     """Describe the largest requirement above `limit` bytes per node, or return an empty string if all nodes fit."""
     if not memory:
         return ""
@@ -154,5 +154,5 @@ def room_problem(memory: Mapping[str, NodeMemory], limit: int) -> str:
     return f"node {node} needs {parts}{total} of shared memory, but only {available} is available{others}"
 
 
-def _pages(nbytes: int) -> int:
+def _round_to_pages(nbytes: int) -> int:
     return -(-nbytes // PAGE) * PAGE

@@ -17,20 +17,20 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from baftd.checkpoint.planning.assignment import Assignment, divide, everyone
-from baftd.checkpoint.redundancy.fault_tolerance import Survival, survivability
-from baftd.checkpoint.redundancy.memory_estimate import NodeMemory, memory_per_node, room_problem
-from baftd.checkpoint.redundancy.replica_plan import NodeRanges, Protection, Redundancy
+from baftd.checkpoint.planning.assignment import Assignment, assign_deduplicated, assign_to_all_holders
+from baftd.checkpoint.redundancy.fault_tolerance import FaultTolerance, fault_tolerance
+from baftd.checkpoint.redundancy.memory_estimate import NodeMemory, describe_shortfall, memory_per_node
+from baftd.checkpoint.redundancy.replica_plan import NodeRanges, Redundancy, ReplicaPlan
 from baftd.checkpoint.sharding.layout import Layout
 from baftd.errors import UsageError
 
-__all__ = ["MODES", "Choice", "Offer", "Redundancy", "choose"]
+__all__ = ["MODES", "ModeComparison", "ModeEstimate", "Redundancy", "compare_modes"]
 
 MODES: tuple[Redundancy, ...] = ("auto", "replicas", "peer", "parity", "none")
 
 
 @dataclass(frozen=True)
-class Offer:
+class ModeEstimate:
     """The estimated cost of one redundancy mode for one job.
 
     Attributes:
@@ -43,8 +43,8 @@ class Offer:
 
     mode: Redundancy
     assignment: Assignment
-    protection: Protection
-    survival: Survival
+    replica_plan: ReplicaPlan
+    tolerance: FaultTolerance
     memory: Mapping[str, NodeMemory]
     window_fill: float
     network_bytes: int
@@ -52,9 +52,9 @@ class Offer:
     problem: str
 
     @property
-    def survives(self) -> bool:
+    def survives_one_failure(self) -> bool:
         """True if a step stays complete in memory after any single node failure."""
-        return self.survival.survives_any(1)
+        return self.tolerance.survives_any(1)
 
     @property
     def cost(self) -> float:
@@ -68,19 +68,19 @@ class Offer:
 
 
 @dataclass(frozen=True)
-class Choice:
+class ModeComparison:
     """The estimate for the requested mode, and the estimates for all modes in the order of `MODES`."""
 
-    offer: Offer
-    offers: tuple[Offer, ...]
+    selected: ModeEstimate
+    estimates: tuple[ModeEstimate, ...]
 
     @property
     def mode(self) -> Redundancy:
         """The requested mode."""
-        return self.offer.mode
+        return self.selected.mode
 
 
-def choose(
+def compare_modes(
     layout: Layout,
     node_of_rank: Mapping[int, str],
     *,
@@ -92,11 +92,11 @@ def choose(
     copies: int = 1,
     group: int = 4,
     domains: Mapping[str, str] | None = None,
-    small_room: int = 1 << 20,
-    most: int = 2,
+    aux_capacity: int = 1 << 20,
+    max_failures: int = 2,
     slots: int | None = None,
     before: Mapping[str, NodeMemory] | None = None,
-) -> Choice:
+) -> ModeComparison:
     """Estimate every redundancy mode and select the `wanted` one.
 
     Args:
@@ -120,19 +120,27 @@ def choose(
     missing = next((rank for rank in range(layout.world) if rank not in node_of_rank), None)
     if missing is not None:
         raise UsageError(f"rank {missing} is not assigned to a node.")
-    replicated = everyone(layout, window_bytes)
+    replicated = assign_to_all_holders(layout, window_bytes)
     ranges = NodeRanges(replicated, node_of_rank)
     estimates = []
     for mode in MODES:
-        assignment = divide(layout, window_bytes) if mode == "none" and len(ranges.nodes) == 1 else replicated
-        replica_plan = Protection.of(mode, ranges, copies=copies, group=group, domains=domains)
-        tolerance = survivability(ranges.nodes, replica_plan, most=max(most, 1), durable=durable)
-        need = memory_per_node(
-            assignment, node_of_rank, replica_plan, durable=durable, small_room=small_room, slots=slots, before=before
+        assignment = (
+            assign_deduplicated(layout, window_bytes) if mode == "none" and len(ranges.nodes) == 1 else replicated
         )
-        sent = _sent(ranges, replica_plan)
+        replica_plan = ReplicaPlan.of(mode, ranges, copies=copies, group=group, domains=domains)
+        tolerance = fault_tolerance(ranges.nodes, replica_plan, max_failures=max(max_failures, 1), durable=durable)
+        need = memory_per_node(
+            assignment,
+            node_of_rank,
+            replica_plan,
+            durable=durable,
+            aux_capacity=aux_capacity,
+            slots=slots,
+            before=before,
+        )
+        sent = _max_bytes_sent(ranges, replica_plan)
         estimates.append(
-            Offer(
+            ModeEstimate(
                 mode,
                 assignment,
                 replica_plan,
@@ -141,40 +149,42 @@ def choose(
                 window_fill=_window_fill(assignment),
                 network_bytes=sent,
                 network_fill=0.0 if network_bytes is None or not sent else _ratio(sent, network_bytes),
-                problem=_problem(mode, tolerance, need, memory, sent, network_bytes),
+                problem=_mode_problem(mode, tolerance, need, memory, sent, network_bytes),
             )
         )
-    return Choice(next(estimate for estimate in estimates if estimate.mode == wanted), tuple(estimates))
+    return ModeComparison(next(estimate for estimate in estimates if estimate.mode == wanted), tuple(estimates))
 
 
-def _problem(
+def _mode_problem(
     mode: Redundancy,
-    survival: Survival,
+    tolerance: FaultTolerance,
     need: Mapping[str, NodeMemory],
     memory: int | None,
     sent: int,
     network_bytes: int | None,
 ) -> str:
-    shortfall = "" if memory is None else room_problem(need, memory)
+    shortfall = "" if memory is None else describe_shortfall(need, memory)
     if shortfall:
         return shortfall
     if mode == "none":
         return ""
-    if len(survival.nodes) < 2:
+    if len(tolerance.nodes) < 2:
         return "there is only one node"
     if sent and network_bytes == 0:
         return "no network bandwidth is available"
-    if not survival.survives_any(1):
-        unprotected = next(iter(survival.breaking[0]))
+    if not tolerance.survives_any(1):
+        unprotected = next(iter(tolerance.fatal_sets[0]))
         return f"no other node holds the same tensors as {unprotected}"
     return ""
 
 
-def _sent(ranges: NodeRanges, protection: Protection) -> int:
+def _max_bytes_sent(ranges: NodeRanges, replica_plan: ReplicaPlan) -> int:
     """Return the tensor bytes that the busiest node sends per step, excluding auxiliary state."""
-    if protection.mode == "parity":
-        return max((ranges.all(node) for node in ranges.nodes if len(protection.group_of(node)) > 1), default=0)
-    return max((sum(holders.values()) for holders in protection.peers.values()), default=0)
+    if replica_plan.mode == "parity":
+        return max(
+            (ranges.total_bytes(node) for node in ranges.nodes if len(replica_plan.group_of(node)) > 1), default=0
+        )
+    return max((sum(holders.values()) for holders in replica_plan.peers.values()), default=0)
 
 
 def _window_fill(assignment: Assignment) -> float:
@@ -183,5 +193,5 @@ def _window_fill(assignment: Assignment) -> float:
     return float("inf") if assignment.windowless else assignment.peak
 
 
-def _ratio(part: int, whole: int) -> float:
-    return part / whole if whole else float("inf")
+def _ratio(part: int, total: int) -> float:
+    return part / total if total else float("inf")

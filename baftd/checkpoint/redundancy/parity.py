@@ -22,15 +22,15 @@ from functools import cached_property
 from itertools import accumulate
 from typing import NamedTuple
 
-from baftd.checkpoint.model.ids import CheckpointId, Copied
-from baftd.checkpoint.model.metadata import Record, ShardFacts
+from baftd.checkpoint.model.ids import CheckpointId, ReplicatedCheckpoint
+from baftd.checkpoint.model.metadata import Record, ShardMetadata
 from baftd.checkpoint.serialization.shard import DIGEST_BYTES
 from baftd.errors import FormatError, UsageError
 
-__all__ = ["Chunked", "Parity", "Run", "counting", "cut"]
+__all__ = ["ChunkRun", "ChunkedShard", "ParityBlock", "relevant_parity", "split_into_pieces"]
 
 
-class Run(NamedTuple):
+class ChunkRun(NamedTuple):
     """Chunks `[first, end)` of the shard of `rank`, within one piece.
 
     `start` is their byte offset in the shard, `piece_offset` their byte offset in the piece, and `length` their size.
@@ -40,15 +40,15 @@ class Run(NamedTuple):
     first: int
     end: int
     start: int
-    at: int
+    piece_offset: int
     length: int
 
 
 @dataclass(frozen=True)
-class Chunked:
+class ChunkedShard:
     """A shard with its chunk digests and chunk lengths. Raises `FormatError` if they are inconsistent."""
 
-    shard: ShardFacts
+    shard: ShardMetadata
     lengths: tuple[int, ...]
 
     def __post_init__(self) -> None:
@@ -65,13 +65,13 @@ class Chunked:
         return (0, *accumulate(self.lengths))
 
 
-def cut(shards: Sequence[Chunked], count: int) -> tuple[tuple[Run, ...], ...]:
+def split_into_pieces(shards: Sequence[ChunkedShard], count: int) -> tuple[tuple[ChunkRun, ...], ...]:
     """Split a node's shards into `count` pieces of whole chunks.
 
     No piece exceeds its equal share by more than one chunk. If there are few chunks, some pieces are empty.
     """
     total = sum(chunked.starts[-1] for chunked in shards)
-    pieces: list[list[Run]] = [[] for _ in range(count)]
+    pieces: list[list[ChunkRun]] = [[] for _ in range(count)]
     lengths = [0] * count
     offset = 0
     for chunked in shards:
@@ -82,7 +82,7 @@ def cut(shards: Sequence[Chunked], count: int) -> tuple[tuple[Run, ...], ...]:
             end = bisect_left(middles, -(-2 * total * (index + 1) // count)) if index + 1 < count else len(middles)
             if end > first:
                 length = starts[end] - starts[first]
-                pieces[index].append(Run(chunked.shard.rank, first, end, starts[first], lengths[index], length))
+                pieces[index].append(ChunkRun(chunked.shard.rank, first, end, starts[first], lengths[index], length))
                 lengths[index] += length
                 first = end
         offset += starts[-1]
@@ -90,7 +90,7 @@ def cut(shards: Sequence[Chunked], count: int) -> tuple[tuple[Run, ...], ...]:
 
 
 @dataclass(frozen=True)
-class Parity:
+class ParityBlock:
     """Describes the parity that `holder` stores: the XOR of one piece from each other member of `group`.
 
     Attributes:
@@ -104,19 +104,19 @@ class Parity:
     """
 
     group: tuple[str, ...]
-    keeper: str
-    shards: Mapping[str, tuple[Chunked, ...]]
-    start: int
+    holder: str
+    shards: Mapping[str, tuple[ChunkedShard, ...]]
+    attempt_epoch: int
 
     def __post_init__(self) -> None:
-        others = [node for node in self.group if node != self.keeper]
+        others = [node for node in self.group if node != self.holder]
         if len(others) != len(self.group) - 1 or not others or len(set(others)) != len(others):
             raise UsageError(
-                f"invalid parity group: {self.keeper} must be one of two or more distinct members, got "
+                f"invalid parity group: {self.holder} must be one of two or more distinct members, got "
                 f"{', '.join(self.group) or 'no nodes'}."
             )
         if set(self.shards) != set(others) or not all(self.shards.values()):
-            raise UsageError(f"parity on node {self.keeper} must cover exactly the shards of {', '.join(others)}.")
+            raise UsageError(f"parity on node {self.holder} must cover exactly the shards of {', '.join(others)}.")
         all_shards = [chunked.shard for shards in self.shards.values() for chunked in shards]
         if len({(shard.token, shard.step) for shard in all_shards}) != 1:
             raise UsageError("all shards of a parity block must be from the same step and attempt.")
@@ -129,13 +129,13 @@ class Parity:
         return next(iter(self.shards.values()))[0].shard.checkpoint
 
     @cached_property
-    def pieces(self) -> Mapping[str, tuple[Run, ...]]:
+    def pieces(self) -> Mapping[str, tuple[ChunkRun, ...]]:
         """The piece that each other member contributes to this block."""
-        position = self.group.index(self.keeper)
+        position = self.group.index(self.holder)
         return {
-            node: cut(self.shards[node], len(self.group) - 1)[position - (position > index)]
+            node: split_into_pieces(self.shards[node], len(self.group) - 1)[position - (position > index)]
             for index, node in enumerate(self.group)
-            if node != self.keeper
+            if node != self.holder
         }
 
     @cached_property
@@ -143,7 +143,7 @@ class Parity:
         """The size of the block in bytes, which is that of the longest piece."""
         return max(sum(run.length for run in runs) for runs in self.pieces.values())
 
-    def find(self, rank: int) -> tuple[str, Chunked] | None:
+    def find(self, rank: int) -> tuple[str, ChunkedShard] | None:
         """Return the node and shard of `rank`, if this block protects it."""
         for node, shards in self.shards.items():
             for chunked in shards:
@@ -151,7 +151,7 @@ class Parity:
                     return node, chunked
         return None
 
-    def part(self, rank: int, chunk: int = 0, most: int | None = None) -> Run | None:
+    def rebuildable_run(self, rank: int, chunk: int = 0, max_bytes: int | None = None) -> ChunkRun | None:
         """Return the run of the rank's shard that this block can rebuild, starting at `chunk`, or None if there is
         none.
 
@@ -163,53 +163,59 @@ class Parity:
             return None
         starts = found[1].starts
         first, end = max(run.first, chunk), run.end
-        if most is not None:
-            end = max(first + 1, min(end, bisect_right(starts, starts[first] + most) - 1))
-        return Run(rank, first, end, starts[first], run.at + starts[first] - run.start, starts[end] - starts[first])
+        if max_bytes is not None:
+            end = max(first + 1, min(end, bisect_right(starts, starts[first] + max_bytes) - 1))
+        return ChunkRun(
+            rank, first, end, starts[first], run.piece_offset + starts[first] - run.start, starts[end] - starts[first]
+        )
 
-    def beside(self, part: Run) -> Mapping[str, tuple[Run, ...]]:
+    def overlapping_runs(self, part: ChunkRun) -> Mapping[str, tuple[ChunkRun, ...]]:
         """Return the chunks of the other nodes' pieces that overlap `part`. XORing them out of the parity yields
         `part`.
         """
         lost = self.find(part.rank)
         assert lost is not None
-        end = part.at + part.length
-        by_node: dict[str, tuple[Run, ...]] = {}
+        end = part.piece_offset + part.length
+        by_node: dict[str, tuple[ChunkRun, ...]] = {}
         for node, runs in self.pieces.items():
             chunks = {chunked.shard.rank: chunked.starts for chunked in self.shards[node]}
             if node != lost[0]:
-                overlapping = [run for run in runs if run.at < end and run.at + run.length > part.at]
-                by_node[node] = tuple(_narrow(run, chunks[run.rank], part.at, end) for run in overlapping)
+                overlapping = [
+                    run for run in runs if run.piece_offset < end and run.piece_offset + run.length > part.piece_offset
+                ]
+                by_node[node] = tuple(_narrow(run, chunks[run.rank], part.piece_offset, end) for run in overlapping)
         return by_node
 
-    def place(self, node: str) -> Record:
+    def location(self, node: str) -> Record:
         """Return the `ShardAddress.place` of this block for a member's shards. See `recovery.parity_sources`."""
-        return {"parity": list(self.group), "of": node, "start": self.start}
+        return {"parity": list(self.group), "of": node, "start": self.attempt_epoch}
 
     # ------------------------------------------------------------------ serialization
 
     def to_record(self) -> Record:
         """Encode as a dict of MessagePack types."""
         shards = {node: [[c.shard.to_record(), c.lengths] for c in chunked] for node, chunked in self.shards.items()}
-        return {"group": self.group, "keeper": self.keeper, "shards": shards, "start": self.start}
+        return {"group": self.group, "keeper": self.holder, "shards": shards, "start": self.attempt_epoch}
 
     @staticmethod
-    def from_record(record: Record) -> Parity:
+    def from_record(record: Record) -> ParityBlock:
         """Decode the result of `to_record`. Raise `FormatError` if it is malformed."""
         try:
             shards = {
                 str(node): tuple(
-                    Chunked(ShardFacts.from_record(shard), tuple(map(int, sizes))) for shard, sizes in entries
+                    ChunkedShard(ShardMetadata.from_record(shard), tuple(map(int, sizes))) for shard, sizes in entries
                 )
                 for node, entries in record["shards"].items()
             }
             group, start = tuple(map(str, record["group"])), int(record["start"])
-            return Parity(group, str(record["keeper"]), shards, start)
+            return ParityBlock(group, str(record["keeper"]), shards, start)
         except (AttributeError, KeyError, TypeError, ValueError, UsageError) as error:
             raise FormatError(f"malformed parity record: {error!r}") from error
 
 
-def counting(kept: Mapping[int, Parity], safe: Copied | None) -> dict[int, CheckpointId]:
+def relevant_parity(
+    blocks: Mapping[int, ParityBlock], last_replicated: ReplicatedCheckpoint | None
+) -> dict[int, CheckpointId]:
     """Return the checkpoint in each parity buffer that `choose_buffer` must take into account.
 
     If several attempts resumed from one checkpoint, both buffers may hold it. Only the block of the attempt named by
@@ -219,14 +225,16 @@ def counting(kept: Mapping[int, Parity], safe: Copied | None) -> dict[int, Check
     """
     return {
         buffer: parity.checkpoint
-        for buffer, parity in kept.items()
-        if safe is None or parity.checkpoint != safe.checkpoint or parity.start == safe.start
+        for buffer, parity in blocks.items()
+        if last_replicated is None
+        or parity.checkpoint != last_replicated.checkpoint
+        or parity.attempt_epoch == last_replicated.attempt_epoch
     }
 
 
-def _narrow(run: Run, starts: Sequence[int], low: int, high: int) -> Run:
+def _narrow(run: ChunkRun, starts: Sequence[int], low: int, high: int) -> ChunkRun:
     """Return the chunks of a run that overlap bytes `[low, high)` of the block. `starts` is `ChunkedShard.starts`."""
-    shift = run.start - run.at
+    shift = run.start - run.piece_offset
     first = max(run.first, bisect_right(starts, low + shift) - 1)
     end = min(run.end, bisect_left(starts, high + shift))
-    return Run(run.rank, first, end, starts[first], starts[first] - shift, starts[end] - starts[first])
+    return ChunkRun(run.rank, first, end, starts[first], starts[first] - shift, starts[end] - starts[first])

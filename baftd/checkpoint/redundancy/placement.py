@@ -19,11 +19,18 @@ from itertools import pairwise, zip_longest
 
 from baftd.errors import UsageError
 
-__all__ = ["Seat", "arrange", "grouped", "keepers", "parity_groups", "placed"]
+__all__ = [
+    "PlacementCandidate",
+    "assign_parity_groups",
+    "interleave_domains",
+    "parity_groups",
+    "place_replicas",
+    "rank_holders",
+]
 
 
 @dataclass(frozen=True)
-class Seat:
+class PlacementCandidate:
     """A node that can hold replicas.
 
     Attributes:
@@ -33,19 +40,19 @@ class Seat:
 
     node: str
     domain: str = ""
-    alike: int = 0
+    overlap: int = 0
 
 
-def arrange(seats: Iterable[Seat]) -> tuple[str, ...]:
+def interleave_domains(candidates: Iterable[PlacementCandidate]) -> tuple[str, ...]:
     """Order nodes so that neighbors are in different domains, provided that no domain has more than half of them."""
     domains: dict[str, list[str]] = defaultdict(list)
-    for candidate in sorted(seats, key=lambda item: item.node):
+    for candidate in sorted(candidates, key=lambda item: item.node):
         domains[candidate.domain or f"\0{candidate.node}"].append(candidate.node)
     columns = sorted(domains.values(), key=lambda nodes: (-len(nodes), nodes))
     return tuple(node for row in zip_longest(*columns) for node in row if node is not None)
 
 
-def placed(nodes: Sequence[str], copies: int) -> dict[str, tuple[str, ...]]:
+def place_replicas(nodes: Sequence[str], copies: int) -> dict[str, tuple[str, ...]]:
     """Return `copies` replica holders for each node, or all other nodes if there are fewer."""
     size, count = copies + 1, len(nodes)
     use_groups = count > 0 and count % size == 0
@@ -57,23 +64,23 @@ def placed(nodes: Sequence[str], copies: int) -> dict[str, tuple[str, ...]]:
     return holders
 
 
-def keepers(own: Seat, others: Iterable[Seat], copies: int) -> tuple[str, ...]:
+def rank_holders(own: PlacementCandidate, others: Iterable[PlacementCandidate], copies: int) -> tuple[str, ...]:
     """Rank all other nodes as holders of the replicas of `own`, best first. The first `copies` should be used.
 
     Nodes with more overlap come first. Ties prefer another domain, then the choice of `place_replicas`, then ring
     order.
     """
     candidates = {candidate.node: candidate for candidate in others if candidate.node != own.node}
-    max_overlap = max((candidate.alike for candidate in candidates.values()), default=0)
-    best = [candidate for candidate in candidates.values() if candidate.alike == max_overlap]
-    order = arrange([own, *best])
+    max_overlap = max((candidate.overlap for candidate in candidates.values()), default=0)
+    best = [candidate for candidate in candidates.values() if candidate.overlap == max_overlap]
+    order = interleave_domains([own, *best])
     index = order.index(own.node)
-    chosen = placed(order, copies)[own.node]
+    chosen = place_replicas(order, copies)[own.node]
     ring = [*chosen, *(node for node in order[index + 1 :] + order[:index] if node not in chosen)]
     ring.sort(key=lambda node: bool(own.domain) and candidates[node].domain == own.domain)
     rest = sorted(
-        (candidate for candidate in candidates.values() if candidate.alike < max_overlap),
-        key=lambda candidate: (-candidate.alike, candidate.node),
+        (candidate for candidate in candidates.values() if candidate.overlap < max_overlap),
+        key=lambda candidate: (-candidate.overlap, candidate.node),
     )
     return (*ring, *(candidate.node for candidate in rest))
 
@@ -93,11 +100,11 @@ def parity_groups(nodes: Sequence[str], group: int) -> tuple[tuple[str, ...], ..
     return tuple(tuple(nodes[start:stop]) for start, stop in pairwise(bounds))
 
 
-def grouped(seats: Iterable[Seat], size: int) -> tuple[tuple[str, ...], ...]:
+def assign_parity_groups(candidates: Iterable[PlacementCandidate], size: int) -> tuple[tuple[str, ...], ...]:
     """Assign nodes to groups sized as in `parity_groups`, with as few nodes of one domain in each group as possible.
 
     The result, including the order within each group, depends only on the set of candidates.
     """
-    order = [candidate.node for candidate in sorted(seats, key=lambda item: (item.domain, item.node))]
+    order = [candidate.node for candidate in sorted(candidates, key=lambda item: (item.domain, item.node))]
     count = len(parity_groups(order, size))
     return tuple(tuple(order[first::count]) for first in range(count))

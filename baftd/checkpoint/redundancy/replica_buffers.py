@@ -10,22 +10,22 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 
 from baftd.checkpoint.model.history import History
-from baftd.checkpoint.model.ids import CheckpointId, Copied
+from baftd.checkpoint.model.ids import CheckpointId, ReplicatedCheckpoint
 
-__all__ = ["LIGHT_PLACES", "PLACES", "are_left", "place_for"]
+__all__ = ["AUX_BUFFERS", "NUM_BUFFERS", "are_obsolete", "choose_buffer"]
 
-PLACES = 2
+NUM_BUFFERS = 2
 """The number of buffers for each replicated shard or parity block."""
-LIGHT_PLACES = range(PLACES, 2 * PLACES)
+AUX_BUFFERS = range(NUM_BUFFERS, 2 * NUM_BUFFERS)
 """The indices of the buffers for each rank's auxiliary state."""
 
 
-def place_for(
+def choose_buffer(
     held: Mapping[int, CheckpointId],
     busy: Collection[int],
-    safe: Copied | None,
+    last_replicated: ReplicatedCheckpoint | None,
     history: History,
-    places: Sequence[int] = range(PLACES),
+    buffers: Sequence[int] = range(NUM_BUFFERS),
 ) -> int | None:
     """Return the buffer for the next replica of a rank's shard, or None while another replica is being received.
 
@@ -42,13 +42,13 @@ def place_for(
         checkpoint = held.get(buffer)
         if checkpoint is None:
             return (0,)
-        if safe is not None and checkpoint == safe.checkpoint:
+        if last_replicated is not None and checkpoint == last_replicated.checkpoint:
             return (3,)
         return (1,) if history.is_abandoned(checkpoint) else (2, checkpoint.epoch, checkpoint.step)
 
-    return min(places, key=priority)
+    return min(buffers, key=priority)
 
 
-def are_left(held: Collection[CheckpointId], safe: CheckpointId | None) -> bool:
+def are_obsolete(held: Collection[CheckpointId], last_replicated: CheckpointId | None) -> bool:
     """Return True if all local replicas of a rank are obsolete because a newer one is stored on other nodes."""
-    return safe is not None and all(checkpoint < safe for checkpoint in held)
+    return last_replicated is not None and all(checkpoint < last_replicated for checkpoint in held)

@@ -16,9 +16,9 @@ from functools import cached_property
 from typing import Literal, TypeAlias
 
 from baftd.checkpoint.planning.assignment import Assignment
-from baftd.checkpoint.redundancy.placement import Seat, grouped, keepers
+from baftd.checkpoint.redundancy.placement import PlacementCandidate, assign_parity_groups, rank_holders
 
-__all__ = ["NodeRanges", "Protection", "Redundancy"]
+__all__ = ["NodeRanges", "Redundancy", "ReplicaPlan"]
 
 Redundancy: TypeAlias = Literal["auto", "replicas", "peer", "parity", "none"]
 
@@ -35,7 +35,7 @@ class NodeRanges:
         """For each node and index into `_bytes`, the number of the node's ranks that hold those ranges."""
         self._own: dict[str, int] = defaultdict(int)
         """For each node, the bytes that are not replicated on any other rank."""
-        for index, held in enumerate(assignment.holdings()):
+        for index, held in enumerate(assignment.held_ranges()):
             self._bytes.append(held.nbytes)
             for rank in held.ranks:
                 if held.replicated:
@@ -56,25 +56,25 @@ class NodeRanges:
             for node in nodes_:
                 self._shared[node].update(dict.fromkeys(nodes_, nbytes[node]))
 
-    def alike(self, node: str, other: str) -> int:
+    def overlap(self, node: str, other: str) -> int:
         """Return the share of the bytes of `node` that `other` also holds, in 64ths. Daemons sample 64 chunks
         instead.
         """
-        return 64 * self._shared[node][other] // max(1, self.all(node))
+        return 64 * self._shared[node][other] // max(1, self.total_bytes(node))
 
-    def missing(self, node: str, keeper: str) -> int:
+    def missing_bytes(self, node: str, holder: str) -> int:
         """Return the tensor bytes in the shards of `node` that `holder` does not hold itself."""
-        theirs = self._held[keeper]
+        theirs = self._held[holder]
         shared = sum(self._bytes[index] * ranks for index, ranks in self._held[node].items() if index not in theirs)
         return shared + self._own[node]
 
-    def all(self, node: str) -> int:
+    def total_bytes(self, node: str) -> int:
         """Return the tensor bytes in the shards of `node`."""
         return sum(self._bytes[index] * ranks for index, ranks in self._held[node].items()) + self._own[node]
 
 
 @dataclass(frozen=True)
-class Protection:
+class ReplicaPlan:
     """The redundancy that protects each node's shards. Only the field that the mode uses is set.
 
     Attributes:
@@ -94,26 +94,34 @@ class Protection:
         copies: int = 1,
         group: int = 4,
         domains: Mapping[str, str] | None = None,
-    ) -> Protection:
+    ) -> ReplicaPlan:
         """Predict the placement that the daemons will agree on. `domains` gives each node's failure domain."""
         nodes = ranges.nodes
         domain_of = domains or {}
         if mode == "parity":
-            return Protection(mode, groups=grouped((Seat(node, domain_of.get(node, "")) for node in nodes), group))
+            return ReplicaPlan(
+                mode,
+                groups=assign_parity_groups(
+                    (PlacementCandidate(node, domain_of.get(node, "")) for node in nodes), group
+                ),
+            )
         if mode == "none" or len(nodes) < 2:
-            return Protection(mode)
+            return ReplicaPlan(mode)
         peers: dict[str, dict[str, int]] = {}
         for node in nodes:
             candidates = [
-                Seat(other, domain_of.get(other, ""), ranges.alike(node, other)) for other in nodes if other != node
+                PlacementCandidate(other, domain_of.get(other, ""), ranges.overlap(node, other))
+                for other in nodes
+                if other != node
             ]
             if mode == "replicas":
-                candidates = [candidate for candidate in candidates if candidate.alike]
-            chosen = keepers(Seat(node, domain_of.get(node, "")), candidates, copies)[:copies]
+                candidates = [candidate for candidate in candidates if candidate.overlap]
+            chosen = rank_holders(PlacementCandidate(node, domain_of.get(node, "")), candidates, copies)[:copies]
             peers[node] = {
-                holder: ranges.all(node) if mode == "peer" else ranges.missing(node, holder) for holder in chosen
+                holder: ranges.total_bytes(node) if mode == "peer" else ranges.missing_bytes(node, holder)
+                for holder in chosen
             }
-        return Protection(mode, peers=peers)
+        return ReplicaPlan(mode, peers=peers)
 
     def group_of(self, node: str) -> tuple[str, ...]:
         """Return the node's parity group, or only the node itself if it has none."""

@@ -23,7 +23,7 @@ import msgpack
 
 from baftd.errors import FormatError
 
-__all__ = ["HEADER_BYTES", "MAX_RECORD", "Replayed", "encode_record", "read_manifest", "replay", "salvage"]
+__all__ = ["HEADER_BYTES", "MAX_RECORD", "ReplayResult", "encode_record", "read_manifest", "replay", "salvage"]
 
 HEADER_BYTES = 12
 MAX_RECORD = 64 << 20
@@ -36,7 +36,7 @@ _START = _MAGIC + bytes((_VERSION, 0))
 
 
 @dataclass(frozen=True)
-class Replayed:
+class ReplayResult:
     """The records read from a buffer. `good_bytes` is the length of its intact prefix."""
 
     records: tuple[Any, ...]
@@ -67,18 +67,18 @@ def encode_record(value: Any) -> bytes:
     return start + struct.pack("<I", zlib.crc32(payload, zlib.crc32(start))) + payload
 
 
-def replay(data: bytes | memoryview) -> Replayed:
+def replay(data: bytes | memoryview) -> ReplayResult:
     """Read records up to the end or the first corrupt one. Corrupt data never raises."""
     view = memoryview(data)
     records: list[Any] = []
     offset = 0
     while offset < len(view):
-        result = _one(view, offset)
+        result = _read_record(view, offset)
         if isinstance(result, str):
-            return Replayed(tuple(records), offset, f"{result} at byte {offset}", torn=_is_torn(view, offset))
+            return ReplayResult(tuple(records), offset, f"{result} at byte {offset}", torn=_is_torn(view, offset))
         value, offset = result
         records.append(value)
-    return Replayed(tuple(records), offset, None)
+    return ReplayResult(tuple(records), offset, None)
 
 
 def salvage(data: bytes | memoryview, damaged_at: int) -> tuple[Any, ...]:
@@ -88,7 +88,7 @@ def salvage(data: bytes | memoryview, damaged_at: int) -> tuple[Any, ...]:
     records: list[Any] = []
     offset = raw.find(_START, damaged_at + 1)
     while offset >= 0:
-        result = _one(view, offset)
+        result = _read_record(view, offset)
         if isinstance(result, str):
             offset = raw.find(_START, offset + 1)
             continue
@@ -110,22 +110,22 @@ def read_manifest(data: bytes | memoryview, where: str, records: int | None = 1)
     return list(result.records)
 
 
-def _one(view: memoryview, at: int) -> tuple[Any, int] | str:
+def _read_record(view: memoryview, offset: int) -> tuple[Any, int] | str:
     """Return the value at `offset` and the offset of the next record, or a description of the corruption."""
-    if len(view) - at < HEADER_BYTES:
+    if len(view) - offset < HEADER_BYTES:
         return "truncated record header"
-    magic, version, zero, length, crc = _HEADER.unpack_from(view, at)
+    magic, version, zero, length, crc = _HEADER.unpack_from(view, offset)
     if magic != _MAGIC or zero != 0:
         return "invalid record magic"
     if version != _VERSION:
         return f"unsupported framing version {version} (expected {_VERSION})"
     if length > MAX_RECORD:
         return f"invalid record length {length}"
-    end = at + HEADER_BYTES + length
+    end = offset + HEADER_BYTES + length
     if end > len(view):
         return "truncated record payload"
-    payload = view[at + HEADER_BYTES : end]
-    if zlib.crc32(payload, zlib.crc32(view[at : at + 8])) != crc:
+    payload = view[offset + HEADER_BYTES : end]
+    if zlib.crc32(payload, zlib.crc32(view[offset : offset + 8])) != crc:
         return "record checksum mismatch"
     try:
         value = msgpack.unpackb(payload, raw=False, strict_map_key=False, ext_hook=_refuse_extension)
@@ -134,8 +134,8 @@ def _one(view: memoryview, at: int) -> tuple[Any, int] | str:
     return value, end
 
 
-def _is_torn(view: memoryview, at: int) -> bool:
-    rest = bytes(view[at:])
+def _is_torn(view: memoryview, offset: int) -> bool:
+    rest = bytes(view[offset:])
     written = rest.rstrip(b"\0")  # The file size may have been persisted before its data.
     if len(rest) < HEADER_BYTES or len(written) < len(_START):
         return _START.startswith(written[: len(_START)])

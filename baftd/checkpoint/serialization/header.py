@@ -35,45 +35,44 @@ from dataclasses import dataclass, field
 from math import prod
 from typing import TYPE_CHECKING, Any, NoReturn, cast
 
-from baftd.checkpoint.model.ids import MAX_WORLD, Token, check_incarnation, check_job_name
+from baftd.checkpoint.model.ids import MAX_WORLD, FencingToken, check_incarnation, check_job_name
 from baftd.checkpoint.serialization.shard import (
+    AUX_STATE_KEY,
     MAX_BYTES,
     NATIVE_DTYPES,
     PAD_PREFIX,
     PAGE,
-    SMALL_STATE,
     BytesLike,
-    Chunk,
-    ImageMap,
-    Kind,
     Pad,
-    Placement,
+    ShardChunk,
+    ShardMap,
     TensorEntry,
+    TensorPlacement,
     check_entries,
-    map_image,
+    map_shard,
 )
 from baftd.errors import FormatError, UsageError
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-__all__ = ["FORMAT", "MAX_HEADER", "ImageLayout", "ParsedImage", "header_length", "parse_image_header", "plan_image"]
+__all__ = ["FORMAT", "MAX_HEADER", "ShardHeader", "ShardLayout", "header_length", "parse_shard_header", "plan_shard"]
 
 FORMAT = "1"
 MAX_HEADER = 100_000_000
 """Bytes of JSON that safetensors accepts."""
 
-_NUMBER = 22  # The width of a quoted 64-bit number.
-_BYTES = 16  # The width of a size up to MAX_BYTES.
-_RANK = 9  # The width of a quoted rank or world size.
-_LIMIT = 10 ** (_NUMBER - 2) - 1
+_NUMBER_WIDTH = 22  # The width of a quoted 64-bit number.
+_SIZE_WIDTH = 16  # The width of a size up to MAX_BYTES.
+_RANK_WIDTH = 9  # The width of a quoted rank or world size.
+_LIMIT = 10 ** (_NUMBER_WIDTH - 2) - 1
 _STEP_FIELDS = b'"baft.epoch":%%%ds,"baft.incarnation":"%%32s","baft.step":%%%ds,"baft.updates":%%%ds,' % (
-    (_NUMBER,) * 3
+    (_NUMBER_WIDTH,) * 3
 )
 
 
 @dataclass(frozen=True)
-class ImageLayout(ImageMap):
+class ShardLayout(ShardMap):
     """The byte layout of a rank's shard, planned once per registration.
 
     `aux_capacity` is the number of bytes reserved for auxiliary state.
@@ -82,26 +81,26 @@ class ImageLayout(ImageMap):
     job: str
     rank: int
     world: int
-    small_room: int
+    aux_capacity: int
     _head: bytes = field(repr=False)
     _tail: bytes = field(repr=False)
 
     @property
     def capacity(self) -> int:
         """The maximum size of a shard with this layout."""
-        return self.small_offset + self.small_room
+        return self.aux_offset + self.aux_capacity
 
     def render_header(
-        self, token: Token, *, step: int, updates: int, small_length: int, saved_at: int | None = None
+        self, token: FencingToken, *, step: int, updates: int, aux_length: int, saved_at: int | None = None
     ) -> bytes:
         """Render the first `data_offset` bytes of the shard of `step`. `saved_at` is in seconds since 1970.
 
         Raises:
             UsageError: A number is out of range, typically because the auxiliary state has outgrown its capacity.
         """
-        if not 0 <= small_length <= self.small_room:
+        if not 0 <= aux_length <= self.aux_capacity:
             raise UsageError(
-                f"the auxiliary state has {small_length} bytes, but only {self.small_room} bytes are reserved for it."
+                f"the auxiliary state has {aux_length} bytes, but only {self.aux_capacity} bytes are reserved for it."
             )
         if not (0 <= step <= _LIMIT and 0 <= updates <= _LIMIT and token.epoch <= _LIMIT):
             raise UsageError(f"step {step}, updates {updates} or epoch {token.epoch} is out of range.")
@@ -110,48 +109,48 @@ class ImageLayout(ImageMap):
             timed = fields.replace(b" ", b"") + b'"baft.time":"%d",' % max(0, saved_at)
             if len(timed) <= len(fields):  # true while epoch, step and updates have at most 35 digits together
                 fields = timed.ljust(len(fields))
-        return self._head % (small_length, self.small_offset - self.data_offset + small_length, fields) + self._tail
+        return self._head % (aux_length, self.aux_offset - self.data_offset + aux_length, fields) + self._tail
 
 
 @dataclass(frozen=True)
-class ParsedImage(ImageMap):
+class ShardHeader(ShardMap):
     """The parsed header of a shard. Its offsets, entries and numbers have been checked for consistency."""
 
     job: str
     rank: int
     world: int
-    token: Token
+    token: FencingToken
     step: int
     updates: int
-    small_length: int
+    aux_length: int
     saved_at: int | None = None
     """Seconds since 1970; None if the header has no time."""
 
     @property
     def length(self) -> int:
         """The size of the shard in bytes, including its auxiliary state."""
-        return self.small_offset + self.small_length
+        return self.aux_offset + self.aux_length
 
     @property
     def entries(self) -> tuple[TensorEntry, ...]:
         """The tensors in file order."""
         return tuple(placement.entry for placement in self.placements)
 
-    def all_chunks(self) -> tuple[Chunk, ...]:
+    def all_chunks(self) -> tuple[ShardChunk, ...]:
         """Return all chunks of this shard."""
-        return self.chunks(self.small_length)
+        return self.chunks(self.aux_length)
 
 
-def plan_image(
+def plan_shard(
     entries: Sequence[TensorEntry],
-    small_room: int,
+    aux_capacity: int,
     *,
     job: str,
     rank: int,
     world: int,
     plan: bytes = b"",
     held: Sequence[TensorEntry] = (),
-) -> ImageLayout:
+) -> ShardLayout:
     """Plan the byte layout of a rank's shard. The client and the daemon get the same result from the same arguments.
 
     Args:
@@ -165,18 +164,18 @@ def plan_image(
     check_job_name(job)
     if not 0 <= rank < world <= MAX_WORLD:
         raise UsageError(f"rank {rank} of {world} is out of range.")
-    if not 0 <= small_room <= MAX_BYTES:
-        raise UsageError(f"the auxiliary state capacity of {small_room} bytes is out of range.")
+    if not 0 <= aux_capacity <= MAX_BYTES:
+        raise UsageError(f"the auxiliary state capacity of {aux_capacity} bytes is out of range.")
     stored = check_entries(entries)
     # Header offsets are relative to the end of the header, so first lay everything out after an empty header.
-    flat = map_image(entries, stored, 0)
-    if flat.small_offset + small_room > MAX_BYTES:
-        raise UsageError(f"the total tensor size of {flat.small_offset} bytes is out of range.")
+    flat = map_shard(entries, stored, 0)
+    if flat.aux_offset + aux_capacity > MAX_BYTES:
+        raise UsageError(f"the total tensor size of {flat.aux_offset} bytes is out of range.")
     dedup_metadata = {}
     if plan:
         check_entries(held)
-        dedup_metadata = {"baft.plan": plan.hex(), "baft.held": _json([_described(entry) for entry in held])}
-    head = _render_head(flat.small_offset, job, rank, world, flat.placements, dedup_metadata)
+        dedup_metadata = {"baft.plan": plan.hex(), "baft.held": _json([_all_attributes(entry) for entry in held])}
+    head = _render_head(flat.aux_offset, job, rank, world, flat.placements, dedup_metadata)
     tail = _render_tensors(flat)
     filled = len(head % (0, 0, _STEP_FIELDS % (b"", b"", b"", b"")))
     length = filled + len(tail) + 1
@@ -189,16 +188,16 @@ def plan_image(
         )
     head = (data_offset - 8).to_bytes(8, "little").replace(b"%", b"%%") + head[8:]
     tail += b"}" + b" " * (data_offset - length)
-    real = map_image(entries, stored, data_offset)
-    return ImageLayout(
+    real = map_shard(entries, stored, data_offset)
+    return ShardLayout(
         placements=real.placements,
         pads=real.pads,
         data_offset=data_offset,
-        small_offset=real.small_offset,
+        aux_offset=real.aux_offset,
         job=job,
         rank=rank,
         world=world,
-        small_room=small_room,
+        aux_capacity=aux_capacity,
         plan=plan,
         held=tuple(held) if plan else (),
         _head=head,
@@ -211,8 +210,8 @@ def _render_head(
     job: str,
     rank: int,
     world: int,
-    placements: Sequence[Placement],
-    more: dict[str, str],
+    placements: Sequence[TensorPlacement],
+    dedup_metadata: dict[str, str],
 ) -> bytes:
     """Return a `%` template for the header's 8-byte length, its auxiliary state entry and its metadata.
 
@@ -220,27 +219,27 @@ def _render_head(
     have
     a fixed width. Shards with the same tree digest then have headers of equal length and can share one `ShardMap`.
     """
-    table = {p.stored_name: extra for p in placements if (extra := _extra(p))}
+    table = {p.stored_name: extra for p in placements if (extra := _extra_attributes(p))}
     fixed = {
         "baft.format": FORMAT,
         "baft.job": job,
         "baft.entries": _json(table),
-        **more,
+        **dedup_metadata,
     }
     return b"".join(
         (
             bytes(8),
-            b'{"%s":{"dtype":"U8","shape":[%%%dd],' % (SMALL_STATE.encode(), _BYTES),
-            b'"data_offsets":[%d,%%%dd]},"__metadata__":{' % (begin, _BYTES),
+            b'{"%s":{"dtype":"U8","shape":[%%%dd],' % (AUX_STATE_KEY.encode(), _SIZE_WIDTH),
+            b'"data_offsets":[%d,%%%dd]},"__metadata__":{' % (begin, _SIZE_WIDTH),
             b"%s",
-            b'"baft.rank":%*s,' % (_RANK, b'"%d"' % rank),
-            b'"baft.world":%*s,' % (_RANK, b'"%d"' % world),
+            b'"baft.rank":%*s,' % (_RANK_WIDTH, b'"%d"' % rank),
+            b'"baft.world":%*s,' % (_RANK_WIDTH, b'"%d"' % world),
             _json(fixed)[1:].encode().replace(b"%", b"%%"),
         )
     )
 
 
-def _render_tensors(plan: ImageMap) -> bytes:
+def _render_tensors(plan: ShardMap) -> bytes:
     parts: list[str] = []
     for p in plan.placements:
         described = {
@@ -255,7 +254,7 @@ def _render_tensors(plan: ImageMap) -> bytes:
     return "".join(parts).encode()
 
 
-def _extra(placement: Placement) -> dict[str, object]:
+def _extra_attributes(placement: TensorPlacement) -> dict[str, object]:
     """Return the attributes that this tensor's safetensors entry does not express."""
     entry = placement.entry
     extra: dict[str, object] = {}
@@ -265,10 +264,10 @@ def _extra(placement: Placement) -> dict[str, object]:
         extra["dtype"] = entry.dtype
     if entry.shape != entry.stored_shape:
         extra["shape"] = entry.shape
-    return {**extra, **_beyond(entry)}
+    return {**extra, **_sharding_attributes(entry)}
 
 
-def _beyond(entry: TensorEntry) -> dict[str, object]:
+def _sharding_attributes(entry: TensorEntry) -> dict[str, object]:
     """Return the attributes that safetensors has no field for."""
     extra: dict[str, object] = {}
     if entry.kind != "stable":
@@ -283,10 +282,10 @@ def _beyond(entry: TensorEntry) -> dict[str, object]:
     return extra
 
 
-def _described(entry: TensorEntry) -> dict[str, object]:
+def _all_attributes(entry: TensorEntry) -> dict[str, object]:
     """Return all attributes of an entry."""
     named = {"name": entry.name, "dtype": entry.dtype, "shape": entry.shape, "nbytes": entry.nbytes}
-    return {**named, **_beyond(entry)}
+    return {**named, **_sharding_attributes(entry)}
 
 
 def _json(value: object) -> str:
@@ -303,16 +302,16 @@ def header_length(first8: bytes) -> int:
         FormatError: The prefix is not that of a baftd shard.
     """
     if len(first8) < 8:
-        _bad("length", f"the shard is truncated after {len(first8)} bytes")
+        _fail("length", f"the shard is truncated after {len(first8)} bytes")
     length = int.from_bytes(first8[:8], "little")
     if not 2 <= length <= MAX_HEADER:
-        _bad("length", f"{length} is not between 2 and {MAX_HEADER}")
+        _fail("length", f"{length} is not between 2 and {MAX_HEADER}")
     if (length + 8) % PAGE:
-        _bad("length", f"tensors would begin at byte {length + 8}, which is not a multiple of {PAGE}")
+        _fail("length", f"tensors would begin at byte {length + 8}, which is not a multiple of {PAGE}")
     return length + 8
 
 
-def parse_image_header(data: BytesLike) -> ParsedImage:
+def parse_shard_header(data: BytesLike) -> ShardHeader:
     """Parse the header at the start of `data`, which may continue after it.
 
     An accepted header is self-consistent: tensors cover the data without holes or overlaps, and sizes match shapes.
@@ -322,60 +321,60 @@ def parse_image_header(data: BytesLike) -> ParsedImage:
     """
     data_offset = header_length(bytes(data[:8]))
     if len(data) < data_offset:
-        _bad("length", f"the header has {data_offset} bytes, but only {len(data)} are available")
+        _fail("length", f"the header has {data_offset} bytes, but only {len(data)} are available")
     root = _parse_json(bytes(memoryview(data)[8:data_offset]), "header")
     metadata = root.pop("__metadata__", None)
     if not isinstance(metadata, dict) or not all(isinstance(value, str) for value in metadata.values()):
-        _bad("__metadata__", "missing, or not an object of strings: the file was not written by baftd")
+        _fail("__metadata__", "missing, or not an object of strings: the file was not written by baftd")
     version = metadata.get("baft.format")
     if version != FORMAT:
-        _bad("baft.format", f"unsupported version {version!r}; this version of baftd reads format {FORMAT}")
+        _fail("baft.format", f"unsupported version {version!r}; this version of baftd reads format {FORMAT}")
     table = _parse_json(_text(metadata, "baft.entries").encode("utf-8", "surrogatepass"), "baft.entries")
     job, rank, world = _text(metadata, "baft.job"), _number(metadata, "baft.rank"), _number(metadata, "baft.world")
     try:
         check_job_name(job)
-        token = Token(_number(metadata, "baft.epoch"), check_incarnation(_text(metadata, "baft.incarnation")))
+        token = FencingToken(_number(metadata, "baft.epoch"), check_incarnation(_text(metadata, "baft.incarnation")))
     except UsageError as error:
         raise FormatError(f"shard header: {error}") from error
     if not 0 <= rank < world <= MAX_WORLD:
-        _bad("baft.rank", f"{rank} of {world} is out of range")
-    plan, held = _read_division(metadata)
+        _fail("baft.rank", f"{rank} of {world} is out of range")
+    plan, held = _read_dedup_plan(metadata)
     placements, pads, small_offset, small_length = _read_tensors(root, table, data_offset)
     if table:
-        _bad("baft.entries", f"{next(iter(table))!r} is not in the file")
-    return ParsedImage(
+        _fail("baft.entries", f"{next(iter(table))!r} is not in the file")
+    return ShardHeader(
         placements=placements,
         pads=pads,
         data_offset=data_offset,
-        small_offset=small_offset,
+        aux_offset=small_offset,
         job=job,
         rank=rank,
         world=world,
         token=token,
         step=_number(metadata, "baft.step"),
         updates=_number(metadata, "baft.updates"),
-        small_length=small_length,
+        aux_length=small_length,
         saved_at=_number(metadata, "baft.time") if "baft.time" in metadata else None,
         plan=plan,
         held=held,
     )
 
 
-def _read_division(metadata: dict[str, Any]) -> tuple[bytes, tuple[TensorEntry, ...]]:
+def _read_dedup_plan(metadata: dict[str, Any]) -> tuple[bytes, tuple[TensorEntry, ...]]:
     """Return the deduplication plan ID and the tensors that the rank held. Both are empty without deduplication."""
     text = metadata.get("baft.plan", "")
     if not re.fullmatch("([0-9a-f]{32})?", text):
-        _bad("baft.plan", f"{text[:40]!r} is not 32 hexadecimal digits")
+        _fail("baft.plan", f"{text[:40]!r} is not 32 hexadecimal digits")
     if not text:
         return b"", ()
     text_held = _text(metadata, "baft.held").encode("utf-8", "surrogatepass")
     listed = _parse_json(b'{"held":' + text_held + b"}", "baft.held")
     if set(listed) != {"held"} or not isinstance(listed["held"], list):
-        _bad("baft.held", "is not a list")
+        _fail("baft.held", "is not a list")
     held: list[TensorEntry] = []
     for described in listed["held"]:
         if not isinstance(described, dict) or not {"name", "dtype", "shape", "nbytes"} <= set(described):
-            _bad("baft.held", "a tensor has no name, dtype, shape or nbytes")
+            _fail("baft.held", "a tensor has no name, dtype, shape or nbytes")
         name = str(described["name"])
         (nbytes,) = _sizes([described.pop("nbytes")], f"baft.held: {name}: nbytes")
         held.append(_read_entry(name, "", (), nbytes, described))
@@ -388,19 +387,19 @@ def _read_division(metadata: dict[str, Any]) -> tuple[bytes, tuple[TensorEntry, 
 
 def _read_tensors(
     root: dict[str, Any], table: dict[str, Any], data_offset: int
-) -> tuple[tuple[Placement, ...], tuple[Pad, ...], int, int]:
+) -> tuple[tuple[TensorPlacement, ...], tuple[Pad, ...], int, int]:
     """Validate the file's tensors, and remove their entries from `table`."""
     spans: list[tuple[int, int, str]] = []
     for name, described in root.items():
         if not isinstance(described, dict) or set(described) != {"dtype", "shape", "data_offsets"}:
-            _bad(name, "is not an object of dtype, shape and data_offsets")
+            _fail(name, "is not an object of dtype, shape and data_offsets")
         begin_end = _sizes(described["data_offsets"], f"{name}: data_offsets")
         if len(begin_end) != 2 or begin_end[0] > begin_end[1]:
-            _bad(name, f"data_offsets {list(begin_end)} are not a begin and an end")
+            _fail(name, f"data_offsets {list(begin_end)} are not a begin and an end")
         spans.append((begin_end[0], begin_end[1], name))
-    spans.sort(key=lambda span: (span[0], span[1], span[2] == SMALL_STATE))
-    if not spans or spans[-1][2] != SMALL_STATE:
-        _bad(SMALL_STATE, "is not the last tensor")
+    spans.sort(key=lambda span: (span[0], span[1], span[2] == AUX_STATE_KEY))
+    if not spans or spans[-1][2] != AUX_STATE_KEY:
+        _fail(AUX_STATE_KEY, "is not the last tensor")
 
     reached = 0
     entries: list[TensorEntry] = []
@@ -408,64 +407,64 @@ def _read_tensors(
     pads: dict[str, int] = {}
     for begin, end, name in spans:
         if begin != reached:
-            _bad(name, f"begins at {begin}, but the tensor before it ends at {reached}")
+            _fail(name, f"begins at {begin}, but the tensor before it ends at {reached}")
         reached = end
         dtype, shape = root[name]["dtype"], _sizes(root[name]["shape"], f"{name}: shape")
         if dtype not in NATIVE_DTYPES:
-            _bad(name, f"dtype {dtype!r} is not one that baftd writes")
+            _fail(name, f"dtype {dtype!r} is not one that baftd writes")
         if prod(shape) * NATIVE_DTYPES[dtype] != end - begin:
-            _bad(name, f"{dtype} of shape {list(shape)} does not have {end - begin} bytes")
-        if name == SMALL_STATE or name.startswith(PAD_PREFIX):
+            _fail(name, f"{dtype} of shape {list(shape)} does not have {end - begin} bytes")
+        if name == AUX_STATE_KEY or name.startswith(PAD_PREFIX):
             if dtype != "U8" or len(shape) != 1:
-                _bad(name, "must be a one-dimensional U8 tensor")
+                _fail(name, "must be a one-dimensional U8 tensor")
             pads[name] = begin
             continue
         entry = _read_entry(name, dtype, shape, end - begin, table.pop(name, {}))
         if entry.stored_dtype != dtype or entry.stored_shape != shape:
-            _bad(name, f"is stored as {dtype} {list(shape)}, but baft.entries says {entry.dtype} {entry.shape}")
+            _fail(name, f"is stored as {dtype} {list(shape)}, but baft.entries says {entry.dtype} {entry.shape}")
         entries.append(entry)
         stored.append(name)
     try:
         if check_entries(entries) != stored:
-            _bad("baft.entries", "the stored names do not match the tensor names")
+            _fail("baft.entries", "the stored names do not match the tensor names")
     except UsageError as error:
         raise FormatError(f"shard header: {error}") from error
 
     # Compare with the layout planned from the same entries, which validates order, pads and chunks at once.
-    plan = map_image(entries, stored, data_offset)
+    plan = map_shard(entries, stored, data_offset)
     for placement in plan.placements:
         begin = root[placement.stored_name]["data_offsets"][0] + data_offset
         if begin != placement.offset:
-            _bad(placement.stored_name, f"is at offset {begin}, expected {placement.offset}")
+            _fail(placement.stored_name, f"is at offset {begin}, expected {placement.offset}")
     expected = {pad.name: pad.offset - data_offset for pad in plan.pads}
-    small_begin = pads.pop(SMALL_STATE)
-    if pads != expected or small_begin + data_offset != plan.small_offset:
-        _bad(PAD_PREFIX, "the pads are not at the expected offsets")
-    return plan.placements, plan.pads, plan.small_offset, reached - small_begin
+    small_begin = pads.pop(AUX_STATE_KEY)
+    if pads != expected or small_begin + data_offset != plan.aux_offset:
+        _fail(PAD_PREFIX, "the pads are not at the expected offsets")
+    return plan.placements, plan.pads, plan.aux_offset, reached - small_begin
 
 
 def _read_entry(name: str, dtype: str, shape: tuple[int, ...], nbytes: int, extra: object) -> TensorEntry:
     where = f"baft.entries: {name}"
     known = {"name", "dtype", "shape", "kind", "global_shape", "ranges", "aliases", "strides"}
     if not isinstance(extra, dict) or not known.issuperset(extra):
-        _bad(where, f"is not an object with keys among {', '.join(sorted(known))}")
+        _fail(where, f"is not an object with keys among {', '.join(sorted(known))}")
     for key in ("name", "dtype", "kind"):
         if not isinstance(extra.get(key, ""), str):
-            _bad(where, f"{key} is not a string")
+            _fail(where, f"{key} is not a string")
     aliases, ranges = extra.get("aliases", []), extra.get("ranges")
     if not isinstance(aliases, list) or not all(isinstance(alias, str) for alias in aliases):
-        _bad(where, "aliases is not a list of strings")
+        _fail(where, "aliases is not a list of strings")
     if ranges is not None and not isinstance(ranges, list):
-        _bad(where, "ranges is not a list")
+        _fail(where, "ranges is not a list")
     pairs = None if ranges is None else tuple(_sizes(pair, f"{where}: ranges") for pair in ranges)
     if pairs is not None and any(len(pair) != 2 for pair in pairs):
-        _bad(where, "ranges is not a list of (begin, end) pairs")
+        _fail(where, "ranges is not a list of (begin, end) pairs")
     return TensorEntry(
         name=extra.get("name", name),
         dtype=extra.get("dtype", dtype),
         shape=_sizes(extra["shape"], f"{where}: shape") if "shape" in extra else shape,
         nbytes=nbytes,
-        kind=cast("Kind", extra.get("kind", "stable")),
+        kind=cast("TensorKind", extra.get("kind", "stable")),
         global_shape=_sizes(extra["global_shape"], f"{where}: global_shape") if "global_shape" in extra else None,
         ranges=cast("tuple[tuple[int, int], ...] | None", pairs),
         aliases=tuple(aliases),
@@ -479,7 +478,7 @@ def _parse_json(data: bytes, what: str) -> dict[str, Any]:
         if len(found) != len(pairs):
             names = [name for name, _ in pairs]
             twice = next(name for name in names if names.count(name) > 1)
-            _bad(what, f"duplicate key {twice!r}")
+            _fail(what, f"duplicate key {twice!r}")
         return found
 
     try:
@@ -487,28 +486,28 @@ def _parse_json(data: bytes, what: str) -> dict[str, Any]:
     except (ValueError, RecursionError) as error:
         raise FormatError(f"shard header: {what} is not JSON: {error}") from error
     if not isinstance(value, dict):
-        _bad(what, "is not a JSON object")
+        _fail(what, "is not a JSON object")
     return cast("dict[str, Any]", value)
 
 
 def _text(metadata: dict[str, Any], key: str) -> str:
     if key not in metadata:
-        _bad(key, "is missing")
+        _fail(key, "is missing")
     return cast("str", metadata[key])
 
 
 def _number(metadata: dict[str, Any], key: str) -> int:
     text = _text(metadata, key)
-    if not (text.isascii() and text.isdigit() and len(text) <= _NUMBER):
-        _bad(key, f"{text[:40]!r} is not a number")
+    if not (text.isascii() and text.isdigit() and len(text) <= _NUMBER_WIDTH):
+        _fail(key, f"{text[:40]!r} is not a number")
     return int(text)
 
 
 def _sizes(value: object, where: str) -> tuple[int, ...]:
     if not isinstance(value, list) or not all(type(size) is int and 0 <= size <= MAX_BYTES for size in value):
-        _bad(where, "is not a list of sizes")
+        _fail(where, "is not a list of sizes")
     return tuple(value)
 
 
-def _bad(field_name: str, problem: str) -> NoReturn:
+def _fail(field_name: str, problem: str) -> NoReturn:
     raise FormatError(f"shard header: {field_name}: {problem}.")

@@ -31,42 +31,42 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
 __all__ = [
+    "AUX_STATE_KEY",
+    "CACHE_LINE",
     "CHUNK",
     "DIGEST_BYTES",
-    "LARGE",
-    "LINE",
+    "LARGE_TENSOR_BYTES",
     "NATIVE_DTYPES",
     "PAD_PREFIX",
     "PAGE",
-    "SMALL_STATE",
     "BytesLike",
-    "Chunk",
-    "ImageMap",
-    "Kind",
     "Pad",
-    "Placement",
+    "ShardChunk",
+    "ShardMap",
     "TensorEntry",
+    "TensorKind",
+    "TensorPlacement",
+    "aux_capacity_for",
     "check_entries",
     "digest",
     "digest_chunks",
-    "map_image",
+    "map_shard",
     "root_digest",
-    "small_room_for",
     "tree_digest_of",
 ]
 
 BytesLike: TypeAlias = "bytes | bytearray | memoryview"
-Kind: TypeAlias = Literal["stable", "volatile"]
+TensorKind: TypeAlias = Literal["stable", "volatile"]
 
 CHUNK = 4 << 20
 """The maximum number of bytes covered by one digest."""
 PAGE = 4096
 DIGEST_BYTES = 16
-LINE = 64
+CACHE_LINE = 64
 """Large tensors start at a multiple of this, so that they are copied in full cache lines."""
-LARGE = 1 << 20
+LARGE_TENSOR_BYTES = 1 << 20
 """The size from which a tensor is padded to a cache line."""
-SMALL_STATE = "baft.small_state"
+AUX_STATE_KEY = "baft.small_state"
 PAD_PREFIX = ".pad."
 MAX_NAME = 1024
 MAX_BYTES = LARGEST
@@ -106,7 +106,7 @@ class TensorEntry:
     dtype: str
     shape: tuple[int, ...]
     nbytes: int
-    kind: Kind = "stable"
+    kind: TensorKind = "stable"
     global_shape: tuple[int, ...] | None = None
     ranges: tuple[tuple[int, int], ...] | None = None
     aliases: tuple[str, ...] = ()
@@ -139,7 +139,7 @@ class TensorEntry:
         return min(size & -size, 16) if size else 1
 
 
-class Chunk(NamedTuple):
+class ShardChunk(NamedTuple):
     """The byte range of a shard that one digest covers."""
 
     offset: int
@@ -156,7 +156,7 @@ class Pad(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Placement:
+class TensorPlacement:
     """The location of an entry in a shard. `index` is its registration order, or its file order in a parsed header."""
 
     index: int
@@ -169,7 +169,7 @@ class Placement:
 
 
 @dataclass(frozen=True)
-class ImageMap:
+class ShardMap:
     """The locations of everything in a serialized shard.
 
     Attributes:
@@ -180,10 +180,10 @@ class ImageMap:
         held: With deduplication, the entries that the rank registered, of which this shard stores only a part.
     """
 
-    placements: tuple[Placement, ...]
+    placements: tuple[TensorPlacement, ...]
     pads: tuple[Pad, ...]
     data_offset: int
-    small_offset: int
+    aux_offset: int
     plan: bytes = field(default=b"", kw_only=True)
     held: tuple[TensorEntry, ...] = field(default=(), kw_only=True, repr=False)
 
@@ -193,28 +193,28 @@ class ImageMap:
         return _chunk_count(self.data_offset)
 
     @property
-    def small_first_chunk(self) -> int:
+    def aux_first_chunk(self) -> int:
         """The index of the first chunk of the auxiliary state."""
         return len(self._fixed_chunks)
 
-    def image_length(self, small_length: int) -> int:
+    def total_length(self, aux_length: int) -> int:
         """Return the size of the shard with `aux_length` bytes of auxiliary state."""
-        return self.small_offset + small_length
+        return self.aux_offset + aux_length
 
-    def chunks(self, small_length: int) -> tuple[Chunk, ...]:
+    def chunks(self, aux_length: int) -> tuple[ShardChunk, ...]:
         """Return all chunks in file order, starting with the header's."""
-        return (*self._fixed_chunks, *_split(self.small_offset, small_length))
+        return (*self._fixed_chunks, *_split(self.aux_offset, aux_length))
 
-    def digest_table(self, small_length: int) -> bytearray:
+    def digest_table(self, aux_length: int) -> bytearray:
         """Allocate one digest per chunk and fill in those of the pads. An entry's digests start at 16 * first_chunk."""
-        table = bytearray(DIGEST_BYTES * (len(self._fixed_chunks) + _chunk_count(small_length)))
+        table = bytearray(DIGEST_BYTES * (len(self._fixed_chunks) + _chunk_count(aux_length)))
         for pad in self.pads:
             offset = DIGEST_BYTES * pad.first_chunk
             table[offset : offset + DIGEST_BYTES] = digest(bytes(pad.nbytes))
         return table
 
     @cached_property
-    def by_index(self) -> tuple[Placement, ...]:
+    def by_index(self) -> tuple[TensorPlacement, ...]:
         """The placements in registration order."""
         return tuple(sorted(self.placements, key=lambda placement: placement.index))
 
@@ -228,12 +228,12 @@ class ImageMap:
         return digest(tree + self.plan + json.dumps(_canonical(self.held)).encode()) if self.plan else tree
 
     @property
-    def declared(self) -> tuple[TensorEntry, ...]:
+    def registered(self) -> tuple[TensorEntry, ...]:
         """The entries that the rank registered."""
         return self.held if self.plan else tuple(placement.entry for placement in self.by_index)
 
     @cached_property
-    def _fixed_chunks(self) -> tuple[Chunk, ...]:
+    def _fixed_chunks(self) -> tuple[ShardChunk, ...]:
         spans = [(0, self.data_offset)]
         spans += [(placement.offset, placement.nbytes) for placement in self.placements]
         spans += [(pad.offset, pad.nbytes) for pad in self.pads]
@@ -242,30 +242,30 @@ class ImageMap:
         return tuple(chunk for offset, length in spans for chunk in _split(offset, length))
 
 
-def map_image(entries: Sequence[TensorEntry], stored_names: Sequence[str], data_offset: int) -> ImageMap:
+def map_shard(entries: Sequence[TensorEntry], stored_names: Sequence[str], data_offset: int) -> ShardMap:
     """Lay out validated entries after a header of `data_offset` bytes."""
     order = sorted(range(len(entries)), key=lambda i: (-entries[i].alignment, stored_names[i]))
     offset = data_offset
     chunk = _chunk_count(data_offset)
-    placements: list[Placement] = []
+    placements: list[TensorPlacement] = []
     pads: list[Pad] = []
     for index in order:
         entry = entries[index]
-        if entry.nbytes >= LARGE and offset % LINE:
-            pad = Pad(f"{PAD_PREFIX}{len(pads)}", offset, -offset % LINE, chunk)
+        if entry.nbytes >= LARGE_TENSOR_BYTES and offset % CACHE_LINE:
+            pad = Pad(f"{PAD_PREFIX}{len(pads)}", offset, -offset % CACHE_LINE, chunk)
             pads.append(pad)
             offset += pad.nbytes
             chunk += 1
         count = _chunk_count(entry.nbytes)
-        placements.append(Placement(index, entry, stored_names[index], offset, entry.nbytes, chunk, count))
+        placements.append(TensorPlacement(index, entry, stored_names[index], offset, entry.nbytes, chunk, count))
         offset += entry.nbytes
         chunk += count
-    return ImageMap(tuple(placements), tuple(pads), data_offset, offset)
+    return ShardMap(tuple(placements), tuple(pads), data_offset, offset)
 
 
-def small_room_for(small_bytes: int) -> int:
+def aux_capacity_for(aux_bytes: int) -> int:
     """Return the bytes to reserve for auxiliary state whose initial size is `aux_bytes`."""
-    return max(1 << 20, 2 * small_bytes)
+    return max(1 << 20, 2 * aux_bytes)
 
 
 def digest(data: BytesLike) -> bytes:
@@ -273,9 +273,9 @@ def digest(data: BytesLike) -> bytes:
     return xxhash.xxh3_128_digest(data)
 
 
-def digest_chunks(image: BytesLike, chunks: Iterable[Chunk]) -> bytes:
+def digest_chunks(shard: BytesLike, chunks: Iterable[ShardChunk]) -> bytes:
     """Return the concatenated digests of `chunks` of a shard in memory."""
-    view = memoryview(image).cast("B")
+    view = memoryview(shard).cast("B")
     return b"".join(digest(view[offset : offset + length]) for offset, length in chunks)
 
 
@@ -286,7 +286,7 @@ def root_digest(chunk_digests: BytesLike, image_length: int) -> bytes:
     return state.digest()
 
 
-def tree_digest_of(placements: Iterable[Placement]) -> bytes:
+def tree_digest_of(placements: Iterable[TensorPlacement]) -> bytes:
     """Return the xxh3-128 digest of the entries in canonical form, sorted by stored name."""
     ordered = sorted(placements, key=lambda placement: placement.stored_name)
     canonical = [
@@ -308,7 +308,7 @@ def check_entries(entries: Sequence[TensorEntry]) -> list[str]:
         UsageError: An entry is invalid. The error names the entry and the problem.
     """
     for entry in entries:
-        problem = _problem(entry)
+        problem = _entry_problem(entry)
         if problem:
             raise UsageError(f"cannot register tensor {entry.name!r}: {problem}.")
     shared = Counter(entry.name for entry in entries)
@@ -324,7 +324,7 @@ def check_entries(entries: Sequence[TensorEntry]) -> list[str]:
     return stored
 
 
-def _problem(entry: TensorEntry) -> str:
+def _entry_problem(entry: TensorEntry) -> str:
     """Return the reason why a single entry is invalid, or an empty string."""
     for name in (entry.name, *entry.aliases):
         if not 0 < len(name) <= MAX_NAME:
@@ -392,6 +392,6 @@ def _chunk_count(length: int) -> int:
     return -(-length // CHUNK)
 
 
-def _split(offset: int, length: int) -> list[Chunk]:
+def _split(offset: int, length: int) -> list[ShardChunk]:
     end = offset + length
-    return [Chunk(at, min(CHUNK, end - at)) for at in range(offset, end, CHUNK)]
+    return [ShardChunk(at, min(CHUNK, end - at)) for at in range(offset, end, CHUNK)]

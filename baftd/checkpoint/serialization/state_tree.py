@@ -91,7 +91,7 @@ class TreeTensor:
     data: BytesLike
 
 
-class _Refused(Exception):
+class _UnsupportedValue(Exception):
     """An internal error for a value that cannot be serialized. `steps` is the path to it, innermost first."""
 
     def __init__(self, problem: str) -> None:
@@ -111,7 +111,7 @@ def encode(value: object, path: str = "") -> bytes:
     """
     try:
         data = MAGIC + _pack(_to_wire(value, 0))
-    except _Refused as unsupported:
+    except _UnsupportedValue as unsupported:
         where = path + "".join(reversed(unsupported.steps))
         where = (where if path else where.removeprefix(".")) or "auxiliary state"
         if len(where) > 200:
@@ -150,7 +150,7 @@ def _to_wire(value: object, depth: int) -> Any:
     writer = _WRITERS.get(kind)
     if writer is not None:
         if depth >= MAX_DEPTH:
-            raise _Refused(f"nested deeper than {MAX_DEPTH} containers (does it contain itself?)")
+            raise _UnsupportedValue(f"nested deeper than {MAX_DEPTH} containers (does it contain itself?)")
         return writer(value, depth + 1)
     if isinstance(value, enum.Enum):
         return _enum_to_wire(value, depth)
@@ -160,7 +160,7 @@ def _to_wire(value: object, depth: int) -> Any:
             return _array_to_wire(value, numpy)
         if isinstance(value, numpy.generic):
             return _scalar_to_wire(value, numpy)
-    raise _Refused(_describe(value))
+    raise _UnsupportedValue(_describe(value))
 
 
 def _describe(value: object) -> str:
@@ -192,7 +192,7 @@ def _items(values: Iterable[object], depth: int) -> list[Any]:
     for index, item in enumerate(items):
         try:
             out.append(_to_wire(item, depth))
-        except _Refused as refused:
+        except _UnsupportedValue as refused:
             refused.steps.append(f"[{index}]")
             raise
     return out
@@ -208,21 +208,21 @@ def _mapping(value: dict[Any, Any], depth: int) -> dict[Any, Any]:
             else:
                 named = False
                 out[_key(key, depth)] = _to_wire(item, depth)
-        except _Refused as refused:
+        except _UnsupportedValue as refused:
             refused.steps.append(f".{key}" if type(key) is str else f"[{key!r:.80}]")
             raise
-    if not named and _collide(value):
-        raise _Refused("dict with two keys that are equal once an enum member is replaced by its value")
+    if not named and _keys_collide(value):
+        raise _UnsupportedValue("dict with two keys that are equal once an enum member is replaced by its value")
     return out
 
 
 def _key(key: object, depth: int) -> object:
     if not _hashable_when_read(key):
-        raise _Refused(f"key of type {_describe(key)}")
+        raise _UnsupportedValue(f"key of type {_describe(key)}")
     try:
         return _to_wire(key, depth)
-    except _Refused as refused:
-        raise _Refused(f"key of type {refused.problem}") from None
+    except _UnsupportedValue as refused:
+        raise _UnsupportedValue(f"key of type {refused.problem}") from None
 
 
 def _hashable_when_read(key: object) -> bool:
@@ -241,33 +241,33 @@ def _hashable_when_read(key: object) -> bool:
     return True
 
 
-def _collide(keys: Collection[object]) -> bool:
+def _keys_collide(keys: Collection[object]) -> bool:
     """Return True if two keys would be equal when decoded without their enum classes."""
-    return any(map(_holds_enum, keys)) and len({_shown(key) for key in keys}) != len(keys)
+    return any(map(_contains_enum, keys)) and len({_without_enums(key) for key in keys}) != len(keys)
 
 
-def _holds_enum(key: object) -> bool:
+def _contains_enum(key: object) -> bool:
     if isinstance(key, enum.Enum):
         return True
-    return type(key) in (tuple, frozenset) and any(map(_holds_enum, cast("Iterable[object]", key)))
+    return type(key) in (tuple, frozenset) and any(map(_contains_enum, cast("Iterable[object]", key)))
 
 
-def _shown(key: object) -> object:
+def _without_enums(key: object) -> object:
     """Return a key as it would be decoded without enum classes."""
     if isinstance(key, enum.Enum):
-        return _shown(key.value)
+        return _without_enums(key.value)
     if type(key) is tuple:
-        return tuple(_shown(item) for item in key)
+        return tuple(_without_enums(item) for item in key)
     if type(key) is frozenset:
-        return frozenset(_shown(item) for item in key)
+        return frozenset(_without_enums(item) for item in key)
     return key
 
 
 def _members(value: Collection[object], depth: int) -> bytes:
     """Encode the members of a set in an order that does not depend on hashes."""
     members = sorted(_pack(_key(member, depth)) for member in value)
-    if _collide(value):
-        raise _Refused("set with two members that are equal once an enum member is replaced by its value")
+    if _keys_collide(value):
+        raise _UnsupportedValue("set with two members that are equal once an enum member is replaced by its value")
     return cast("bytes", msgpack.Packer().pack_array_header(len(members))) + b"".join(members)
 
 
@@ -275,7 +275,7 @@ def _enum_to_wire(value: enum.Enum, depth: int) -> object:
     kind = type(value)
     try:
         inner = _to_wire(value.value, depth + 1)
-    except _Refused as refused:
+    except _UnsupportedValue as refused:
         refused.steps.append(".value")
         raise
     return _ext(_ENUM, _pack([f"{kind.__module__}:{kind.__qualname__}", inner]))
@@ -285,13 +285,13 @@ def _default_to_wire(value: defaultdict[Any, Any], depth: int) -> object:
     factory = value.default_factory
     name = None if factory is None else getattr(factory, "__name__", "")
     if name is not None and _FACTORIES.get(name) is not factory:
-        raise _Refused(f"defaultdict whose factory is {_describe(factory)}, not a built-in type")
+        raise _UnsupportedValue(f"defaultdict whose factory is {_describe(factory)}, not a built-in type")
     return _ext(_DEFAULT, _pack([name, _mapping(value, depth)]))
 
 
 def _tensor_to_wire(value: TreeTensor, _: int) -> object:
     if type(value.dtype) is not str or not _is_shape(value.shape):
-        raise _Refused(f"TreeTensor of dtype {value.dtype!r} and shape {value.shape!r}")
+        raise _UnsupportedValue(f"TreeTensor of dtype {value.dtype!r} and shape {value.shape!r}")
     data = value.data if type(value.data) is bytes else memoryview(value.data).tobytes()
     return _ext(_TENSOR, _pack([value.dtype, list(value.shape), data]))
 
@@ -316,14 +316,14 @@ def _dtype_to_wire(dtype: Any, numpy: Any) -> object:
         return dtype.str  # Fast path for built-in dtypes, which RNG state contains at every step.
     problem = f"numpy array of dtype {dtype!s}, which cannot be restored"
     if dtype.hasobject or dtype.kind not in _ARRAY_KINDS or _has_metadata(dtype):
-        raise _Refused(problem)
+        raise _UnsupportedValue(problem)
     try:
         described = numpy.lib.format.dtype_to_descr(dtype)
         again = numpy.lib.format.descr_to_dtype(described)
         if again != dtype or again.type is not dtype.type:
-            raise _Refused(problem)
+            raise _UnsupportedValue(problem)
     except (TypeError, ValueError) as error:
-        raise _Refused(f"{problem} ({error})") from None
+        raise _UnsupportedValue(f"{problem} ({error})") from None
     return _plain_descr(described)
 
 
@@ -369,14 +369,14 @@ def decode(data: BytesLike, *, enums: Iterable[type[enum.Enum]] = ()) -> Any:
         raise FormatError(f"invalid auxiliary state magic: expected {MAGIC!r}, got {bytes(data[:4])!r}.")
     known = {f"{kind.__module__}:{kind.__qualname__}": kind for kind in enums}
     try:
-        return _Reader(known).read(memoryview(data)[4:])
+        return _TreeDecoder(known).read(memoryview(data)[4:])
     except FormatError:
         raise
     except _UNREADABLE as error:
         raise FormatError(f"auxiliary state cannot be read: {type(error).__name__}: {error}") from error
 
 
-class _Reader:
+class _TreeDecoder:
     """Decodes nested extension payloads and tracks their depth."""
 
     def __init__(self, enums: dict[str, type[enum.Enum]]) -> None:
@@ -423,7 +423,7 @@ class _Reader:
             raise FormatError(f"malformed auxiliary state: expected a list of {len(kinds)} fields, got {value!r:.80}.")
         return value
 
-    def one(self, payload: bytes, kind: type) -> Any:
+    def read_as(self, payload: bytes, kind: type) -> Any:
         """Decode a value of the given type."""
         value = self.read(payload)
         if type(value) is not kind:
@@ -479,19 +479,19 @@ class _Reader:
         return TreeTensor(dtype, tuple(shape), data)
 
 
-_READERS: dict[int, Callable[[_Reader, bytes], Any]] = {
-    _TUPLE: lambda reader, payload: tuple(reader.one(payload, list)),
-    _SET: lambda reader, payload: _checked_set(set, reader.one(payload, list)),
-    _FROZENSET: lambda reader, payload: _checked_set(frozenset, reader.one(payload, list)),
+_READERS: dict[int, Callable[[_TreeDecoder, bytes], Any]] = {
+    _TUPLE: lambda reader, payload: tuple(reader.read_as(payload, list)),
+    _SET: lambda reader, payload: _checked_set(set, reader.read_as(payload, list)),
+    _FROZENSET: lambda reader, payload: _checked_set(frozenset, reader.read_as(payload, list)),
     _INT: lambda _, payload: int.from_bytes(payload, "big", signed=True),
     _COMPLEX: lambda _, payload: complex(*_PAIR.unpack(payload)),
     _BYTEARRAY: lambda _, payload: bytearray(payload),
-    _ARRAY: _Reader.array,
-    _SCALAR: _Reader.scalar,
-    _TENSOR: _Reader.tensor,
-    _ENUM: _Reader.enum,
-    _ORDERED: lambda reader, payload: OrderedDict(reader.one(payload, dict)),
-    _DEFAULT: _Reader.default,
+    _ARRAY: _TreeDecoder.array,
+    _SCALAR: _TreeDecoder.scalar,
+    _TENSOR: _TreeDecoder.tensor,
+    _ENUM: _TreeDecoder.enum,
+    _ORDERED: lambda reader, payload: OrderedDict(reader.read_as(payload, dict)),
+    _DEFAULT: _TreeDecoder.default,
 }
 
 

@@ -25,9 +25,9 @@ from typing import Any, Final, TypeVar, cast
 import msgpack
 
 from baftd.checkpoint.model.ids import MAX_WORLD
-from baftd.checkpoint.serialization.shard import BytesLike, Kind
+from baftd.checkpoint.serialization.shard import BytesLike, TensorKind
 from baftd.checkpoint.sharding.ranges import Box
-from baftd.checkpoint.sharding.tensor_layout import Holding, Pattern, RankPlace, TensorLayout
+from baftd.checkpoint.sharding.tensor_layout import RankPosition, ShardingPattern, ShardingSpec, TensorLayout
 from baftd.errors import FormatError
 
 __all__ = ["MAX_LAYOUT_BYTES", "MAX_NUMBERS", "pack", "unpack"]
@@ -43,7 +43,7 @@ _T = TypeVar("_T")
 # -------------------------------------------------------------------------------------------------- encoding
 
 
-class _Table(dict[Any, int]):
+class _InternTable(dict[Any, int]):
     """Assigns consecutive indices to values in order of first use."""
 
     def __missing__(self, value: Any) -> int:
@@ -51,9 +51,9 @@ class _Table(dict[Any, int]):
         return number
 
 
-def pack(world: int, places: Sequence[RankPlace], tensors: Sequence[TensorLayout]) -> bytes:
+def pack(world: int, places: Sequence[RankPosition], tensors: Sequence[TensorLayout]) -> bytes:
     """Encode a validated layout. `places` must be sorted by rank, and `tensors` by name and owner."""
-    types, patterns, forms, holdings = _Table(), _Table(), _Table(), _Table()
+    types, patterns, forms, holdings = _InternTable(), _InternTable(), _InternTable(), _InternTable()
     names: list[str] = []
     type_of: list[int] = []
     holding_of: list[int] = []
@@ -73,29 +73,29 @@ def pack(world: int, places: Sequence[RankPlace], tensors: Sequence[TensorLayout
     for holding in holdings:
         form_of = [forms[tuple(rank - ranks[0] for rank in ranks)] for ranks in holding.ranks]
         first = [ranks[0] for ranks in holding.ranks]
-        encoded_specs.append([patterns[holding.pattern], _numbers(form_of), _numbers(first)])
+        encoded_specs.append([patterns[holding.pattern], _encode_numbers(form_of), _encode_numbers(first)])
     value = [
         world,
-        _places(places),
+        _encode_positions(places),
         [list(item) for item in types],
-        [_pattern(pattern) for pattern in patterns],
-        [_numbers(form) for form in forms],
+        [_encode_pattern(pattern) for pattern in patterns],
+        [_encode_numbers(form) for form in forms],
         encoded_specs,
-        [names, _numbers(type_of), _numbers(holding_of), aliases],
-        [[name, kind, shape, _numbers(owners), others] for (name, kind, shape, others), owners in local.items()],
+        [names, _encode_numbers(type_of), _encode_numbers(holding_of), aliases],
+        [[name, kind, shape, _encode_numbers(owners), others] for (name, kind, shape, others), owners in local.items()],
     ]
     return MAGIC + cast("bytes", msgpack.packb(value, use_bin_type=True))
 
 
-def _places(places: Sequence[RankPlace]) -> list[Any]:
+def _encode_positions(places: Sequence[RankPosition]) -> list[Any]:
     axes = sorted({axis for place in places for axis in place.coordinates})
-    stages, nodes = _Table(), _Table()
-    stage_of = _numbers([stages[place.stages] for place in places])
-    node_of = _numbers([nodes[place.node] for place in places])
+    stages, nodes = _InternTable(), _InternTable()
+    stage_of = _encode_numbers([stages[place.stages] for place in places])
+    node_of = _encode_numbers([nodes[place.node] for place in places])
     return [
-        _numbers([place.rank for place in places]),
+        _encode_numbers([place.rank for place in places]),
         axes,
-        [_numbers([place.coordinates.get(axis, -1) + 1 for place in places]) for axis in axes],
+        [_encode_numbers([place.coordinates.get(axis, -1) + 1 for place in places]) for axis in axes],
         [list(item) for item in stages],
         stage_of,
         list(nodes),
@@ -103,7 +103,7 @@ def _places(places: Sequence[RankPlace]) -> list[Any]:
     ]
 
 
-def _pattern(pattern: Pattern) -> list[Any]:
+def _encode_pattern(pattern: ShardingPattern) -> list[Any]:
     boxes = [box for part in pattern.parts for box in part]
     columns: list[Any] = []
     for axis, size in enumerate(pattern.shape):
@@ -111,11 +111,13 @@ def _pattern(pattern: Pattern) -> list[Any]:
         if all(interval == (0, size) for interval in intervals):
             columns.append(None)
         else:
-            columns.append([_numbers([start for start, _ in intervals]), _numbers([stop for _, stop in intervals])])
-    return [list(pattern.shape), pattern.crossing, _numbers([len(part) for part in pattern.parts]), columns]
+            columns.append(
+                [_encode_numbers([start for start, _ in intervals]), _encode_numbers([stop for _, stop in intervals])]
+            )
+    return [list(pattern.shape), pattern.crossing, _encode_numbers([len(part) for part in pattern.parts]), columns]
 
 
-def _numbers(values: Sequence[int]) -> list[int]:
+def _encode_numbers(values: Sequence[int]) -> list[int]:
     """Encode a list of numbers plainly or as arithmetic runs, whichever is shorter."""
     runs: list[int] = [1]
     position, count = 0, len(values)
@@ -134,7 +136,7 @@ def _numbers(values: Sequence[int]) -> list[int]:
 # -------------------------------------------------------------------------------------------------- decoding
 
 
-def unpack(data: BytesLike) -> tuple[int, list[RankPlace], list[TensorLayout]]:
+def unpack(data: BytesLike) -> tuple[int, list[RankPosition], list[TensorLayout]]:
     """Decode the result of `pack` into the world size, rank positions and tensors. Only the structure is validated.
 
     Raises:
@@ -147,47 +149,51 @@ def unpack(data: BytesLike) -> tuple[int, list[RankPlace], list[TensorLayout]]:
         raise FormatError(f"invalid layout magic: expected {MAGIC!r}, got {bytes(view[:4])!r}.")
     try:
         value = msgpack.unpackb(view[4:], raw=False, strict_map_key=False)
-        return _Reader().layout(value)
+        return _LayoutDecoder().layout(value)
     except (ValueError, TypeError, LookupError, ArithmeticError, RecursionError, msgpack.UnpackException) as error:
         raise FormatError(f"malformed layout: {error or type(error).__name__}") from error
 
 
-class _Reader:
+class _LayoutDecoder:
     """Decodes an unpacked MessagePack value. Methods raise ValueError, TypeError or LookupError if it is malformed."""
 
     def __init__(self) -> None:
-        self._left = MAX_NUMBERS
+        self._budget = MAX_NUMBERS
 
-    def layout(self, value: Any) -> tuple[int, list[RankPlace], list[TensorLayout]]:
-        world, places, types, patterns, forms, holdings, tensors, local = _list(value, 8)
-        if not 1 <= _int(world) <= MAX_WORLD:
+    def layout(self, value: Any) -> tuple[int, list[RankPosition], list[TensorLayout]]:
+        world, places, types, patterns, forms, holdings, tensors, local = _expect_list(value, 8)
+        if not 1 <= _expect_int(world) <= MAX_WORLD:
             raise ValueError(f"world size {world} is out of range")
-        known_types = [self._type(item) for item in _list(types)]
-        known_patterns = [self._pattern(item) for item in _list(patterns)]
-        known_forms = [self._numbers(item) for item in _list(forms)]
-        known_holdings = [self._holding(item, known_patterns, known_forms) for item in _list(holdings)]
-        names, type_of, holding_of, aliases = _list(tensors, 4)
+        known_types = [self._type(item) for item in _expect_list(types)]
+        known_patterns = [self._pattern(item) for item in _expect_list(patterns)]
+        known_forms = [self._numbers(item) for item in _expect_list(forms)]
+        known_holdings = [self._holding(item, known_patterns, known_forms) for item in _expect_list(holdings)]
+        names, type_of, holding_of, aliases = _expect_list(tensors, 4)
         decoded: list[TensorLayout] = []
-        rows = zip(_list(names), self._numbers(type_of), self._numbers(holding_of), strict=True)
+        rows = zip(_expect_list(names), self._numbers(type_of), self._numbers(holding_of), strict=True)
         if not isinstance(aliases, dict):
             raise TypeError("aliases must be a map")
         for index, (name, kind, held) in enumerate(rows):
-            others = _texts(aliases.pop(index, []))
-            decoded.append(TensorLayout(_text(name), *_at(known_types, kind), _at(known_holdings, held), None, others))
+            others = _expect_strs(aliases.pop(index, []))
+            decoded.append(
+                TensorLayout(
+                    _expect_str(name), *_lookup(known_types, kind), _lookup(known_holdings, held), None, others
+                )
+            )
         if aliases:
             raise ValueError("aliases refer to unknown tensors")
-        local_specs: dict[tuple[tuple[int, ...], int], Holding] = {}
-        for item in _list(local):
-            name, kind, shape, owners, others = _list(item, 5)
-            size, name, others = tuple(map(_size, _list(shape))), _text(name), _texts(others)
+        local_specs: dict[tuple[tuple[int, ...], int], ShardingSpec] = {}
+        for item in _expect_list(local):
+            name, kind, shape, owners, others = _expect_list(item, 5)
+            size, name, others = tuple(map(_expect_size, _expect_list(shape))), _expect_str(name), _expect_strs(others)
             for owner in self._numbers(owners):
                 if (size, owner) not in local_specs:
-                    local_specs[size, owner] = Holding.own(size, owner)
-                decoded.append(TensorLayout(name, *_at(known_types, kind), local_specs[size, owner], owner, others))
+                    local_specs[size, owner] = ShardingSpec.own(size, owner)
+                decoded.append(TensorLayout(name, *_lookup(known_types, kind), local_specs[size, owner], owner, others))
         return world, self._places(places), decoded
 
     def _numbers(self, value: Any) -> list[int]:
-        encoding, *rest = map(_int, _list(value))
+        encoding, *rest = map(_expect_int, _expect_list(value))
         if encoding == 0:
             self._spend(len(rest))
             return rest
@@ -202,17 +208,17 @@ class _Reader:
         return numbers
 
     def _spend(self, count: int) -> None:
-        self._left -= count
-        if self._left < 0:
+        self._budget -= count
+        if self._budget < 0:
             raise ValueError(f"it expands to more than {MAX_NUMBERS} numbers")
 
-    def _type(self, value: Any) -> tuple[str, int, Kind]:
-        dtype, itemsize, kind = _list(value, 3)
-        return _text(dtype), _size(itemsize), cast("Kind", _text(kind))
+    def _type(self, value: Any) -> tuple[str, int, TensorKind]:
+        dtype, itemsize, kind = _expect_list(value, 3)
+        return _expect_str(dtype), _expect_size(itemsize), cast("TensorKind", _expect_str(kind))
 
-    def _pattern(self, value: Any) -> Pattern:
-        size, crossing, counts, columns = _list(value, 4)
-        shape = tuple(map(_size, _list(size)))
+    def _pattern(self, value: Any) -> ShardingPattern:
+        size, crossing, counts, columns = _expect_list(value, 4)
+        shape = tuple(map(_expect_size, _expect_list(size)))
         if not isinstance(crossing, bool):
             raise TypeError("the crossing flag must be a boolean")
         lengths = self._numbers(counts)
@@ -221,11 +227,11 @@ class _Reader:
         total = sum(lengths)
         self._spend(total * max(1, len(shape)))
         intervals: list[list[tuple[int, int]]] = []
-        for length, column in zip(shape, _list(columns), strict=True):
+        for length, column in zip(shape, _expect_list(columns), strict=True):
             if column is None:
                 intervals.append([(0, length)] * total)
                 continue
-            starts, stops = map(self._numbers, _list(column, 2))
+            starts, stops = map(self._numbers, _expect_list(column, 2))
             intervals.append(list(zip(starts, stops, strict=True)))
         boxes: list[Box] = list(zip(*intervals, strict=True)) if shape else [()] * total
         if len(boxes) != total:
@@ -238,61 +244,61 @@ class _Reader:
         for length in lengths:
             parts.append(tuple(boxes[at : at + length]))
             at += length
-        return Pattern(shape, tuple(parts), crossing)
+        return ShardingPattern(shape, tuple(parts), crossing)
 
-    def _holding(self, value: Any, patterns: Sequence[Pattern], forms: Sequence[list[int]]) -> Holding:
-        number, form_of, first_of = _list(value, 3)
-        pattern = _at(patterns, number)
+    def _holding(self, value: Any, patterns: Sequence[ShardingPattern], forms: Sequence[list[int]]) -> ShardingSpec:
+        number, form_of, first_of = _expect_list(value, 3)
+        pattern = _lookup(patterns, number)
         groups: list[tuple[Sequence[Box], Iterable[int]]] = []
         rows = zip(pattern.parts, self._numbers(form_of), self._numbers(first_of), strict=True)
         for boxes, form, first in rows:
-            ranks = _at(forms, form)
+            ranks = _lookup(forms, form)
             self._spend(len(ranks))
             groups.append((boxes, [first + rank for rank in ranks]))
-        return Holding.of_groups(pattern.shape, groups, crossing=pattern.crossing)
+        return ShardingSpec.of_groups(pattern.shape, groups, crossing=pattern.crossing)
 
-    def _places(self, value: Any) -> list[RankPlace]:
-        ranks, axes, coordinates, stages, stage_of, nodes, node_of = _list(value, 7)
-        names = _texts(axes)
-        columns = [self._numbers(item) for item in _list(coordinates)]
-        known_stages = [tuple(map(_size, _list(item))) for item in _list(stages)]
-        known_nodes = _texts(nodes)
+    def _places(self, value: Any) -> list[RankPosition]:
+        ranks, axes, coordinates, stages, stage_of, nodes, node_of = _expect_list(value, 7)
+        names = _expect_strs(axes)
+        columns = [self._numbers(item) for item in _expect_list(coordinates)]
+        known_stages = [tuple(map(_expect_size, _expect_list(item))) for item in _expect_list(stages)]
+        known_nodes = _expect_strs(nodes)
         positions = []
         rows = zip(self._numbers(ranks), self._numbers(stage_of), self._numbers(node_of), strict=True)
         for row, (rank, stage, node) in enumerate(rows):
             position = {axis: column[row] - 1 for axis, column in zip(names, columns, strict=True) if column[row]}
-            positions.append(RankPlace(rank, _at(known_stages, stage), position, _at(known_nodes, node)))
+            positions.append(RankPosition(rank, _lookup(known_stages, stage), position, _lookup(known_nodes, node)))
         return positions
 
 
-def _list(value: Any, length: int | None = None) -> list[Any]:
+def _expect_list(value: Any, length: int | None = None) -> list[Any]:
     if type(value) is not list or (length is not None and len(value) != length):
         raise TypeError("expected a list, or the list has the wrong length")
     return value
 
 
-def _int(value: Any) -> int:
+def _expect_int(value: Any) -> int:
     if type(value) is not int:
         raise TypeError("expected an integer")
     return value
 
 
-def _size(value: Any) -> int:
-    if _int(value) < 0:
+def _expect_size(value: Any) -> int:
+    if _expect_int(value) < 0:
         raise ValueError(f"the size {value} is negative")
     return int(value)
 
 
-def _text(value: Any) -> str:
+def _expect_str(value: Any) -> str:
     if type(value) is not str:
         raise TypeError("expected a string")
     return value
 
 
-def _texts(value: Any) -> tuple[str, ...]:
-    return tuple(map(_text, _list(value)))
+def _expect_strs(value: Any) -> tuple[str, ...]:
+    return tuple(map(_expect_str, _expect_list(value)))
 
 
-def _at(table: Sequence[_T], number: Any) -> _T:
+def _lookup(table: Sequence[_T], index: Any) -> _T:
     """Return a table entry, rejecting negative indices."""
-    return table[_size(number)]
+    return table[_expect_size(index)]

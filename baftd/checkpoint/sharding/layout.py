@@ -18,13 +18,13 @@ import numpy as np
 import numpy.typing as npt
 
 from baftd.checkpoint.model.ids import MAX_WORLD
-from baftd.checkpoint.serialization.shard import NATIVE_DTYPES, BytesLike, Kind, TensorEntry, digest
+from baftd.checkpoint.serialization.shard import NATIVE_DTYPES, BytesLike, TensorEntry, TensorKind, digest
 from baftd.checkpoint.sharding.codec import pack, unpack
-from baftd.checkpoint.sharding.ranges import Box, Cell, flat_boxes, said, said_all
-from baftd.checkpoint.sharding.tensor_layout import Holding, Pattern, RankPlace, TensorLayout
+from baftd.checkpoint.sharding.ranges import Box, Cell, flat_boxes, format_box, format_boxes
+from baftd.checkpoint.sharding.tensor_layout import RankPosition, ShardingPattern, ShardingSpec, TensorLayout
 from baftd.errors import FormatError, LayoutError
 
-__all__ = ["Box", "Cell", "Holding", "Layout", "LayoutBuilder", "Pattern", "RankPlace", "TensorLayout"]
+__all__ = ["Box", "Cell", "Layout", "LayoutBuilder", "RankPosition", "ShardingPattern", "ShardingSpec", "TensorLayout"]
 
 
 class LayoutBuilder:
@@ -34,13 +34,13 @@ class LayoutBuilder:
         if not 1 <= world <= MAX_WORLD:
             raise LayoutError(f"invalid world size: expected 1 to {MAX_WORLD} ranks, got {world}.")
         self.world = world
-        self._places: dict[int, RankPlace] = {}
+        self._places: dict[int, RankPosition] = {}
         self._tensors: dict[tuple[str, int], TensorLayout] = {}
-        self._holdings: dict[Holding, Holding] = {}
-        self._patterns: dict[Pattern, Pattern] = {}
-        self._own: dict[tuple[tuple[int, ...], int], Holding] = {}
+        self._holdings: dict[ShardingSpec, ShardingSpec] = {}
+        self._patterns: dict[ShardingPattern, ShardingPattern] = {}
+        self._local_specs: dict[tuple[tuple[int, ...], int], ShardingSpec] = {}
 
-    def place(self, place: RankPlace) -> None:
+    def place(self, place: RankPosition) -> None:
         """Set a rank's position. Raise `LayoutError` if it is invalid, out of range or already set."""
         if not 0 <= place.rank < self.world:
             raise LayoutError(f"rank {place.rank} is out of range for a world size of {self.world}.", rank=place.rank)
@@ -56,10 +56,10 @@ class LayoutBuilder:
         name: str,
         dtype: str,
         shape: Sequence[int],
-        held: Mapping[int, Sequence[Box]] | Holding,
+        held: Mapping[int, Sequence[Box]] | ShardingSpec,
         *,
         itemsize: int | None = None,
-        kind: Kind = "stable",
+        kind: TensorKind = "stable",
         crossing: bool = False,
         aliases: Iterable[str] = (),
     ) -> None:
@@ -74,9 +74,9 @@ class LayoutBuilder:
         Raises:
             LayoutError: The tensor is invalid or was already added.
         """
-        if not isinstance(held, Holding):
+        if not isinstance(held, ShardingSpec):
             try:
-                held = Holding.of(shape, held, crossing=crossing)
+                held = ShardingSpec.of(shape, held, crossing=crossing)
             except (ValueError, OverflowError) as error:
                 raise LayoutError(f"tensor {name!r}: {error}.", tensor=name) from error
         elif held.shape != tuple(shape):
@@ -85,7 +85,7 @@ class LayoutBuilder:
             )
         self._put(name, dtype, itemsize, kind, held, None, aliases)
 
-    def own(
+    def add_local(
         self,
         name: str,
         dtype: str,
@@ -93,22 +93,22 @@ class LayoutBuilder:
         rank: int,
         *,
         itemsize: int | None = None,
-        kind: Kind = "stable",
+        kind: TensorKind = "stable",
         aliases: Iterable[str] = (),
     ) -> None:
         """Add a tensor that is local to `rank`. Tensors with the same name on other ranks are unrelated."""
         key = (tuple(shape), rank)
-        if key not in self._own:
-            self._own[key] = Holding.own(shape, rank)
-        self._put(name, dtype, itemsize, kind, self._own[key], rank, aliases)
+        if key not in self._local_specs:
+            self._local_specs[key] = ShardingSpec.own(shape, rank)
+        self._put(name, dtype, itemsize, kind, self._local_specs[key], rank, aliases)
 
     def _put(
         self,
         name: str,
         dtype: str,
         itemsize: int | None,
-        kind: Kind,
-        holding: Holding,
+        kind: TensorKind,
+        holding: ShardingSpec,
         owner: int | None,
         aliases: Iterable[str],
     ) -> None:
@@ -122,7 +122,7 @@ class LayoutBuilder:
                 tensor=name,
             )
         others = tuple(sorted(set(aliases)))
-        tensor = TensorLayout(name, dtype, size, kind, self._shared(holding), owner, others)
+        tensor = TensorLayout(name, dtype, size, kind, self._intern(holding), owner, others)
         problem = tensor.problem()
         if problem:
             raise LayoutError(f"invalid tensor {name!r}: {problem}.", tensor=name, rank=owner)
@@ -132,16 +132,18 @@ class LayoutBuilder:
             raise LayoutError(f"tensor {name!r} is declared twice{where}.", tensor=name, rank=owner)
         self._tensors[key] = tensor
 
-    def take(self, tensor: TensorLayout) -> None:
+    def add_tensor(self, tensor: TensorLayout) -> None:
         """Add a tensor from another layout. Raise `LayoutError` as `add` does."""
         self._put(tensor.name, tensor.dtype, tensor.itemsize, tensor.kind, tensor.holding, tensor.owner, tensor.aliases)
 
-    def _shared(self, holding: Holding) -> Holding:
+    def _intern(self, holding: ShardingSpec) -> ShardingSpec:
         """Return the shared instance that is equal to this spec. Equal patterns are shared as well."""
         known = self._holdings.get(holding)
         if known is None:
             pattern = self._patterns.setdefault(holding.pattern, holding.pattern)
-            known = self._holdings[holding] = holding if pattern is holding.pattern else Holding(pattern, holding.ranks)
+            known = self._holdings[holding] = (
+                holding if pattern is holding.pattern else ShardingSpec(pattern, holding.ranks)
+            )
         return known
 
     def build(self) -> Layout:
@@ -171,7 +173,7 @@ class LayoutBuilder:
             if not missing:
                 continue
             tensor = next((tensor for tensor in layout.tensors if rank in tensor.held), None)
-            held = "" if tensor is None else said_all(tensor.held[rank])
+            held = "" if tensor is None else format_boxes(tensor.held[rank])
             what = "nothing" if tensor is None else f"{held} of tensor {tensor.name!r}"
             raise LayoutError(
                 f"rank {rank} has no coordinate {' and '.join(map(repr, missing))} on the mesh; it holds {what}.",
@@ -193,7 +195,7 @@ class Layout:
         tensors: The tensors, sorted by name and then owner. Other modules refer to tensors by their index here.
     """
 
-    def __init__(self, world: int, places: tuple[RankPlace, ...], tensors: tuple[TensorLayout, ...]) -> None:
+    def __init__(self, world: int, places: tuple[RankPosition, ...], tensors: tuple[TensorLayout, ...]) -> None:
         self.world = world
         self.places = places
         self.tensors = tensors
@@ -205,16 +207,16 @@ class Layout:
         return hash(self.digest())
 
     @cached_property
-    def _numbers(self) -> dict[tuple[str, int | None], int]:
+    def _indices(self) -> dict[tuple[str, int | None], int]:
         return {(tensor.name, tensor.owner): index for index, tensor in enumerate(self.tensors)}
 
     @cached_property
-    def _placed(self) -> dict[int, RankPlace]:
+    def _positions(self) -> dict[int, RankPosition]:
         return {place.rank: place for place in self.places}
 
     def index(self, name: str, owner: int | None = None) -> int:
         """Return the index of a tensor. Raise `LayoutError` if there is no such tensor."""
-        index = self._numbers.get((name, owner))
+        index = self._indices.get((name, owner))
         if index is None:
             suffix = "" if owner is None else f" local to rank {owner}"
             raise LayoutError(f"the layout has no tensor {name!r}{suffix}.", tensor=name, rank=owner)
@@ -224,17 +226,17 @@ class Layout:
         """Return the sharded tensor with this name or, if `owner` is given, that rank's local tensor."""
         return self.tensors[self.index(name, owner)]
 
-    def place(self, rank: int) -> RankPlace | None:
+    def place(self, rank: int) -> RankPosition | None:
         """Return a rank's position, or None if it is unknown."""
-        return self._placed.get(rank)
+        return self._positions.get(rank)
 
     @cached_property
-    def by_holding(self) -> tuple[tuple[Holding, tuple[int, ...]], ...]:
+    def by_holding(self) -> tuple[tuple[ShardingSpec, tuple[int, ...]], ...]:
         """Each distinct sharding spec with the indices of its tensors, in order of first use.
 
         Results that depend only on the sharding, and not on names, can be computed once per spec.
         """
-        grouped: dict[int, tuple[Holding, list[int]]] = {}
+        grouped: dict[int, tuple[ShardingSpec, list[int]]] = {}
         for number, tensor in enumerate(self.tensors):
             grouped.setdefault(id(tensor.holding), (tensor.holding, []))[1].append(number)
         return tuple((holding, tuple(numbers)) for holding, numbers in grouped.values())
@@ -293,14 +295,14 @@ class Layout:
             for place in places:
                 builder.place(place)
             for tensor in tensors:
-                builder.take(tensor)
+                builder.add_tensor(tensor)
             return builder.build()
         except LayoutError as error:
             raise FormatError(f"the encoded layout is inconsistent: {error.message}") from error
 
     @staticmethod
     def of_entries(
-        entries: Mapping[int, Iterable[TensorEntry]], places: Iterable[RankPlace] = (), *, world: int | None = None
+        entries: Mapping[int, Iterable[TensorEntry]], places: Iterable[RankPosition] = (), *, world: int | None = None
     ) -> Layout:
         """Build a layout from the entries that each rank registered.
 
@@ -317,17 +319,17 @@ class Layout:
         builder = LayoutBuilder(max(entries, default=0) + 1 if world is None else world)
         for place in places:
             builder.place(place)
-        sharded: dict[str, _Declared] = {}
+        sharded: dict[str, _ShardedTensorEntries] = {}
         for rank in sorted(entries):
             for entry in entries[rank]:
                 itemsize = _itemsize(entry)
                 if entry.ranges is None or entry.global_shape is None or itemsize == 0:
-                    _own(builder, entry, rank, itemsize)
+                    _add_local(builder, entry, rank, itemsize)
                     continue
                 known = sharded.get(entry.name)
                 if known is None:
-                    known = sharded[entry.name] = _Declared(entry, rank)
-                known.take(entry, rank, itemsize)
+                    known = sharded[entry.name] = _ShardedTensorEntries(entry, rank)
+                known.add(entry, rank, itemsize)
         for name, merged in sharded.items():
             builder.add(
                 name,
@@ -341,36 +343,36 @@ class Layout:
         return builder.build()
 
 
-class _Declared:
+class _ShardedTensorEntries:
     """Accumulates the entries that ranks registered for one sharded tensor."""
 
     def __init__(self, first: TensorEntry, rank: int) -> None:
         self.first = first
         self.itemsize: int | None = None
-        self.kind: Kind = "stable"
+        self.kind: TensorKind = "stable"
         self.held: dict[int, list[Box]] = {}
         self.aliases: set[str] = set()
         self._rank = rank
         self._shape = first.global_shape or ()
 
-    def take(self, entry: TensorEntry, rank: int, itemsize: int | None) -> None:
+    def add(self, entry: TensorEntry, rank: int, itemsize: int | None) -> None:
         """Add a range. `itemsize` is None for an empty range of a dtype with unknown size."""
         first, ranges = self.first, entry.ranges or ()
         if (entry.dtype, entry.global_shape) != (first.dtype, first.global_shape):
             raise LayoutError(
-                f"tensor {entry.name!r}: rank {rank} has {said(ranges)} of {entry.dtype} {entry.global_shape}, "
+                f"tensor {entry.name!r}: rank {rank} has {format_box(ranges)} of {entry.dtype} {entry.global_shape}, "
                 f"rank {self._rank} declared {first.dtype} {first.global_shape}.",
                 tensor=entry.name,
                 rank=rank,
-                ranges=said(ranges),
+                ranges=format_box(ranges),
             )
         if itemsize is not None and self.itemsize not in (None, itemsize):
             raise LayoutError(
-                f"tensor {entry.name!r}: elements of {said(ranges)} on rank {rank} have {itemsize} bytes, but "
+                f"tensor {entry.name!r}: elements of {format_box(ranges)} on rank {rank} have {itemsize} bytes, but "
                 f"{self.itemsize} on other ranks.",
                 tensor=entry.name,
                 rank=rank,
-                ranges=said(ranges),
+                ranges=format_box(ranges),
             )
         self.itemsize = self.itemsize if itemsize is None else itemsize
         if entry.kind == "volatile":
@@ -384,10 +386,10 @@ class _Declared:
             boxes.extend(flat_boxes(self._shape, *ranges[0]))
         except (IndexError, ValueError) as error:
             raise LayoutError(
-                f"tensor {entry.name!r}: range {said(ranges)} of rank {rank} is out of bounds for shape {self._shape}.",
+                f"tensor {entry.name!r}: range {format_box(ranges)} of rank {rank} is out of bounds for shape {self._shape}.",
                 tensor=entry.name,
                 rank=rank,
-                ranges=said(ranges),
+                ranges=format_box(ranges),
             ) from error
 
 
@@ -401,10 +403,10 @@ def _itemsize(entry: TensorEntry) -> int | None:
     return 0 if entry.nbytes % elements else entry.nbytes // elements
 
 
-def _own(builder: LayoutBuilder, entry: TensorEntry, rank: int, itemsize: int | None) -> None:
+def _add_local(builder: LayoutBuilder, entry: TensorEntry, rank: int, itemsize: int | None) -> None:
     """Add a rank-local tensor. One with sub-byte elements is added as raw bytes, since it cannot be sliced."""
     name = entry.name
     if entry.ranges is not None:
         name += "@" + ",".join(f"{start}:{stop}" for start, stop in entry.ranges)
     shape, size = (entry.shape, itemsize or 1) if itemsize != 0 else ((entry.nbytes,), 1)
-    builder.own(name, entry.dtype, shape, rank, itemsize=size, kind=entry.kind, aliases=entry.aliases)
+    builder.add_local(name, entry.dtype, shape, rank, itemsize=size, kind=entry.kind, aliases=entry.aliases)

@@ -21,8 +21,8 @@ from baftd.errors import UsageError
 __all__ = ["DEFAULT_ORDER", "Mesh", "ParallelDescription"]
 
 DEFAULT_ORDER = "tp-cp-ep-dp-pp"
-_WORDS = ("tp", "cp", "ep", "dp", "pp")
-_NUMBERS = ("tp", "pp", "dp", "cp", "ep", "etp", "vpp", "zero")
+_ORDER_AXES = ("tp", "cp", "ep", "dp", "pp")
+_INTEGER_FIELDS = ("tp", "pp", "dp", "cp", "ep", "etp", "vpp", "zero")
 
 
 @dataclass(frozen=True)
@@ -51,11 +51,11 @@ class Mesh:
             raise UsageError(f"a mesh of {self.size} ranks exceeds the limit of {MAX_WORLD}.")
         if self.ranks is not None:
             if len(self.ranks) != self.size:
-                raise UsageError(f"a mesh of {self._words()} needs {self.size} ranks, got {len(self.ranks)}.")
+                raise UsageError(f"a mesh of {self._describe()} needs {self.size} ranks, got {len(self.ranks)}.")
             if len(set(self.ranks)) != self.size or min(self.ranks) < 0:
-                raise UsageError(f"the ranks of a mesh of {self._words()} must be distinct and non-negative.")
+                raise UsageError(f"the ranks of a mesh of {self._describe()} must be distinct and non-negative.")
 
-    def _words(self) -> str:
+    def _describe(self) -> str:
         return " x ".join(f"{name} {size}" for name, size in self.axes) or "no axes"
 
     @property
@@ -77,7 +77,7 @@ class Mesh:
         for index, (known, _) in enumerate(self.axes):
             if known == name:
                 return index
-        raise UsageError(f"the mesh {self._words()} has no axis {name!r}.")
+        raise UsageError(f"the mesh {self._describe()} has no axis {name!r}.")
 
     @cached_property
     def grid(self) -> npt.NDArray[np.int64]:
@@ -86,7 +86,7 @@ class Mesh:
         return flat.astype(np.int64).reshape(self.shape)
 
     @cached_property
-    def _places(self) -> Mapping[int, int]:
+    def _flat_indices(self) -> Mapping[int, int]:
         return {rank: index for index, rank in enumerate(self.grid.ravel().tolist())}
 
     def coordinates(self, rank: int) -> dict[str, int]:
@@ -95,9 +95,9 @@ class Mesh:
         Raises:
             UsageError: The rank is not in the mesh.
         """
-        index = self._places.get(rank)
+        index = self._flat_indices.get(rank)
         if index is None:
-            raise UsageError(f"rank {rank} is not in the mesh {self._words()}.")
+            raise UsageError(f"rank {rank} is not in the mesh {self._describe()}.")
         coordinates: dict[str, int] = {}
         for name, size in reversed(self.axes):
             index, coordinates[name] = divmod(index, size)
@@ -113,11 +113,11 @@ class Mesh:
             UsageError: An axis is missing or unknown, or a coordinate is out of range.
         """
         if set(coordinates) != {name for name, _ in self.axes}:
-            raise UsageError(f"expected one coordinate for each axis of {self._words()}, got {dict(coordinates)}.")
+            raise UsageError(f"expected one coordinate for each axis of {self._describe()}, got {dict(coordinates)}.")
         index = 0
         for name, size in self.axes:
             if not 0 <= coordinates[name] < size:
-                raise UsageError(f"coordinate {name} = {coordinates[name]} is outside of {self._words()}.")
+                raise UsageError(f"coordinate {name} = {coordinates[name]} is outside of {self._describe()}.")
             index = index * size + coordinates[name]
         return int(self.grid.ravel()[index])
 
@@ -175,14 +175,16 @@ class ParallelDescription:
         if not 0 <= self.zero <= 3:
             raise UsageError(f"parallel description: zero must be 0, 1, 2 or 3, got {self.zero}.")
         if self.world > MAX_WORLD:
-            raise UsageError(f"parallel description: {self._words()} gives {self.world} ranks, more than {MAX_WORLD}.")
-        axes = self.order.split("-")
-        if sorted(set(axes)) != sorted(axes) or not set(axes) <= set(_WORDS):
             raise UsageError(
-                f"parallel description: order {self.order!r} must consist of {', '.join(_WORDS)}, each at most once.",
+                f"parallel description: {self._describe()} gives {self.world} ranks, more than {MAX_WORLD}."
+            )
+        axes = self.order.split("-")
+        if sorted(set(axes)) != sorted(axes) or not set(axes) <= set(_ORDER_AXES):
+            raise UsageError(
+                f"parallel description: order {self.order!r} must consist of {', '.join(_ORDER_AXES)}, each at most once.",
                 hint=f"Megatron's default is {DEFAULT_ORDER!r}.",
             )
-        for name in _WORDS:
+        for name in _ORDER_AXES:
             if getattr(self, name) > 1 and name not in axes:
                 raise UsageError(
                     f"parallel description: {name} = {getattr(self, name)}, but order {self.order!r} lacks it."
@@ -193,17 +195,17 @@ class ParallelDescription:
         if inner % (self.expert_tp * self.ep):
             raise UsageError(
                 f"parallel description: ep {self.ep} x etp {self.expert_tp} does not divide the {inner} ranks of a "
-                f"pipeline stage ({self._words()}).",
+                f"pipeline stage ({self._describe()}).",
                 hint="ep must divide dp * cp (times tp, where etp is smaller).",
             )
         if self.has_experts and self.dense.groups("pp") != self.expert.groups("pp"):
             raise UsageError(
                 f"parallel description: order {self.order!r} would put expert and dense layers in different "
-                f"pipelines ({self._words()}, ep {self.ep}, etp {self.expert_tp}).",
+                f"pipelines ({self._describe()}, ep {self.ep}, etp {self.expert_tp}).",
                 hint="Use an order that ends with pp.",
             )
 
-    def _words(self) -> str:
+    def _describe(self) -> str:
         return " x ".join(f"{name} {getattr(self, name)}" for name in ("tp", "cp", "dp", "pp"))
 
     @classmethod
@@ -222,10 +224,10 @@ class ParallelDescription:
             if not part.strip():
                 continue
             name, sign, value = (piece.strip() for piece in part.partition("="))
-            if not sign or name not in (*_NUMBERS, "order") or name in given:
+            if not sign or name not in (*_INTEGER_FIELDS, "order") or name in given:
                 raise UsageError(
                     f"parallel description {text!r}: cannot parse {part.strip()!r}.",
-                    hint=f"Write NAME=NUMBER once for each of {', '.join(_NUMBERS)}, and order={DEFAULT_ORDER}.",
+                    hint=f"Write NAME=NUMBER once for each of {', '.join(_INTEGER_FIELDS)}, and order={DEFAULT_ORDER}.",
                 )
             given[name] = value
         order = given.pop("order", DEFAULT_ORDER)
@@ -244,7 +246,7 @@ class ParallelDescription:
         if world is not None and description.world != world:
             there = "is 1 rank" if world == 1 else f"are {world} ranks"
             raise UsageError(
-                f"parallel description {text!r}: {description._words()} = {description.world}, but there {there}."
+                f"parallel description {text!r}: {description._describe()} = {description.world}, but there {there}."
             )
         return description
 
@@ -284,11 +286,11 @@ class ParallelDescription:
         sizes = {"tp": self.expert_tp, "ep": self.ep, "dp": self.edp, "pp": self.pp}
         return self._mesh(sizes, {"tp": "etp", "dp": "edp"})
 
-    def _mesh(self, sizes: Mapping[str, int], called: Mapping[str, str]) -> Mesh:
+    def _mesh(self, sizes: Mapping[str, int], renamed: Mapping[str, str]) -> Mesh:
         axes = [axis for axis in self.order.split("-") if axis in sizes]
         # Omitted axes have size 1, or are the slowest of those that remain.
         axes += [axis for axis in sizes if axis not in axes]
-        return Mesh(tuple((called.get(axis, axis), sizes[axis]) for axis in reversed(axes)))
+        return Mesh(tuple((renamed.get(axis, axis), sizes[axis]) for axis in reversed(axes)))
 
     def coordinates(self, rank: int) -> dict[str, int]:
         """Return the rank's tp, cp, dp and pp coordinates and, with expert parallelism, also ep, etp and edp."""

@@ -14,14 +14,23 @@ from typing import TypeAlias
 import numpy as np
 import numpy.typing as npt
 
-from baftd.checkpoint.sharding.ranges import Box, Cell, outside, said, said_all, subtract, volume, whole
+from baftd.checkpoint.sharding.ranges import (
+    Box,
+    Cell,
+    format_box,
+    format_boxes,
+    full_box,
+    is_out_of_bounds,
+    subtract,
+    volume,
+)
 from baftd.errors import LayoutError
 
-__all__ = ["MAX_OVERLAPS", "Arrangement", "tiling_problem"]
+__all__ = ["MAX_OVERLAPS", "BoxSet", "tiling_problem"]
 
 _Ints: TypeAlias = npt.NDArray[np.int64]
 
-_PAIRS_AT_ONCE = 1 << 20
+_PAIR_BATCH_SIZE = 1 << 20
 """The number of candidate pairs tested per batch, which bounds the memory used to find overlaps."""
 MAX_OVERLAPS = 1 << 22
 """The maximum number of overlapping range pairs in one tensor. Nested sharding over thousands of ranks has
@@ -29,7 +38,7 @@ thousands.
 """
 
 
-class Arrangement:
+class BoxSet:
     """The distinct, nonempty boxes of one tensor. They must be sorted, and are referred to by index."""
 
     def __init__(self, boxes: Sequence[Box], dimensions: int) -> None:
@@ -53,12 +62,12 @@ class Arrangement:
         """
         empty = np.empty(0, np.int64)
         firsts, seconds, total = [empty], [empty], 0
-        for first, second in self._meeting():
+        for first, second in self._overlapping_pairs():
             total += len(first)
             if total > MAX_OVERLAPS:
                 raise LayoutError(
                     f"{len(self.boxes)} ranges overlap one another in more than {MAX_OVERLAPS} pairs.",
-                    ranges=said_all(self.boxes),
+                    ranges=format_boxes(self.boxes),
                 )
             firsts.append(np.minimum(first, second))
             seconds.append(np.maximum(first, second))
@@ -69,12 +78,12 @@ class Arrangement:
     @property
     def overlap(self) -> tuple[int, int] | None:
         """One pair of overlapping boxes, or None if all are disjoint."""
-        for first, second in self._meeting():
+        for first, second in self._overlapping_pairs():
             if len(first):
                 return min(int(first[0]), int(second[0])), max(int(first[0]), int(second[0]))
         return None
 
-    def _meeting(self) -> Iterator[tuple[_Ints, _Ints]]:
+    def _overlapping_pairs(self) -> Iterator[tuple[_Ints, _Ints]]:
         """Yield the overlapping pairs, one batch of candidates at a time."""
         for first, second in self._candidates():
             intersects = ((self._low[first] < self._high[second]) & (self._low[second] < self._high[first])).all(axis=1)
@@ -100,14 +109,14 @@ class Arrangement:
         crossing = np.flatnonzero(~(self._within(first, second) | self._within(second, first)))
         return (int(first[crossing[0]]), int(second[crossing[0]])) if len(crossing) else None
 
-    def hole(self, shape: Sequence[int]) -> Box | None:
+    def find_hole(self, shape: Sequence[int]) -> Box | None:
         """Return a range of a tensor of this shape that no box covers, or None if there is none."""
         if self._covered() >= prod(shape):
             return None
-        holes = [whole(shape)]
+        holes = [full_box(shape)]
         for box in self.boxes:
             holes = [part for hole in holes for part in subtract(hole, box)]
-        return min(box for box, _ in _join([(hole, ()) for hole in holes]))
+        return min(box for box, _ in _merge_adjacent([(hole, ()) for hole in holes]))
 
     def cells(self, holders: Sequence[tuple[int, ...]]) -> tuple[Cell, ...]:
         """Split the boxes into sorted, disjoint cells. `holders[i]` lists the ranks of box i in ascending order."""
@@ -117,7 +126,7 @@ class Arrangement:
                 cells.append(Cell(self.boxes[indices[0]], holders[indices[0]]))
                 continue
             merged_holders: dict[tuple[int, ...], tuple[int, ...]] = {}
-            for box, signature in _cut(self.boxes, indices):
+            for box, signature in _split_into_cells(self.boxes, indices):
                 if signature not in merged_holders:
                     merged_holders[signature] = tuple(sorted({rank for index in signature for rank in holders[index]}))
                 cells.append(Cell(box, merged_holders[signature]))
@@ -158,13 +167,13 @@ class Arrangement:
                 best = total, order, counts
         assert best is not None
         total, order, counts = best
-        if total > _PAIRS_AT_ONCE and self._is_grid():
+        if total > _PAIR_BATCH_SIZE and self._is_grid():
             return
         ends = np.cumsum(counts)
         begin = 0
         while begin < count:
             done = int(ends[begin - 1]) if begin else 0
-            end = max(begin + 1, int(np.searchsorted(ends, done + _PAIRS_AT_ONCE, side="right")))
+            end = max(begin + 1, int(np.searchsorted(ends, done + _PAIR_BATCH_SIZE, side="right")))
             part = counts[begin:end]
             first = np.repeat(np.arange(begin, end), part)
             second = np.arange(int(part.sum())) - np.repeat(np.cumsum(part) - part, part) + first + 1
@@ -199,32 +208,32 @@ def tiling_problem(boxes: Iterable[Box], shape: Sequence[int]) -> str:
     """
     listed = list(boxes)
     for box in listed:
-        if outside(box, shape):
-            return f"the range {said(box)} is outside of shape {tuple(shape)}"
+        if is_out_of_bounds(box, shape):
+            return f"the range {format_box(box)} is outside of shape {tuple(shape)}"
     nonempty = sorted(box for box in listed if volume(box))
     for left, right in pairwise(nonempty):
         if left == right:
-            return f"the range {said(left)} appears twice"
-    box_set = Arrangement(nonempty, len(shape))
+            return f"the range {format_box(left)} appears twice"
+    box_set = BoxSet(nonempty, len(shape))
     pair = box_set.overlap
     if pair is not None:
-        return f"the ranges {said(nonempty[pair[0]])} and {said(nonempty[pair[1]])} overlap"
-    hole = box_set.hole(shape)
-    return "" if hole is None else f"the range {said(hole)} is missing"
+        return f"the ranges {format_box(nonempty[pair[0]])} and {format_box(nonempty[pair[1]])} overlap"
+    hole = box_set.find_hole(shape)
+    return "" if hole is None else f"the range {format_box(hole)} is missing"
 
 
-def _cut(boxes: Sequence[Box], numbers: Sequence[int]) -> list[tuple[Box, tuple[int, ...]]]:
+def _split_into_cells(boxes: Sequence[Box], indices: Sequence[int]) -> list[tuple[Box, tuple[int, ...]]]:
     """Cover the boxes at `indices` with disjoint boxes, each paired with the indices of the boxes that contain it.
 
     The region is bisected at its median interior corner until each box covers every part either fully or not at all.
     Neighbors that were split unnecessarily are then merged.
     """
     hull = tuple(
-        (min(boxes[n][axis][0] for n in numbers), max(boxes[n][axis][1] for n in numbers))
-        for axis in range(len(boxes[numbers[0]]))
+        (min(boxes[n][axis][0] for n in indices), max(boxes[n][axis][1] for n in indices))
+        for axis in range(len(boxes[indices[0]]))
     )
     done: list[tuple[Box, tuple[int, ...]]] = []
-    stack: list[tuple[Box, list[int]]] = [(hull, list(numbers))]
+    stack: list[tuple[Box, list[int]]] = [(hull, list(indices))]
     while stack:
         region, inside = stack.pop()
         corners: list[int] = []
@@ -243,10 +252,10 @@ def _cut(boxes: Sequence[Box], numbers: Sequence[int]) -> list[tuple[Box, tuple[
             left = [n for n in inside if boxes[n][cut_axis][0] < part[1] and part[0] < boxes[n][cut_axis][1]]
             if left:
                 stack.append((half, left))
-    return _join(done)
+    return _merge_adjacent(done)
 
 
-def _join(parts: list[tuple[Box, tuple[int, ...]]]) -> list[tuple[Box, tuple[int, ...]]]:
+def _merge_adjacent(parts: list[tuple[Box, tuple[int, ...]]]) -> list[tuple[Box, tuple[int, ...]]]:
     """Merge boxes with the same signature that touch along one dimension and are equal in all others."""
     axis, unchanged, dimensions = 0, 0, len(parts[0][0])
     while unchanged < dimensions:

@@ -6,7 +6,7 @@ A box has one (start, stop) pair per dimension, in elements of the global tensor
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from itertools import product
 from math import prod
 from typing import NamedTuple, TypeAlias
@@ -16,15 +16,15 @@ __all__ = [
     "Cell",
     "contains",
     "flat_boxes",
+    "format_box",
+    "format_boxes",
+    "full_box",
     "intersection",
-    "outside",
-    "row_major",
-    "row_major_parts",
-    "said",
-    "said_all",
+    "is_out_of_bounds",
+    "row_major_strides",
+    "split_row_major",
     "subtract",
     "volume",
-    "whole",
 ]
 
 Box: TypeAlias = tuple[tuple[int, int], ...]
@@ -41,12 +41,12 @@ class Cell(NamedTuple):
     holders: tuple[int, ...]
 
 
-def whole(shape: Sequence[int]) -> Box:
+def full_box(shape: Sequence[int]) -> Box:
     """Return the box that covers a whole tensor."""
     return tuple((0, size) for size in shape)
 
 
-def row_major(shape: Sequence[int]) -> tuple[int, ...]:
+def row_major_strides(shape: Sequence[int]) -> tuple[int, ...]:
     """Return the strides, in elements, of a row-major tensor of this shape."""
     strides: list[int] = []
     step = 1
@@ -72,11 +72,11 @@ def contains(outer: Box, inner: Box) -> bool:
     return not volume(inner) or all(p <= r and s <= q for (p, q), (r, s) in zip(outer, inner, strict=True))
 
 
-def row_major_parts(box: Box, most: int) -> Iterator[Box]:
+def split_row_major(box: Box, max_elements: int) -> Iterator[Box]:
     """Split a box, in row-major order, into boxes of at most `max_elements` (at least 1) elements."""
     sides = [stop - start for start, stop in box]
     axis = 0
-    while axis < len(box) and prod(sides[axis:]) > most:
+    while axis < len(box) and prod(sides[axis:]) > max_elements:
         axis += 1
     # Step through dimensions before `axis - 1` by one and through that one in blocks. Later ones stay whole.
     if axis == 0:
@@ -84,7 +84,7 @@ def row_major_parts(box: Box, most: int) -> Iterator[Box]:
             yield box
         return
     start, stop = box[axis - 1]
-    step = max(1, most // max(1, prod(sides[axis:])))
+    step = max(1, max_elements // max(1, prod(sides[axis:])))
     for outer in product(*(range(*side) for side in box[: axis - 1])):
         for offset in range(start, stop, step):
             yield (*((i, i + 1) for i in outer), (offset, min(offset + step, stop)), *box[axis:])
@@ -103,20 +103,20 @@ def subtract(a: Box, b: Box) -> tuple[Box, ...]:
     return tuple(sorted(remainder))
 
 
-def said(box: Box) -> str:
+def format_box(box: Box) -> str:
     """Format a box as `[0:4, 2:8]`, or `[]` for a 0-dimensional tensor."""
     return "[" + ", ".join(f"{start}:{stop}" for start, stop in box) + "]"
 
 
-def said_all(boxes: Sequence[Box], most: int = 3) -> str:
+def format_boxes(boxes: Sequence[Box], limit: int = 3) -> str:
     """Format up to `limit` boxes as `[0:4], [8:12] and 5 more`, or `nothing` if there are none."""
     if not boxes:
         return "nothing"
-    text = ", ".join(said(box) for box in boxes[:most])
-    return text if len(boxes) <= most else f"{text} and {len(boxes) - most} more"
+    text = ", ".join(format_box(box) for box in boxes[:limit])
+    return text if len(boxes) <= limit else f"{text} and {len(boxes) - limit} more"
 
 
-def outside(box: Box, shape: Sequence[int]) -> bool:
+def is_out_of_bounds(box: Box, shape: Sequence[int]) -> bool:
     """Return True if a box has the wrong number of dimensions for `shape`, exceeds it, or stops before it starts."""
     return len(box) != len(shape) or any(
         not 0 <= start <= stop <= size for (start, stop), size in zip(box, shape, strict=True)
@@ -153,14 +153,7 @@ def _flat(shape: tuple[int, ...], start: int, stop: int) -> Iterator[Box]:
             yield ((first, first + 1), *box)
         first += 1
     if first < last:
-        yield ((first, last), *whole(shape[1:]))
+        yield ((first, last), *full_box(shape[1:]))
     if rest:
         for box in _flat(shape[1:], 0, rest):
             yield ((last, last + 1), *box)
-
-
-def tiling_problem(boxes: Iterable[Box], shape: Sequence[int]) -> str:
-    """Forward to `overlap.tiling_problem`, for callers that still import it from here."""
-    from baftd.checkpoint.sharding import overlap
-
-    return overlap.tiling_problem(boxes, shape)

@@ -9,13 +9,13 @@ from math import prod
 from typing import NamedTuple
 
 from baftd.checkpoint.serialization.shard import TensorEntry
-from baftd.checkpoint.sharding.ranges import Box, contains, said, volume
+from baftd.checkpoint.sharding.ranges import Box, contains, format_box, volume
 from baftd.errors import UsageError
 
-__all__ = ["Cut", "cut_entry"]
+__all__ = ["EntrySlice", "slice_entry"]
 
 
-class Cut(NamedTuple):
+class EntrySlice(NamedTuple):
     """The part of one entry that a rank saves. `entry` is its registration index, and `ranges` is None for all of
     it.
     """
@@ -24,7 +24,7 @@ class Cut(NamedTuple):
     ranges: Box | None
 
 
-def cut_entry(entry: TensorEntry, ranges: Box | None) -> tuple[TensorEntry, int]:
+def slice_entry(entry: TensorEntry, ranges: Box | None) -> tuple[TensorEntry, int]:
     """Return the entry for `ranges` of `entry`, and its byte offset within `entry`.
 
     Raises:
@@ -35,12 +35,14 @@ def cut_entry(entry: TensorEntry, ranges: Box | None) -> tuple[TensorEntry, int]
     held = entry.ranges
     if held is None or len(ranges) != len(held) or entry.strides is not None or not contains(held, ranges):
         raise UsageError(
-            f"cannot slice {said(ranges)} from the part of tensor {entry.name!r} that this rank registered."
+            f"cannot slice {format_box(ranges)} from the part of tensor {entry.name!r} that this rank registered."
         )
     itemsize, first, inner, split = entry.nbytes // prod(entry.shape), 0, 1, False
     for (start, stop), (low, high) in zip(reversed(ranges), reversed(held), strict=True):
         if split and stop - start != 1:
-            raise UsageError(f"slice {said(ranges)} of tensor {entry.name!r} is not contiguous within {said(held)}.")
+            raise UsageError(
+                f"slice {format_box(ranges)} of tensor {entry.name!r} is not contiguous within {format_box(held)}."
+            )
         split = split or (start, stop) != (low, high)
         first += (start - low) * inner
         inner *= high - low

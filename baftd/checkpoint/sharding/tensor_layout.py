@@ -16,23 +16,23 @@ from math import prod
 import numpy as np
 import numpy.typing as npt
 
-from baftd.checkpoint.serialization.shard import MAX_BYTES, MAX_NAME, NATIVE_DTYPES, Kind
-from baftd.checkpoint.sharding.overlap import Arrangement
-from baftd.checkpoint.sharding.ranges import Box, Cell, outside, said, said_all, volume, whole
+from baftd.checkpoint.serialization.shard import MAX_BYTES, MAX_NAME, NATIVE_DTYPES, TensorKind
+from baftd.checkpoint.sharding.overlap import BoxSet
+from baftd.checkpoint.sharding.ranges import Box, Cell, format_box, format_boxes, full_box, is_out_of_bounds, volume
 from baftd.errors import LayoutError
 
-__all__ = ["Holding", "Pattern", "RankPlace", "TensorLayout"]
+__all__ = ["RankPosition", "ShardingPattern", "ShardingSpec", "TensorLayout"]
 
 DTYPE = re.compile(r"[A-Za-z][A-Za-z0-9_.]{0,63}")
 
 
-def _is_text(name: str) -> bool:
+def _is_valid_unicode(name: str) -> bool:
     """Return True if the name can be encoded as UTF-8."""
     return name.isascii() or not any("\ud800" <= character <= "\udfff" for character in name)
 
 
 @dataclass(frozen=True)
-class RankPlace:
+class RankPosition:
     """A rank's position in the job. Unknown values are empty.
 
     Attributes:
@@ -54,13 +54,13 @@ class RankPlace:
         if min(coordinates) < 0 or max(coordinates) >= MAX_BYTES:
             return f"coordinates must be non-negative, got {dict(self.coordinates)}"
         for text in (*self.coordinates, self.node):
-            if len(text) > MAX_NAME or not _is_text(text):
+            if len(text) > MAX_NAME or not _is_valid_unicode(text):
                 return f"names must be valid Unicode of at most {MAX_NAME} characters"
         return ""
 
 
 @dataclass(frozen=True)
-class Pattern:
+class ShardingPattern:
     """A tensor shape and the distinct parts of it that ranks hold.
 
     Attributes:
@@ -85,7 +85,7 @@ class Pattern:
         return tuple(sum(map(volume, boxes)) for boxes in self.parts)
 
     @cached_property
-    def _owners(self) -> dict[Box, tuple[int, ...]]:
+    def _parts_by_box(self) -> dict[Box, tuple[int, ...]]:
         """The distinct boxes in sorted order, with the parts that contain each."""
         owners: dict[Box, list[int]] = {}
         for index, boxes in enumerate(self.parts):
@@ -94,66 +94,68 @@ class Pattern:
         return {box: tuple(owners[box]) for box in sorted(owners)}
 
     @cached_property
-    def _arrangement(self) -> Arrangement:
-        return Arrangement(list(self._owners), len(self.shape))
+    def _box_set(self) -> BoxSet:
+        return BoxSet(list(self._parts_by_box), len(self.shape))
 
     @cached_property
     def cells(self) -> tuple[Cell, ...]:
         """The disjoint cells that cover the tensor, sorted by box. Their `holders` are part indices."""
-        if not self._owners:
+        if not self._parts_by_box:
             return ()
-        return self._arrangement.cells(list(self._owners.values()))
+        return self._box_set.cells(list(self._parts_by_box.values()))
 
-    def problem(self) -> _Problem | None:
+    def problem(self) -> _PatternProblem | None:
         """Return the first out-of-bounds range, forbidden overlap or hole, or None if the pattern is valid."""
-        for box, parts in self._owners.items():
-            if outside(box, self.shape):
-                return _Problem("outside", parts[:1], (box,))
-        if not self._owners:
-            return None if not prod(self.shape) else _Problem("hole", (), (), whole(self.shape))
-        self_overlap = self._twice()
+        for box, parts in self._parts_by_box.items():
+            if is_out_of_bounds(box, self.shape):
+                return _PatternProblem("outside", parts[:1], (box,))
+        if not self._parts_by_box:
+            return None if not prod(self.shape) else _PatternProblem("hole", (), (), full_box(self.shape))
+        self_overlap = self._find_self_overlap()
         if self_overlap is not None:
             return self_overlap
-        boxes = self._arrangement.boxes
-        crossing = None if self.crossing else self._arrangement.first_crossing
+        boxes = self._box_set.boxes
+        crossing = None if self.crossing else self._box_set.first_crossing
         if crossing is not None:
             first, second = (boxes[index] for index in crossing)
-            return _Problem("overlap", (self._owners[first][0], self._owners[second][0]), (first, second))
-        hole = self._arrangement.hole(self.shape)
+            return _PatternProblem(
+                "overlap", (self._parts_by_box[first][0], self._parts_by_box[second][0]), (first, second)
+            )
+        hole = self._box_set.find_hole(self.shape)
         if hole is None:
             return None
-        nearest = min(boxes, key=lambda box: (_apart(box, hole), box))
-        return _Problem("hole", (self._owners[nearest][0],), (nearest,), hole)
+        nearest = min(boxes, key=lambda box: (_distance(box, hole), box))
+        return _PatternProblem("hole", (self._parts_by_box[nearest][0],), (nearest,), hole)
 
-    def _twice(self) -> _Problem | None:
+    def _find_self_overlap(self) -> _PatternProblem | None:
         """Find two overlapping boxes within one part, whose ranks would hold the same elements twice."""
         for index, boxes in enumerate(self.parts):
             if len(set(boxes)) < len(boxes):
                 box = next(box for box in boxes if boxes.count(box) > 1)
-                return _Problem("twice", (index, index), (box, box))
-        distinct, owners = self._arrangement.boxes, list(self._owners.values())
-        for first, second in zip(*(column.tolist() for column in self._arrangement.overlaps), strict=True):
+                return _PatternProblem("twice", (index, index), (box, box))
+        distinct, owners = self._box_set.boxes, list(self._parts_by_box.values())
+        for first, second in zip(*(column.tolist() for column in self._box_set.overlaps), strict=True):
             both = set(owners[first]).intersection(owners[second])
             if both:
-                return _Problem("twice", (min(both), min(both)), (distinct[first], distinct[second]))
+                return _PatternProblem("twice", (min(both), min(both)), (distinct[first], distinct[second]))
         return None
 
 
 @dataclass(frozen=True)
-class _Problem:
+class _PatternProblem:
     kind: str
     parts: tuple[int, ...]
     boxes: tuple[Box, ...]
     hole: Box = ()
 
 
-def _apart(box: Box, other: Box) -> int:
+def _distance(box: Box, other: Box) -> int:
     """Return the gap between two boxes in elements, summed over all dimensions."""
     return sum(max(0, r - q, p - s) for (p, q), (r, s) in zip(box, other, strict=True))
 
 
 @dataclass(frozen=True)
-class Holding:
+class ShardingSpec:
     """Assigns the parts of a pattern to ranks. Create it with `ShardingSpec.of` or `ShardingSpec.of_groups`.
 
     `ranks[i]` lists the holders of part i in ascending order. No rank holds two parts, and parts are sorted by their
@@ -161,7 +163,7 @@ class Holding:
     rank.
     """
 
-    pattern: Pattern
+    pattern: ShardingPattern
     ranks: tuple[tuple[int, ...], ...]
 
     def __hash__(self) -> int:
@@ -172,17 +174,17 @@ class Holding:
         return hash((self.pattern, self.ranks))
 
     @staticmethod
-    def of(shape: Sequence[int], held: Mapping[int, Sequence[Box]], *, crossing: bool = False) -> Holding:
+    def of(shape: Sequence[int], held: Mapping[int, Sequence[Box]], *, crossing: bool = False) -> ShardingSpec:
         """Build a spec from each rank's boxes in storage order. A rank with an empty shard has no boxes."""
         groups: dict[tuple[Box, ...], list[int]] = {}
         for rank, boxes in held.items():
             groups.setdefault(tuple(boxes), []).append(rank)
-        return Holding.of_groups(shape, groups.items(), crossing=crossing)
+        return ShardingSpec.of_groups(shape, groups.items(), crossing=crossing)
 
     @staticmethod
     def of_groups(
         shape: Sequence[int], groups: Iterable[tuple[Sequence[Box], Iterable[int]]], *, crossing: bool = False
-    ) -> Holding:
+    ) -> ShardingSpec:
         """Build a spec from (boxes in storage order, ranks that hold them) pairs, without iterating over every rank.
 
         Raises:
@@ -190,12 +192,14 @@ class Holding:
         """
         ranks_of: dict[tuple[Box, ...], list[int]] = {}
         for boxes, ranks in groups:
-            nonempty = tuple(tuple((int(start), int(stop)) for start, stop in box) for box in boxes if _filled(box))
+            nonempty = tuple(
+                tuple((int(start), int(stop)) for start, stop in box) for box in boxes if _should_keep(box)
+            )
             ranks_of.setdefault(nonempty, []).extend(ranks)
         parts = [(tuple(sorted(map(int, ranks))), boxes) for boxes, ranks in ranks_of.items() if ranks]
         parts.sort()
-        pattern = Pattern(tuple(map(int, shape)), tuple(boxes for _, boxes in parts), crossing)
-        spec = Holding(pattern, tuple(ranks for ranks, _ in parts))
+        pattern = ShardingPattern(tuple(map(int, shape)), tuple(boxes for _, boxes in parts), crossing)
+        spec = ShardingSpec(pattern, tuple(ranks for ranks, _ in parts))
         all_ranks = spec.rank_array
         if len(all_ranks) > 1:
             ordered = np.sort(all_ranks)
@@ -205,9 +209,9 @@ class Holding:
         return spec
 
     @staticmethod
-    def own(shape: Sequence[int], rank: int) -> Holding:
+    def own(shape: Sequence[int], rank: int) -> ShardingSpec:
         """Return the spec of a tensor that one rank holds in full."""
-        return Holding.of_groups(shape, [((whole(shape),), (rank,))])
+        return ShardingSpec.of_groups(shape, [((full_box(shape),), (rank,))])
 
     @property
     def shape(self) -> tuple[int, ...]:
@@ -260,7 +264,7 @@ class Holding:
                     f"tensor {name!r}: rank {rank} is listed as a holder, but there are only {world} ranks.",
                     tensor=name,
                     rank=rank,
-                    ranges=said_all(self.held[rank]),
+                    ranges=format_boxes(self.held[rank]),
                 )
         if not self.ranks:
             raise LayoutError(f"tensor {name!r} of shape {self.shape} is held by no rank.", tensor=name)
@@ -273,9 +277,9 @@ class Holding:
         if problem is not None:
             raise self._error(name, problem)
 
-    def _error(self, name: str, problem: _Problem) -> LayoutError:
+    def _error(self, name: str, problem: _PatternProblem) -> LayoutError:
         ranks = [self.ranks[part][0] for part in problem.parts]
-        ranges = [said(box) for box in problem.boxes]
+        ranges = [format_box(box) for box in problem.boxes]
         if problem.kind == "outside":
             return LayoutError(
                 f"tensor {name!r}: rank {ranks[0]} holds {ranges[0]}, which is out of bounds for shape {self.shape}.",
@@ -300,7 +304,7 @@ class Holding:
                 rank=ranks[1],
                 ranges=" and ".join(ranges),
             )
-        hole = said(problem.hole)
+        hole = format_box(problem.hole)
         rank = ranks[0] if ranks else self.ranks[0][0]
         nearest = (
             f"the nearest range is {ranges[0]} of rank {rank}" if ranks else f"rank {rank} holds nothing of it either"
@@ -313,7 +317,7 @@ class Holding:
         )
 
 
-def _filled(box: Box) -> bool:
+def _should_keep(box: Box) -> bool:
     """Return True unless the box is empty. Invalid boxes are kept so that `ShardingPattern.problem` reports them."""
     return all(start != stop for start, stop in box)
 
@@ -333,8 +337,8 @@ class TensorLayout:
     name: str
     dtype: str
     itemsize: int
-    kind: Kind
-    holding: Holding
+    kind: TensorKind
+    holding: ShardingSpec
     owner: int | None = None
     aliases: tuple[str, ...] = ()
 
@@ -369,7 +373,7 @@ class TensorLayout:
     def problem(self) -> str:
         """Return the reason why the name, dtype or size is invalid, or an empty string."""
         for name in (self.name, *self.aliases):
-            if not 0 < len(name) <= MAX_NAME or not _is_text(name):
+            if not 0 < len(name) <= MAX_NAME or not _is_valid_unicode(name):
                 return f"its name must be valid Unicode of 1 to {MAX_NAME} characters"
         if self.dtype not in NATIVE_DTYPES and not DTYPE.fullmatch(self.dtype):
             return f"dtype {self.dtype!r} is not a valid dtype name"

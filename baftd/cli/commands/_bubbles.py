@@ -5,9 +5,9 @@ from __future__ import annotations
 import argparse
 from typing import TYPE_CHECKING
 
-from baftd.cli.common.options import ask, connect, fields_of, only_job, print_json, settings_of
+from baftd.cli.common.options import connect, find_only_job, print_json, reply_fields, request_reply, resolve_settings
 from baftd.cli.common.pacing_text import pacing_lines, percent, seconds
-from baftd.cli.common.render import print_table, say
+from baftd.cli.common.render import print_line, print_table
 from baftd.display import format_bytes
 from baftd.errors import BaftError
 
@@ -21,52 +21,52 @@ def show_bubbles(arguments: argparse.Namespace) -> int:
     """Query the local daemon and print the bubbles. Raise `BaftError` if no rank has reported step timings yet."""
     from baftd.wire.messages import BubblesReply, BubblesRequest
 
-    settings = settings_of(arguments)
+    settings = resolve_settings(arguments)
     with connect(settings) as connection:
-        job = arguments.job or only_job(connection)
-        reply = ask(connection, BubblesRequest(job=job), BubblesReply)
+        job = arguments.job or find_only_job(connection)
+        reply = request_reply(connection, BubblesRequest(job=job), BubblesReply)
     if not reply.rows and reply.pacing is None:
         raise BaftError(
             f"no rank of job {reply.job} on this node has reported step timings.",
             hint="Attached trainers report timings after every step. Run `baftd status --verbose` to list them.",
         )
     if arguments.json:
-        print_json("bubbles", fields_of(reply))
+        print_json("bubbles", reply_fields(reply))
     else:
         _print(reply)
     return 0
 
 
 def _print(reply: BubblesReply) -> None:
-    say(
+    print_line(
         f"job {reply.job} epoch {reply.epoch}: {reply.schedule or 'no known pipeline schedule'}, "
         f"measured over {reply.steps} step{'s' if reply.steps != 1 else ''}"
     )
     if reply.pacing is not None:
         for line in pacing_lines(reply.pacing):
-            say(f"  {line}")
+            print_line(f"  {line}")
     if reply.rows:
         print()
         print_table(
             ["rank", "stages", "bubble", "per step", "predicted", "measured", "error", "copied"],
-            [_row(row) for row in reply.rows],
+            [_bubble_row(row) for row in reply.rows],
             right=["per step", "predicted", "measured", "error", "copied"],
         )
         if reply.error is not None:
-            say(f"median prediction error: {percent(reply.error)} of the measured length")
+            print_line(f"median prediction error: {percent(reply.error)} of the measured length")
     ranks = reply.pacing.ranks if reply.pacing is not None else []
     if ranks:
         print()
         print_table(
             ["rank", "strategy", "snapshot", "in windows", "outside", "at barrier", "window time", "copy rate",
              "barrier wait", "stall", "short windows"],
-            [_rank(rank) for rank in ranks],
+            [_rank_row(rank) for rank in ranks],
             right=["snapshot", "in windows", "outside", "at barrier", "window time", "copy rate", "barrier wait",
                    "stall", "short windows"],
         )  # fmt: skip
 
 
-def _row(row: BubbleRow) -> list[str]:
+def _bubble_row(row: BubbleRow) -> list[str]:
     predicted = row.predicted
     error = abs(predicted - row.measured) / row.measured if predicted is not None and row.measured > 0 else None
     return [
@@ -81,7 +81,7 @@ def _row(row: BubbleRow) -> list[str]:
     ]
 
 
-def _rank(rank: RankPacing) -> list[str]:
+def _rank_row(rank: RankPacing) -> list[str]:
     return [
         str(rank.rank),
         rank.rung,

@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING
 
 from baftd.checkpoint.model.divergence import DIVERGED
 from baftd.checkpoint.model.ids import CheckpointId
-from baftd.cli.common.options import ProgressLine, ask, connect, print_json
-from baftd.cli.common.render import age, say
+from baftd.cli.common.options import ProgressLine, connect, print_json, request_reply
+from baftd.cli.common.render import format_age, print_line
 from baftd.display import format_bytes
 from baftd.errors import NothingRestorable, Unreachable, UsageError, VerificationFailed
 
 if TYPE_CHECKING:
-    from baftd.convert.shard_files import ImageSource
+    from baftd.convert.shard_files import ShardLocation
     from baftd.convert.to_safetensors import ExportResult
     from baftd.settings import Settings
     from baftd.storage.base.interface import DurableCheckpoint, Tier
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 __all__ = ["run_export"]
 
-_SHOWN = 20
+_MAX_LISTED_FILES = 20
 """Maximum number of files that the text output lists."""
 
 
@@ -35,21 +35,23 @@ def run_export(arguments: argparse.Namespace, settings: Settings) -> int:
         raise UsageError("--dry-run and --force cannot be used with --to: an export does not modify the job.")
     begin = time.monotonic()
     line = ProgressLine(silent=arguments.json)
-    plan = None if arguments.epoch is not None and _is_durable(arguments, settings) else _plan(arguments, settings)
+    plan = (
+        None if arguments.epoch is not None and _is_durable(arguments, settings) else _request_plan(arguments, settings)
+    )
     try:
         if plan is not None:
-            checkpoint, shards = CheckpointId(plan.epoch, plan.step), _planned_images(plan, arguments.job, settings)
+            checkpoint, shards = CheckpointId(plan.epoch, plan.step), _planned_shards(plan, arguments.job, settings)
         else:
-            checkpoint, shards = _durable_images(arguments, settings)
-        from baftd.convert.shard_download import local_images
+            checkpoint, shards = _find_durable_shards(arguments, settings)
+        from baftd.convert.shard_download import local_shards
 
         def fetched(done: int, total: int) -> None:
             line.show("fetching", done, total)
 
-        root = _root(shards[0].path) if shards else ""
+        root = _tier_root(shards[0].path) if shards else ""
         download_dir = Path(arguments.to).absolute().parent
-        with local_images(
-            shards, lambda: _tier(settings, root), arguments.job, checkpoint, download_dir, fetched
+        with local_shards(
+            shards, lambda: _open_tier(settings, root), arguments.job, checkpoint, download_dir, fetched
         ) as files:
             result = _write(files, checkpoint, arguments, line)
     finally:
@@ -71,21 +73,21 @@ def run_export(arguments: argparse.Namespace, settings: Settings) -> int:
             },
         )
         return 0
-    say(
+    print_line(
         f"job {arguments.job}, step {checkpoint.step} (epoch {checkpoint.epoch}): {result.tensors} tensors, "
-        f"{format_bytes(result.nbytes)}, verified and written in {age(max(0.1, seconds))}"
+        f"{format_bytes(result.nbytes)}, verified and written in {format_age(max(0.1, seconds))}"
     )
-    for path in result.files[:_SHOWN]:
-        say(f"  {path}")
-    if len(result.files) > _SHOWN:
-        say(f"  and {len(result.files) - _SHOWN} more in {arguments.to}")
+    for path in result.files[:_MAX_LISTED_FILES]:
+        print_line(f"  {path}")
+    if len(result.files) > _MAX_LISTED_FILES:
+        print_line(f"  and {len(result.files) - _MAX_LISTED_FILES} more in {arguments.to}")
     for note in result.notes:
-        say(f"note: {note}")
+        print_line(f"note: {note}")
     return 0
 
 
 def _write(
-    images: list[ImageSource], checkpoint: CheckpointId, arguments: argparse.Namespace, line: ProgressLine
+    images: list[ShardLocation], checkpoint: CheckpointId, arguments: argparse.Namespace, line: ProgressLine
 ) -> ExportResult:
     def progress(done: int, total: int) -> None:
         line.show("verifying and writing", done, total)
@@ -98,15 +100,15 @@ def _write(
         return export_mindspore(
             images, arguments.to, name, safetensors=safetensors, onto=arguments.onto, progress=progress
         )
-    from baftd.convert.to_safetensors import export_images
+    from baftd.convert.to_safetensors import export_shards
 
-    return export_images(images, arguments.to, progress=progress)
+    return export_shards(images, arguments.to, progress=progress)
 
 
 # ---------------------------------------------------------------- with a daemon
 
 
-def _plan(arguments: argparse.Namespace, settings: Settings) -> RestoreReply | None:
+def _request_plan(arguments: argparse.Namespace, settings: Settings) -> RestoreReply | None:
     """Return the daemon's restore plan, or None if no daemon is running and the durable tier can be read directly."""
     from baftd.wire.messages import RestoreReply, RestoreRequest
 
@@ -115,14 +117,14 @@ def _plan(arguments: argparse.Namespace, settings: Settings) -> RestoreReply | N
     )
     try:
         with connect(settings) as connection:
-            return ask(connection, request, RestoreReply, timeout=120)
+            return request_reply(connection, request, RestoreReply, timeout=120)
     except Unreachable:
         if not settings.durable_place and arguments.epoch is None:
             raise
         return None
 
 
-def _planned_images(plan: RestoreReply, job: str, settings: Settings) -> list[ImageSource]:
+def _planned_shards(plan: RestoreReply, job: str, settings: Settings) -> list[ShardLocation]:
     remote = next((one for one in plan.sources if one.tier == "peer" or one.where.startswith("node ")), None)
     if remote is not None:
         raise UsageError(
@@ -130,16 +132,16 @@ def _planned_images(plan: RestoreReply, job: str, settings: Settings) -> list[Im
             hint=f"Export a durable step instead: list them with `baftd list --job {job}` and select one with --step.",
         )
     return [
-        _slot_image(source, plan) if source.tier == "memory" else _shard_image(source, plan, job, settings)
+        _memory_shard(source, plan) if source.tier == "memory" else _durable_shard(source, plan, job, settings)
         for source in plan.sources
     ]
 
 
-def _slot_image(source: RestoreSource, plan: RestoreReply) -> ImageSource:
+def _memory_shard(source: RestoreSource, plan: RestoreReply) -> ShardLocation:
     """Locate a shard in a local slot. The slot can be reused during the read, so the export verifies it before and
     after.
     """
-    from baftd.convert.shard_files import ImageSource
+    from baftd.convert.shard_files import ShardLocation
     from baftd.memory.slot_file import IMAGE_OFFSET, SlotFile
 
     try:
@@ -156,17 +158,17 @@ def _slot_image(source: RestoreSource, plan: RestoreReply) -> ImageSource:
             f"the slot of rank {source.rank} no longer holds step {plan.step}: training has overwritten it.",
             hint="Run the command again, or select an older, durable step with --step.",
         )
-    return ImageSource(source.rank, source.where, IMAGE_OFFSET, header.image_length, header.root_digest)
+    return ShardLocation(source.rank, source.where, IMAGE_OFFSET, header.image_length, header.root_digest)
 
 
-def _shard_image(source: RestoreSource, plan: RestoreReply, job: str, settings: Settings) -> ImageSource:
+def _durable_shard(source: RestoreSource, plan: RestoreReply, job: str, settings: Settings) -> ShardLocation:
     """Locate a shard in the durable tier."""
-    from baftd.convert.shard_files import ImageSource
+    from baftd.convert.shard_files import ShardLocation
 
-    found = _tier(settings, _root(source.where)).describe(job, CheckpointId(plan.epoch, plan.step))
+    found = _open_tier(settings, _tier_root(source.where)).describe(job, CheckpointId(plan.epoch, plan.step))
     for part in found.parts if found is not None else ():
         if part.rank == source.rank:
-            return ImageSource(part.rank, part.path, 0, part.nbytes, part.root_digest, changing=False)
+            return ShardLocation(part.rank, part.path, 0, part.nbytes, part.root_digest, mutable=False)
     raise VerificationFailed(
         f"{source.where} no longer has a complete shard of rank {source.rank}.", hint=f"Run `baftd verify --job {job}`."
     )
@@ -175,12 +177,12 @@ def _shard_image(source: RestoreSource, plan: RestoreReply, job: str, settings: 
 # ---------------------------------------------------------------- without a daemon
 
 
-def _root(shard: str) -> str:
+def _tier_root(shard: str) -> str:
     """Return the durable tier's root, given a shard at <root>/<job>/<checkpoint>/<file>."""
     return shard.rsplit("/", 3)[0]
 
 
-def _tier(settings: Settings, root: str) -> Tier:
+def _open_tier(settings: Settings, root: str) -> Tier:
     from baftd.storage.factory import open_tier
 
     tier = open_tier(settings, root, node="export")
@@ -190,27 +192,27 @@ def _tier(settings: Settings, root: str) -> Tier:
 
 def _is_durable(arguments: argparse.Namespace, settings: Settings) -> bool:
     """Return True if the durable tier of this shell's settings has a checkpoint that matches the arguments."""
-    rows = _tier(settings, settings.durable_place).list(arguments.job) if settings.durable_place else ()
-    return any(_is_wanted(row, arguments) for row in rows)
+    rows = _open_tier(settings, settings.durable_place).list(arguments.job) if settings.durable_place else ()
+    return any(_matches_arguments(row, arguments) for row in rows)
 
 
-def _durable_images(arguments: argparse.Namespace, settings: Settings) -> tuple[CheckpointId, list[ImageSource]]:
-    from baftd.convert.shard_files import durable_images
+def _find_durable_shards(arguments: argparse.Namespace, settings: Settings) -> tuple[CheckpointId, list[ShardLocation]]:
+    from baftd.convert.shard_files import durable_shards
 
     if not settings.durable_place:
         raise UsageError(
             "the durable tier is off: there are no files to export.",
             hint="Pass its directory with --durable-dir, or its URL with --durable-url.",
         )
-    tier = _tier(settings, settings.durable_place)
-    chosen = _choose(tier, arguments, settings.durable_place)
-    return chosen, durable_images(tier, arguments.job, chosen)
+    tier = _open_tier(settings, settings.durable_place)
+    chosen = _choose_checkpoint(tier, arguments, settings.durable_place)
+    return chosen, durable_shards(tier, arguments.job, chosen)
 
 
-def _choose(tier: Tier, arguments: argparse.Namespace, root: str) -> CheckpointId:
+def _choose_checkpoint(tier: Tier, arguments: argparse.Namespace, root: str) -> CheckpointId:
     """Return the newest complete checkpoint of the newest matching epoch, preferring those that have not diverged."""
     rows = tier.list(arguments.job)
-    wanted = [row for row in rows if _is_wanted(row, arguments)]
+    wanted = [row for row in rows if _matches_arguments(row, arguments)]
     if arguments.step is None and wanted:
         diverged = {tag.checkpoint for tag in tier.tags(arguments.job) if tag.kind == DIVERGED}
         wanted.sort(key=lambda row: row.checkpoint in diverged)
@@ -219,7 +221,7 @@ def _choose(tier: Tier, arguments: argparse.Namespace, root: str) -> CheckpointI
             return row.checkpoint
     if not rows:
         raise NothingRestorable(
-            f"{root} has no checkpoints of job {arguments.job}.", hint=f"Jobs found: {_jobs(tier)}."
+            f"{root} has no checkpoints of job {arguments.job}.", hint=f"Jobs found: {_format_jobs(tier)}."
         )
     if not wanted:
         newest = ", ".join(str(row.checkpoint) for row in rows[:5])
@@ -230,7 +232,7 @@ def _choose(tier: Tier, arguments: argparse.Namespace, root: str) -> CheckpointI
     raise NothingRestorable(f"{row.path} is {row.state}: {row.reason}.", hint="Select another step with --step.")
 
 
-def _is_wanted(row: DurableCheckpoint, arguments: argparse.Namespace) -> bool:
+def _matches_arguments(row: DurableCheckpoint, arguments: argparse.Namespace) -> bool:
     step, epoch = row.checkpoint.step, row.checkpoint.epoch
     return (
         arguments.step in (None, step)
@@ -239,6 +241,6 @@ def _is_wanted(row: DurableCheckpoint, arguments: argparse.Namespace) -> bool:
     )
 
 
-def _jobs(tier: Tier) -> str:
+def _format_jobs(tier: Tier) -> str:
     jobs = tier.jobs()
     return ", ".join(jobs[:5]) + (" ..." if len(jobs) > 5 else "") if jobs else "none"

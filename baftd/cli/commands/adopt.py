@@ -10,8 +10,8 @@ from __future__ import annotations
 import argparse
 import asyncio
 
-from baftd.cli.common.options import add_json, add_settings, job_name, print_json, settings_of
-from baftd.cli.common.render import complain, say
+from baftd.cli.common.options import add_json, add_settings, job_name, print_json, resolve_settings
+from baftd.cli.common.render import print_line, print_stderr
 from baftd.errors import TryAgain, UsageError
 
 
@@ -27,7 +27,7 @@ def run(arguments: argparse.Namespace) -> int:
     from baftd.wire.credentials import prepare_run_dir
     from baftd.wire.lock import DaemonLock
 
-    settings = settings_of(arguments)
+    settings = resolve_settings(arguments)
     if not settings.redis:
         raise UsageError("`redis` is not set: there is no server to migrate jobs to.", hint="Set it in baftd.toml.")
     prepare_run_dir(settings.run_dir)
@@ -38,10 +38,10 @@ def run(arguments: argparse.Namespace) -> int:
             "the daemon is running, and would keep coordinating the migrated jobs locally.",
             hint="Stop it first: `baftd stop`, `baftd adopt`, `baftd start`.",
         ) from None
-    from baftd.daemon.migrate import Adopted, adopt
+    from baftd.daemon.migrate import MigrationResult, migrate_jobs
 
-    async def migrate_all() -> list[Adopted]:
-        return [one async for one in adopt(settings, arguments.job)]
+    async def migrate_all() -> list[MigrationResult]:
+        return [one async for one in migrate_jobs(settings, arguments.job)]
 
     try:
         results = asyncio.run(migrate_all())
@@ -55,12 +55,12 @@ def run(arguments: argparse.Namespace) -> int:
         print_json("adopt", {"jobs": rows})
     for one in results:
         if one.error is not None:
-            complain(str(one.error))
+            print_stderr(str(one.error))
         elif not arguments.json:
             # The highest step is 0 if it exists only in memory. The daemon reports such steps when it restarts.
             steps = f", steps up to {one.highest_step}" if one.highest_step else ""
-            say(f"job {one.job}: migrated to Redis, epoch {one.epoch}{steps}. Next: `baftd start`.")
+            print_line(f"job {one.job}: migrated to Redis, epoch {one.epoch}{steps}. Next: `baftd start`.")
     if not results and not arguments.json:
         named = f"job {arguments.job}" if arguments.job else "job"
-        say(f"Nothing to migrate: {settings.state_dir} has no locally coordinated {named}.")
+        print_line(f"Nothing to migrate: {settings.state_dir} has no locally coordinated {named}.")
     return max((one.error.exit_code for one in results if one.error is not None), default=0)

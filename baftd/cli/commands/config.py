@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import argparse
 
-from baftd.cli.common.options import add_json, add_settings, print_json, settings_of
+from baftd.cli.common.options import add_json, add_settings, print_json, resolve_settings
 from baftd.cli.common.render import print_table
 
 
@@ -41,7 +41,7 @@ def run(arguments: argparse.Namespace) -> int:
     """Print the settings."""
     from baftd.settings import SETTINGS
 
-    settings = settings_of(arguments)
+    settings = resolve_settings(arguments)
     if arguments.markdown:
         print(markdown())
     elif arguments.json:

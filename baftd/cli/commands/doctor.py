@@ -11,17 +11,17 @@ from dataclasses import asdict
 from typing import TYPE_CHECKING
 
 from baftd import __version__
-from baftd.cli.common.options import add_json, add_settings, ask, connect, print_json, settings_of
-from baftd.cli.common.render import age, print_table
+from baftd.cli.common.options import add_json, add_settings, connect, print_json, request_reply, resolve_settings
+from baftd.cli.common.render import format_age, print_table
 from baftd.errors import BaftError, Degraded, Unreachable
 
 if TYPE_CHECKING:
     from baftd.cli.doctor.host import Finding
     from baftd.settings import Settings
 
-_TROUBLE = ("internal_errors", "journal_repairs")
+_WARNING_COUNTERS = ("internal_errors", "journal_repairs")
 """Daemon counters that cause a warning when they are not zero."""
-_OURSELVES = re.compile(r"[.;:] (?:Run )?`baftd doctor` [^`.]*\.")
+_DOCTOR_SUGGESTION = re.compile(r"[.;:] (?:Run )?`baftd doctor` [^`.]*\.")
 """A sentence that suggests running `baftd doctor`, which is redundant in the doctor's own output."""
 
 
@@ -49,7 +49,7 @@ def run(arguments: argparse.Namespace) -> int:
     """Run the checks and print the findings."""
     from baftd.cli.doctor.host import check_machine, check_settings
 
-    settings = settings_of(arguments)
+    settings = resolve_settings(arguments)
     findings = [check_settings(settings), *check_machine(settings)]
     if settings.redis:
         from baftd.cli.doctor.redis_server import check_redis  # importing redis takes 0.1 s
@@ -73,7 +73,7 @@ def run(arguments: argparse.Namespace) -> int:
 def _check_daemon(settings: Settings) -> list[Finding]:
     """Check that the daemon is running, has the same version and settings as this command, and reports no problems."""
     from baftd.cli.doctor.host import Finding
-    from baftd.cli.doctor.replication import check_copies
+    from baftd.cli.doctor.replication import check_replication
     from baftd.settings import SETTINGS
     from baftd.wire.messages import StatusReply, StatusRequest
 
@@ -81,13 +81,13 @@ def _check_daemon(settings: Settings) -> list[Finding]:
         return [Finding("daemon", "warn", "not running", "Run `baftd start`.")]
     try:
         with connect(settings) as connection:
-            status = ask(connection, StatusRequest(look=True), StatusReply, timeout=20)
+            status = request_reply(connection, StatusRequest(look=True), StatusReply, timeout=20)
     except Unreachable as error:
         advice = f"{error.hint} Its log is {settings.run_dir / 'baftd.log'}."
         return [Finding("daemon", "fail", error.message, advice)]
     except BaftError as error:
         return [Finding("daemon", "fail", str(error), "Restart the daemon with this version of baftd.")]
-    findings = [Finding("daemon", "ok", f"running on {status.node}, pid {status.pid}, up {age(status.uptime)}")]
+    findings = [Finding("daemon", "ok", f"running on {status.node}, pid {status.pid}, up {format_age(status.uptime)}")]
     restart = "Restart it: `baftd stop`, then `baftd start`."
     if status.version != __version__:
         text = f"the daemon has version {status.version}, but this command has {__version__}"
@@ -103,19 +103,19 @@ def _check_daemon(settings: Settings) -> list[Finding]:
     if status.disagreement:
         advice = "Use the same values on all nodes, and restart the daemons that differ."
         findings.append(Finding("cluster settings", "fail", status.disagreement, advice))
-    lost = [f"{node.name} (for {age(node.silent)})" for node in status.nodes if not (node.alive or node.stopped)]
+    lost = [f"{node.name} (for {format_age(node.silent)})" for node in status.nodes if not (node.alive or node.stopped)]
     if lost:
         advice = "If these machines are still up, run `baftd start` on them to recover their in-memory checkpoints."
         findings.append(Finding("nodes", "warn", f"no heartbeat: {', '.join(lost)}", advice))
     for job in status.jobs:
         if job.durable_failure:
-            why = _OURSELVES.sub(".", job.durable_failure)
+            why = _DOCTOR_SUGGESTION.sub(".", job.durable_failure)
             advice = (
                 f"Fix the cause; the daemon keeps retrying with newer steps. Check with `baftd status --job {job.job}`."
             )
             findings.append(Finding("durable steps", "fail", f"job {job.job}: {why}", advice))
-    findings += check_copies(status, wanted=settings.redundancy != "none")
-    counters = [f"{name} {status.counters[name]}" for name in _TROUBLE if status.counters.get(name)]
+    findings += check_replication(status, enabled=settings.redundancy != "none")
+    counters = [f"{name} {status.counters[name]}" for name in _WARNING_COUNTERS if status.counters.get(name)]
     if counters:
         log = settings.run_dir / "baftd.log"
         findings.append(Finding("daemon counters", "warn", ", ".join(counters), f"See {log}."))

@@ -8,8 +8,8 @@ from __future__ import annotations
 import argparse
 
 from baftd.cli.common.management import add_common_arguments, send
-from baftd.cli.common.options import fields_of, job_name, print_json, step_number
-from baftd.cli.common.render import say
+from baftd.cli.common.options import job_name, print_json, reply_fields, step_number
+from baftd.cli.common.render import print_line
 from baftd.display import format_bytes
 
 
@@ -26,14 +26,16 @@ def run(arguments: argparse.Namespace) -> int:
 
     reply = send(arguments, ForkRequest(arguments.job, arguments.step, arguments.new_job, arguments.epoch), ForkReply)
     if arguments.json:
-        print_json("fork", fields_of(reply))
+        print_json("fork", reply_fields(reply))
         return 0
-    say(
+    print_line(
         f"Forked step {reply.step} (epoch {reply.epoch}) of job {reply.job} as {reply.new_job} "
         f"({format_bytes(reply.bytes)})."
     )
     if reply.diverged:
-        say(f"It has diverged. To resume from it anyway: `baftd restore --job {reply.new_job} --step {reply.step}`.")
+        print_line(
+            f"It has diverged. To resume from it anyway: `baftd restore --job {reply.new_job} --step {reply.step}`."
+        )
     else:
-        say(f'Train with job="{reply.new_job}" to resume from it.')
+        print_line(f'Train with job="{reply.new_job}" to resume from it.')
     return 0

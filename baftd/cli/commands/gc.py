@@ -14,14 +14,14 @@ from baftd.cli.common.options import (
     ProgressLine,
     add_json,
     add_settings,
-    ask,
     connect,
-    fields_of,
     job_name,
     print_json,
-    settings_of,
+    reply_fields,
+    request_reply,
+    resolve_settings,
 )
-from baftd.cli.common.render import complain, say
+from baftd.cli.common.render import print_line, print_stderr
 from baftd.display import format_bytes
 from baftd.errors import Degraded
 
@@ -39,26 +39,26 @@ def run(arguments: argparse.Namespace) -> int:
     """Run garbage collection in the daemon and print one line for each item."""
     from baftd.wire.messages import GcReply, GcRequest
 
-    settings = settings_of(arguments)
+    settings = resolve_settings(arguments)
     progress = ProgressLine(silent=arguments.json)
     with connect(settings) as connection:
         try:
             request = GcRequest(dry_run=arguments.dry_run, job=arguments.job, force=arguments.force)
-            reply = ask(connection, request, GcReply, timeout=120, progress=progress)
+            reply = request_reply(connection, request, GcReply, timeout=120, progress=progress)
         finally:
             progress.close()
     code = Degraded.exit_code if reply.durable_problem else 0
     if arguments.json:
-        print_json("gc", {**fields_of(reply), "dry_run": arguments.dry_run})
+        print_json("gc", {**reply_fields(reply), "dry_run": arguments.dry_run})
         return code
     for line in reply.lines:
-        say(line)
+        print_line(line)
     if not reply.lines:
-        say("Nothing to remove.")
+        print_line("Nothing to remove.")
     elif arguments.dry_run:
-        say(f"{format_bytes(reply.bytes)} would be freed.")
+        print_line(f"{format_bytes(reply.bytes)} would be freed.")
     else:
-        say(f"{format_bytes(reply.bytes)} freed.")
+        print_line(f"{format_bytes(reply.bytes)} freed.")
     if reply.durable_problem:
-        complain(f"the durable tier could not be cleaned up: {reply.durable_problem}")
+        print_stderr(f"the durable tier could not be cleaned up: {reply.durable_problem}")
     return code

@@ -18,19 +18,19 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from baftd.checkpoint.model.ids import CheckpointId, Token
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.cli.common.options import (
     ProgressLine,
     add_json,
     add_settings,
-    ask,
     connect,
     job_name,
     print_json,
-    settings_of,
+    request_reply,
+    resolve_settings,
     step_number,
 )
-from baftd.cli.common.render import age, say
+from baftd.cli.common.render import format_age, print_line
 from baftd.display import format_bytes
 from baftd.errors import BaftError, TryAgain, Unreachable, UsageError
 
@@ -62,14 +62,14 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(arguments: argparse.Namespace) -> int:
     """Validate the files, check the job's existing progress and write the step to the durable tier."""
     from baftd.convert.importer import import_checkpoint
-    from baftd.convert.mindspore.importer import find_checkpoints, opened_checkpoints, shards_of
+    from baftd.convert.mindspore.importer import build_shards, find_checkpoints, opened_checkpoints
     from baftd.convert.mindspore.progress import read_progress
     from baftd.convert.mindspore.strategy_files import find_strategy
     from baftd.storage.factory import open_tier
 
-    settings = settings_of(arguments)
-    status = _status(settings, arguments.job)
-    root = _durable_place(settings, status)
+    settings = resolve_settings(arguments)
+    status = _query_status(settings, arguments.job)
+    root = _durable_location(settings, status)
     tier = open_tier(settings, root)
     assert tier is not None
     begin = time.monotonic()
@@ -77,14 +77,14 @@ def run(arguments: argparse.Namespace) -> int:
     with opened_checkpoints(find_checkpoints(arguments.dir, arguments.name)) as files:
         trained = read_progress(files, arguments.step)
         step = trained.step
-        job_progress = _Known.of(arguments.job, settings, status, tier)
+        job_progress = _JobProgress.of(arguments.job, settings, status, tier)
         job_progress.check(arguments.job, step)
         strategy = arguments.strategy or arguments.dir / "strategy"
         cuts = None
         if arguments.strategy is not None or strategy.is_dir():
             parts = {rank: {one.name: one.shape for one in file.file.parameters} for rank, file in enumerate(files)}
             cuts = find_strategy(strategy, "--strategy").cuts(world=len(files), part_shapes=parts)
-        shards, skipped = shards_of(files, cuts, trained.epoch_and_batch)
+        shards, skipped = build_shards(files, cuts, trained.epoch_and_batch)
         total = sum(entry.nbytes for shard in shards for entry in shard.entries)
         try:
             for number, file in enumerate(files):
@@ -97,7 +97,7 @@ def run(arguments: argparse.Namespace) -> int:
                 arguments.job,
                 checkpoint,
                 shards,
-                token=Token(checkpoint.epoch, secrets.token_hex(16)),
+                token=FencingToken(checkpoint.epoch, secrets.token_hex(16)),
                 parent=job_progress.parent,
                 updates=trained.updates,
                 progress=lambda done: line.show("writing", min(done, total), total),
@@ -105,57 +105,57 @@ def run(arguments: argparse.Namespace) -> int:
         finally:
             line.close()
         notes = _notes(trained.note, skipped, cuts is not None, all(file.file.crc is not None for file in files))
-    _say(arguments, imported, total, notes, time.monotonic() - begin)
+    _print_result(arguments, imported, total, notes, time.monotonic() - begin)
     return 0
 
 
-def _notes(position: str, left_out: list[str], cut: bool, sealed: bool) -> list[str]:
+def _notes(position: str, skipped: list[str], has_strategy: bool, has_crc: bool) -> list[str]:
     notes = [f"Random number generators are not restored: the files do not contain their state. {position}"]
-    if left_out:
-        notes.append(f"Skipped entries that are not parameters of the job: {', '.join(left_out[:8])}.")
-    if not cut:
+    if skipped:
+        notes.append(f"Skipped entries that are not parameters of the job: {', '.join(skipped[:8])}.")
+    if not has_strategy:
         notes.append("Without strategy files (--strategy), each parameter is treated as local to its rank.")
-        if not sealed:
+        if not has_crc:
             notes.append(
                 "The files could not be checked for truncation: they have no CRC, and there are no strategy files."
             )
     return notes
 
 
-def _say(
-    arguments: argparse.Namespace, found: DurableCheckpoint, nbytes: int, notes: list[str], seconds: float
+def _print_result(
+    arguments: argparse.Namespace, imported: DurableCheckpoint, nbytes: int, notes: list[str], seconds: float
 ) -> None:
-    step, epoch = found.checkpoint.step, found.checkpoint.epoch
+    step, epoch = imported.checkpoint.step, imported.checkpoint.epoch
     if arguments.json:
-        fields = {"job": found.job, "epoch": epoch, "step": step, "world": found.world, "path": found.path}
+        fields = {"job": imported.job, "epoch": epoch, "step": step, "world": imported.world, "path": imported.path}
         print_json("import", {**fields, "bytes": nbytes, "notes": notes, "seconds": round(seconds, 3)})
         return
-    ranks = f"{found.world} rank{'s' * (found.world != 1)}"
-    say(
-        f"job {found.job}, step {step} (epoch {epoch}): {ranks}, {format_bytes(nbytes)}, written in "
-        f"{age(max(0.1, seconds))}"
+    ranks = f"{imported.world} rank{'s' * (imported.world != 1)}"
+    print_line(
+        f"job {imported.job}, step {step} (epoch {epoch}): {ranks}, {format_bytes(nbytes)}, written in "
+        f"{format_age(max(0.1, seconds))}"
     )
-    say(f"  {found.path}")
+    print_line(f"  {imported.path}")
     for note in notes:
-        say(f"note: {note}")
-    say("The job's next resume() loads this step. With a different number of ranks, call resume(reshard=True).")
+        print_line(f"note: {note}")
+    print_line("The job's next resume() loads this step. With a different number of ranks, call resume(reshard=True).")
 
 
 # ---------------------------------------------------------------- existing state of the job
 
 
-def _status(settings: Settings, job: str) -> StatusReply | None:
+def _query_status(settings: Settings, job: str) -> StatusReply | None:
     """Return the local daemon's status for the job, or None if no daemon is running."""
     from baftd.wire.messages import StatusReply, StatusRequest
 
     try:
         with connect(settings) as connection:
-            return ask(connection, StatusRequest(job=job), StatusReply)
+            return request_reply(connection, StatusRequest(job=job), StatusReply)
     except Unreachable:
         return None
 
 
-def _durable_place(settings: Settings, status: StatusReply | None) -> str:
+def _durable_location(settings: Settings, status: StatusReply | None) -> str:
     """Return the durable tier in which the job will look for the imported step."""
     of_daemon = status.durable_dir if status is not None else ""
     if status is not None and not of_daemon:
@@ -178,7 +178,7 @@ def _durable_place(settings: Settings, status: StatusReply | None) -> str:
 
 
 @dataclass(frozen=True)
-class _Known:
+class _JobProgress:
     """The progress that a job has made before the import.
 
     Attributes:
@@ -192,7 +192,7 @@ class _Known:
     parent: CheckpointId | None
 
     @classmethod
-    def of(cls, job: str, settings: Settings, status: StatusReply | None, tier: Tier) -> _Known:
+    def of(cls, job: str, settings: Settings, status: StatusReply | None, tier: Tier) -> _JobProgress:
         """Read the progress from the daemon, state directory and durable tier. Raise `TryAgain` if the job is
         running.
         """
@@ -207,10 +207,10 @@ class _Known:
                 f"job {job} has snapshots in this node's memory, but no daemon is running to report their steps.",
                 hint="Run `baftd start`, then import again.",
             )
-        history, steps = _history(settings.state_dir / job)
+        history, steps = _read_history(settings.state_dir / job)
         durable = [one for one in tier.list(job) if one.state == "complete"]
         fence = tier.newest_token(job)
-        _learn(history, durable)
+        _merge_durable_epochs(history, durable)
         epochs = [history.epoch, *(one.checkpoint.epoch for one in tier.list(job)), *(one.epoch for one in running)]
         steps += [one.checkpoint.step for one in durable] + [one.highest_step for one in running if one.epoch]
         before = [one.checkpoint for one in durable if not history.is_abandoned(one.checkpoint)]
@@ -234,7 +234,7 @@ class _Known:
             )
 
 
-def _history(directory: Path) -> tuple[History, list[int]]:
+def _read_history(directory: Path) -> tuple[History, list[int]]:
     """Return the job's history from its state directory, and the highest steps recorded there."""
     from baftd.checkpoint.model.history import History
     from baftd.memory.journal import read_journal
@@ -250,8 +250,8 @@ def _history(directory: Path) -> tuple[History, list[int]]:
     return history, [*steps, history.highest_step] if history.epoch else steps
 
 
-def _learn(history: History, durable: list[DurableCheckpoint]) -> None:
+def _merge_durable_epochs(history: History, durable: list[DurableCheckpoint]) -> None:
     """Add to `history` the epochs that only the durable tier records."""
-    from baftd.checkpoint.model.metadata import EpochFacts
+    from baftd.checkpoint.model.metadata import EpochMetadata
 
-    history.merge(EpochFacts(one.token, one.world, one.parent) for one in durable if one.token is not None)
+    history.merge(EpochMetadata(one.token, one.world, one.parent) for one in durable if one.token is not None)

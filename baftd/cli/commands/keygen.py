@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import argparse
 
-from baftd.cli.common.options import add_json, add_settings, print_json, settings_of
-from baftd.cli.common.render import complain
+from baftd.cli.common.options import add_json, add_settings, print_json, resolve_settings
+from baftd.cli.common.render import print_stderr
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -23,7 +23,7 @@ def run(arguments: argparse.Namespace) -> int:
     """Generate the key if needed. Print its allowlist entry to stdout and the instructions to stderr."""
     from baftd.wire.keys import load_keys, make_keys, read_allowed
 
-    settings = settings_of(arguments)
+    settings = resolve_settings(arguments)
     keys = None if arguments.force else load_keys(settings.keys)
     created = keys is None
     if keys is None:
@@ -36,7 +36,7 @@ def run(arguments: argparse.Namespace) -> int:
         return 0
     print(f"{settings.node} {keys.public}", flush=True)
     if not allowed:
-        complain(f"add this line to {path} on every node, together with the lines of the other nodes.")
+        print_stderr(f"add this line to {path} on every node, together with the lines of the other nodes.")
     if created:
-        complain("restart a running daemon to make it use the new key.")
+        print_stderr("restart a running daemon to make it use the new key.")
     return 0

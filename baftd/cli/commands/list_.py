@@ -5,8 +5,17 @@ from __future__ import annotations
 import argparse
 from typing import TYPE_CHECKING
 
-from baftd.cli.common.options import add_json, add_settings, ask, connect, fields_of, job_name, print_json, settings_of
-from baftd.cli.common.render import complain, print_table, say
+from baftd.cli.common.options import (
+    add_json,
+    add_settings,
+    connect,
+    job_name,
+    print_json,
+    reply_fields,
+    request_reply,
+    resolve_settings,
+)
+from baftd.cli.common.render import print_line, print_stderr, print_table
 from baftd.display import format_bytes
 from baftd.errors import Degraded
 
@@ -25,18 +34,18 @@ def run(arguments: argparse.Namespace) -> int:
     """Query the daemon and print the checkpoints."""
     from baftd.wire.messages import ListReply, ListRequest
 
-    settings = settings_of(arguments)
+    settings = resolve_settings(arguments)
     with connect(settings) as connection:
-        reply = ask(connection, ListRequest(job=arguments.job), ListReply)
+        reply = request_reply(connection, ListRequest(job=arguments.job), ListReply)
     code = Degraded.exit_code if reply.durable_problem else 0
     if arguments.json:
-        print_json("checkpoints", fields_of(reply))
+        print_json("checkpoints", reply_fields(reply))
         return code
-    warn_of_durable(reply)
-    warn_of_absent(reply.absent)
+    warn_durable_unreadable(reply)
+    warn_unreachable_nodes(reply.absent)
     if not reply.rows:
         where = " in memory" if reply.durable_problem else ""
-        say(f"No checkpoint{where}{f' of job {arguments.job}' if arguments.job else ''}.")
+        print_line(f"No checkpoint{where}{f' of job {arguments.job}' if arguments.job else ''}.")
         return code
     rows = [
         [
@@ -67,15 +76,15 @@ def describe_state(row: CheckpointRow) -> str:
     return f"{row.state} (pinned: {labels})" if labels else f"{row.state} (pinned)"
 
 
-def warn_of_absent(nodes: str) -> None:
+def warn_unreachable_nodes(nodes: str) -> None:
     """Warn that the memory of `nodes` could not be inspected. Do nothing if `nodes` is empty."""
     if nodes:
-        complain(
+        print_stderr(
             f"the in-memory checkpoints on {nodes} are unknown. If these machines are up, run `baftd start` on them."
         )
 
 
-def warn_of_durable(reply: ListReply) -> None:
+def warn_durable_unreadable(reply: ListReply) -> None:
     """Warn if the durable tier could not be read, in which case the reply has no durable checkpoints."""
     if reply.durable_problem:
-        complain(f"only in-memory checkpoints are listed: {reply.durable_problem}")
+        print_stderr(f"only in-memory checkpoints are listed: {reply.durable_problem}")

@@ -8,8 +8,8 @@ from __future__ import annotations
 import argparse
 
 from baftd.cli.common.management import add_common_arguments, send
-from baftd.cli.common.options import fields_of, print_json, step_number
-from baftd.cli.common.render import say
+from baftd.cli.common.options import print_json, reply_fields, step_number
+from baftd.cli.common.render import print_line
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -27,9 +27,9 @@ def run(arguments: argparse.Namespace) -> int:
     label = "" if arguments.label is None else check_pin_label(arguments.label)
     reply = send(arguments, PinRequest(arguments.job, arguments.step, arguments.epoch, label), PinReply)
     if arguments.json:
-        print_json("pin", fields_of(reply))
+        print_json("pin", reply_fields(reply))
         return 0
-    say(f"Pinned step {reply.step} (epoch {reply.epoch}) of job {reply.job}{f' as {label}' if label else ''}.")
+    print_line(f"Pinned step {reply.step} (epoch {reply.epoch}) of job {reply.job}{f' as {label}' if label else ''}.")
     if reply.previous_step is not None:
-        say(f"The label moved from step {reply.previous_step}.")
+        print_line(f"The label moved from step {reply.previous_step}.")
     return 0

@@ -21,23 +21,23 @@ import argparse
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from baftd.capacity.plan import Plan, available_slot_memory, default_nodes, failure_domains
-from baftd.capacity.reshard import restore_onto
-from baftd.capacity.sources import JobPacing, Source, layout_file
-from baftd.cli.common.options import add_json, add_settings, print_json, settings_of
+from baftd.capacity.plan import CapacityPlan, available_slot_memory, default_nodes, failure_domains
+from baftd.capacity.reshard import estimate_reshard
+from baftd.capacity.sources import JobPacing, LayoutSource, layout_file
+from baftd.cli.common.options import add_json, add_settings, print_json, resolve_settings
 from baftd.cli.common.output_file import write_output
-from baftd.cli.common.render import complain, print_table, say
+from baftd.cli.common.render import print_line, print_stderr, print_table
 from baftd.cli.plan.bubbles import add_bubble_arguments, bubbles_document, print_bubbles, read_bubbles
-from baftd.cli.plan.sources import add_source_arguments, count, read_source
+from baftd.cli.plan.sources import add_source_arguments, count_argument, read_source
 from baftd.errors import NoRoom, UsageError
 
 if TYPE_CHECKING:
     from baftd.checkpoint.sharding.layout import Layout
 
 _MODES = ("auto", "replicas", "peer", "parity", "none")
-_NODE_RANKS = 8
+_DEFAULT_RANKS_PER_NODE = 8
 """Ranks per node to assume if the layout does not assign ranks to nodes."""
-_MOST_LOST = 32
+_MAX_LOST_NODES = 32
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -45,23 +45,32 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add_source_arguments(parser)
     resources = parser.add_argument_group("cluster resources")
     resources.add_argument(
-        "--ranks-per-node", type=count, metavar="N", help=f"ranks on each node [from the layout, else {_NODE_RANKS}]"
+        "--ranks-per-node",
+        type=count_argument,
+        metavar="N",
+        help=f"ranks on each node [from the layout, else {_DEFAULT_RANKS_PER_NODE}]",
     )
     resources.add_argument(
-        "--nodes-per-domain", type=count, metavar="N", help="consecutive nodes that fail together, such as a rack [1]"
+        "--nodes-per-domain",
+        type=count_argument,
+        metavar="N",
+        help="consecutive nodes that fail together, such as a rack [1]",
     )
     resources.add_argument(
-        "--window-bytes", type=size, metavar="SIZE", help="bytes that a rank can copy in its idle windows per step"
+        "--window-bytes",
+        type=size_argument,
+        metavar="SIZE",
+        help="bytes that a rank can copy in its idle windows per step",
     )
     resources.add_argument(
         "--network-bytes",
-        type=size,
+        type=size_argument,
         metavar="SIZE",
         help="bytes that a node can send per step; 0: auxiliary state only",
     )
     resources.add_argument(
         "--node-memory",
-        type=size,
+        type=size_argument,
         metavar="SIZE",
         help="shared memory per node [with --job: this node's; else unlimited]",
     )
@@ -79,21 +88,25 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         default="auto",
         help="redundancy mode, as in the `redundancy` setting [auto]",
     )
-    redundancy.add_argument("--copies", type=count, metavar="K", help="peer replicas of each node's shards [1]")
-    redundancy.add_argument("--group", type=count, metavar="G", help="nodes per parity group [4]")
-    redundancy.add_argument("--lose", type=count, default=2, metavar="K", help="analyze failures of up to K nodes [2]")
+    redundancy.add_argument(
+        "--copies", type=count_argument, metavar="K", help="peer replicas of each node's shards [1]"
+    )
+    redundancy.add_argument("--group", type=count_argument, metavar="G", help="nodes per parity group [4]")
+    redundancy.add_argument(
+        "--lose", type=count_argument, default=2, metavar="K", help="analyze failures of up to K nodes [2]"
+    )
     output = parser.add_argument_group("output")
     output.add_argument("--onto", type=Path, metavar="FILE", help="estimate the reads of a restore onto this layout")
     output.add_argument(
-        "--show-ranks", type=span, metavar="A:B", help="print one line per rank from A to B, excluding B"
+        "--show-ranks", type=rank_range, metavar="A:B", help="print one line per rank from A to B, excluding B"
     )
-    output.add_argument("--rank", type=count, metavar="R", help="list the tensor ranges that this rank saves")
+    output.add_argument("--rank", type=count_argument, metavar="R", help="list the tensor ranges that this rank saves")
     output.add_argument("--save-layout", metavar="FILE", help="save the layout for later use with --layout")
     add_json(output)
     add_settings(parser, ["run_dir", "shm_dir", "interval", "overhead_budget"])
 
 
-def size(text: str) -> int:
+def size_argument(text: str) -> int:
     """Parse a size with a unit, and return it in bytes."""
     from baftd.settings import parse_size
 
@@ -103,7 +116,7 @@ def size(text: str) -> int:
         raise argparse.ArgumentTypeError(str(error)) from None
 
 
-def span(text: str) -> tuple[int, int]:
+def rank_range(text: str) -> tuple[int, int]:
     """Parse "A:B", where either bound is optional. A missing B is returned as -1."""
     first, colon, last = text.partition(":")
     if not colon or not all(part.isdecimal() or not part for part in (first, last)):
@@ -115,14 +128,14 @@ def run(arguments: argparse.Namespace) -> int:
     """Load the layout, compute the plan and print it."""
     if arguments.preset == "list":
         return _list_presets(arguments.json)
-    from baftd.cli.plan.report import document, print_plan
-    from baftd.cli.plan.reshard import restore_document, said_restore
+    from baftd.cli.plan.report import plan_document, print_plan
+    from baftd.cli.plan.reshard import print_restore, restore_document
 
     source = read_source(arguments)
     layout = source.layout
-    _check(arguments, layout)
+    _check_arguments(arguments, layout)
     if arguments.save_layout is not None:
-        _save(layout, arguments.save_layout)
+        _save_layout(layout, arguments.save_layout)
     nodes = _nodes(arguments, source)
     nodes_are_known = arguments.ranks_per_node is not None or source.node_of_rank is not None or layout.world == 1
     others = len(set(nodes)) - 1
@@ -132,28 +145,30 @@ def run(arguments: argparse.Namespace) -> int:
             f"--copies {copies}: each replica needs a different node, but the number of other nodes is {others} (see "
             "--ranks-per-node)."
         )
-    plan = Plan.of(
+    plan = CapacityPlan.of(
         source,
         nodes,
-        wanted=arguments.redundancy,
+        requested_mode=arguments.redundancy,
         window_bytes=arguments.window_bytes,
         network_bytes=arguments.network_bytes,
         node_memory=_node_memory(arguments, source),
         durable=bool(source.durable if arguments.durable is None else arguments.durable),
         copies=copies,
         group=arguments.group or 4,
-        lose=arguments.lose,
+        max_lost_nodes=arguments.lose,
         domains={} if arguments.nodes_per_domain is None else failure_domains(nodes, arguments.nodes_per_domain),
         slots=source.slots,
-        nodes_are="" if nodes_are_known else f" of up to {_NODE_RANKS} ranks (assumed; set --ranks-per-node)",
+        nodes_note=""
+        if nodes_are_known
+        else f" of up to {_DEFAULT_RANKS_PER_NODE} ranks (assumed; set --ranks-per-node)",
     )
-    memory_error = plan.refusal()
+    memory_error = plan.memory_error()
     first, last = arguments.show_ranks or (0, 0)
     ranks = range(first, layout.world if last == -1 else last)
-    restore = None if arguments.onto is None else restore_onto(plan.offer.assignment, layout_file(arguments.onto))
+    restore = None if arguments.onto is None else estimate_reshard(plan.offer.assignment, layout_file(arguments.onto))
     bubbles = read_bubbles(arguments, layout, plan.offer.assignment, _pacing(arguments, source))
     if arguments.json:
-        fields = document(plan, ranks, arguments.rank, memory_error)
+        fields = plan_document(plan, ranks, arguments.rank, memory_error)
         if bubbles is not None:
             fields["bubbles"] = bubbles_document(bubbles)
         print_json("plan", fields if restore is None else {**fields, "restore": restore_document(restore)})
@@ -164,14 +179,14 @@ def run(arguments: argparse.Namespace) -> int:
             print_bubbles(bubbles)
         if restore is not None:
             print()
-            said_restore(restore)
+            print_restore(restore)
     if memory_error is not None:
-        complain(str(memory_error))
+        print_stderr(str(memory_error))
         return NoRoom.exit_code
     return 0
 
 
-def _check(arguments: argparse.Namespace, layout: Layout) -> None:
+def _check_arguments(arguments: argparse.Namespace, layout: Layout) -> None:
     """Raise `UsageError` for arguments that conflict with each other or with the layout."""
     world = layout.world
     if arguments.rank is not None and arguments.rank >= world:
@@ -184,8 +199,8 @@ def _check(arguments: argparse.Namespace, layout: Layout) -> None:
     for name in ("window_bytes", "ranks_per_node", "nodes_per_domain", "copies", "node_memory", "lose"):
         if getattr(arguments, name) == 0:
             raise UsageError(f"--{name.replace('_', '-')} must be greater than 0.")
-    if arguments.lose > _MOST_LOST:
-        raise UsageError(f"--lose {arguments.lose}: at most {_MOST_LOST} failed nodes can be analyzed.")
+    if arguments.lose > _MAX_LOST_NODES:
+        raise UsageError(f"--lose {arguments.lose}: at most {_MAX_LOST_NODES} failed nodes can be analyzed.")
     if arguments.copies is not None and arguments.redundancy in ("parity", "none"):
         raise UsageError(f"--copies cannot be used with --redundancy {arguments.redundancy}, which stores no replicas.")
     if arguments.group is not None and arguments.redundancy not in ("auto", "parity"):
@@ -194,38 +209,38 @@ def _check(arguments: argparse.Namespace, layout: Layout) -> None:
         raise UsageError(f"--group {arguments.group}: a parity group needs at least 2 nodes.")
 
 
-def _nodes(arguments: argparse.Namespace, source: Source) -> tuple[str, ...]:
+def _nodes(arguments: argparse.Namespace, source: LayoutSource) -> tuple[str, ...]:
     """Return the node name of each rank."""
     if arguments.ranks_per_node is None and source.node_of_rank is not None:
         return source.node_of_rank
-    return default_nodes(source.layout.world, arguments.ranks_per_node or _NODE_RANKS)
+    return default_nodes(source.layout.world, arguments.ranks_per_node or _DEFAULT_RANKS_PER_NODE)
 
 
-def _node_memory(arguments: argparse.Namespace, source: Source) -> int | None:
+def _node_memory(arguments: argparse.Namespace, source: LayoutSource) -> int | None:
     """Return the bytes of shared memory that the job's slots may use on a node, or None for no limit."""
     if arguments.node_memory is not None:
         given: int = arguments.node_memory
         return given
     if arguments.job is None:
         return None
-    settings = settings_of(arguments)
+    settings = resolve_settings(arguments)
     return available_slot_memory(settings.shm_dir, in_use=source.slot_bytes, reserve=settings.memory_reserve)
 
 
-def _pacing(arguments: argparse.Namespace, source: Source) -> JobPacing:
+def _pacing(arguments: argparse.Namespace, source: LayoutSource) -> JobPacing:
     """Return the overhead budget and interval. A running job uses its daemon's values unless a flag overrides them."""
-    settings, running = settings_of(arguments), source.pacing
+    settings, running = resolve_settings(arguments), source.pacing
     if running is None:
         return JobPacing(settings.overhead_budget, settings.interval)
     given = vars(arguments)
     return JobPacing(
         running.budget if given["setting_overhead_budget"] is None else settings.overhead_budget,
         running.interval if given["setting_interval"] is None else settings.interval,
-        running.held,
+        running.stall_seconds,
     )
 
 
-def _save(layout: Layout, path: str) -> None:
+def _save_layout(layout: Layout, path: str) -> None:
     """Write the layout to `path` atomically."""
     suffix = Path(path).suffix
     if suffix.lower() in (".toml", ".json"):
@@ -248,7 +263,7 @@ def _list_presets(as_json: bool) -> int:
         }
         print_json("presets", {"presets": found})
         return 0
-    say("Presets use the published model dimensions. Override any of them with its flag.")
+    print_line("Presets use the published model dimensions. Override any of them with its flag.")
     rows = [
         [name, str(shape.layers), str(shape.hidden), str(shape.heads), str(shape.experts or "-"), f"{shape.elements:,}"]
         for name, shape in PRESETS.items()

@@ -22,15 +22,15 @@ from baftd.cli.common.options import (
     ProgressLine,
     add_json,
     add_settings,
-    ask,
     connect,
-    fields_of,
     job_name,
     print_json,
-    settings_of,
+    reply_fields,
+    request_reply,
+    resolve_settings,
     step_number,
 )
-from baftd.cli.common.render import age, print_table, say
+from baftd.cli.common.render import format_age, print_line, print_table
 from baftd.display import format_bytes
 from baftd.errors import UsageError
 
@@ -73,7 +73,7 @@ def run(arguments: argparse.Namespace) -> int:
     """Request the restore, then print the plan and the next step."""
     from baftd.wire.messages import RestoreReply, RestoreRequest
 
-    settings = settings_of(arguments)
+    settings = resolve_settings(arguments)
     if arguments.epoch == 0:
         raise UsageError("--epoch must be at least 1.", hint="`baftd list` shows steps and their epochs.")
     for flag in ("files", "onto"):
@@ -98,17 +98,17 @@ def run(arguments: argparse.Namespace) -> int:
     )
     with connect(settings) as connection:
         try:
-            reply = ask(connection, request, RestoreReply, timeout=120, progress=progress)
+            reply = request_reply(connection, request, RestoreReply, timeout=120, progress=progress)
         finally:
             progress.close()
     if arguments.json:
-        print_json("restore_plan", {**fields_of(reply), "estimate_seconds": _estimate(reply)})
+        print_json("restore_plan", {**reply_fields(reply), "estimate_seconds": _estimate_seconds(reply)})
     else:
         _print(reply)
     return 0
 
 
-def _estimate(reply: RestoreReply) -> float:
+def _estimate_seconds(reply: RestoreReply) -> float:
     """Estimate the seconds needed to load all shards into the trainers sequentially."""
     return round(sum(source.bytes / _ASSUMED_RATE[source.tier] for source in reply.sources), 3)
 
@@ -117,25 +117,29 @@ def _print(reply: RestoreReply) -> None:
     total = sum(source.bytes for source in reply.sources)
     ranks = f"{reply.world} rank{'s' if reply.world != 1 else ''}"
     what = f"step {reply.step} (epoch {reply.epoch}, {reply.updates} updates), {ranks}, {format_bytes(total)}"
-    say(f"{'would restore' if reply.dry_run else 'restore plan for'} job {reply.job}: {what}")
+    print_line(f"{'would restore' if reply.dry_run else 'restore plan for'} job {reply.job}: {what}")
     print_table(
         ["  rank", "tier", "size", "from"],
         [[f"  {source.rank}", source.tier, format_bytes(source.bytes), source.where] for source in reply.sources],
         right=["size"],
     )
     for line in reply.passed_over:
-        say(f"skipped: {line}")
+        print_line(f"skipped: {line}")
     for line in reply.fenced:
-        say(f"{'still training, would be fenced' if reply.dry_run else 'fenced'}: {line}")
+        print_line(f"{'still training, would be fenced' if reply.dry_run else 'fenced'}: {line}")
     reached = f" (the job had reached {reply.step + reply.lost_steps})" if reply.lost_steps else ""
-    say(f"steps lost: {reply.lost_steps}{reached}")
+    print_line(f"steps lost: {reply.lost_steps}{reached}")
     if reply.dry_run:
-        say(f"estimate: {age(max(0.1, _estimate(reply)))} to load the state into the ranks; nothing was changed.")
+        print_line(
+            f"estimate: {format_age(max(0.1, _estimate_seconds(reply)))} to load the state into the ranks; nothing was changed."
+        )
         return
-    say(f"fetched and verified in {reply.seconds:.1f} s; the checkpoint is held for the job's next resume().")
+    print_line(f"fetched and verified in {reply.seconds:.1f} s; the checkpoint is held for the job's next resume().")
     if reply.nodes > 1:
-        say(f"next: restart the job with {ranks} on all of its nodes, using the same command as before.")
+        print_line(f"next: restart the job with {ranks} on all of its nodes, using the same command as before.")
     else:
-        say(f"next: restart the job with {ranks}, using the same command as before, for example")
-        say(f"    torchrun --nproc-per-node {reply.world} train.py" if reply.world > 1 else "    python train.py")
-    say("With a different number of ranks or a different layout, the script must call resume(reshard=True).")
+        print_line(f"next: restart the job with {ranks}, using the same command as before, for example")
+        print_line(
+            f"    torchrun --nproc-per-node {reply.world} train.py" if reply.world > 1 else "    python train.py"
+        )
+    print_line("With a different number of ranks or a different layout, the script must call resume(reshard=True).")

@@ -7,8 +7,8 @@ import sys
 from typing import TYPE_CHECKING
 
 from baftd.cli.common.management import add_common_arguments, send
-from baftd.cli.common.options import fields_of, print_json, step_number
-from baftd.cli.common.render import complain, print_table, say
+from baftd.cli.common.options import print_json, reply_fields, step_number
+from baftd.cli.common.render import print_line, print_stderr, print_table
 from baftd.display import format_bytes
 from baftd.errors import BaftError, UsageError
 
@@ -32,7 +32,7 @@ def run(arguments: argparse.Namespace) -> int:
         _confirm(arguments)
     reply = _remove(arguments, dry_run=arguments.dry_run)
     if arguments.json:
-        print_json("rm", fields_of(reply))
+        print_json("rm", reply_fields(reply))
     else:
         _print(reply)
     return 0
@@ -71,7 +71,7 @@ def _confirm(arguments: argparse.Namespace) -> None:
 
 def _print(reply: RemoveReply) -> None:
     action = "Would remove" if reply.dry_run else "Removed"
-    say(f"{action} job {reply.job} and its history." if reply.whole_job else f"{action} from job {reply.job}:")
+    print_line(f"{action} job {reply.job} and its history." if reply.whole_job else f"{action} from job {reply.job}:")
     if reply.checkpoints:
         rows = [
             [str(row.step), str(row.epoch), "+".join(row.tiers), format_bytes(row.bytes), ", ".join(row.pins) or "-"]
@@ -79,6 +79,6 @@ def _print(reply: RemoveReply) -> None:
         ]
         print_table(["step", "epoch", "tiers", "size", "pins"], rows, right=["step", "epoch", "size"])
     if reply.resume_step is not None:
-        say(f"The next run {'would start' if reply.dry_run else 'starts'} from step {reply.resume_step}.")
+        print_line(f"The next run {'would start' if reply.dry_run else 'starts'} from step {reply.resume_step}.")
     if reply.offline_nodes:
-        complain(f"offline nodes keep their part of the job: {', '.join(reply.offline_nodes)}.")
+        print_stderr(f"offline nodes keep their part of the job: {', '.join(reply.offline_nodes)}.")

@@ -11,24 +11,24 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from baftd.cli.commands.list_ import describe_state, warn_of_durable
+from baftd.cli.commands.list_ import describe_state, warn_durable_unreadable
 from baftd.cli.common.options import (
     add_json,
     add_settings,
-    ask,
     connect,
-    fields_of,
     job_name,
     print_json,
-    settings_of,
+    reply_fields,
+    request_reply,
+    resolve_settings,
     step_number,
 )
-from baftd.cli.common.render import print_table, say
+from baftd.cli.common.render import print_line, print_table
 from baftd.display import format_bytes
 from baftd.errors import BaftError, Degraded, FormatError, UsageError
 
 if TYPE_CHECKING:
-    from baftd.wire.messages import CheckpointRow, ShardPlaces
+    from baftd.wire.messages import CheckpointRow, ShardLocations
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -61,9 +61,9 @@ def run(arguments: argparse.Namespace) -> int:
         return show_bubbles(arguments)
     if arguments.step is None:
         raise UsageError("STEP is missing.", hint="Run `baftd list` to see the steps, or use --bubbles.")
-    settings = settings_of(arguments)
+    settings = resolve_settings(arguments)
     with connect(settings) as connection:
-        reply = ask(connection, ListRequest(job=arguments.job), ListReply)
+        reply = request_reply(connection, ListRequest(job=arguments.job), ListReply)
     rows = [
         row
         for row in reply.rows
@@ -77,14 +77,14 @@ def run(arguments: argparse.Namespace) -> int:
         raise Degraded(
             f"step {arguments.step} is not in memory, and the durable tier cannot be read: {reply.durable_problem}"
         )
-    warn_of_durable(reply)
+    warn_durable_unreadable(reply)
     if not rows:
         raise _no_checkpoint(arguments, reply.rows)
-    tensors = {row.epoch: _tensors(row) for row in rows} if arguments.tensors else {}
+    tensors = {row.epoch: _read_tensors(row) for row in rows} if arguments.tensors else {}
     if arguments.json:
         print_json(
             "checkpoint",
-            {"rows": [{**fields_of(row), **({"tensors": tensors[row.epoch]} if tensors else {})} for row in rows]},
+            {"rows": [{**reply_fields(row), **({"tensors": tensors[row.epoch]} if tensors else {})} for row in rows]},
         )
         return 0
     for row in rows:
@@ -101,7 +101,9 @@ def _no_checkpoint(arguments: argparse.Namespace, rows: Sequence[CheckpointRow])
     problem = f"no checkpoint of step {arguments.step}{job}{epoch}."
     if rows:
         known = ", ".join(f"{row.job} {row.step}" + (f" (epoch {row.epoch})" if epoch else "") for row in rows[:3])
-        return BaftError(problem, hint=f"The newest are: {known}. `baftd list{_of(arguments)}` shows all of them.")
+        return BaftError(
+            problem, hint=f"The newest are: {known}. `baftd list{_job_flag(arguments)}` shows all of them."
+        )
     if job:
         return BaftError(problem, hint="This job has no checkpoints; `baftd list` shows those of other jobs.")
     return BaftError(
@@ -109,36 +111,36 @@ def _no_checkpoint(arguments: argparse.Namespace, rows: Sequence[CheckpointRow])
     )
 
 
-def _of(arguments: argparse.Namespace) -> str:
+def _job_flag(arguments: argparse.Namespace) -> str:
     return f" --job {arguments.job}" if arguments.job else ""
 
 
 def _print(row: CheckpointRow) -> None:
-    say(f"job {row.job} step {row.step} epoch {row.epoch}: {describe_state(row)}")
-    say(f"  updates  {row.updates}")
-    say(f"  tiers    {', '.join(row.tiers) or 'none'}")
-    say(f"  parts    {row.parts} of {row.world} ranks")
-    say(f"  size     {format_bytes(row.bytes)}")
+    print_line(f"job {row.job} step {row.step} epoch {row.epoch}: {describe_state(row)}")
+    print_line(f"  updates  {row.updates}")
+    print_line(f"  tiers    {', '.join(row.tiers) or 'none'}")
+    print_line(f"  parts    {row.parts} of {row.world} ranks")
+    print_line(f"  size     {format_bytes(row.bytes)}")
     for place in row.places:
-        say(f"  memory   {_where(place)}")
+        print_line(f"  memory   {_format_location(place)}")
     if row.path:
-        say(f"  path     {row.path}")
+        print_line(f"  path     {row.path}")
     if row.reason:
-        say(f"  reason   {row.reason}")
+        print_line(f"  reason   {row.reason}")
 
 
-def _where(place: ShardPlaces) -> str:
+def _format_location(place: ShardLocations) -> str:
     """Format the location of shards, such as "ranks 0-7 on node-a, replicas on node-b"."""
-    from baftd.checkpoint.recovery.planner import name_ranks
+    from baftd.checkpoint.recovery.planner import format_ranks
 
     slots = f" on {', '.join(place.nodes)}" if place.nodes else ""
     copies = f"{',' * bool(slots)} replicas on {', '.join(place.copies)}" if place.copies else ""
-    return f"{name_ranks(place.ranks)}{slots}{copies}"
+    return f"{format_ranks(place.ranks)}{slots}{copies}"
 
 
-def _tensors(row: CheckpointRow) -> list[dict[str, Any]]:
+def _read_tensors(row: CheckpointRow) -> list[dict[str, Any]]:
     """Read the tensor entries from the headers of a checkpoint's durable shards."""
-    from baftd.checkpoint.serialization.header import header_length, parse_image_header
+    from baftd.checkpoint.serialization.header import header_length, parse_shard_header
 
     if not row.path:
         raise UsageError(
@@ -150,7 +152,7 @@ def _tensors(row: CheckpointRow) -> list[dict[str, Any]]:
         try:
             with path.open("rb") as stream:
                 first = stream.read(8)
-                image = parse_image_header(first + stream.read(header_length(first) - 8))
+                image = parse_shard_header(first + stream.read(header_length(first) - 8))
         except OSError as error:
             raise FormatError(f"{path} cannot be read: {error.strerror}.") from error
         found.extend(

@@ -19,8 +19,15 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from baftd.cli.common.options import ProgressLine, add_settings, ask, connect, positive, settings_of
-from baftd.cli.common.render import complain, say
+from baftd.cli.common.options import (
+    ProgressLine,
+    add_settings,
+    connect,
+    duration_argument,
+    request_reply,
+    resolve_settings,
+)
+from baftd.cli.common.render import print_line, print_stderr
 from baftd.errors import Degraded, TryAgain, Unreachable, UsageError
 
 if TYPE_CHECKING:
@@ -36,7 +43,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--detached", action="store_true", help=argparse.SUPPRESS)  # marks the background process
     parser.add_argument(
         "--wait",
-        type=positive,
+        type=duration_argument,
         default="30 s",
         metavar="DURATION",
         help="how long to wait until the daemon is ready [30 s]",
@@ -46,13 +53,13 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> int:
     """Run the daemon in this process (--foreground), or spawn it and wait until it is ready."""
-    settings = settings_of(arguments)
+    settings = resolve_settings(arguments)
     if arguments.foreground:
         return _serve(settings, detached=arguments.detached)
-    status = _running(settings, hangs=True)
+    status = _query_daemon(settings, raise_if_hung=True)
     if status is not None:
-        return _already(settings, status)
-    return _spawn(settings, _flags(arguments), arguments.wait)
+        return _report_already_running(settings, status)
+    return _spawn(settings, _settings_flags(arguments), arguments.wait)
 
 
 # ---------------------------------------------------------------- running the daemon
@@ -86,7 +93,9 @@ def _log_path(settings: Settings) -> Path:
 # ---------------------------------------------------------------- spawning the daemon
 
 
-def _running(settings: Settings, *, hangs: bool = False, progress: ProgressLine | None = None) -> StatusReply | None:
+def _query_daemon(
+    settings: Settings, *, raise_if_hung: bool = False, progress: ProgressLine | None = None
+) -> StatusReply | None:
     """Return the status of the local daemon, or None if none responds.
 
     With `raise_if_hung`, raise `Unreachable` if a daemon holds the socket but does not respond, since no other daemon
@@ -98,14 +107,14 @@ def _running(settings: Settings, *, hangs: bool = False, progress: ProgressLine 
         return None
     with connect(settings, timeout=1.0) as connection:
         try:
-            return ask(connection, StatusRequest(), StatusReply, timeout=5.0, progress=progress)
+            return request_reply(connection, StatusRequest(), StatusReply, timeout=5.0, progress=progress)
         except Unreachable:
-            if hangs and not connection.nobody:
+            if raise_if_hung and not connection.daemon_absent:
                 raise
             return None  # a stale socket, or a daemon that is still starting
 
 
-def _already(settings: Settings, status: StatusReply) -> int:
+def _report_already_running(settings: Settings, status: StatusReply) -> int:
     if status.ending:
         raise TryAgain(
             f"the daemon (pid {status.pid}) is stopping, and exits when {status.ending} is durable.",
@@ -127,11 +136,11 @@ def _already(settings: Settings, status: StatusReply) -> int:
             f"baftd is already running on {status.node} (pid {status.pid}), but with {', '.join(differences)}.",
             hint="Run `baftd stop`, then start it again to apply the new settings.",
         )
-    say(f"baftd is already running on {status.node} (pid {status.pid}).")
+    print_line(f"baftd is already running on {status.node} (pid {status.pid}).")
     return 0
 
 
-def _flags(arguments: argparse.Namespace) -> list[str]:
+def _settings_flags(arguments: argparse.Namespace) -> list[str]:
     """Return this command's settings flags, to pass on to the background process."""
     from baftd.settings import SETTINGS
 
@@ -171,35 +180,35 @@ def _spawn(settings: Settings, flags: list[str], wait: float) -> int:
     deadline = time.monotonic() + wait
     progress = ProgressLine()
     while True:
-        status = _running(settings, progress=progress)
+        status = _query_daemon(settings, progress=progress)
         progress.close()
         if status is not None and status.pid == process.pid:
-            say(f"baftd is running on {status.node} (pid {status.pid}); log {log}, socket {settings.socket}.")
+            print_line(f"baftd is running on {status.node} (pid {status.pid}); log {log}, socket {settings.socket}.")
             durable = f"in {status.durable_dir}" if status.durable_dir else "off"
-            say(f"Slots in {status.shm_dir}, durable tier {durable}.")
-            _warn_of_durable(settings)
-            _warn_of_redis(status)
-            _warn_of_logout(settings)
+            print_line(f"Slots in {status.shm_dir}, durable tier {durable}.")
+            _warn_if_durable_unusable(settings)
+            _warn_if_redis_unreachable(status)
+            _warn_if_logout_unsafe(settings)
             process.returncode = 0  # the daemon outlives this process; prevent Popen's ResourceWarning
             return 0
         if process.poll() is not None:
             if status is not None:
-                return _already(settings, status)  # a concurrent `baftd start` won the race
-            last_line = _last_words(log, begin)
-            complain(f"the daemon exited during startup (exit code {process.returncode}): {last_line}")
-            complain(f"its log is {log}.")
+                return _report_already_running(settings, status)  # a concurrent `baftd start` won the race
+            last_line = _last_log_line(log, begin)
+            print_stderr(f"the daemon exited during startup (exit code {process.returncode}): {last_line}")
+            print_stderr(f"its log is {log}.")
             return process.returncode if process.returncode > 0 else 1
         if time.monotonic() > deadline:
             process.returncode = 0
             raise TryAgain(
                 f"the daemon (pid {process.pid}) did not respond within {wait:g} s and was left running. Last log "
-                f"line: {_last_words(log, begin)}",
+                f"line: {_last_log_line(log, begin)}",
                 hint=f"See {log}. Run `baftd status` to check whether it is ready.",
             )
         time.sleep(0.03)
 
 
-def _warn_of_durable(settings: Settings) -> None:
+def _warn_if_durable_unusable(settings: Settings) -> None:
     """Warn if the durable tier is unusable. The daemon still runs, but the user should know before the first crash."""
     from baftd.cli.doctor.host import check_durable_tier
 
@@ -207,25 +216,25 @@ def _warn_of_durable(settings: Settings) -> None:
     if finding.state == "fail":
         location = settings.durable_place
         reason = finding.text.rpartition(f"{location}: ")[2].rstrip(".")
-        complain(
+        print_stderr(
             f"the durable tier in {location} cannot be used ({reason}). Until this is fixed, checkpoints stay in "
             f"memory, and a job whose only checkpoint is in that tier cannot start. {finding.advice}".rstrip()
         )
 
 
-def _warn_of_logout(settings: Settings) -> None:
+def _warn_if_logout_unsafe(settings: Settings) -> None:
     """Warn if the daemon's files would not survive the user's logout."""
     from baftd.cli.doctor.host import check_login
 
     finding = check_login(settings.run_dir, settings.shm_dir)
     if finding is not None and finding.state != "ok":
-        complain(f"{finding.text}. {finding.advice}")
+        print_stderr(f"{finding.text}. {finding.advice}")
 
 
-def _warn_of_redis(status: StatusReply) -> None:
+def _warn_if_redis_unreachable(status: StatusReply) -> None:
     """Warn if Redis is unreachable. Training continues without it, but no job can start."""
     if status.coordinator_away is not None:
-        complain(
+        print_stderr(
             f"{status.coordinator} is unavailable ({status.coordinator_why}). Running jobs continue, but no job can "
             "start or resume until it is back. Run `baftd doctor` to diagnose it."
         )
@@ -257,7 +266,7 @@ def _open_log(settings: Settings, log: Path) -> int:
     return descriptor
 
 
-def _last_words(log: Path, begin: int) -> str:
+def _last_log_line(log: Path, begin: int) -> str:
     """Return the last error message logged after offset `begin`, or else the last line."""
     try:
         with log.open("rb") as stream:

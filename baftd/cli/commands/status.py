@@ -19,16 +19,16 @@ from baftd.cli.common.node_loss_text import copies_line, node_loss_line
 from baftd.cli.common.options import (
     add_json,
     add_settings,
-    ask,
     connect,
-    fields_of,
+    duration_argument,
     job_name,
-    positive,
     print_json,
-    settings_of,
+    reply_fields,
+    request_reply,
+    resolve_settings,
 )
 from baftd.cli.common.pacing_text import pacing_lines, pacing_summary
-from baftd.cli.common.render import age, pluralize, print_wrapped
+from baftd.cli.common.render import format_age, pluralize, print_wrapped
 from baftd.display import format_bytes, join_limited
 from baftd.errors import BaftError, Degraded
 
@@ -46,7 +46,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--job", type=job_name, help="show only this job")
     parser.add_argument("-v", "--verbose", action="store_true", help="also show counters, planner reasoning and ranks")
     parser.add_argument(
-        "--watch", nargs="?", const=2.0, type=positive, metavar="DURATION", help="refresh at this interval [2 s]"
+        "--watch",
+        nargs="?",
+        const=2.0,
+        type=duration_argument,
+        metavar="DURATION",
+        help="refresh at this interval [2 s]",
     )
     add_json(parser)
     add_settings(parser, ["run_dir"])
@@ -56,14 +61,14 @@ def run(arguments: argparse.Namespace) -> int:
     """Query the daemon and print its status. With --watch, repeat until interrupted."""
     from baftd.wire.messages import StatusReply, StatusRequest
 
-    settings = settings_of(arguments)
+    settings = resolve_settings(arguments)
     with connect(settings) as connection:
         while True:
-            reply = ask(connection, StatusRequest(job=arguments.job, remains=True), StatusReply)
+            reply = request_reply(connection, StatusRequest(job=arguments.job, remains=True), StatusReply)
             if arguments.job and not reply.jobs and not arguments.watch:  # --watch waits for the job to appear
-                raise _no_job(arguments.job, reply, ask(connection, StatusRequest(job=None), StatusReply))
+                raise _no_job(arguments.job, reply, request_reply(connection, StatusRequest(job=None), StatusReply))
             if arguments.json:
-                print_json("status", fields_of(reply))
+                print_json("status", reply_fields(reply))
             else:
                 if arguments.watch and sys.stdout.isatty():
                     print("\x1b[H\x1b[2J", end="")
@@ -116,7 +121,7 @@ def _daemon_problems(reply: StatusReply) -> list[str]:
     problems = []
     if reply.coordinator_away is not None:
         problems.append(
-            f"degraded: the coordinator has been unavailable for {age(reply.coordinator_away)} "
+            f"degraded: the coordinator has been unavailable for {format_age(reply.coordinator_away)} "
             f"({reply.coordinator_why}). Training continues, and snapshots are taken while slots are free, but none "
             f"is committed until the coordinator is back ({pluralize(reply.waiting, 'report')} queued). "
             "Run `baftd doctor` to diagnose it."
@@ -133,7 +138,7 @@ def _daemon_problems(reply: StatusReply) -> list[str]:
 def _daemon_lines(reply: StatusReply, *, verbose: bool) -> Iterator[str]:
     if reply.nodes:
         yield from _node_lines(reply.nodes)
-    daemon = f"baftd {reply.version} on {reply.node}, pid {reply.pid}, up {age(reply.uptime)}"
+    daemon = f"baftd {reply.version} on {reply.node}, pid {reply.pid}, up {format_age(reply.uptime)}"
     yield f"{daemon}, coordinator {reply.coordinator}"
     yield f"durable tier {'in ' + reply.durable_dir if reply.durable_dir else 'off'}"
     if verbose:
@@ -144,7 +149,11 @@ def _daemon_lines(reply: StatusReply, *, verbose: bool) -> Iterator[str]:
 
 def _node_lines(nodes: Sequence[NodeStatus]) -> Iterator[str]:
     alive = [node.name for node in nodes if node.alive]
-    lost = [f"{node.name} (no heartbeat for {age(node.silent)})" for node in nodes if not (node.alive or node.stopped)]
+    lost = [
+        f"{node.name} (no heartbeat for {format_age(node.silent)})"
+        for node in nodes
+        if not (node.alive or node.stopped)
+    ]
     stopped = [node.name for node in nodes if node.stopped]
     down = "".join(
         f"; {state}: {join_limited(names, 16)}" for state, names in (("lost", lost), ("stopped", stopped)) if names
@@ -224,7 +233,7 @@ def _job_problems(job: JobStatus) -> list[str]:
         problems.append(f"died on this node: rank{'s' * (len(dead) > 1)} {join_limited(dead, 16)}")
     if (stall := job.incomplete) is not None:
         problems.append(
-            f"{'degraded: ' if stall.late else ''}no snapshot has completed for {age(stall.seconds)} "
+            f"{'degraded: ' if stall.late else ''}no snapshot has completed for {format_age(stall.seconds)} "
             f"({stall.steps} in a row); latest failure: {stall.why}; run `baftd status` on that rank's node for details"
         )
     if job.copies_on and job.copies_problem:

@@ -11,8 +11,15 @@ import contextlib
 import time
 from typing import TYPE_CHECKING
 
-from baftd.cli.common.options import ProgressLine, add_settings, ask, connect, positive, settings_of
-from baftd.cli.common.render import complain, say
+from baftd.cli.common.options import (
+    ProgressLine,
+    add_settings,
+    connect,
+    duration_argument,
+    request_reply,
+    resolve_settings,
+)
+from baftd.cli.common.render import print_line, print_stderr
 from baftd.errors import TryAgain, Unreachable
 
 if TYPE_CHECKING:
@@ -22,7 +29,7 @@ if TYPE_CHECKING:
     from baftd.wire.client import Connection
     from baftd.wire.messages import StatusReply
 
-_HELD = 3.0
+_EXIT_TIMEOUT = 3.0
 """Seconds to wait for the process to exit after the daemon has removed its socket."""
 
 
@@ -31,7 +38,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--force", action="store_true", help="do not wait for durable writes in progress")
     parser.add_argument(
         "--timeout",
-        type=positive,
+        type=duration_argument,
         default="2 min",
         metavar="DURATION",
         help="how long to wait for the daemon to exit [2 min]",
@@ -43,46 +50,46 @@ def run(arguments: argparse.Namespace) -> int:
     """Ask the daemon to stop and wait for it to exit."""
     from baftd.wire.messages import StatusReply, StatusRequest
 
-    settings = settings_of(arguments)
+    settings = resolve_settings(arguments)
     with contextlib.ExitStack() as stack:
         connection = stack.enter_context(connect(settings))
         try:
-            status = ask(connection, StatusRequest(), StatusReply, timeout=10)
+            status = request_reply(connection, StatusRequest(), StatusReply, timeout=10)
         except Unreachable:
-            if not connection.nobody:
+            if not connection.daemon_absent:
                 raise
-            say(f"baftd is not running in {settings.run_dir}.")
+            print_line(f"baftd is not running in {settings.run_dir}.")
             return 0
-        process = _held(status.pid)
+        process = _open_process(status.pid)
         if process is not None:
             stack.callback(process.close)
         progress = ProgressLine()
         stack.callback(progress.close)
         statuses = [status]
         try:
-            is_blocked = _wait(arguments, settings.socket, connection, process, statuses, progress)
+            is_blocked = _stop_and_wait(arguments, settings.socket, connection, process, statuses, progress)
         except KeyboardInterrupt:
             progress.close()
-            complain(f"the daemon (pid {status.pid}) is still stopping; `baftd stop --force` stops it immediately.")
+            print_stderr(f"the daemon (pid {status.pid}) is still stopping; `baftd stop --force` stops it immediately.")
             raise
     for job in statuses[-1].jobs:
         if job.durable_failure:
             durable = job.committed.get("durable", 0)
-            complain(
+            print_stderr(
                 f"job {job.job} is at step {job.highest_step}, but durable only up to step {durable}: later steps "
                 f"exist only in memory and are lost on reboot. {job.durable_failure}"
             )
     note = "; its process is blocked on a file system and exits when that responds" if is_blocked else ""
-    say(f"baftd (pid {status.pid}) has stopped{note}.")
+    print_line(f"baftd (pid {status.pid}) has stopped{note}.")
     return 0
 
 
-def _wait(
+def _stop_and_wait(
     arguments: argparse.Namespace,
     socket: Path,
     connection: Connection,
     process: ProcessHandle | None,
-    seen: list[StatusReply],
+    statuses: list[StatusReply],
     progress: ProgressLine,
 ) -> bool:
     """Ask the daemon to stop, and show what it is waiting for. Status replies are appended to `statuses`.
@@ -100,20 +107,20 @@ def _wait(
 
     def ending() -> str:
         with contextlib.suppress(Unreachable):
-            seen.append(ask(connection, StatusRequest(), StatusReply, timeout=1.0))
-        return seen[-1].ending
+            statuses.append(request_reply(connection, StatusRequest(), StatusReply, timeout=1.0))
+        return statuses[-1].ending
 
     while socket.exists() or (process is not None and process.alive()):
         now = time.monotonic()
         socket_removed_at = 0.0 if socket.exists() else socket_removed_at or now
-        if socket_removed_at and now - socket_removed_at > _HELD:
+        if socket_removed_at and now - socket_removed_at > _EXIT_TIMEOUT:
             return True
         if now > deadline:
-            raise _still_runs(arguments, seen[0].pid, ending())
+            raise _timeout_error(arguments, statuses[0].pid, ending())
         if not acknowledged:
             # The daemon may exit before it sends the reply, which is just as good.
             with contextlib.suppress(Unreachable):
-                ask(connection, StopRequest(force=arguments.force), Ack, timeout=1.0)
+                request_reply(connection, StopRequest(force=arguments.force), Ack, timeout=1.0)
                 acknowledged, next_poll = True, time.monotonic() + 0.5
         elif now > next_poll and not arguments.force and not socket_removed_at:
             if pending := ending():
@@ -124,14 +131,14 @@ def _wait(
     return False
 
 
-def _still_runs(arguments: argparse.Namespace, pid: int, ending: str) -> TryAgain:
+def _timeout_error(arguments: argparse.Namespace, pid: int, ending: str) -> TryAgain:
     message = f"the daemon (pid {pid}) is still running {arguments.timeout:g} s after the stop request."
     if ending and not arguments.force:
         return TryAgain(message, hint=f"It exits when {ending} is durable. Wait, or run `baftd stop --force`.")
     return TryAgain(message, hint=f"Wait, or run `kill -9 {pid}`. In-memory checkpoints are kept for the next daemon.")
 
 
-def _held(pid: int) -> ProcessHandle | None:
+def _open_process(pid: int) -> ProcessHandle | None:
     """Return a handle to the daemon's process, or None if it has exited or cannot be opened (then watch the socket)."""
     from baftd.memory.processes import ProcessHandle
     from baftd.procfs import start_time

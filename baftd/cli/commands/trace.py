@@ -11,19 +11,19 @@ import sys
 from typing import TYPE_CHECKING
 
 from baftd.cli.common.options import (
-    MOST_STEP,
+    MAX_STEP,
     add_json,
     add_settings,
-    ask,
     connect,
+    find_only_job,
     job_name,
-    only_job,
     print_json,
-    settings_of,
+    request_reply,
+    resolve_settings,
     step_number,
 )
 from baftd.cli.common.output_file import check_output, is_standard_output, write_output
-from baftd.cli.common.render import say
+from baftd.cli.common.render import print_line
 from baftd.display import format_bytes
 from baftd.errors import BaftError, UsageError
 
@@ -37,7 +37,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `baftd trace`."""
     parser.add_argument("--job", type=job_name, help="name of the job; optional if there is only one")
     parser.add_argument(
-        "--steps", type=steps_range, metavar="A:B", default=(0, MOST_STEP),
+        "--steps", type=steps_range, metavar="A:B", default=(0, MAX_STEP),
         help="steps A to B inclusive (either is optional), or a single step [all retained steps]",
     )  # fmt: skip
     parser.add_argument("-o", "--output", required=True, metavar="FILE", help="output file, or - for standard output")
@@ -51,7 +51,7 @@ def steps_range(text: str) -> tuple[int, int]:
     if not all(part.isdecimal() or (colon and not part) for part in (first, last if colon else first)):
         raise argparse.ArgumentTypeError(f"{text!r} is not a range of steps, such as 120:160, 120:, :160 or 120")
     begin = step_number(first) if first else 0
-    end = begin if not colon else step_number(last) if last else MOST_STEP
+    end = begin if not colon else step_number(last) if last else MAX_STEP
     if end < begin:
         raise argparse.ArgumentTypeError(f"{text!r} ends before it begins")
     return begin, end
@@ -66,15 +66,15 @@ def run(arguments: argparse.Namespace) -> int:
         raise UsageError(
             "--json cannot be used when the trace is written to standard output.", hint="Name a file: -o t.json."
         )
-    settings = settings_of(arguments)
+    settings = resolve_settings(arguments)
     first, last = arguments.steps
     with connect(settings) as connection:
-        reply = _ask(connection, arguments.job or only_job(connection), first, last)
+        reply = _request_trace(connection, arguments.job or find_only_job(connection), first, last)
     if not reply.steps:
-        raise _nothing(reply, first, last)
+        raise _no_steps_error(reply, first, last)
     from baftd.telemetry.chrome_trace import chrome_trace
 
-    document = chrome_trace(reply.job, [_node(reply)])
+    document = chrome_trace(reply.job, [_node_trace(reply)])
     text = json.dumps(document, separators=(",", ":"), allow_nan=False) + "\n"
     if to_stdout:
         sys.stdout.write(text)
@@ -90,30 +90,32 @@ def run(arguments: argparse.Namespace) -> int:
         return 0
     step_text = f"step {steps[0]}" if len(steps) == 1 else f"steps {steps[0]} to {steps[-1]}"
     rank_text = f"rank {ranks[0]}" if len(ranks) == 1 else f"{len(ranks)} ranks"
-    say(
+    print_line(
         f"{written}: {step_text} of {rank_text} of job {reply.job} on {reply.node}, "
         f"{slices} slices, {format_bytes(len(text))}"
     )
-    if steps[0] > first > 0 or steps[-1] < last < MOST_STEP:
-        say(f"requested {_asked(first, last)}; only steps {reply.kept[0]} to {reply.kept[1]} are retained")
-    say("Open it at https://ui.perfetto.dev (or chrome://tracing).")
+    if steps[0] > first > 0 or steps[-1] < last < MAX_STEP:
+        print_line(
+            f"requested {_format_steps(first, last)}; only steps {reply.kept[0]} to {reply.kept[1]} are retained"
+        )
+    print_line("Open it at https://ui.perfetto.dev (or chrome://tracing).")
     return 0
 
 
-def _ask(connection: Connection, job: str, first: int, last: int) -> TraceReply:
+def _request_trace(connection: Connection, job: str, first: int, last: int) -> TraceReply:
     from baftd.wire.messages import TraceReply, TraceRequest
 
-    return ask(connection, TraceRequest(job=job, first=first, last=last), TraceReply)
+    return request_reply(connection, TraceRequest(job=job, first=first, last=last), TraceReply)
 
 
-def _nothing(reply: TraceReply, first: int, last: int) -> BaftError:
+def _no_steps_error(reply: TraceReply, first: int, last: int) -> BaftError:
     """Build the error for a trace without any of the requested steps."""
     if reply.kept == (0, 0):
         return BaftError(
             f"no rank of job {reply.job} on {reply.node} has reported step timings.",
             hint="Attached trainers report timings after every step. Run `baftd status --verbose` to list them.",
         )
-    asked, oldest, newest = _asked(first, last), *reply.kept
+    asked, oldest, newest = _format_steps(first, last), *reply.kept
     if first > newest:
         return BaftError(
             f"job {reply.job}: no rank on {reply.node} has reported {asked} yet; the newest step is {newest}.",
@@ -126,13 +128,13 @@ def _nothing(reply: TraceReply, first: int, last: int) -> BaftError:
     )
 
 
-def _asked(first: int, last: int) -> str:
-    if last == MOST_STEP:
+def _format_steps(first: int, last: int) -> str:
+    if last == MAX_STEP:
         return f"steps from {first} on"
     return f"step {first}" if first == last else f"steps {first} to {last}"
 
 
-def _node(reply: TraceReply) -> NodeTrace:
+def _node_trace(reply: TraceReply) -> NodeTrace:
     from baftd.pipeline.events import unpack_events
     from baftd.telemetry.chrome_trace import NodeTrace, Period
     from baftd.telemetry.spans import Span

@@ -8,8 +8,8 @@ from __future__ import annotations
 import argparse
 
 from baftd.cli.common.management import add_common_arguments, send
-from baftd.cli.common.options import fields_of, print_json, step_number
-from baftd.cli.common.render import complain, say
+from baftd.cli.common.options import print_json, reply_fields, step_number
+from baftd.cli.common.render import print_line, print_stderr
 from baftd.errors import UsageError
 
 
@@ -31,10 +31,10 @@ def run(arguments: argparse.Namespace) -> int:
     request = UnpinRequest(arguments.job, arguments.step, arguments.epoch, arguments.label or "")
     reply = send(arguments, request, UnpinReply)
     if arguments.json:
-        print_json("unpin", fields_of(reply))
+        print_json("unpin", reply_fields(reply))
         return 0
     for pin in reply.pins:
-        say(f"Removed pin {pin.name} from step {pin.step} (epoch {pin.epoch}) of job {reply.job}.")
+        print_line(f"Removed pin {pin.name} from step {pin.step} (epoch {pin.epoch}) of job {reply.job}.")
     if reply.offline_nodes:
-        complain(f"offline nodes with a disk of their own keep the pin: {', '.join(reply.offline_nodes)}.")
+        print_stderr(f"offline nodes with a disk of their own keep the pin: {', '.join(reply.offline_nodes)}.")
     return 0

@@ -9,20 +9,20 @@ from __future__ import annotations
 
 import argparse
 
-from baftd.cli.commands.list_ import warn_of_absent
+from baftd.cli.commands.list_ import warn_unreachable_nodes
 from baftd.cli.common.options import (
     ProgressLine,
     add_json,
     add_settings,
-    ask,
     connect,
-    fields_of,
     job_name,
     print_json,
-    settings_of,
+    reply_fields,
+    request_reply,
+    resolve_settings,
     step_number,
 )
-from baftd.cli.common.render import complain, say
+from baftd.cli.common.render import print_line, print_stderr
 from baftd.errors import Degraded, VerificationFailed
 
 
@@ -39,32 +39,36 @@ def run(arguments: argparse.Namespace) -> int:
     """Run the verification in the daemon and print one line per shard."""
     from baftd.wire.messages import VerifyReply, VerifyRequest
 
-    settings = settings_of(arguments)
+    settings = resolve_settings(arguments)
     progress = ProgressLine(silent=arguments.json)
     request = VerifyRequest(job=arguments.job, step=arguments.step, epoch=arguments.epoch)
     with connect(settings) as connection:
         try:
-            reply = ask(connection, request, VerifyReply, timeout=120, progress=progress)
+            reply = request_reply(connection, request, VerifyReply, timeout=120, progress=progress)
         finally:
             progress.close()
     code = 0 if reply.ok else VerificationFailed.exit_code
     if reply.durable_problem:
         code = code or Degraded.exit_code
     if arguments.json:
-        print_json("verification", fields_of(reply))
+        print_json("verification", reply_fields(reply))
         return code
     for line in reply.lines:
-        say(line)
+        print_line(line)
     if not reply.ok:
-        say("Corruption found: see the lines above. Run `baftd list` to see the remaining checkpoints.")
+        print_line("Corruption found: see the lines above. Run `baftd list` to see the remaining checkpoints.")
     else:
         summary = "All in-memory shards verified." if reply.durable_problem else "All verified."
-        say(summary if reply.lines else "Nothing was verified: this node has no complete shard.")
+        print_line(summary if reply.lines else "Nothing was verified: this node has no complete shard.")
     if reply.none_whole and not reply.durable_problem:
-        say("None of these steps can be restored: shards are missing. `baftd restore --dry-run` says where they were.")
+        print_line(
+            "None of these steps can be restored: shards are missing. `baftd restore --dry-run` says where they were."
+        )
     if reply.elsewhere:
-        say(f"Not verified: shards in {' and in '.join(reply.elsewhere)}. Run `baftd verify` on those nodes.")
-    warn_of_absent(reply.absent)
+        print_line(f"Not verified: shards in {' and in '.join(reply.elsewhere)}. Run `baftd verify` on those nodes.")
+    warn_unreachable_nodes(reply.absent)
     if reply.durable_problem:
-        complain(f"the durable tier could not be read, so its checkpoints were not verified: {reply.durable_problem}")
+        print_stderr(
+            f"the durable tier could not be read, so its checkpoints were not verified: {reply.durable_problem}"
+        )
     return code

@@ -6,14 +6,14 @@ import argparse
 from typing import TYPE_CHECKING, TypeVar
 
 from baftd.cli.common.options import (
-    MOST_STEP,
+    MAX_STEP,
     ProgressLine,
     add_json,
     add_settings,
-    ask,
     connect,
     job_name,
-    settings_of,
+    request_reply,
+    resolve_settings,
 )
 
 if TYPE_CHECKING:
@@ -35,14 +35,14 @@ def add_common_arguments(parser: argparse.ArgumentParser) -> None:
 def send(arguments: argparse.Namespace, request: ManagementRequest, reply_type: type[R]) -> R:
     """Send a request to the daemon and return its reply, showing progress meanwhile."""
     progress = ProgressLine(silent=arguments.json)
-    with connect(settings_of(arguments)) as connection:
+    with connect(resolve_settings(arguments)) as connection:
         try:
-            return ask(connection, request, reply_type, progress=progress)
+            return request_reply(connection, request, reply_type, progress=progress)
         finally:
             progress.close()
 
 
 def _epoch(text: str) -> int:
-    if not text.isdecimal() or not 1 <= int(text) <= MOST_STEP:
+    if not text.isdecimal() or not 1 <= int(text) <= MAX_STEP:
         raise argparse.ArgumentTypeError(f"{text!r} is not a valid epoch: expected a positive integer")
     return int(text)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from baftd.cli.common.render import age, pluralize
+from baftd.cli.common.render import format_age, pluralize
 from baftd.display import format_bytes, join_limited
 
 if TYPE_CHECKING:
@@ -42,7 +42,7 @@ def _format_after_failure(loss: NodeLossStatus, event: str) -> str:
 def _format_cost(loss: NodeLossStatus) -> str:
     steps = pluralize(loss.steps, "step")
     if loss.seconds >= 1:
-        steps += f" ({age(loss.seconds)} of training)"
+        steps += f" ({format_age(loss.seconds)} of training)"
     if loss.tier == "peer":
         return f"{steps}: other nodes {'can rebuild' if loss.parity else 'have replicas of'} step {loss.step}"
     if loss.tier == "durable":
@@ -55,20 +55,20 @@ def _format_cause(loss: NodeLossStatus) -> str:
         return "" if loss.tier == "peer" else '; tensors are not replicated to other nodes (redundancy = "none")'
     if loss.why:
         newer = "newer " if loss.tier == "peer" else ""
-        return f"; no {newer}replicas for {age(loss.waited)}: {loss.why}"
+        return f"; no {newer}replicas for {format_age(loss.waited)}: {loss.why}"
     if loss.late:
-        return f"; replication is still running after {age(loss.waited)}"
+        return f"; replication is still running after {format_age(loss.waited)}"
     return "" if loss.tier == "peer" else "; the first replication is in progress"
 
 
 def copies_line(job: JobStatus) -> str:
     """Format where this node's ranks are replicated and which replicas it holds. Return "" if there are none."""
-    from baftd.checkpoint.recovery.planner import name_ranks
+    from baftd.checkpoint.recovery.planner import format_ranks
 
     parts = []
     if job.copies_on:
         subject = "parity of this node's ranks is" if job.parity else "replicas of this node's ranks are"
         parts.append(f"{subject} on {', '.join(job.copies_on)}")
     if job.copies_kept:
-        parts.append(f"this node holds replicas of {name_ranks(job.copies_kept)} ({format_bytes(job.copies_bytes)})")
+        parts.append(f"this node holds replicas of {format_ranks(job.copies_kept)} ({format_bytes(job.copies_bytes)})")
     return "; ".join(parts)

@@ -8,7 +8,7 @@ import sys
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from baftd.cli.common.render import complain, printable
+from baftd.cli.common.render import print_stderr, printable
 from baftd.errors import BaftError, ProtocolError, UsageError
 from baftd.limits import LARGEST
 
@@ -19,25 +19,25 @@ if TYPE_CHECKING:
 
 __all__ = [
     "JSON_VERSION",
-    "MOST_STEP",
+    "MAX_STEP",
     "ProgressLine",
     "add_json",
     "add_settings",
-    "ask",
     "connect",
+    "duration_argument",
+    "find_only_job",
     "job_name",
-    "only_job",
-    "positive",
     "print_error",
     "print_json",
-    "settings_of",
+    "request_reply",
+    "resolve_settings",
     "step_number",
 ]
 
 JSON_VERSION = 1
 """Version of every `--json` document. Adding a field keeps it; removing one or changing its meaning increments it."""
 
-MOST_STEP = LARGEST
+MAX_STEP = LARGEST
 """The largest step that a protocol message can carry."""
 
 R = TypeVar("R")
@@ -65,7 +65,7 @@ def add_settings(parser: argparse.ArgumentParser, names: Iterable[str]) -> None:
         group.add_argument(setting.flag, dest=f"setting_{name}", metavar=metavar, help=text)
 
 
-def settings_of(arguments: argparse.Namespace) -> Settings:
+def resolve_settings(arguments: argparse.Namespace) -> Settings:
     """Load the settings, with this command's flags taking precedence."""
     from baftd.settings import load_settings
 
@@ -78,12 +78,12 @@ def step_number(text: str) -> int:
     """Parse a step number, which must not be negative."""
     if not text.isdecimal():
         raise argparse.ArgumentTypeError(f"{text!r} is not a valid step: expected a non-negative integer")
-    if len(text.lstrip("0")) > len(str(MOST_STEP)) or int(text) > MOST_STEP:
-        raise argparse.ArgumentTypeError(f"{text!r} is not a valid step: the maximum is {MOST_STEP}")
+    if len(text.lstrip("0")) > len(str(MAX_STEP)) or int(text) > MAX_STEP:
+        raise argparse.ArgumentTypeError(f"{text!r} is not a valid step: the maximum is {MAX_STEP}")
     return int(text)
 
 
-def positive(text: str) -> float:
+def duration_argument(text: str) -> float:
     """Parse a duration with a unit, and return it in seconds."""
     from baftd.settings import parse_duration
 
@@ -114,7 +114,9 @@ def connect(settings: Settings, *, timeout: float = 5.0) -> Connection:
     return Connection(settings.socket, connect_timeout=timeout)
 
 
-def ask(connection: Connection, message: Any, kind: type[R], *, timeout: float = 30.0, progress: Any = None) -> R:
+def request_reply(
+    connection: Connection, message: Any, kind: type[R], *, timeout: float = 30.0, progress: Any = None
+) -> R:
     """Send `message` and return the reply, which must have type `kind`. An error reply is raised as its exception.
 
     If the daemon takes more than a few seconds, print a notice, through `progress` if that is a `ProgressLine`.
@@ -137,11 +139,11 @@ def ask(connection: Connection, message: Any, kind: type[R], *, timeout: float =
     return reply
 
 
-def only_job(connection: Connection) -> str:
+def find_only_job(connection: Connection) -> str:
     """Return the only job on this node. Raise `UsageError` if there are several, and `BaftError` if there is none."""
     from baftd.wire.messages import StatusReply, StatusRequest
 
-    jobs = [job.job for job in ask(connection, StatusRequest(job=None), StatusReply).jobs]
+    jobs = [job.job for job in request_reply(connection, StatusRequest(job=None), StatusReply).jobs]
     if not jobs:
         raise BaftError("no job is running on this node.", hint="Run `baftd list` to see existing checkpoints.")
     if len(jobs) > 1:
@@ -200,7 +202,7 @@ def print_json(kind: str, fields: Mapping[str, Any]) -> None:
     print(json.dumps(document, indent=2, ensure_ascii=not unicode))
 
 
-def fields_of(reply: Any) -> dict[str, Any]:
+def reply_fields(reply: Any) -> dict[str, Any]:
     """Convert a reply to built-in types, without the protocol's envelope fields."""
     import msgspec
 
@@ -210,7 +212,7 @@ def fields_of(reply: Any) -> dict[str, Any]:
 
 def print_error(error: BaftError, *, as_json: bool) -> None:
     """Print the error to stderr. With `as_json`, also print an error document, so that stdout is always valid JSON."""
-    complain(str(error))
+    print_stderr(str(error))
     if as_json:
         field = {"field": error.field} if isinstance(error, ProtocolError) and error.field else {}
         problem = {"code": error.code, "message": error.message, "hint": error.hint, "exit_code": error.exit_code}

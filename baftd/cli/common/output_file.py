@@ -13,7 +13,7 @@ from baftd.errors import UsageError
 
 __all__ = ["check_output", "is_standard_output", "write_output"]
 
-_MOST_LINKS = 40
+_MAX_SYMLINKS = 40
 """The kernel's limit on symlinks in a path."""
 
 
@@ -56,8 +56,8 @@ def write_output(path: str | Path, data: bytes, flag: str) -> None:
         found = os.stat(name)
     except FileNotFoundError:  # other errors, such as a symlink loop, must not lead to creating a file
         found = None
-    if found is not None and (not stat.S_ISREG(found.st_mode) or _of_a_process(name)):
-        _write_through(name, data)
+    if found is not None and (not stat.S_ISREG(found.st_mode) or _is_proc_link(name)):
+        _write_in_place(name, data)
         return
     _replace(os.path.realpath(name), data, found)
 
@@ -70,11 +70,11 @@ def _stat(name: str) -> os.stat_result | None:
         return None
 
 
-def _of_a_process(name: str) -> bool:
+def _is_proc_link(name: str) -> bool:
     """Return True if `name` resolves through `/proc/PID/fd`. It then means an open file, whose path may have been
     reused.
     """
-    for _ in range(_MOST_LINKS):
+    for _ in range(_MAX_SYMLINKS):
         folder = os.path.realpath(os.path.dirname(name) or ".")
         if folder.startswith("/proc/"):
             return True
@@ -84,7 +84,7 @@ def _of_a_process(name: str) -> bool:
     return False
 
 
-def _write_through(name: str, data: bytes) -> None:
+def _write_in_place(name: str, data: bytes) -> None:
     # O_NOCTTY: if this is a terminal, it must not become the controlling terminal.
     descriptor = os.open(name, os.O_WRONLY | os.O_TRUNC | os.O_NOCTTY | os.O_CLOEXEC)
     with open(descriptor, "wb", buffering=0) as stream:

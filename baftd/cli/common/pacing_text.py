@@ -5,7 +5,7 @@ from __future__ import annotations
 from math import floor, log10
 from typing import TYPE_CHECKING
 
-from baftd.cli.common.render import age, pluralize
+from baftd.cli.common.render import format_age, pluralize
 
 if TYPE_CHECKING:
     from baftd.wire.messages import PacingStatus
@@ -60,7 +60,7 @@ def pacing_lines(pacing: PacingStatus) -> list[str]:
     lines.append(_format_overhead(pacing))
     if pacing.young_daly is not None:
         lines.append(
-            f"optimal durable interval: {age(pacing.young_daly)} (Young/Daly formula, "
+            f"optimal durable interval: {format_age(pacing.young_daly)} (Young/Daly formula, "
             f"{pluralize(pacing.failures, 'failure')} observed)"
         )
     return lines

@@ -7,13 +7,13 @@ import sys
 from collections.abc import Sequence
 
 __all__ = [
-    "age",
-    "complain",
+    "format_age",
     "pluralize",
+    "print_line",
+    "print_stderr",
     "print_table",
     "print_wrapped",
     "printable",
-    "say",
 ]
 
 _WIDTH = 100
@@ -26,7 +26,7 @@ def printable(text: str) -> str:
     return "".join(character if character.isprintable() else "�" for character in text)
 
 
-def say(text: str) -> None:
+def print_line(text: str) -> None:
     """Print one line."""
     print(printable(text))
 
@@ -51,12 +51,12 @@ def pluralize(count: int, noun: str) -> str:
     return f"{count} {noun}{'s' * (count != 1)}"
 
 
-def complain(text: str) -> None:
+def print_stderr(text: str) -> None:
     """Print one line to stderr with the "baftd:" prefix."""
     print(f"baftd: {printable(text)}", file=sys.stderr)
 
 
-def age(seconds: float) -> str:
+def format_age(seconds: float) -> str:
     """Format a duration in a suitable unit, such as "3 min" or "2.5 h"."""
     for unit, factor, limit in (("s", 1.0, 120.0), ("min", 60.0, 7200.0), ("h", 3600.0, 172800.0)):
         if seconds < limit:

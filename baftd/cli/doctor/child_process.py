@@ -13,13 +13,13 @@ import signal
 import time
 from collections.abc import Callable
 
-__all__ = ["aside"]
+__all__ = ["run_in_child"]
 
-_REAPED = 0.2
+_REAP_TIMEOUT = 0.2
 """Seconds to wait for a killed child to exit."""
 
 
-def aside(work: Callable[[], str], seconds: float) -> str | None:
+def run_in_child(work: Callable[[], str], timeout: float) -> str | None:
     """Run `work` in a child process and return its result, or None if it fails or exceeds `timeout` seconds."""
     reader, writer = os.pipe()
     child = os.fork()
@@ -33,7 +33,7 @@ def aside(work: Callable[[], str], seconds: float) -> str | None:
         os._exit(0)
     os.close(writer)
     try:
-        output, deadline = b"", time.monotonic() + seconds
+        output, deadline = b"", time.monotonic() + timeout
         while select.select([reader], [], [], max(0.0, deadline - time.monotonic()))[0]:
             chunk = os.read(reader, 1 << 16)
             if not chunk:
@@ -41,7 +41,7 @@ def aside(work: Callable[[], str], seconds: float) -> str | None:
                 return output.decode("utf-8") or None
             output += chunk
         os.kill(child, signal.SIGKILL)
-        reap_deadline = time.monotonic() + _REAPED
+        reap_deadline = time.monotonic() + _REAP_TIMEOUT
         while not os.waitpid(child, os.WNOHANG)[0] and time.monotonic() < reap_deadline:
             time.sleep(0.005)  # a child that stays blocked is orphaned and exits later
         return None

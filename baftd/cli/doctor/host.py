@@ -21,7 +21,7 @@ from importlib import metadata
 from pathlib import Path
 from typing import Literal
 
-from baftd.cli.doctor.child_process import aside
+from baftd.cli.doctor.child_process import run_in_child
 from baftd.cli.doctor.logind import LogoutPolicy
 from baftd.display import format_bytes
 from baftd.errors import BaftError, Degraded, UsageError
@@ -32,9 +32,9 @@ from baftd.syscalls import pidfd_open
 
 __all__ = ["Finding", "check_machine", "check_settings"]
 
-LOOK_WITHIN = 5.0
+FILE_SYSTEM_TIMEOUT = 5.0
 """Seconds to wait for the durable directory's file system to respond."""
-_IN_MEMORY = ("tmpfs", "ramfs", "hugetlbfs")
+_MEMORY_FILE_SYSTEMS = ("tmpfs", "ramfs", "hugetlbfs")
 
 
 @dataclass(frozen=True)
@@ -149,30 +149,30 @@ def check_memory(shm_dir: Path) -> list[Finding]:
     return [check_shm(found), check_available(found), check_swap(found)]
 
 
-def check_shm(found: preflight.Readings) -> Finding:
+def check_shm(readings: preflight.MemoryLimits) -> Finding:
     """Check the tmpfs that holds the slots."""
-    name = f"slots ({found.shm_dir})"
-    text = f"{format_bytes(found.fs_free)} free of {format_bytes(found.fs_total)}"
+    name = f"slots ({readings.shm_dir})"
+    text = f"{format_bytes(readings.fs_free)} free of {format_bytes(readings.fs_total)}"
     resize_advice = (
         "Docker: --shm-size=16g; Kubernetes: an emptyDir with medium Memory; else `mount -o remount,size=...`."
     )
-    if not os.access(found.shm_dir, os.W_OK | os.X_OK):
-        return Finding(name, "fail", f"{text}, but not writable by this user", f"Run `chmod 1777 {found.shm_dir}`.")
-    if found.fs_type not in ("", *_IN_MEMORY):
-        return Finding(name, "warn", f"{text}, but {found.fs_type} is disk-backed", "Set shm_dir to a tmpfs.")
-    if found.fs_total <= preflight.DOCKER_SHM:
+    if not os.access(readings.shm_dir, os.W_OK | os.X_OK):
+        return Finding(name, "fail", f"{text}, but not writable by this user", f"Run `chmod 1777 {readings.shm_dir}`.")
+    if readings.fs_type not in ("", *_MEMORY_FILE_SYSTEMS):
+        return Finding(name, "warn", f"{text}, but {readings.fs_type} is disk-backed", "Set shm_dir to a tmpfs.")
+    if readings.fs_total <= preflight.DOCKER_SHM:
         return Finding(name, "warn", f"{text}: no larger than a container's default", resize_advice)
-    if found.fs_free < found.fs_total // 10:
+    if readings.fs_free < readings.fs_total // 10:
         return Finding(name, "warn", f"{text}: nearly full", "Run `baftd gc --dry-run` to see what can be removed.")
     return Finding(name, "ok", text)
 
 
-def check_available(found: preflight.Readings) -> Finding:
+def check_available(readings: preflight.MemoryLimits) -> Finding:
     """Check the memory available for slots: host memory and the cgroup limit, above which the daemon is killed."""
-    text = f"{format_bytes(found.memory_available)} available of {format_bytes(found.memory_total)}"
-    if not found.cgroups:
+    text = f"{format_bytes(readings.memory_available)} available of {format_bytes(readings.memory_total)}"
+    if not readings.cgroups:
         return Finding("memory", "ok", f"{text}, no cgroup limit")
-    tightest = min(found.cgroups, key=lambda group: group.available)
+    tightest = min(readings.cgroups, key=lambda group: group.available)
     text += f", {format_bytes(tightest.available)} below the limit of cgroup {tightest.path}"
     text += f" ({format_bytes(tightest.limit)})"
     if tightest.available < tightest.limit // 10:
@@ -180,12 +180,12 @@ def check_available(found: preflight.Readings) -> Finding:
     return Finding("memory", "ok", text)
 
 
-def check_swap(found: preflight.Readings) -> Finding:
+def check_swap(readings: preflight.MemoryLimits) -> Finding:
     """Warn if swap is on: tmpfs pages can be swapped out, which makes a snapshot as slow as the disk."""
-    if found.swap_total:
+    if readings.swap_total:
         advice = "Train with swap off (`swapoff -a`) or with memory to spare."
         text = (
-            f"{format_bytes(found.swap_total - found.swap_free)} used of {format_bytes(found.swap_total)}: slots can "
+            f"{format_bytes(readings.swap_total - readings.swap_free)} used of {format_bytes(readings.swap_total)}: slots can "
             "be swapped out"
         )
         return Finding("swap", "warn", text, advice)
@@ -197,7 +197,7 @@ def check_limits() -> Finding:
     files = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     locked = resource.getrlimit(resource.RLIMIT_MEMLOCK)[0]
     written = resource.getrlimit(resource.RLIMIT_FSIZE)[0]
-    text = f"{_limit(files)} files, memlock {_limit(locked, format_bytes)}"
+    text = f"{_format_limit(files)} files, memlock {_format_limit(locked, format_bytes)}"
     if written != resource.RLIM_INFINITY:
         return Finding(
             "limits",
@@ -211,7 +211,7 @@ def check_limits() -> Finding:
     return Finding("limits", "ok", text)
 
 
-def _limit(value: int, show: Callable[[int], str] = str) -> str:
+def _format_limit(value: int, show: Callable[[int], str] = str) -> str:
     return "unlimited" if value == resource.RLIM_INFINITY else show(value)
 
 
@@ -258,10 +258,10 @@ def check_login(run_dir: Path, shm_dir: Path | None = None, policy: LogoutPolicy
 def check_state_dir(directory: Path) -> Finding:
     """Check the directory of the history and manifests, which must survive a reboot."""
     name = f"state directory ({directory})"
-    existing = _nearest(directory)
+    existing = _nearest_existing(directory)
     if not os.access(existing, os.W_OK | os.X_OK):
         return Finding(name, "fail", f"{existing} is not writable", "Set state_dir to a directory that you own.")
-    if preflight.read(existing).fs_type in _IN_MEMORY:
+    if preflight.read(existing).fs_type in _MEMORY_FILE_SYSTEMS:
         return Finding(
             name, "warn", "is on a tmpfs: a reboot loses the history", "Set state_dir to a directory on disk."
         )
@@ -275,25 +275,25 @@ def check_durable_tier(settings: Settings) -> Finding:
     directory = settings.durable_dir
     if directory is None:
         return check_durable(None)
-    found = aside(lambda: json.dumps(asdict(check_durable(directory))), LOOK_WITHIN)
+    found = run_in_child(lambda: json.dumps(asdict(check_durable(directory))), FILE_SYSTEM_TIMEOUT)
     if found is not None:
         return Finding(**json.loads(found))
-    text = f"the file system did not respond within {LOOK_WITHIN:g} s"
+    text = f"the file system did not respond within {FILE_SYSTEM_TIMEOUT:g} s"
     advice = "Check its server or disk (`dmesg`, `mount`). No checkpoint becomes durable until it responds."
     return Finding(f"durable tier ({directory})", "fail", text, advice)
 
 
 def check_store(settings: Settings) -> Finding:
     """Check that the object store supports listing, conditional creation and deletion."""
-    from baftd.storage.objectstore.client import ObjectStoreAt
+    from baftd.storage.objectstore.client import ObjectStoreClient
     from baftd.storage.objectstore.multipart_gc import S3Uploads
 
     name = f"durable tier ({settings.durable_url})"
     probe = f".baftd-doctor-{settings.node}-{os.getpid()}"
     begin = time.monotonic()
     try:
-        store = ObjectStoreAt(settings.durable_url, endpoint=settings.durable_endpoint, clock=time.monotonic)
-        store = store.doing("probing the store")
+        store = ObjectStoreClient(settings.durable_url, endpoint=settings.durable_endpoint, clock=time.monotonic)
+        store = store.for_operation("probing the store")
         store.children("")
         first, second = store.create(probe, b"baftd doctor"), store.create(probe, b"baftd doctor")
         store.remove([probe])
@@ -304,7 +304,7 @@ def check_store(settings: Settings) -> Finding:
         text = "the store does not enforce conditional writes, so two runs of a job could claim the same epoch"
         return Finding(name, "fail", text, "Use a store that supports `If-None-Match: *`.")
     text = f"responds in {1000 * seconds:.0f} ms; list, create and delete are allowed"
-    if settings.durable_url.startswith("s3://") and S3Uploads.of(settings.durable_url, "") is None:
+    if settings.durable_url.startswith("s3://") and S3Uploads.for_url(settings.durable_url, "") is None:
         rule = (
             "With role credentials, add a lifecycle rule (AbortIncompleteMultipartUpload) to clean up interrupted "
             "uploads."
@@ -316,13 +316,13 @@ def check_store(settings: Settings) -> Finding:
 def _store_advice(error: BaftError, url: str) -> str:
     """Return the error's hint if the cause is known. The generic hint would only refer the user back to the doctor."""
     from baftd.storage.objectstore.credentials import find_keys
-    from baftd.storage.objectstore.errors import translate
+    from baftd.storage.objectstore.errors import translate_store_error
 
     cause = error.__cause__
     if cause is None:  # no error from the client library: the request ran into our own timeout
         is_generic = isinstance(error, Degraded) and not (url.startswith("s3://") and find_keys() is None)
     else:
-        is_generic = error.hint == translate(Exception(), "", url).hint
+        is_generic = error.hint == translate_store_error(Exception(), "", url).hint
     if is_generic:
         return "Check that the store is running and reachable from this node (`durable_url`, `durable_endpoint`)."
     return error.hint
@@ -335,7 +335,9 @@ def check_durable(directory: Path | None) -> Finding:
         return Finding("durable tier", "warn", "off", advice)
     name = f"durable tier ({directory})"
     if not directory.is_dir():
-        state: Literal["warn", "fail"] = "warn" if os.access(_nearest(directory), os.W_OK | os.X_OK) else "fail"
+        state: Literal["warn", "fail"] = (
+            "warn" if os.access(_nearest_existing(directory), os.W_OK | os.X_OK) else "fail"
+        )
         return Finding(name, state, "does not exist", f"Run `mkdir -p {directory}`.")
     if not os.access(directory, os.W_OK | os.X_OK):
         return Finding(
@@ -347,11 +349,11 @@ def check_durable(directory: Path | None) -> Finding:
     if not found.fs_free:
         advice = "Free space there, lower durable_keep, or set another durable_dir."
         return Finding(name, "fail", f"{text}: full, no checkpoint can be written", advice)
-    if found.fs_type in _IN_MEMORY:
+    if found.fs_type in _MEMORY_FILE_SYSTEMS:
         return Finding(
             name, "warn", f"{text}: nothing there survives a reboot", "Set durable_dir to a directory on disk."
         )
-    problem = _direct_write(directory)
+    problem = _try_direct_write(directory)
     if problem:
         return Finding(name, "warn", f"{text}; no O_DIRECT ({problem}): writes are buffered, which costs more CPU")
     return Finding(name, "ok", f"{text}; O_DIRECT works")
@@ -381,7 +383,7 @@ def check_keys(settings: Settings) -> Finding | None:
     return Finding(name, "ok", f"{len(set(nodes.values()))} nodes are allowed, including this one")
 
 
-def _direct_write(directory: Path) -> str:
+def _try_direct_write(directory: Path) -> str:
     """Write and remove one block with O_DIRECT. Return the kernel's error text, or "" on success."""
     path = directory / f".baftd-doctor-{os.getpid()}"
     block = mmap.mmap(-1, 4096)  # page-aligned, as O_DIRECT requires
@@ -402,7 +404,7 @@ def _direct_write(directory: Path) -> str:
     return ""
 
 
-def _nearest(directory: Path) -> Path:
+def _nearest_existing(directory: Path) -> Path:
     """Return `directory`, or its nearest ancestor that exists."""
     while not directory.exists() and directory != directory.parent:
         directory = directory.parent

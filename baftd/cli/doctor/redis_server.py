@@ -25,11 +25,11 @@ from baftd.errors import BaftError, Unreachable, UsageError
 from baftd.settings import Settings
 from baftd.settings.addresses import is_loopback
 
-__all__ = ["COMMANDS", "Readings", "check_redis", "judge", "read"]
+__all__ = ["COMMANDS", "Readings", "check_redis", "evaluate_readings", "take_readings"]
 
-OLDEST = (6, 2)
+MIN_VERSION = (6, 2)
 """The oldest Redis version that supports the Lua scripts. Valkey reports itself as Redis 7.2."""
-SLOW = 0.005
+SLOW_ROUND_TRIP = 0.005
 """Round-trip seconds above which ranks are affected. Reporting a snapshot takes one round trip."""
 _PINGS = 9
 _WRITE_ERRORS = ("MISCONF", "NOREPLICAS")
@@ -98,7 +98,7 @@ def check_redis(settings: Settings) -> list[Finding]:
 async def _check(address: Address) -> list[Finding]:
     link = RedisLink(address, clock=time.monotonic)
     try:
-        return judge(address, await read(link))
+        return evaluate_readings(address, await take_readings(link))
     except BaftError as error:
         return [Finding("redis", "fail", error.message, _connection_advice(link, error))]
     finally:
@@ -123,26 +123,26 @@ def _connection_advice(link: RedisLink, error: BaftError) -> str:
     return "Check that the server is running and that no firewall blocks this node. Training continues without it."
 
 
-async def read(link: RedisLink) -> Readings:
+async def take_readings(link: RedisLink) -> Readings:
     """Query the server's state and test each command. Raise `Unreachable` or `BaftError` if the server is unusable."""
     info: dict[str, str] = {}
     for section in ("server", "persistence", "memory", "replication"):
-        info |= info_fields(await link.ask("INFO", section))
+        info |= info_fields(await link.request_async("INFO", section))
     pings = []
     for _ in range(_PINGS):
         begin = time.perf_counter()
-        await _refusal(link, "PING")  # a rejected PING measures the round trip too
+        await _try_command(link, "PING")  # a rejected PING measures the round trip too
         pings.append(time.perf_counter() - begin)
     config: dict[str, str] = {}
     for name in ("appendfsync", "save"):
         with contextlib.suppress(BaftError):
-            reply = await link.ask("CONFIG", "GET", name)
+            reply = await link.request_async("CONFIG", "GET", name)
             config |= {name: reply[1].decode()} if reply else {}
     temporary_key = f"baft:{{doctor-{secrets.token_hex(8)}}}:state"
     refused: dict[str, str] = {}
     for command in COMMANDS:
         try:
-            rejection = await _refusal(link, *(temporary_key if word == "KEY" else word for word in command))
+            rejection = await _try_command(link, *(temporary_key if word == "KEY" else word for word in command))
         except Unreachable as error:  # out of memory or unable to write; other findings give details
             refused[command[0]] = str(error)
             break
@@ -153,10 +153,10 @@ async def read(link: RedisLink) -> Readings:
     return Readings(info, pings, config, refused)
 
 
-async def _refusal(link: RedisLink, *command: str) -> str:
+async def _try_command(link: RedisLink, *command: str) -> str:
     """Run a command. Return the server's error text, or "" on success."""
     try:
-        await link.ask(*command)
+        await link.request_async(*command)
     except Unreachable:
         raise
     except BaftError as error:
@@ -164,40 +164,42 @@ async def _refusal(link: RedisLink, *command: str) -> str:
     return ""
 
 
-def judge(address: Address, found: Readings) -> list[Finding]:
+def evaluate_readings(address: Address, readings: Readings) -> list[Finding]:
     """Turn the readings into one finding per topic."""
     return [
-        _server(address, found),
-        _persistence(found),
-        _memory(found.info),
-        _rights(address, found.refused),
-        _encryption(address),
-        _replicas(found.info),
+        _check_server(address, readings),
+        _check_persistence(readings),
+        _check_memory(readings.info),
+        _check_permissions(address, readings.refused),
+        _check_encryption(address),
+        _check_replicas(readings.info),
     ]
 
 
-def _server(address: Address, found: Readings) -> Finding:
-    name = "Valkey" if found.info.get("server_name") == "valkey" else "Redis"
-    version = found.info.get("valkey_version") or found.info.get("redis_version", "?")
-    seconds = statistics.median(found.pings)
+def _check_server(address: Address, readings: Readings) -> Finding:
+    name = "Valkey" if readings.info.get("server_name") == "valkey" else "Redis"
+    version = readings.info.get("valkey_version") or readings.info.get("redis_version", "?")
+    seconds = statistics.median(readings.pings)
     text = f"{name} {version} at {address}, responds in {1000 * seconds:.1f} ms"
-    numbers = tuple(int(part) for part in re.findall(r"\d+", found.info.get("redis_version", ""))[:2])
-    if numbers < OLDEST:
-        return Finding("redis", "fail", text, f"Redis {OLDEST[0]}.{OLDEST[1]} or newer, or Valkey, is required.")
-    if seconds > SLOW:
+    numbers = tuple(int(part) for part in re.findall(r"\d+", readings.info.get("redis_version", ""))[:2])
+    if numbers < MIN_VERSION:
+        return Finding(
+            "redis", "fail", text, f"Redis {MIN_VERSION[0]}.{MIN_VERSION[1]} or newer, or Valkey, is required."
+        )
+    if seconds > SLOW_ROUND_TRIP:
         return Finding("redis", "warn", f"{text}: slow", "Run it on the nodes' network, on a lightly loaded host.")
     return Finding("redis", "ok", text)
 
 
-def _persistence(found: Readings) -> Finding:
+def _check_persistence(readings: Readings) -> Finding:
     name = "redis persistence"
-    if found.info.get("aof_enabled") != "1":
-        scope = "since its last snapshot " if found.config.get("save") else ""
+    if readings.info.get("aof_enabled") != "1":
+        scope = "since its last snapshot " if readings.config.get("save") else ""
         text = f"off: coordinator state {scope}is lost when Redis restarts, until the daemons report it again"
         return Finding(name, "warn", text, "Set `appendonly yes` in redis.conf, or run `CONFIG SET appendonly yes`.")
-    if found.info.get("aof_last_write_status", "ok") != "ok":
+    if readings.info.get("aof_last_write_status", "ok") != "ok":
         return Finding(name, "fail", "its append-only file cannot be written", "Check its disk space and its log.")
-    fsync_policy = found.config.get("appendfsync")
+    fsync_policy = readings.config.get("appendfsync")
     loss_by_policy = {
         "always": "nothing is lost",
         "everysec": "a host failure loses at most 1 to 2 s of writes",
@@ -211,7 +213,7 @@ def _persistence(found: Readings) -> Finding:
     )
 
 
-def _memory(info: Mapping[str, str]) -> Finding:
+def _check_memory(info: Mapping[str, str]) -> Finding:
     name = "redis memory"
     used, limit = int(info.get("used_memory", 0)), int(info.get("maxmemory", 0))
     policy = info.get("maxmemory_policy", "noeviction")
@@ -228,7 +230,7 @@ def _memory(info: Mapping[str, str]) -> Finding:
     return Finding(name, "ok", text)
 
 
-def _rights(address: Address, refused: Mapping[str, str]) -> Finding:
+def _check_permissions(address: Address, refused: Mapping[str, str]) -> Finding:
     user = urlsplit(address.url).username or "default"
     if not refused:
         return Finding("redis rights", "ok", f"user {user} has all required permissions")
@@ -242,7 +244,7 @@ def _rights(address: Address, refused: Mapping[str, str]) -> Finding:
     return Finding("redis rights", "fail", f"user {user} may not use {names} ({why})", advice)
 
 
-def _encryption(address: Address) -> Finding:
+def _check_encryption(address: Address) -> Finding:
     parts = urlsplit(address.url)
     if parts.scheme == "rediss":
         return Finding("redis encryption", "ok", "TLS")
@@ -254,7 +256,7 @@ def _encryption(address: Address) -> Finding:
     )
 
 
-def _replicas(info: Mapping[str, str]) -> Finding:
+def _check_replicas(info: Mapping[str, str]) -> Finding:
     name = "redis replicas"
     replicas = [value for key, value in info.items() if re.fullmatch(r"slave\d+", key)]
     behind = [value for value in replicas if "state=online" not in value]

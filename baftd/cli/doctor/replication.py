@@ -4,44 +4,46 @@ from __future__ import annotations
 
 from typing import Literal
 
-from baftd.checkpoint.redundancy.replica_buffers import PLACES
+from baftd.checkpoint.redundancy.replica_buffers import NUM_BUFFERS
 from baftd.cli.common.node_loss_text import node_loss_line
 from baftd.cli.doctor.host import Finding
 from baftd.display import format_bytes
 from baftd.wire.messages import JobStatus, StatusReply
 
-__all__ = ["check_copies"]
+__all__ = ["check_replication"]
 
-_NAME = "copies on other nodes"
+_FINDING_NAME = "copies on other nodes"
 
 
-def check_copies(status: StatusReply, *, wanted: bool) -> list[Finding]:
+def check_replication(status: StatusReply, *, enabled: bool) -> list[Finding]:
     """Check replication, given the reply to a status request with `look=True`.
 
     Return no findings for a single-node daemon. `enabled` is whether the settings ask for replicas.
     """
     if not status.nodes:
         return []
-    if not wanted:
+    if not enabled:
         advice = (
             "Set redundancy to auto, unless other nodes hold the same tensors or it is acceptable for a node "
             "failure to lose every step since the newest durable one."
         )
-        return [Finding(_NAME, "warn", 'tensors are not replicated: redundancy = "none"', advice)]
+        return [Finding(_FINDING_NAME, "warn", 'tensors are not replicated: redundancy = "none"', advice)]
     alive = [node for node in status.nodes if node.alive]
     others = [node for node in alive if node.name != status.node]
     if not others:
         advice = "Run `baftd start` on other nodes, with the same `redis` setting."
-        return [Finding(_NAME, "warn", "no other node is available", advice)]
+        return [Finding(_FINDING_NAME, "warn", "no other node is available", advice)]
     advice = (
         "Check that its daemon is running (`baftd status` on that node). If it is, open TCP ports 7411 and 7412 "
         "between all nodes; see `listen` and `bulk_listen`."
     )
-    findings = [Finding(_NAME, "fail", f"{node.name}: {node.problem}", advice) for node in others if node.problem]
+    findings = [
+        Finding(_FINDING_NAME, "fail", f"{node.name}: {node.problem}", advice) for node in others if node.problem
+    ]
     domains = {node.domain for node in alive}
     if len(domains) == 1 and domains != {""}:
         text = f"all nodes are in failure domain {domains.pop()}: if it fails, the replicas are lost too"
-        findings.append(Finding(_NAME, "warn", text, "Add nodes in another domain, or use a durable tier."))
+        findings.append(Finding(_FINDING_NAME, "warn", text, "Add nodes in another domain, or use a durable tier."))
     unreachable = [node.name for node in status.nodes if not node.alive]
     free_bytes = {node.name: node.free for node in others if node.free is not None}
     for job in status.jobs:
@@ -53,33 +55,37 @@ def check_copies(status: StatusReply, *, wanted: bool) -> list[Finding]:
                     f"Run `baftd start` on {', '.join(unreachable[:4])}: the job continues if its ranks are still "
                     "alive. Otherwise, restart the job."
                 )
-            findings.append(Finding(_NAME, "warn", text, next_step))
+            findings.append(Finding(_FINDING_NAME, "warn", text, next_step))
         elif job.node_loss is not None and (job.node_loss.late or job.node_loss.why):
             state: Literal["warn", "fail"] = "fail" if job.node_loss.late else "warn"
             text = f"job {job.job}: {node_loss_line(job.node_loss)}"
             next_step = f"Fix the cause, and follow it with `baftd status --job {job.job} --watch`."
-            findings.append(Finding(_NAME, state, text, next_step))
+            findings.append(Finding(_FINDING_NAME, state, text, next_step))
         elif (
             job.node_loss is not None
             and not job.copies_on
             and free_bytes
-            and max(free_bytes.values()) < (need := _need(job))
+            and max(free_bytes.values()) < (need := _replica_bytes(job))
         ):
             freest = max(free_bytes, key=lambda node: free_bytes[node])
             text = (
                 f"job {job.job} may need {format_bytes(need)} on another node, but the most free memory is "
                 f"{format_bytes(free_bytes[freest])}, on {freest}"
             )
-            findings.append(Finding(_NAME, "warn", text, "Free memory on that node; `baftd plan` shows how much."))
+            findings.append(
+                Finding(_FINDING_NAME, "warn", text, "Free memory on that node; `baftd plan` shows how much.")
+            )
     if not findings:
         free_note = f", {format_bytes(min(free_bytes.values()))} or more free on each" if free_bytes else ""
         findings.append(
-            Finding(_NAME, "ok", f"can be stored on {len(others)} other node{'s' * (len(others) > 1)}{free_note}")
+            Finding(
+                _FINDING_NAME, "ok", f"can be stored on {len(others)} other node{'s' * (len(others) > 1)}{free_note}"
+            )
         )
     return findings
 
 
-def _need(job: JobStatus) -> int:
+def _replica_bytes(job: JobStatus) -> int:
     """Return the bytes needed to replicate all of this node's shards on a node that shares no tensors with it."""
     slots = max((len(client.slots) for client in job.clients), default=0)
-    return PLACES * job.slot_bytes // max(1, slots)
+    return NUM_BUFFERS * job.slot_bytes // max(1, slots)

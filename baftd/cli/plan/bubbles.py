@@ -11,7 +11,7 @@ from baftd.capacity.bubbles import (
     DEFAULT_SCHEDULES,
     LOOPED_SCHEDULES,
     NO_PIPELINE,
-    Bubbles,
+    BubbleEstimate,
     ScheduleBubbles,
     StageBubbles,
     estimate_bubbles,
@@ -19,8 +19,8 @@ from baftd.capacity.bubbles import (
     pipeline_rank_loads,
 )
 from baftd.capacity.sources import JobPacing
-from baftd.cli.common.render import print_table, say
-from baftd.cli.plan.sources import count
+from baftd.cli.common.render import print_line, print_table
+from baftd.cli.plan.sources import count_argument
 from baftd.display import format_bytes
 from baftd.errors import UsageError
 
@@ -47,7 +47,7 @@ def add_bubble_arguments(parser: argparse.ArgumentParser) -> None:
     group = parser.add_argument_group(
         "bubbles and snapshot interval", "Requires --forward-ms or --step-ms, and --micro for a pipeline."
     )
-    group.add_argument("--micro", type=count, metavar="M", help="micro-batches per step")
+    group.add_argument("--micro", type=count_argument, metavar="M", help="micro-batches per step")
     group.add_argument(
         "--forward-ms", type=_milliseconds, metavar="MS",
         help="forward time of one micro-batch on a rank: one value, or one per pipeline rank, such as 30,28x14,35",
@@ -57,7 +57,9 @@ def add_bubble_arguments(parser: argparse.ArgumentParser) -> None:
         "--step-ms", type=_milliseconds, metavar="MS",
         help="step time under the first schedule, instead of --forward-ms; assumes equally fast ranks",
     )  # fmt: skip
-    group.add_argument("--chunks", type=count, metavar="V", help="interleaved stages per rank [from the layout, or 2]")
+    group.add_argument(
+        "--chunks", type=count_argument, metavar="V", help="interleaved stages per rank [from the layout, or 2]"
+    )
     group.add_argument(
         "--schedules", nargs="+", metavar="NAME",
         help="schedules to compare, separated by commas or spaces; PyTorch class names are accepted "
@@ -70,8 +72,8 @@ def add_bubble_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 _NUMBER = re.compile(r"\s*([+-]?[0-9]+(?:\.[0-9]+)?(?:[eE][+-]?[0-9]+)?)(?:\s*ms)?(?:x([0-9]{1,9}))?\s*")
-_LEAST_MS, _MOST_MS = 1e-6, 1e9
-_MOST_TIMES = 9999
+_MIN_MS, _MAX_MS = 1e-6, 1e9
+_MAX_REPEAT = 9999
 
 
 def _milliseconds(text: str) -> tuple[float, ...]:
@@ -81,17 +83,17 @@ def _milliseconds(text: str) -> tuple[float, ...]:
         match = _NUMBER.fullmatch(part)
         if match is None:
             raise argparse.ArgumentTypeError(f"{part!r} is not a number of milliseconds, such as 30 or 30x4")
-        if not _LEAST_MS <= float(match[1]) <= _MOST_MS:
-            raise argparse.ArgumentTypeError(
-                f"{part!r} is not between {_LEAST_MS:.6f} and {_MOST_MS:,.0f} milliseconds"
-            )
-        if not 1 <= int(match[2] or 1) <= _MOST_TIMES:
-            raise argparse.ArgumentTypeError(f"{part!r}: the repeat count must be between 1 and {_MOST_TIMES}")
+        if not _MIN_MS <= float(match[1]) <= _MAX_MS:
+            raise argparse.ArgumentTypeError(f"{part!r} is not between {_MIN_MS:.6f} and {_MAX_MS:,.0f} milliseconds")
+        if not 1 <= int(match[2] or 1) <= _MAX_REPEAT:
+            raise argparse.ArgumentTypeError(f"{part!r}: the repeat count must be between 1 and {_MAX_REPEAT}")
         found += [float(match[1])] * int(match[2] or 1)
     return tuple(found)
 
 
-def read_bubbles(arguments: argparse.Namespace, layout: Layout, saved: Assignment, pacing: JobPacing) -> Bubbles | None:
+def read_bubbles(
+    arguments: argparse.Namespace, layout: Layout, saved: Assignment, pacing: JobPacing
+) -> BubbleEstimate | None:
     """Validate the timing flags and estimate the bubbles. Return None if no timing flag was given.
 
     Raises:
@@ -103,7 +105,7 @@ def read_bubbles(arguments: argparse.Namespace, layout: Layout, saved: Assignmen
     for name in ("micro", "chunks", "copy_rate"):
         if getattr(arguments, name) == 0:
             raise UsageError(f"--{name.replace('_', '-')} must be greater than 0.")
-    loads = pipeline_rank_loads(layout, saved, pacing.held)
+    loads = pipeline_rank_loads(layout, saved, pacing.stall_seconds)
     missing = [] if arguments.micro is not None or len(loads) == 1 else ["--micro"]
     if arguments.forward_ms is None and arguments.step_ms is None:
         missing.append("--forward-ms or --step-ms")
@@ -123,12 +125,12 @@ def read_bubbles(arguments: argparse.Namespace, layout: Layout, saved: Assignmen
         backward_ms=arguments.backward_ms,
         step_ms=None if arguments.step_ms is None else arguments.step_ms[0],
         chunks=arguments.chunks,
-        schedules=DEFAULT_SCHEDULES if arguments.schedules is None else _names(arguments.schedules),
+        schedules=DEFAULT_SCHEDULES if arguments.schedules is None else _schedule_names(arguments.schedules),
         copy_rate=arguments.copy_rate,
     )
 
 
-def _names(given: Sequence[str]) -> tuple[str, ...]:
+def _schedule_names(given: Sequence[str]) -> tuple[str, ...]:
     """Return the distinct schedule names. Raise `UsageError` if there are none."""
     names = tuple(dict.fromkeys(name for name in re.split(r"[,\s]+", " ".join(given)) if name))
     if not names:
@@ -139,19 +141,19 @@ def _names(given: Sequence[str]) -> tuple[str, ...]:
 # ---------------------------------------------------------------- text output
 
 
-def print_bubbles(bubbles: Bubbles) -> None:
+def print_bubbles(bubbles: BubbleEstimate) -> None:
     """Print a table of schedules, then a table of stages."""
     assumed = "" if bubbles.rate_given else " (assumed; set --copy-rate)"
     copying = f"copy rate {bubbles.rate / 1e9:.3g} GB/s{assumed}"
     if bubbles.schedules[0].name == NO_PIPELINE:
         _print_one_stage(bubbles, bubbles.schedules[0], copying)
         return
-    forward, backward = _span(bubbles.forward), _span(bubbles.backward)
-    say(
+    forward, backward = _format_range(bubbles.forward), _format_range(bubbles.backward)
+    print_line(
         f"bubbles: {format_count(bubbles.micro, 'micro-batch')}, forward {forward}, backward {backward} per rank; "
-        f"{copying}, using {bubbles.spend:.0%} of each bubble"
+        f"{copying}, using {bubbles.usable_share:.0%} of each bubble"
     )
-    _say_pacing(bubbles)
+    _print_pacing(bubbles)
     rows = []
     for one in bubbles.schedules:
         name = f"{one.name}, {format_count(one.chunks, 'stage')} per rank" if one.name in LOOPED_SCHEDULES else one.name
@@ -160,9 +162,13 @@ def print_bubbles(bubbles: Bubbles) -> None:
             continue
         idle = [stage.idle for stage in one.stages]
         steps = "every step" if one.interval == 1 else f"every {one.interval} steps"
-        over = "" if one.fits else "  (over budget, see below)"
-        cost = [one.rung, steps, f"{one.overhead:.2%}{over}"] if _ever(bubbles, one) else ["-", "never", f"-{over}"]
-        rows.append([name, _seconds(one.step), _span(idle), f"{one.share:.1%}", *cost])
+        over = "" if one.within_budget else "  (over budget, see below)"
+        cost = (
+            [one.strategy, steps, f"{one.overhead:.2%}{over}"]
+            if _takes_snapshots(bubbles, one)
+            else ["-", "never", f"-{over}"]
+        )
+        rows.append([name, _format_seconds(one.step), _format_range(idle), f"{one.idle_fraction:.1%}", *cost])
     columns = ["schedule", "step", "bubble per rank", "of step", "strategy", "snapshot", "overhead"]
     print_table(columns, rows, right=["step", "bubble per rank", "of step"])
     print()
@@ -170,97 +176,103 @@ def print_bubbles(bubbles: Bubbles) -> None:
     groups: dict[tuple[object, ...], list[tuple[StageBubbles, ...]]] = {}
     number = 0
     for row in zip(*(one.stages for one in shown), strict=True):
-        key = (format_bytes(row[0].bytes), *((_seconds(one.idle), one.rung) for one in row))
+        key = (format_bytes(row[0].bytes), *((_format_seconds(one.idle), one.rung) for one in row))
         number += key != (next(reversed(groups))[1:] if groups else None)
         groups.setdefault((number, *key), []).append(row)
     columns, rows = ["stages", "to copy"], []
     for one in shown:
         columns += [one.name, "fits", "strategy"]
     for group in groups.values():
-        names = [_stages(row[0].stages) for row in group]
+        names = [_format_stages(row[0].stages) for row in group]
         cells = [names[0] if len(names) == 1 else f"{names[0]} to {names[-1]}", format_bytes(group[0][0].bytes)]
         for index, stage in enumerate(group[0]):  # merged ranks may differ in what fits; show the minimum
-            cells += [_seconds(stage.idle), format_bytes(min(row[index].fits for row in group)), stage.rung]
+            cells += [
+                _format_seconds(stage.idle),
+                format_bytes(min(row[index].window_bytes for row in group)),
+                stage.strategy,
+            ]
         rows.append(cells)
     print_table(columns, rows, right=columns[1:])
     for one in shown:
-        if not one.fits:
-            _say_over(bubbles, one)
-        elif one.interval > 1 or one.rung != "windows":
+        if not one.within_budget:
+            _print_over_budget(bubbles, one)
+        elif one.interval > 1 or one.strategy != "windows":
             slowest = one.stages[one.slowest]
-            say(
-                f"{one.name}: stage {_stages(slowest.stages)} is the bottleneck: its bubbles fit "
-                f"{format_bytes(slowest.fits)} of {format_bytes(slowest.bytes)}, and a snapshot is expected to add "
-                f"{_seconds(slowest.cost)} to a step (budget {bubbles.budget:.2%})"
+            print_line(
+                f"{one.name}: stage {_format_stages(slowest.stages)} is the bottleneck: its bubbles fit "
+                f"{format_bytes(slowest.window_bytes)} of {format_bytes(slowest.bytes)}, and a snapshot is expected to add "
+                f"{_format_seconds(slowest.cost)} to a step (budget {bubbles.budget:.2%})"
             )
-    say(
-        f"assumed cost of one second of copying: {bubbles.inside:.3g} s in bubbles, {bubbles.outside:.3g} s during "
+    print_line(
+        f"assumed cost of one second of copying: {bubbles.inside_cost:.3g} s in bubbles, {bubbles.outside_cost:.3g} s during "
         "computation; the daemon measures both, and the usable share of a bubble, at run time"
     )
 
 
-def _ever(bubbles: Bubbles, one: ScheduleBubbles) -> bool:
+def _takes_snapshots(bubbles: BubbleEstimate, one: ScheduleBubbles) -> bool:
     """Return True if snapshots are taken at all. With a fixed interval they are, whatever they cost."""
-    return one.fits or bubbles.interval is not None
+    return one.within_budget or bubbles.interval is not None
 
 
-def _say_pacing(bubbles: Bubbles) -> None:
+def _print_pacing(bubbles: BubbleEstimate) -> None:
     """Print the inputs that are configured or measured rather than assumed."""
     if bubbles.interval is not None:
-        say(f"interval: {bubbles.interval}, fixed (use --interval auto for the shortest one within the budget)")
-    if bubbles.held:
-        say(f"stall: each snapshot also stalls training for {_seconds(bubbles.held)}, as measured in this job")
+        print_line(f"interval: {bubbles.interval}, fixed (use --interval auto for the shortest one within the budget)")
+    if bubbles.stall_seconds:
+        print_line(
+            f"stall: each snapshot also stalls training for {_format_seconds(bubbles.stall_seconds)}, as measured in this job"
+        )
 
 
-def _say_over(bubbles: Bubbles, one: ScheduleBubbles) -> None:
+def _print_over_budget(bubbles: BubbleEstimate, one: ScheduleBubbles) -> None:
     """Explain why a schedule's snapshots exceed the overhead budget."""
     slowest = one.stages[one.slowest]
-    stage = "a rank" if one.name == NO_PIPELINE else f"stage {_stages(slowest.stages)}"
-    cost = f"a snapshot of {stage} ({format_bytes(slowest.bytes)}) is expected to cost {_seconds(slowest.cost)}"
+    stage = "a rank" if one.name == NO_PIPELINE else f"stage {_format_stages(slowest.stages)}"
+    cost = f"a snapshot of {stage} ({format_bytes(slowest.bytes)}) is expected to cost {_format_seconds(slowest.cost)}"
     times = f"once in {one.interval:,} steps" if one.interval > 1 else "at every step"
     share = f"the overhead is {one.overhead:.2%} (budget {bubbles.budget:.2%})"
     if bubbles.interval is None:
-        say(f"{one.name}: no interval is long enough: {cost}; even {times} {share}")
+        print_line(f"{one.name}: no interval is long enough: {cost}; even {times} {share}")
     else:
-        say(f"{one.name}: over budget at the fixed interval: {cost}; {times} {share}")
+        print_line(f"{one.name}: over budget at the fixed interval: {cost}; {times} {share}")
 
 
-def _print_one_stage(bubbles: Bubbles, one: ScheduleBubbles, copying: str) -> None:
+def _print_one_stage(bubbles: BubbleEstimate, one: ScheduleBubbles, copying: str) -> None:
     """Print the estimate for a job without a pipeline, whose step has no predictable bubbles."""
     (stage,) = one.stages
-    say(f"bubbles: none, because there is only one stage; {copying}")
-    _say_pacing(bubbles)
+    print_line(f"bubbles: none, because there is only one stage; {copying}")
+    _print_pacing(bubbles)
     often = "every step" if one.interval == 1 else f"every {one.interval:,} steps"
-    cost = [often, f"{one.overhead:.2%}"] if _ever(bubbles, one) else ["never", "-"]
-    row = [_seconds(one.step), format_bytes(stage.bytes), stage.rung, _seconds(stage.cost), *cost]
+    cost = [often, f"{one.overhead:.2%}"] if _takes_snapshots(bubbles, one) else ["never", "-"]
+    row = [_format_seconds(one.step), format_bytes(stage.bytes), stage.strategy, _format_seconds(stage.cost), *cost]
     columns = ["step", "to copy", "strategy", "snapshot cost", "snapshot", "overhead"]
     print_table(columns, [row], right=["step", "to copy", "snapshot cost"])
     print()
-    if not one.fits:
-        _say_over(bubbles, one)
-    say(
-        f"assumed cost of one second of copying: {bubbles.outside:.3g} s during computation; at run time, the daemon "
+    if not one.within_budget:
+        _print_over_budget(bubbles, one)
+    print_line(
+        f"assumed cost of one second of copying: {bubbles.outside_cost:.3g} s during computation; at run time, the daemon "
         "measures it and finds waits (for collectives or data) in which to copy part of the snapshot"
     )
 
 
-def _stages(stages: Sequence[int]) -> str:
+def _format_stages(stages: Sequence[int]) -> str:
     return "+".join(map(str, stages)) or "-"
 
 
-def _seconds(seconds: float) -> str:
+def _format_seconds(seconds: float) -> str:
     return f"{seconds:.2f} s" if seconds >= 10 else f"{seconds * 1e3:.1f} ms" if seconds < 1 else f"{seconds:.3f} s"
 
 
-def _span(values: Sequence[float]) -> str:
-    least, most = _seconds(min(values)), _seconds(max(values))
+def _format_range(values: Sequence[float]) -> str:
+    least, most = _format_seconds(min(values)), _format_seconds(max(values))
     return least if least == most else f"{least} to {most}"
 
 
 # ---------------------------------------------------------------- JSON output
 
 
-def bubbles_document(bubbles: Bubbles) -> dict[str, Any]:
+def bubbles_document(bubbles: BubbleEstimate) -> dict[str, Any]:
     """Return the estimate as JSON values: times in seconds, sizes in bytes, rates in bytes/s, and fractions in [0,
     1].
     """
@@ -270,11 +282,11 @@ def bubbles_document(bubbles: Bubbles) -> dict[str, Any]:
         "backward_seconds": list(bubbles.backward),
         "copy_rate": bubbles.rate,
         "copy_rate_given": bubbles.rate_given,
-        "spend": bubbles.spend,
+        "spend": bubbles.usable_share,
         "overhead_budget": bubbles.budget,
-        "costs": {"inside": bubbles.inside, "outside": bubbles.outside},
+        "costs": {"inside": bubbles.inside_cost, "outside": bubbles.outside_cost},
         "interval": None if bubbles.interval is None else _interval_document(bubbles.interval),
-        "held_seconds": bubbles.held,
+        "held_seconds": bubbles.stall_seconds,
         "schedules": [_schedule_document(one) for one in bubbles.schedules],
     }
 
@@ -290,20 +302,20 @@ def _schedule_document(one: ScheduleBubbles) -> dict[str, Any]:
         "name": one.name,
         "chunks": one.chunks,
         "step_seconds": one.step,
-        "bubble_share": one.share,
+        "bubble_share": one.idle_fraction,
         "interval": one.interval,
-        "rung": one.rung,
+        "rung": one.strategy,
         "overhead": one.overhead,
-        "within_budget": one.fits,
+        "within_budget": one.within_budget,
         "slowest": list(one.stages[one.slowest].stages),
         "stages": [
             {
                 "stages": list(stage.stages),
                 "bytes": stage.bytes,
                 "bubble_seconds": stage.idle,
-                "kinds": stage.kinds,
-                "fits": stage.fits,
-                "rung": stage.rung,
+                "kinds": stage.idle_by_kind,
+                "fits": stage.window_bytes,
+                "rung": stage.strategy,
                 "cost_seconds": stage.cost,
             }
             for stage in one.stages

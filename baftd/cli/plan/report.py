@@ -6,9 +6,9 @@ from dataclasses import asdict
 from math import ceil, comb, isinf
 from typing import TYPE_CHECKING, Any
 
-from baftd.capacity.plan import Plan, broken_domains, join_words, steps_per_snapshot
+from baftd.capacity.plan import CapacityPlan, broken_domains, join_words, steps_per_snapshot
 from baftd.capacity.rows import share_rows, stages_of
-from baftd.cli.common.render import print_table, say
+from baftd.cli.common.render import print_line, print_table
 from baftd.cli.plan.rows import (
     merged_saver_rows,
     merged_stage_rows,
@@ -17,15 +17,15 @@ from baftd.display import format_bytes
 from baftd.errors import NoRoom
 
 if TYPE_CHECKING:
-    from baftd.checkpoint.redundancy.modes import Offer
+    from baftd.checkpoint.redundancy.modes import ModeEstimate
 
-__all__ = ["document", "print_plan"]
+__all__ = ["plan_document", "print_plan"]
 
-_SETS_IN_JSON = 1000
-_SETS_SHOWN = 3
-_FROM = {"parity": "from the parity of its group"}
-_COPIES = "from replicas on other nodes"
-_MEANS = {
+_MAX_SETS_IN_JSON = 1000
+_MAX_SETS_IN_TEXT = 3
+_RECOVERY_SOURCE = {"parity": "from the parity of its group"}
+_DEFAULT_RECOVERY_SOURCE = "from replicas on other nodes"
+_MODE_DESCRIPTIONS = {
     "auto": "other nodes store replicas of each node's shards, except for the tensors that they hold themselves",
     "replicas": "nodes that hold the same tensors store replicas of the rest",
     "peer": "other nodes store full replicas of each node's shards",
@@ -37,13 +37,13 @@ _MEANS = {
 # ---------------------------------------------------------------- text output
 
 
-def print_plan(plan: Plan, ranks: range, rank: int | None, *, bubbles: bool = False) -> None:
+def print_plan(plan: CapacityPlan, ranks: range, rank: int | None, *, bubbles: bool = False) -> None:
     """Print the tables of stages, savers and modes, and a summary. `bubbles` is True if bubble estimates follow."""
     layout = plan.source.layout
     nodes = len(set(plan.nodes))
-    say(f"{plan.source.words}, on {nodes} node{'s' * (nodes != 1)}{plan.nodes_are}")
+    print_line(f"{plan.source.description}, on {nodes} node{'s' * (nodes != 1)}{plan.nodes_note}")
     times = layout.held_bytes / layout.unique_bytes if layout.unique_bytes else 1.0
-    say(
+    print_line(
         f"{len(layout.tensors)} tensors, {format_bytes(layout.unique_bytes)} unique; "
         f"{format_bytes(layout.held_bytes)} on all ranks together ({times:.2f}x)"
     )
@@ -58,21 +58,21 @@ def print_plan(plan: Plan, ranks: range, rank: int | None, *, bubbles: bool = Fa
     print()
     _print_modes(plan)
     print()
-    say(f"redundancy: {said_choice(plan)}")
-    for line in (_said_windows(plan, bubbles), _said_network(plan), _said_memory(plan), _said_commit(plan)):
-        say(line)
-    say("node failures:")
+    print_line(f"redundancy: {_format_choice(plan)}")
+    for line in (_format_windows(plan, bubbles), _format_network(plan), _format_memory(plan), _format_commit(plan)):
+        print_line(line)
+    print_line("node failures:")
     for sentence in survival_sentences(plan):
-        say(f"  {sentence}")
+        print_line(f"  {sentence}")
     for note in plan.notes:
-        say(f"note: {note}")
+        print_line(f"note: {note}")
     if len(ranks):
         print()
         _print_ranks(plan, ranks)
     if rank is not None:
         print()
         shares = share_rows(layout, plan.offer.assignment, rank)
-        say(f"rank {rank} saves {format_bytes(plan.offer.assignment.bytes_of(rank))} in {len(shares)} ranges")
+        print_line(f"rank {rank} saves {format_bytes(plan.offer.assignment.bytes_of(rank))} in {len(shares)} ranges")
         print_table(
             ["tensor", "range", "size"],
             [[name, where, format_bytes(nbytes)] for name, where, nbytes in shares],
@@ -80,20 +80,20 @@ def print_plan(plan: Plan, ranks: range, rank: int | None, *, bubbles: bool = Fa
         )
 
 
-def _print_modes(plan: Plan) -> None:
+def _print_modes(plan: CapacityPlan) -> None:
     rows = []
-    for offer in plan.choice.offers:
-        copies = offer.assignment.bytes_of(offer.assignment.fullest)
+    for offer in plan.choice.estimates:
+        copies = offer.assignment.bytes_of(offer.assignment.most_loaded_rank)
         rows.append(
             [
                 f"{offer.mode}{' *' if offer.mode == plan.choice.mode else ''}",
                 format_bytes(copies),
-                _percent(offer.window_fill) if plan.window_bytes is not None else "-",
+                _format_fill(offer.window_fill) if plan.window_bytes is not None else "-",
                 format_bytes(offer.network_bytes),
-                _percent(offer.network_fill) if plan.network_bytes is not None else "-",
+                _format_fill(offer.network_fill) if plan.network_bytes is not None else "-",
                 format_bytes(offer.node_memory),
-                "yes" if offer.survives else "no",
-                _said_problem(plan, offer),
+                "yes" if offer.survives_one_failure else "no",
+                _format_problem(plan, offer),
             ]
         )
     columns = [
@@ -108,14 +108,14 @@ def _print_modes(plan: Plan) -> None:
     print_table([*columns, "problem"], rows, right=columns[1:6])
 
 
-def _print_ranks(plan: Plan, ranks: range) -> None:
+def _print_ranks(plan: CapacityPlan, ranks: range) -> None:
     layout = plan.source.layout
     rows = []
     for rank in ranks:
         place = layout.place(rank)
         at = "" if place is None else " ".join(f"{axis}={value}" for axis, value in sorted(place.coordinates.items()))
         stages = "+".join(map(str, stages_of(layout, rank))) or "-"
-        held, divided = layout.bytes_of(rank), plan.divided.bytes_of(rank)
+        held, divided = layout.bytes_of(rank), plan.deduplicated.bytes_of(rank)
         saved = plan.offer.assignment.bytes_of(rank)
         rows.append(
             [
@@ -132,30 +132,30 @@ def _print_ranks(plan: Plan, ranks: range) -> None:
     print_table(columns, rows, right=["rank", "holds", "deduplicated", "saves"])
 
 
-def _said_problem(plan: Plan, offer: Offer) -> str:
+def _format_problem(plan: CapacityPlan, offer: ModeEstimate) -> str:
     """Return briefly why a mode is unsuitable. The table row already has the numbers."""
     if plan.node_memory is not None and offer.node_memory > plan.node_memory:
         return f"{format_bytes(offer.node_memory - plan.node_memory)} of node memory missing"
     return offer.problem
 
 
-def said_choice(plan: Plan) -> str:
+def _format_choice(plan: CapacityPlan) -> str:
     """Describe the chosen mode and its problem, if it has one."""
     offer = plan.offer
     if len(set(plan.nodes)) == 1:
         divided = offer.assignment.mode == "divided"
         saved = "each byte is saved by one rank" if divided else "every rank saves all it holds"
         return f"{offer.mode}: there is only one node, and {saved}"
-    return f"{offer.mode}: {_MEANS[offer.mode]}{f'; but {offer.problem}' if offer.problem else ''}"
+    return f"{offer.mode}: {_MODE_DESCRIPTIONS[offer.mode]}{f'; but {offer.problem}' if offer.problem else ''}"
 
 
-def _percent(fill: float) -> str:
+def _format_fill(fill: float) -> str:
     return "no window" if isinf(fill) else f"{fill:.0%}"
 
 
-def _said_windows(plan: Plan, bubbles: bool) -> str:
+def _format_windows(plan: CapacityPlan, bubbles: bool) -> str:
     assignment = plan.offer.assignment
-    needed = f"{format_bytes(assignment.bytes_of(assignment.fullest))} per step (rank {assignment.fullest})"
+    needed = f"{format_bytes(assignment.bytes_of(assignment.most_loaded_rank))} per step (rank {assignment.most_loaded_rank})"
     if plan.window_bytes is None:
         if bubbles:
             return f"windows: a rank must copy up to {needed}; see below for how much fits into bubbles"
@@ -167,10 +167,10 @@ def _said_windows(plan: Plan, bubbles: bool) -> str:
     return f'windows: {comparison}: a snapshot takes {steps} steps (interval = "{steps} steps")'
 
 
-def _said_network(plan: Plan) -> str:
+def _format_network(plan: CapacityPlan) -> str:
     sent = plan.offer.network_bytes
     if not sent:
-        has_peers = any(plan.offer.protection.peers.values())
+        has_peers = any(plan.offer.replica_plan.peers.values())
         return f"network: nothing {'but auxiliary state ' if has_peers else ''}is sent to other nodes"
     if plan.network_bytes is None:
         return f"network: a node must send {format_bytes(sent)} per step; pass --network-bytes to check that it fits"
@@ -182,7 +182,7 @@ def _said_network(plan: Plan) -> str:
     return f"network: {comparison}: one step in {ceil(plan.offer.network_fill)} is replicated"
 
 
-def _said_memory(plan: Plan) -> str:
+def _format_memory(plan: CapacityPlan) -> str:
     node = plan.fullest_node()
     need = plan.offer.memory[node]
     parts = " + ".join(f"{what} {format_bytes(nbytes)}" for what, nbytes in need.parts())
@@ -191,21 +191,21 @@ def _said_memory(plan: Plan) -> str:
     return f"memory: {parts}{total}{limit} on the fullest node ({node})"
 
 
-def _said_commit(plan: Plan) -> str:
+def _format_commit(plan: CapacityPlan) -> str:
     parts = sum(part.kind == "ranges" for part in plan.commit.parts)
     aux_parts = len(plan.commit.parts) - parts
     return f"commit plan: {parts} part{'s' * (parts != 1)} for the tensors, {aux_parts} for the ranks' auxiliary state"
 
 
-def survival_sentences(plan: Plan) -> list[str]:
+def survival_sentences(plan: CapacityPlan) -> list[str]:
     """Describe node failures: first how many are survivable, then the sets of nodes that lose the in-memory step."""
-    survival = plan.offer.survival
+    survival = plan.offer.tolerance
     nodes = len(survival.nodes)
     lines = []
-    survivable = [number for number in range(1, plan.lose + 1) if survival.survives_any(number)]
+    survivable = [number for number in range(1, plan.max_lost_nodes + 1) if survival.survives_any(number)]
     if survivable:
         which = "any one node" if survivable[-1] == 1 else f"any {survivable[-1]} nodes"
-        lines.append(f"{which}: recoverable {_FROM.get(plan.choice.mode, _COPIES)}")
+        lines.append(f"{which}: recoverable {_RECOVERY_SOURCE.get(plan.choice.mode, _DEFAULT_RECOVERY_SOURCE)}")
     fallback = (
         "the newest durable step remains" if survival.durable else "nothing remains, because there is no durable tier"
     )
@@ -215,21 +215,21 @@ def survival_sentences(plan: Plan) -> list[str]:
         lines.append(
             f"{broken} of {total} failure domains: in-memory checkpoint lost; {fallback}"
             if broken
-            else f"any one of {total} failure domains: recoverable {_FROM.get(plan.choice.mode, _COPIES)}"
+            else f"any one of {total} failure domains: recoverable {_RECOVERY_SOURCE.get(plan.choice.mode, _DEFAULT_RECOVERY_SOURCE)}"
         )
-    for number in sorted({len(one) for one in survival.breaking if len(one) <= plan.lose}):
-        sets = [one for one in survival.breaking if len(one) == number]
-        lines.append(f"{_said_sets(sets, number, nodes)}: in-memory checkpoint lost; {fallback}")
+    for number in sorted({len(one) for one in survival.fatal_sets if len(one) <= plan.max_lost_nodes}):
+        sets = [one for one in survival.fatal_sets if len(one) == number]
+        lines.append(f"{_format_node_sets(sets, number, nodes)}: in-memory checkpoint lost; {fallback}")
     return lines
 
 
-def _said_sets(sets: list[frozenset[str]], number: int, nodes: int) -> str:
+def _format_node_sets(sets: list[frozenset[str]], number: int, nodes: int) -> str:
     """Describe sets of `number` nodes, naming the first few."""
     together = " together" if number > 1 else ""
     if len(sets) == comb(nodes, number):
         return ("the node" if nodes == 1 else "any one node") if number == 1 else f"any {number} nodes together"
-    named = "; ".join(join_words(sorted(one), "and") + together for one in sets[:_SETS_SHOWN])
-    rest = len(sets) - _SETS_SHOWN
+    named = "; ".join(join_words(sorted(one), "and") + together for one in sets[:_MAX_SETS_IN_TEXT])
+    rest = len(sets) - _MAX_SETS_IN_TEXT
     other = ("node" if number == 1 else "set") + "s" * (rest > 1)
     return f"{named}; or {rest} other {other}" if rest > 0 else named
 
@@ -237,14 +237,14 @@ def _said_sets(sets: list[frozenset[str]], number: int, nodes: int) -> str:
 # ---------------------------------------------------------------- JSON output
 
 
-def document(plan: Plan, ranks: range, rank: int | None, refusal: NoRoom | None) -> dict[str, Any]:
+def plan_document(plan: CapacityPlan, ranks: range, rank: int | None, memory_error: NoRoom | None) -> dict[str, Any]:
     """Return the plan as JSON values. Sizes are bytes. Stages are lists, since a rank may hold several."""
     layout = plan.source.layout
     offer = plan.offer
     needs = {node: {**asdict(memory), "total": memory.total} for node, memory in offer.memory.items()}
-    breaking = [sorted(one) for one in offer.survival.breaking if len(one) <= plan.lose]
+    breaking = [sorted(one) for one in offer.tolerance.fatal_sets if len(one) <= plan.max_lost_nodes]
     fields: dict[str, Any] = {
-        "source": plan.source.words,
+        "source": plan.source.description,
         "world": layout.world,
         "nodes": len(set(plan.nodes)),
         "tensors": len(layout.tensors),
@@ -255,13 +255,13 @@ def document(plan: Plan, ranks: range, rank: int | None, refusal: NoRoom | None)
         "savers": [asdict(row) for row in plan.savers],
         "redundancy": {
             "mode": plan.choice.mode,
-            "reason": said_choice(plan),
-            "offers": [_offer(plan, one) for one in plan.choice.offers],
+            "reason": _format_choice(plan),
+            "offers": [_offer_document(plan, one) for one in plan.choice.estimates],
         },
         "windows": {
             "bytes": plan.window_bytes,
-            "needed": offer.assignment.bytes_of(offer.assignment.fullest),
-            "fullest_rank": offer.assignment.fullest,
+            "needed": offer.assignment.bytes_of(offer.assignment.most_loaded_rank),
+            "fullest_rank": offer.assignment.most_loaded_rank,
             "steps": steps_per_snapshot(offer.window_fill) if plan.window_bytes is not None else None,
         },
         "network": {
@@ -272,14 +272,14 @@ def document(plan: Plan, ranks: range, rank: int | None, refusal: NoRoom | None)
         "memory": {
             "limit": plan.node_memory,
             "fullest_node": plan.fullest_node(),
-            "fits": refusal is None,
-            "missing": 0 if refusal is None else refusal.missing,
+            "fits": memory_error is None,
+            "missing": 0 if memory_error is None else memory_error.missing,
             "nodes": needs,
         },
         "survival": {
-            "durable": offer.survival.durable,
-            "any": {str(count): offer.survival.survives_any(count) for count in range(1, plan.lose + 1)},
-            "breaking": breaking[:_SETS_IN_JSON],
+            "durable": offer.tolerance.durable,
+            "any": {str(count): offer.tolerance.survives_any(count) for count in range(1, plan.max_lost_nodes + 1)},
+            "breaking": breaking[:_MAX_SETS_IN_JSON],
             "breaking_small_state": [],  # auxiliary state is replicated with the shards
             "sets": {"breaking": len(breaking), "breaking_small_state": 0},  # totals; the lists may be truncated
             "breaking_domains": broken_domains(plan),
@@ -288,39 +288,39 @@ def document(plan: Plan, ranks: range, rank: int | None, refusal: NoRoom | None)
     }
     if plan.notes:
         fields["notes"] = plan.notes
-    if refusal is not None:
-        fields["refused"] = {"code": refusal.code, "message": refusal.message, "hint": refusal.hint}
+    if memory_error is not None:
+        fields["refused"] = {"code": memory_error.code, "message": memory_error.message, "hint": memory_error.hint}
     if len(ranks):
-        fields["ranks"] = [_rank(plan, one) for one in ranks]
+        fields["ranks"] = [_rank_document(plan, one) for one in ranks]
     if rank is not None:
         shares = share_rows(layout, offer.assignment, rank)
         fields["rank"] = {
-            **_rank(plan, rank),
+            **_rank_document(plan, rank),
             "shares": [{"tensor": name, "range": where, "bytes": nbytes} for name, where, nbytes in shares],
         }
     return fields
 
 
-def _offer(plan: Plan, offer: Offer) -> dict[str, Any]:
+def _offer_document(plan: CapacityPlan, offer: ModeEstimate) -> dict[str, Any]:
     return {
         "mode": offer.mode,
-        "needed": offer.assignment.bytes_of(offer.assignment.fullest),
+        "needed": offer.assignment.bytes_of(offer.assignment.most_loaded_rank),
         "saved": offer.assignment.total,
-        "window_fill": _fill(offer.window_fill, plan.window_bytes),
+        "window_fill": _json_fill(offer.window_fill, plan.window_bytes),
         "network_bytes": offer.network_bytes,
-        "network_fill": _fill(offer.network_fill, plan.network_bytes),
+        "network_fill": _json_fill(offer.network_fill, plan.network_bytes),
         "node_memory": offer.node_memory,
-        "survives_one_node": offer.survives,
+        "survives_one_node": offer.survives_one_failure,
         "problem": offer.problem,
     }
 
 
-def _fill(fill: float, limit: int | None) -> float | None:
+def _json_fill(fill: float, limit: int | None) -> float | None:
     """Round a fraction of a limit. Return None if the limit is unknown or zero."""
     return None if limit is None or isinf(fill) else round(fill, 4)
 
 
-def _rank(plan: Plan, rank: int) -> dict[str, Any]:
+def _rank_document(plan: CapacityPlan, rank: int) -> dict[str, Any]:
     layout = plan.source.layout
     place = layout.place(rank)
     return {
@@ -329,6 +329,6 @@ def _rank(plan: Plan, rank: int) -> dict[str, Any]:
         "stages": list(stages_of(layout, rank)),
         "coordinates": {} if place is None else dict(place.coordinates),
         "holds": layout.bytes_of(rank),
-        "divided": plan.divided.bytes_of(rank),
+        "divided": plan.deduplicated.bytes_of(rank),
         "saves": plan.offer.assignment.bytes_of(rank),
     }

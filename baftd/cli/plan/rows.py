@@ -22,7 +22,7 @@ def merged_stage_rows(rows: Sequence[StageRow]) -> list[tuple[str, int, str, str
         similar = list(group)
         first = similar[0]
         ranks = sum(row.ranks for row in similar)
-        stages = numbers_of([row.stages for row in similar])
+        stages = _format_stage_sets([row.stages for row in similar])
         merged.append((stages, ranks, str(first.held), str(first.divided)))
     return merged
 
@@ -37,7 +37,7 @@ def merged_saver_rows(rows: Iterable[SaverRow]) -> list[tuple[str, str, int, str
     ordered = sorted(groups.items(), key=lambda item: (item[0][2], item[0][1], item[1][0].stages))
     for (count, axes, holders, ranks, _, each), similar in ordered:
         if count == 1:
-            stages = numbers_of([row.stages[0] for row in similar])
+            stages = _format_stage_sets([row.stages[0] for row in similar])
         else:
             stages = "; ".join(" and ".join("+".join(map(str, one)) or "-" for one in row.stages) for row in similar)
         along = f" along {' x '.join(axes)}" if axes else ""
@@ -46,14 +46,14 @@ def merged_saver_rows(rows: Iterable[SaverRow]) -> list[tuple[str, str, int, str
     return merged
 
 
-def numbers_of(sets: Sequence[tuple[int, ...]]) -> str:
+def _format_stage_sets(sets: Sequence[tuple[int, ...]]) -> str:
     """Format the stages of several ranks: "1-14" if each has one stage, else "0+4, 1+5"."""
     if all(len(one) == 1 for one in sets):
-        return numbers([one[0] for one in sets])
+        return _format_runs([one[0] for one in sets])
     return ", ".join("+".join(map(str, one)) for one in sets) if any(sets) else "-"
 
 
-def numbers(listed: Sequence[int]) -> str:
+def _format_runs(listed: Sequence[int]) -> str:
     """Format numbers with runs collapsed: "0, 2-5"."""
     runs: list[list[int]] = []
     for number in sorted(listed):

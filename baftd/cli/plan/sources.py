@@ -8,18 +8,17 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from baftd.capacity.sources import Source, layout_file, source_from_job, source_from_mindspore, source_from_model
-from baftd.capacity.sources import read_shapes as _shapes
-from baftd.cli.common.options import ask, connect, job_name, settings_of
+from baftd.capacity.sources import LayoutSource, layout_file, source_from_job, source_from_mindspore, source_from_model
+from baftd.cli.common.options import connect, job_name, request_reply, resolve_settings
 from baftd.errors import UsageError
 
 if TYPE_CHECKING:
     from baftd.checkpoint.sharding.mesh import ParallelDescription
     from baftd.formats.transformer import TransformerShape
 
-__all__ = ["_shapes", "add_source_arguments", "count", "layout_file", "read_source", "whole_numbers"]
+__all__ = ["add_source_arguments", "count_argument", "parse_stage_layers", "read_source"]
 
-_MODEL = {
+_MODEL_FLAGS = {
     "layers": "number of layers",
     "hidden": "hidden size",
     "heads": "attention heads",
@@ -31,7 +30,7 @@ _MODEL = {
 }
 _FIELDS = {"seq": "sequence"}
 """Flags whose `TransformerShape` field has a different name."""
-_PARALLEL = {
+_PARALLEL_FLAGS = {
     "tp": "tensor parallel size",
     "pp": "pipeline parallel size [with --mindspore: from the files]",
     "dp": "data parallel size",
@@ -41,13 +40,13 @@ _PARALLEL = {
     "vpp": "model chunks per pipeline rank (interleaved schedule)",
     "zero": "ZeRO stage: 0 replicates optimizer state, 1 shards it, 3 also shards parameters [0]",
 }
-_OTHERS = ("order", "stage_layers", "dtype", "optimizer", "style")
+_OTHER_MODEL_FLAGS = ("order", "stage_layers", "dtype", "optimizer", "style")
 _STYLES: dict[str, dict[str, Any]] = {
     "gpt": {},
     "llama": {"gated": True, "bias": False, "norm_bias": False, "learned_positions": False, "tied": False},
 }
 _OPTIMIZERS = {"adam": ("exp_avg", "exp_avg_sq"), "momentum": ("momentum",), "none": ()}
-_MOST_COUNT = 10**9 - 1
+_MAX_COUNT = 10**9 - 1
 
 
 def add_source_arguments(parser: argparse.ArgumentParser) -> None:
@@ -66,8 +65,8 @@ def add_source_arguments(parser: argparse.ArgumentParser) -> None:
         "--shapes", type=Path, metavar="FILE", help="with --mindspore: JSON file with each parameter's global shape"
     )
     model = parser.add_argument_group("model dimensions (also override a preset)")
-    for name, text in _MODEL.items():
-        model.add_argument(f"--{name.replace('_', '-')}", type=count, metavar="N", help=text)
+    for name, text in _MODEL_FLAGS.items():
+        model.add_argument(f"--{name.replace('_', '-')}", type=count_argument, metavar="N", help=text)
     model.add_argument(
         "--style", type=str.lower, choices=list(_STYLES), help="gpt: biases, learned positions, tied embedding [gpt]"
     )
@@ -79,25 +78,28 @@ def add_source_arguments(parser: argparse.ArgumentParser) -> None:
         help="optimizer, with F32 state and master weights [adam]",
     )
     parallel = parser.add_argument_group("parallelism (Megatron-LM terms)")
-    for name, text in _PARALLEL.items():
-        parallel.add_argument(f"--{name}", type=count, metavar="N", help=text)
+    for name, text in _PARALLEL_FLAGS.items():
+        parallel.add_argument(f"--{name}", type=count_argument, metavar="N", help=text)
     parallel.add_argument("--order", metavar="AXES", help="rank order, fastest-varying axis first [tp-cp-ep-dp-pp]")
     parallel.add_argument(
-        "--world", type=count, metavar="N", help="world size, also for --mindspore; determines dp if that is not given"
+        "--world",
+        type=count_argument,
+        metavar="N",
+        help="world size, also for --mindspore; determines dp if that is not given",
     )
     parallel.add_argument("--stage-layers", metavar="LIST", help="layers per stage, such as 7,8x14,7 [equal]")
 
 
-def count(text: str) -> int:
+def count_argument(text: str) -> int:
     """Parse a non-negative integer."""
     if not (text.isascii() and text.isdigit()):
         raise argparse.ArgumentTypeError(f"{text!r} is not a non-negative integer")
-    if len(text.lstrip("0")) > len(str(_MOST_COUNT)):
-        raise argparse.ArgumentTypeError(f"{text!r} exceeds the maximum of {_MOST_COUNT:,}")
+    if len(text.lstrip("0")) > len(str(_MAX_COUNT)):
+        raise argparse.ArgumentTypeError(f"{text!r} exceeds the maximum of {_MAX_COUNT:,}")
     return int(text)
 
 
-def whole_numbers(text: str) -> tuple[int, ...]:
+def parse_stage_layers(text: str) -> tuple[int, ...]:
     """Parse a list such as "7,8x14,7", in which 8x14 repeats 8 fourteen times. Raise `UsageError` if it is invalid."""
     found: list[int] = []
     for part in text.split(","):
@@ -108,10 +110,12 @@ def whole_numbers(text: str) -> tuple[int, ...]:
     return tuple(found)
 
 
-def read_source(arguments: argparse.Namespace) -> Source:
+def read_source(arguments: argparse.Namespace) -> LayoutSource:
     """Load the layout that the arguments select. Raise `UsageError` for conflicting flags."""
-    model = [name for name in _MODEL if getattr(arguments, name) is not None]
-    parallel = [name for name in (*_PARALLEL, *_OTHERS, "world") if getattr(arguments, name) is not None]
+    model = [name for name in _MODEL_FLAGS if getattr(arguments, name) is not None]
+    parallel = [
+        name for name in (*_PARALLEL_FLAGS, *_OTHER_MODEL_FLAGS, "world") if getattr(arguments, name) is not None
+    ]
     given = [f"--{name}" for name in ("job", "layout", "mindspore") if getattr(arguments, name) is not None]
     if arguments.shapes is not None and given != ["--mindspore"]:
         raise UsageError("--shapes requires --mindspore.")
@@ -137,30 +141,30 @@ def read_source(arguments: argparse.Namespace) -> Source:
             "nothing to plan for.",
             hint="Pass --job, --layout, --mindspore, --preset, or model dimensions such as --layers.",
         )
-    return _from_numbers(arguments)
+    return _from_dimensions(arguments)
 
 
-def _from_job(arguments: argparse.Namespace) -> Source:
+def _from_job(arguments: argparse.Namespace) -> LayoutSource:
     from baftd.wire.messages import LayoutReply, LayoutRequest
 
-    with connect(settings_of(arguments)) as connection:
-        reply = ask(connection, LayoutRequest(job=arguments.job), LayoutReply)
+    with connect(resolve_settings(arguments)) as connection:
+        reply = request_reply(connection, LayoutRequest(job=arguments.job), LayoutReply)
     return source_from_job(reply)
 
 
-def _from_numbers(arguments: argparse.Namespace) -> Source:
-    shape, name = _shape_of(arguments)
+def _from_dimensions(arguments: argparse.Namespace) -> LayoutSource:
+    shape, name = _model_shape(arguments)
     return source_from_model(
         shape,
         name,
-        _parallel_of(arguments),
-        dtype=_dtype(arguments.dtype or "BF16"),
+        _parallel_description(arguments),
+        dtype=_parse_dtype(arguments.dtype or "BF16"),
         optimizer_states=_OPTIMIZERS[arguments.optimizer or "adam"],
-        stage_layers=() if arguments.stage_layers is None else whole_numbers(arguments.stage_layers),
+        stage_layers=() if arguments.stage_layers is None else parse_stage_layers(arguments.stage_layers),
     )
 
 
-def _dtype(text: str) -> str:
+def _parse_dtype(text: str) -> str:
     """Return the safetensors name of a dtype. Raise `UsageError` if it is unknown."""
     from baftd.checkpoint.serialization.shard import NATIVE_DTYPES
     from baftd.formats.strict_table import nearest
@@ -171,12 +175,14 @@ def _dtype(text: str) -> str:
     return name
 
 
-def _shape_of(arguments: argparse.Namespace) -> tuple[TransformerShape, str]:
+def _model_shape(arguments: argparse.Namespace) -> tuple[TransformerShape, str]:
     from baftd.formats.presets import preset
     from baftd.formats.transformer import TransformerShape
 
     dimensions = {
-        _FIELDS.get(name, name): getattr(arguments, name) for name in _MODEL if getattr(arguments, name) is not None
+        _FIELDS.get(name, name): getattr(arguments, name)
+        for name in _MODEL_FLAGS
+        if getattr(arguments, name) is not None
     }
     style = _STYLES[arguments.style] if arguments.style else {}
     if arguments.preset is not None:
@@ -203,10 +209,12 @@ def _shape_of(arguments: argparse.Namespace) -> tuple[TransformerShape, str]:
     return TransformerShape(**dimensions, **style), f"{arguments.style or 'gpt'} model"
 
 
-def _parallel_of(arguments: argparse.Namespace) -> ParallelDescription:
+def _parallel_description(arguments: argparse.Namespace) -> ParallelDescription:
     from baftd.checkpoint.sharding.mesh import ParallelDescription
 
     words = [
-        f"{name}={getattr(arguments, name)}" for name in (*_PARALLEL, "order") if getattr(arguments, name) is not None
+        f"{name}={getattr(arguments, name)}"
+        for name in (*_PARALLEL_FLAGS, "order")
+        if getattr(arguments, name) is not None
     ]
     return ParallelDescription.parse(",".join(words), arguments.world)

@@ -16,13 +16,13 @@ from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from baftd.checkpoint.planning.tensor_index import Problem, error_of
+from baftd.checkpoint.planning.tensor_index import Problem, to_layout_error
 from baftd.checkpoint.serialization import state_tree
-from baftd.checkpoint.sharding.ranges import Box, row_major_parts, whole
-from baftd.convert.consolidate import alone
-from baftd.convert.mindspore.strategy_files import FoundStrategy, find_strategy
-from baftd.convert.rank_files import Part, PlannedFile, write_files
-from baftd.convert.shard_files import Exporting, ImageSource, Progress, exporting
+from baftd.checkpoint.sharding.ranges import Box, full_box, split_row_major
+from baftd.convert.consolidate import as_local_tensor
+from baftd.convert.mindspore.strategy_files import StrategyFiles, find_strategy
+from baftd.convert.rank_files import PlannedFile, TensorSlice, write_files
+from baftd.convert.shard_files import ExportContext, Progress, ShardLocation, open_export
 from baftd.convert.to_safetensors import ExportResult
 from baftd.errors import FormatError
 from baftd.formats.mindspore_checkpoint import RECORD_BYTES, crc_ending, record_beginning
@@ -33,19 +33,19 @@ from baftd.formats.mindspore_types import element_bytes, type_of
 
 if TYPE_CHECKING:
     from baftd.checkpoint.serialization.shard import TensorEntry
-    from baftd.convert.consolidate import Merged
+    from baftd.convert.consolidate import ConsolidatedTensor
     from baftd.formats.mindspore_cuts import Cut
 
 __all__ = ["export_mindspore"]
 
 _STEP_NUM = ("step_num", "Int64", (), 8)
 """Name, type, shape and size of the batch count, as `ModelCheckpoint` saves it."""
-_SAID = 5
+_MAX_NAMES_IN_NOTE = 5
 """Maximum number of tensor names in a note."""
 
 
 def export_mindspore(
-    images: Sequence[ImageSource],
+    images: Sequence[ShardLocation],
     out_dir: str | Path,
     name: str,
     *,
@@ -67,10 +67,10 @@ def export_mindspore(
         LayoutError: The strategy files name a tensor that no rank saved. See `exporting` for other errors.
     """
     target = None if onto is None else find_strategy(onto, "--onto")
-    with exporting(images, out_dir, progress=progress) as export:
-        planner = _Saved(export)
-        cuts, ranks = planner.as_it_was() if target is None else planner.cut_anew(target)
-        plan_file = _safetensors if safetensors else _ckpt
+    with open_export(images, out_dir, progress=progress) as export:
+        planner = _ExportPlanner(export)
+        cuts, ranks = planner.keep_sharding() if target is None else planner.reshard(target)
+        plan_file = _plan_safetensors_file if safetensors else _plan_ckpt_file
         batches = planner.step_num()
         planned = [plan_file(f"rank_{rank}/{name}", tensors, batches) for rank, tensors in enumerate(ranks) if tensors]
         written = sum(len(tensors) for tensors in ranks)
@@ -91,7 +91,7 @@ class _Tensor:
     """A parameter in a rank's output file."""
 
     name: str
-    part: Part
+    part: TensorSlice
 
     @property
     def dtype(self) -> str:
@@ -107,40 +107,40 @@ class _Tensor:
         return (*(stop - start for start, stop in self.part.box), *byte_axis)
 
 
-_Ranks = list[list[_Tensor]]
+_TensorsByRank = list[list[_Tensor]]
 """The parameters of each rank."""
 
 
 @dataclass
-class _Saved:
+class _ExportPlanner:
     """Decides which tensors go into each rank's file, and collects notes for the user about the result."""
 
-    export: Exporting
+    export: ExportContext
     _notes: dict[str, dict[str, None]] = field(default_factory=dict)
 
     def notes(self) -> Iterator[str]:
         """Yield one sentence per note."""
         for what, names in self._notes.items():
-            more = f" and {len(names) - _SAID} more" if len(names) > _SAID else ""
-            yield f"{what}: {', '.join(list(names)[:_SAID])}{more}."
+            more = f" and {len(names) - _MAX_NAMES_IN_NOTE} more" if len(names) > _MAX_NAMES_IN_NOTE else ""
+            yield f"{what}: {', '.join(list(names)[:_MAX_NAMES_IN_NOTE])}{more}."
         yield "Auxiliary state (random number generators, schedulers, data position) is not exported."
 
     def step_num(self) -> bytes:
         """Return the data position of a MindSpore job as an Int64, or b"" if it equals the update count."""
-        first = self.export.images[0]
+        first = self.export.shards[0]
         image = first.image
-        state = _mindspore_state(bytes(first.read(image.small_offset, image.small_length)))
+        state = _mindspore_state(bytes(first.read(image.aux_offset, image.aux_length)))
         if not state or "step_num" in self._names:
             return b""
         data = state.get("data", {})
         position = int(data.get("origin", {}).get("init_step", 0) + data.get("trained", image.step))
         return b"" if position == image.updates else position.to_bytes(8, "little")
 
-    def as_it_was(self) -> tuple[JobCuts, _Ranks]:
+    def keep_sharding(self) -> tuple[JobCuts, _TensorsByRank]:
         """Return the job's original sharding and the tensors that each rank held."""
-        cuts = self._cuts
-        ranks: _Ranks = []
-        for rank, entries in self._declared.items():
+        cuts = self._sharding
+        ranks: _TensorsByRank = []
+        for rank, entries in self._entries_by_rank.items():
             found: dict[str, _Tensor] = {}
             for name, entry in entries:
                 part = self._part(rank, name, entry, cuts)
@@ -148,100 +148,111 @@ class _Saved:
                     found[name] = _Tensor(name, part)
                 else:
                     self._note("Skipped, because MindSpore does not support empty parameters", name)
-            ranks.append(self._checked(found))
+            ranks.append(self._note_unsupported_dtypes(found))
         return cuts, ranks
 
-    def cut_anew(self, target: FoundStrategy) -> tuple[JobCuts, _Ranks]:
+    def reshard(self, target: StrategyFiles) -> tuple[JobCuts, _TensorsByRank]:
         """Return the sharding of `target` and each of its ranks' tensors. Raise `LayoutError` if a tensor is
         missing.
         """
-        global_tensors = {name: self._whole(name) for name in self._names}
+        global_tensors = {name: self._global_tensor(name) for name in self._names}
         reasons = dict.fromkeys(target.names - global_tensors.keys(), "no rank saved it")
         reasons |= {name: one for name, one in global_tensors.items() if name in target.names and isinstance(one, str)}
         if reasons:
             problems = [Problem(name, None, "", reasons[name]) for name in sorted(reasons)]
-            raise error_of(problems, f"{target.folder} does not match the checkpoint")
+            raise to_layout_error(problems, f"{target.folder} does not match the checkpoint")
         tensors = {name: one for name, one in global_tensors.items() if not isinstance(one, str)}
         cuts = target.cuts(shapes={name: tensors[name].shape for name in target.names})
-        unmapped = [name for name in sorted(self._names - target.names) if self._names_in_parts(name)]
+        unmapped = [name for name in sorted(self._names - target.names) if self._is_sharded(name)]
         for name in unmapped:
             self._note("Skipped, because the strategy files do not define their sharding", name)
         rank_local = sorted(self._names - target.names - set(unmapped))
-        ranks: _Ranks = []
+        ranks: _TensorsByRank = []
         for rank in range(cuts.world):
-            parts = {name: Part(tensors[name], cuts.box(rank, name)) for name in sorted(cuts.of(rank))}
-            parts |= {name: self._own_for(rank % cuts.devices, name, global_tensors[name]) for name in rank_local}
-            ranks.append(self._checked({name: _Tensor(name, part) for name, part in parts.items() if part.nbytes}))
+            parts = {name: TensorSlice(tensors[name], cuts.box(rank, name)) for name in sorted(cuts.of(rank))}
+            parts |= {
+                name: self._rank_local_part(rank % cuts.devices, name, global_tensors[name]) for name in rank_local
+            }
+            ranks.append(
+                self._note_unsupported_dtypes(
+                    {name: _Tensor(name, part) for name, part in parts.items() if part.nbytes}
+                )
+            )
         return cuts, ranks
 
     # ------------------------------------------------------------------------------------------ helpers
 
     @cached_property
-    def _declared(self) -> dict[int, list[tuple[str, TensorEntry]]]:
+    def _entries_by_rank(self) -> dict[int, list[tuple[str, TensorEntry]]]:
         """The tensors that each rank held, once per name or alias."""
         return {
-            image.where.rank: [(name, entry) for entry in image.image.declared for name in (entry.name, *entry.aliases)]
-            for image in self.export.images
+            image.where.rank: [
+                (name, entry) for entry in image.image.registered for name in (entry.name, *entry.aliases)
+            ]
+            for image in self.export.shards
         }
 
     @cached_property
     def _names(self) -> set[str]:
-        return {name for entries in self._declared.values() for name, _ in entries}
+        return {name for entries in self._entries_by_rank.values() for name, _ in entries}
 
     @cached_property
-    def _stored(self) -> dict[str, str]:
+    def _stored_names(self) -> dict[str, str]:
         """The stored name for each name or alias of a tensor."""
-        return {name: entry.name for entries in self._declared.values() for name, entry in entries}
+        return {name: entry.name for entries in self._entries_by_rank.values() for name, entry in entries}
 
     @cached_property
-    def _wholes(self) -> dict[str, Merged | str]:
-        return {name: self.export.merger.whole(name) for name in set(self._stored.values())}
+    def _global_tensors(self) -> dict[str, ConsolidatedTensor | str]:
+        return {name: self.export.consolidator.global_tensor(name) for name in set(self._stored_names.values())}
 
-    def _whole(self, name: str) -> Merged | str:
-        return self._wholes[self._stored[name]]
+    def _global_tensor(self, name: str) -> ConsolidatedTensor | str:
+        return self._global_tensors[self._stored_names[name]]
 
-    def _names_in_parts(self, name: str) -> bool:
+    def _is_sharded(self, name: str) -> bool:
         """Return True if any rank registered the tensor with index ranges."""
-        return any(placement.entry.ranges is not None for _, placement in self.export.merger.saved[self._stored[name]])
+        return any(
+            placement.entry.ranges is not None
+            for _, placement in self.export.consolidator.saved[self._stored_names[name]]
+        )
 
-    def _part(self, rank: int, name: str, entry: TensorEntry, cuts: JobCuts) -> Part:
+    def _part(self, rank: int, name: str, entry: TensorEntry, cuts: JobCuts) -> TensorSlice:
         """Return the part of a tensor that goes into the file of a rank that held it."""
-        own = self.export.merger.own(rank, entry)
-        found = self._whole(name) if own is None or entry.ranges is not None else own
+        own = self.export.consolidator.local_tensor(rank, entry)
+        found = self._global_tensor(name) if own is None or entry.ranges is not None else own
         if isinstance(found, str):
             if own is None:
-                raise error_of([Problem(name, rank, "", found)], "the saved shards do not form complete tensors")
+                raise to_layout_error([Problem(name, rank, "", found)], "the saved shards do not form complete tensors")
             self._note("Exported per rank unchanged, because the shards do not form a complete tensor", name)
             found = own
         if found is own:
-            return Part(found, whole(found.grid))
+            return TensorSlice(found, full_box(found.shape))
         if name in cuts.of(rank):
-            return Part(found, cuts.box(rank, name))
+            return TensorSlice(found, cuts.box(rank, name))
         self._note("Exported in full to each rank that held a shard, because no MindSpore strategy matches", name)
-        return Part(found, whole(found.grid))
+        return TensorSlice(found, full_box(found.shape))
 
-    def _own_for(self, device: int, name: str, found: Merged | str) -> Part:
+    def _rank_local_part(self, device: int, name: str, found: ConsolidatedTensor | str) -> TensorSlice:
         """Return a tensor that the target strategy does not name.
 
         If the saved ranks differ, follow MindSpore and use the saved rank at the same position within its stage.
         """
         if isinstance(found, str):
-            saved = dict(self.export.merger.saved[self._stored[name]])
-            position = device % self._cuts.devices
-            rank = next((one for one in sorted(saved) if one % self._cuts.devices == position), min(saved))
+            saved = dict(self.export.consolidator.saved[self._stored_names[name]])
+            position = device % self._sharding.devices
+            rank = next((one for one in sorted(saved) if one % self._sharding.devices == position), min(saved))
             self._note("Taken from the rank at the same position in its stage, because the ranks' values differ", name)
-            found = alone(self._stored[name], rank, saved[rank])
-        return Part(found, whole(found.grid))
+            found = as_local_tensor(self._stored_names[name], rank, saved[rank])
+        return TensorSlice(found, full_box(found.shape))
 
     @cached_property
-    def _cuts(self) -> JobCuts:
+    def _sharding(self) -> JobCuts:
         """The job's sharding: its saved MindSpore strategy if that matches the ranks' ranges, else deduced from
         them.
         """
         held: dict[str, dict[int, Box]] = {}
         irregular: set[str] = set()
         shapes: dict[str, tuple[int, ...]] = {}
-        for rank, entries in self._declared.items():
+        for rank, entries in self._entries_by_rank.items():
             for name, entry in entries:
                 if entry.ranges is None or entry.global_shape is None:
                     continue
@@ -250,25 +261,25 @@ class _Saved:
                 shapes[name] = entry.global_shape
                 held.setdefault(name, {})[rank] = entry.ranges
         regular = {name: boxes for name, boxes in held.items() if name not in irregular}
-        saved = self._said_cuts(shapes)
+        saved = self._saved_sharding(shapes)
         if saved is not None and all(
             name in saved.of(rank) and saved.box(rank, name) == box
             for name, boxes in regular.items()
             for rank, box in boxes.items()
         ):
             return saved
-        return deduce_cuts(regular, shapes, len(self._declared))
+        return deduce_cuts(regular, shapes, len(self._entries_by_rank))
 
-    def _said_cuts(self, shapes: Mapping[str, tuple[int, ...]]) -> JobCuts | None:
+    def _saved_sharding(self, shapes: Mapping[str, tuple[int, ...]]) -> JobCuts | None:
         """Return the strategy that a MindSpore job's ranks saved, restricted to the saved tensors.
 
         Return None for other frameworks and for jobs without a strategy. `shapes` has the global shapes.
         """
-        world = len(self._declared)
+        world = len(self._entries_by_rank)
         by_rank: list[dict[str, Cut]] = []
         stages = 1
-        for image in self.export.images:
-            state = _mindspore_state(bytes(image.read(image.image.small_offset, image.image.small_length)))
+        for image in self.export.shards:
+            state = _mindspore_state(bytes(image.read(image.image.aux_offset, image.image.aux_length)))
             strategy = state.get("strategy")
             if not isinstance(strategy, bytes) or not strategy:
                 return None
@@ -283,7 +294,7 @@ class _Saved:
             world, tuple({name: cut for name, cut in cuts.items() if name in self._names} for cuts in first_of_stage)
         )
 
-    def _checked(self, found: Mapping[str, _Tensor]) -> list[_Tensor]:
+    def _note_unsupported_dtypes(self, found: Mapping[str, _Tensor]) -> list[_Tensor]:
         for name, tensor in found.items():
             if tensor.dtype != type_of(tensor.part.tensor.dtype):
                 self._note("Stored as bytes (UInt8), because MindSpore cannot load their dtypes", name)
@@ -293,10 +304,10 @@ class _Saved:
         self._notes.setdefault(what, {})[name] = None
 
 
-def _mindspore_state(small: bytes) -> dict[str, Any]:
+def _mindspore_state(aux_state: bytes) -> dict[str, Any]:
     """Decode a rank's auxiliary state. Return {} unless the MindSpore adapter wrote it."""
     try:
-        state = state_tree.decode(small)
+        state = state_tree.decode(aux_state)
     except FormatError:
         return {}  # the shard's digest is valid, so another client wrote this state
     return state if isinstance(state, dict) and state.get("framework") == "mindspore" else {}
@@ -305,17 +316,17 @@ def _mindspore_state(small: bytes) -> dict[str, Any]:
 # ---------------------------------------------------------------------------------------------- files
 
 
-def _ckpt(name: str, tensors: Sequence[_Tensor], step_num: bytes) -> PlannedFile:
-    content: list[bytes | Part] = [record_beginning(*_STEP_NUM) + step_num] if step_num else []
+def _plan_ckpt_file(name: str, tensors: Sequence[_Tensor], step_num: bytes) -> PlannedFile:
+    content: list[bytes | TensorSlice] = [record_beginning(*_STEP_NUM) + step_num] if step_num else []
     for tensor in tensors:
         source = tensor.part.tensor
-        for box in row_major_parts(tensor.part.box, RECORD_BYTES // source.itemsize):
-            part = Part(source, box)
+        for box in split_row_major(tensor.part.box, RECORD_BYTES // source.itemsize):
+            part = TensorSlice(source, box)
             content += [record_beginning(tensor.name, tensor.dtype, tensor.shape, part.nbytes), part]
     return PlannedFile(f"{name}.ckpt", content, crc_ending)
 
 
-def _safetensors(name: str, tensors: Sequence[_Tensor], step_num: bytes) -> PlannedFile:
+def _plan_safetensors_file(name: str, tensors: Sequence[_Tensor], step_num: bytes) -> PlannedFile:
     # Ordering by decreasing element size keeps every tensor aligned.
     ordered = sorted(tensors, key=lambda tensor: (-(element_bytes(tensor.dtype) or 1), tensor.name))
     described = [(one.name, one.dtype, one.shape, one.part.nbytes) for one in ordered]

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from baftd.checkpoint.serialization import state_tree
 from baftd.checkpoint.serialization.shard import TensorEntry
-from baftd.checkpoint.sharding.ranges import said
+from baftd.checkpoint.sharding.ranges import format_box
 from baftd.convert.importer import ForeignShard
 from baftd.errors import FormatError, LayoutError, UsageError, VerificationFailed
 from baftd.formats.mindspore_checkpoint import CheckpointFile, Parameter, read_records
@@ -26,19 +26,19 @@ if TYPE_CHECKING:
     from baftd.formats.mindspore_cuts import Cut
     from baftd.formats.mindspore_job import JobCuts
 
-__all__ = ["OpenCheckpoint", "find_checkpoints", "opened_checkpoints", "shards_of"]
+__all__ = ["OpenCheckpoint", "build_shards", "find_checkpoints", "opened_checkpoints"]
 
-_FORMS = (".ckpt", ".safetensors")
+_SUFFIXES = (".ckpt", ".safetensors")
 _RANK = re.compile(r"rank_(0|[1-9][0-9]{0,6})")
 _COUNTERS = frozenset({"epoch_num", "step_num"})
 """Counters that `ModelCheckpoint` saves with the parameters if `append_info` requests them."""
 _SCALARS = {"Int32": "<i", "Int64": "<q", "UInt32": "<I", "UInt64": "<Q", "Float32": "<f", "Float64": "<d"}
-_BLOCK = 1 << 20
-_NAMED = 8
+_CRC_BLOCK_BYTES = 1 << 20
+_MAX_NAMES_IN_ERROR = 8
 _NAME_HINT = "Pass a file name or a pattern that matches one file per rank, e.g. --name '*-5_100.ckpt'."
 
 
-def find_checkpoints(where: Path, pattern: str) -> list[Path]:
+def find_checkpoints(location: Path, pattern: str) -> list[Path]:
     """Return the checkpoint file of each rank.
 
     Args:
@@ -49,17 +49,17 @@ def find_checkpoints(where: Path, pattern: str) -> list[Path]:
         UsageError: A rank has no matching file, or more than one.
     """
     try:
-        if where.is_file():
-            return [where]
-        folders = {int(match[1]): path for path in where.iterdir() if (match := _RANK.fullmatch(path.name))}
+        if location.is_file():
+            return [location]
+        folders = {int(match[1]): path for path in location.iterdir() if (match := _RANK.fullmatch(path.name))}
     except OSError as error:
-        raise UsageError(f"{where} cannot be read: {error.strerror}.") from error
+        raise UsageError(f"{location} cannot be read: {error.strerror}.") from error
     missing = next((rank for rank in range(len(folders)) if rank not in folders), None)
     if missing is not None:
         raise UsageError(
-            f"{where} has rank_{max(folders)}, but no rank_{missing}.", hint="Copy the files of all ranks into it."
+            f"{location} has rank_{max(folders)}, but no rank_{missing}.", hint="Copy the files of all ranks into it."
         )
-    searched = [folders[rank] for rank in sorted(folders)] or [where]
+    searched = [folders[rank] for rank in sorted(folders)] or [location]
     parent, name = os.path.split(pattern)
     if parent and os.path.realpath(parent) in map(os.path.realpath, searched):
         pattern = name  # the path of one rank's file, as shell completion produces it
@@ -71,7 +71,7 @@ def find_checkpoints(where: Path, pattern: str) -> list[Path]:
 def _only_file(folder: Path, pattern: str) -> Path:
     try:
         os.scandir(folder).close()  # glob() reports an unreadable directory as empty
-        found = sorted(path for path in folder.glob(pattern) if path.suffix in _FORMS and path.is_file())
+        found = sorted(path for path in folder.glob(pattern) if path.suffix in _SUFFIXES and path.is_file())
     except ValueError as error:
         raise UsageError(f"--name {pattern!r} is not a valid pattern: {error}.", hint=_NAME_HINT) from error
     except OSError as error:
@@ -80,7 +80,9 @@ def _only_file(folder: Path, pattern: str) -> Path:
         return found[0]
     if not found:
         raise UsageError(f"{folder} has no checkpoint file {pattern} (.ckpt or .safetensors).", hint=_NAME_HINT)
-    names = ", ".join(path.name for path in found[:_NAMED]) + (" ..." if len(found) > _NAMED else "")
+    names = ", ".join(path.name for path in found[:_MAX_NAMES_IN_ERROR]) + (
+        " ..." if len(found) > _MAX_NAMES_IN_ERROR else ""
+    )
     raise UsageError(
         f"{folder} has {len(found)} checkpoint files: {names}.",
         hint="Select one with a pattern for all ranks, e.g. --name '*-5_100.ckpt'.",
@@ -108,8 +110,8 @@ class OpenCheckpoint:
                 crc = zlib.crc32(part, crc)
                 continue
             start, length = part
-            for at in range(start, start + length, _BLOCK):
-                crc = zlib.crc32(self._read(at, min(_BLOCK, start + length - at)), crc)
+            for at in range(start, start + length, _CRC_BLOCK_BYTES):
+                crc = zlib.crc32(self._read(at, min(_CRC_BLOCK_BYTES, start + length - at)), crc)
         if crc != self.file.crc:
             raise VerificationFailed(f"{self.path} is corrupt: its contents do not match its CRC.")
 
@@ -177,7 +179,7 @@ def opened_checkpoints(paths: Sequence[Path]) -> Iterator[list[OpenCheckpoint]]:
         yield files
 
 
-def shards_of(
+def build_shards(
     files: Sequence[OpenCheckpoint], cuts: JobCuts | None, epoch_and_batch: tuple[int, int] | None = None
 ) -> tuple[list[ForeignShard], list[str]]:
     """Return the shard of each rank, and the names of the entries that were skipped because they are not parameters.
@@ -192,7 +194,7 @@ def shards_of(
     skipped: dict[str, None] = {}
     for rank, file in enumerate(files):
         sources = {name: (file, one) for name, one in file.parameters.items()}
-        _complete(sources, files, cuts, rank)
+        _add_deduplicated_parameters(sources, files, cuts, rank)
         # A parameter that several stages share appears only in the strategy of the first.
         stages = () if cuts is None else (cuts.of(rank), *cuts.stages)
         named = {name: stage[name] for stage in reversed(stages) for name in sources if name in stage}
@@ -203,7 +205,9 @@ def shards_of(
             if name not in named and (name.startswith(TRANSIENT) or (name in _COUNTERS and not one.shape)):
                 skipped[name] = None
                 continue
-            entries.append(_entry(one, rank, source, named.get(name), 0 if cuts is None else rank % cuts.devices))
+            entries.append(
+                _tensor_entry(one, rank, source, named.get(name), 0 if cuts is None else rank % cuts.devices)
+            )
             chosen.append((source, one))
         state: dict[str, object] = {"format": 1, "framework": "mindspore", "imported": True}
         if epoch_and_batch is not None:
@@ -222,7 +226,7 @@ def _filler(chosen: Sequence[tuple[OpenCheckpoint, Parameter]]) -> Callable[[int
     return fill
 
 
-def _complete(
+def _add_deduplicated_parameters(
     sources: dict[str, tuple[OpenCheckpoint, Parameter]],
     files: Sequence[OpenCheckpoint],
     cuts: JobCuts | None,
@@ -247,26 +251,26 @@ def _complete(
                 missing.remove(name)
                 break
     if missing:
-        more = f" and {len(missing) - _NAMED} more" if len(missing) > _NAMED else ""
+        more = f" and {len(missing) - _MAX_NAMES_IN_ERROR} more" if len(missing) > _MAX_NAMES_IN_ERROR else ""
         raise FormatError(
-            f"{files[rank].path} has no parameter {', '.join(missing[:_NAMED])}{more}, which the strategy of rank "
+            f"{files[rank].path} has no parameter {', '.join(missing[:_MAX_NAMES_IN_ERROR])}{more}, which the strategy of rank "
             f"{rank} names: the file is truncated, or belongs to another network.",
             hint="If only weights were saved, pass a strategy file for the weights only (only_trainable_params=True).",
         )
 
 
-def _entry(one: Parameter, rank: int, source: OpenCheckpoint, cut: Cut | None, device: int) -> TensorEntry:
+def _tensor_entry(parameter: Parameter, rank: int, source: OpenCheckpoint, cut: Cut | None, device: int) -> TensorEntry:
     """Return the shard entry for a parameter, with its global range if the strategy defines one."""
-    dtype = tag_of(one.dtype)
+    dtype = tag_of(parameter.dtype)
     if cut is None:
-        return TensorEntry(one.name, dtype, one.shape, one.nbytes)
-    box = cut.box(device, tensor=one.name, rank=rank)
-    if tuple(stop - start for start, stop in box) != one.shape:
+        return TensorEntry(parameter.name, dtype, parameter.shape, parameter.nbytes)
+    box = cut.box(device, tensor=parameter.name, rank=rank)
+    if tuple(stop - start for start, stop in box) != parameter.shape:
         raise LayoutError(
-            f"{source.path}: parameter {one.name!r} has shape {one.shape}, but the strategy assigns {said(box)} to "
+            f"{source.path}: parameter {parameter.name!r} has shape {parameter.shape}, but the strategy assigns {format_box(box)} to "
             f"rank {rank}: the checkpoint and the strategy belong to different jobs.",
-            tensor=one.name,
+            tensor=parameter.name,
             rank=rank,
-            ranges=said(box),
+            ranges=format_box(box),
         )
-    return TensorEntry(one.name, dtype, one.shape, one.nbytes, "stable", cut.shape, box)
+    return TensorEntry(parameter.name, dtype, parameter.shape, parameter.nbytes, "stable", cut.shape, box)

@@ -15,14 +15,14 @@ from baftd.errors import LayoutError, UsageError
 if TYPE_CHECKING:
     from baftd.formats.mindspore_job import JobCuts
 
-__all__ = ["FoundStrategy", "find_strategy", "read_file"]
+__all__ = ["StrategyFiles", "find_strategy", "read_file"]
 
-_MOST_BYTES = 256 << 20
+_MAX_FILE_BYTES = 256 << 20
 _RANK = re.compile(r"rank[_-]?([0-9]{1,6})(?![0-9])")
 
 
 @dataclass(frozen=True)
-class FoundStrategy:
+class StrategyFiles:
     """The strategy and group files of one job.
 
     Attributes:
@@ -45,7 +45,7 @@ class FoundStrategy:
     stages: int
     devices: int
     names: frozenset[str]
-    left_out: str
+    skipped_note: str
 
     @property
     def ranks(self) -> int:
@@ -101,12 +101,12 @@ class FoundStrategy:
             raise LayoutError(
                 f"{self.folder}: rank {missing} of {world} has no strategy file ({each}).",
                 hint="Every rank writes a *rank<N>*.ckpt (or .json) file. Or pass only the merged "
-                f"file.{self.left_out}",
+                f"file.{self.skipped_note}",
                 rank=missing,
             )
 
 
-def find_strategy(where: Path, flag: str, *, other: Path | None = None) -> FoundStrategy:
+def find_strategy(location: Path, flag: str, *, ignore: Path | None = None) -> StrategyFiles:
     """Find and read the strategy files at `location`.
 
     Args:
@@ -117,27 +117,27 @@ def find_strategy(where: Path, flag: str, *, other: Path | None = None) -> Found
     Raises:
         UsageError: There is no strategy file, or a rank has two.
     """
-    other = other and other.resolve()
+    ignore = ignore and ignore.resolve()
     try:
-        found = [where] if where.is_file() else sorted(path for path in where.iterdir() if path.is_file())
+        found = [location] if location.is_file() else sorted(path for path in location.iterdir() if path.is_file())
     except OSError as error:
-        raise UsageError(f"{flag} {where} cannot be read: {error.strerror}.") from error
-    groups = _by_rank([path for path in found if path.suffix == ".pb"], where)
-    strategies = [path for path in found if path.suffix in (".ckpt", ".json") and path.resolve() != other]
-    files = _by_rank(strategies, where) if where.is_dir() else {}
+        raise UsageError(f"{flag} {location} cannot be read: {error.strerror}.") from error
+    groups = _by_rank([path for path in found if path.suffix == ".pb"], location)
+    strategies = [path for path in found if path.suffix in (".ckpt", ".json") and path.resolve() != ignore]
+    files = _by_rank(strategies, location) if location.is_dir() else {}
     merged = strategies[0] if not files and len(strategies) == 1 else None
     nameless = [path.name for path in strategies if path not in files.values()]
     skipped_note = f" Skipped files without rank<N> in the name: {', '.join(nameless[:4])}." if nameless else ""
     if not files and merged is None:
         raise UsageError(
-            f"{where} has no strategy file.",
+            f"{location} has no strategy file.",
             hint=f"Expected one *rank<N>*.ckpt (or .json) file per rank, or a single merged file.{skipped_note}",
         )
     data = {path: read_file(path) for path in ([merged] if merged is not None else files.values())}
-    return FoundStrategy(where, files, merged, groups, data, *_described(data), skipped_note)
+    return StrategyFiles(location, files, merged, groups, data, *_summarize(data), skipped_note)
 
 
-def _described(files: Mapping[Path, bytes]) -> tuple[int, int, frozenset[str]]:
+def _summarize(files: Mapping[Path, bytes]) -> tuple[int, int, frozenset[str]]:
     """Return the number of pipeline stages (1 if the files name none), the ranks per stage and the parameter names."""
     from baftd.formats.mindspore_layout import TRANSIENT
     from baftd.formats.mindspore_strategy import parse_strategy
@@ -174,8 +174,8 @@ def _by_rank(paths: Sequence[Path], folder: Path) -> dict[int, Path]:
 def read_file(path: Path) -> bytes:
     """Read a layout or strategy file. Raise `UsageError` if it is unreadable or too large."""
     try:
-        if path.stat().st_size > _MOST_BYTES:
-            raise UsageError(f"{path} is larger than {_MOST_BYTES >> 20} MiB, the limit for a layout file.")
+        if path.stat().st_size > _MAX_FILE_BYTES:
+            raise UsageError(f"{path} is larger than {_MAX_FILE_BYTES >> 20} MiB, the limit for a layout file.")
         return path.read_bytes()
     except OSError as error:
         raise UsageError(f"{path} cannot be read: {error.strerror}.") from error

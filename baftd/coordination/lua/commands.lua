@@ -59,7 +59,7 @@ function command.report()
         end
       else
         see_step(report.step)
-        local progress = update_progress(report, rank_progress[report.rank], report.reason or 'it was not kept')
+        local progress = update_progress(report, rank_progress[report.rank], report.reason or 'the snapshot was discarded')
         if progress ~= rank_progress[report.rank] then
           rank_progress[report.rank], moved[report.rank] = progress, progress
         end

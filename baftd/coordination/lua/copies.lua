@@ -65,7 +65,7 @@ local function on_peer_report(report)
     if checkpoint == state.safe then
       return 'committed', ''
     end
-    return 'dead', 'this step is not being copied any more'
+    return 'dead', 'this step is no longer being replicated'
   end
   call('HSET', key('copied'), report.rank, args.node .. '\n')
   if not report.light then

@@ -46,7 +46,7 @@ local function on_durable_report(report)
   if checkpoint == state.durable then
     return 'committed', ''
   elseif checkpoint ~= state.pending then
-    return 'dead', 'this step is not being made durable any more'
+    return 'dead', 'this step is no longer being persisted'
   end
   call('HSET', key('written:' .. checkpoint), report.rank, args.node .. '\n' .. report.part)
   if not state.complete and call('HLEN', key('written:' .. checkpoint)) == number('world') then

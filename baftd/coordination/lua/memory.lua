@@ -83,13 +83,13 @@ end
 -- Return the verdict and reason for rejecting a report, or nil. `known` is the instance ID that its node joined with.
 local function check_report(report, known)
   if args.store ~= state.store then
-    return 'unknown', 'it was said to another coordinator'
+    return 'unknown', 'the report was sent to another coordinator instance'
   elseif number('epoch') == 0 or args.epoch > number('epoch') then
     return 'unknown', 'epoch ' .. args.epoch .. ' is not known here'
   elseif not known or args.incarnation > known then
     return 'unknown', 'node ' .. args.node .. ' has not joined'
   elseif known ~= args.incarnation then
-    return 'stale_node', 'node ' .. args.node .. ' has joined with a newer incarnation'
+    return 'stale_node', 'node ' .. args.node .. ' has joined with a newer instance ID'
   elseif args.epoch ~= number('epoch') or args.start ~= state.incarnation then
     return 'fenced', 'epoch ' .. state.epoch .. ' has taken over'
   elseif report.rank < 0 or report.rank >= number('world') or (report.world and report.world ~= number('world')) then
@@ -235,7 +235,7 @@ local function on_memory_report(report, rank_progress)
     end
   end
   if not holds(rank_progress, step) then
-    return 'dead', 'the rank holds it no more'
+    return 'dead', 'the rank no longer holds this step'
   end
   local entry = steps()[step]
   if not entry then
@@ -249,7 +249,7 @@ local function on_memory_report(report, rank_progress)
       end
     end
     if missed then
-      abort_step(step, missed, 'rank ' .. missed .. ' has passed it', 'the rank has passed it without a snapshot')
+      abort_step(step, missed, 'rank ' .. missed .. ' passed this step without a snapshot', 'the rank passed this step without a snapshot')
     end
   end
   if entry.dead then
@@ -287,7 +287,7 @@ end
 -- whose shards this node holds. If several nodes hold a rank's shard, prefer the one on which that rank now trains.
 local function on_restored_report(report)
   if report.checkpoint ~= state.parent then
-    return 'refused', 'epoch ' .. state.epoch .. ' does not begin from step-' .. report.step .. '.e'
+    return 'refused', 'epoch ' .. state.epoch .. ' does not resume from step-' .. report.step .. '.e'
       .. parse(report.checkpoint)
   elseif state.committed and state.committed ~= state.parent then
     return 'committed', ''

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
-from baftd.daemon.job.local_job import JobOnNode
-from baftd.daemon.runtime.context import Context
+from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.runtime.context import DaemonContext
 from baftd.errors import NoRoom
 
 __all__ = ["allocate"]
@@ -17,7 +17,7 @@ MAX_JOBS_LISTED = 5
 
 
 async def allocate(
-    context: Context, job: JobOnNode, attempt: Callable[[], Awaitable[T]], *, replica: bool = False
+    context: DaemonContext, job: LocalJob, attempt: Callable[[], Awaitable[T]], *, replica: bool = False
 ) -> T:
     """Call `attempt` until it succeeds or no more memory can be reclaimed.
 
@@ -44,17 +44,17 @@ async def allocate(
                 raise _denial(context, error, holders) from error
 
 
-def _drop_undo(job: JobOnNode, missing: int) -> bool:
+def _drop_undo(job: LocalJob, missing: int) -> bool:
     """Free the job's undo slots and return True, provided that they can cover the shortage."""
-    size = sum(ref.bytes for ref in job.arena.slots() if ref.index in job.core.undo_slots(ref.rank))
-    if size < max(1, missing) or job.core.planning:
+    size = sum(ref.bytes for ref in job.arena.slots() if ref.index in job.machine.undo_slots(ref.rank))
+    if size < max(1, missing) or job.machine.is_planning_restore:
         return False
     job.log.warning("abandoned_checkpoint_dropped", bytes=size, why="the new branch needs the memory")
-    job.apply(job.core.drop_undo())
+    job.apply(job.machine.drop_undo())
     return True
 
 
-def _denial(context: Context, error: NoRoom, holders: list[str]) -> NoRoom:
+def _denial(context: DaemonContext, error: NoRoom, holders: list[str]) -> NoRoom:
     """Add the other jobs' memory use to an allocation error."""
     message, hint = error.message, error.hint
     if holders:

@@ -8,79 +8,81 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection
 
-from baftd.checkpoint.model.ids import Token
-from baftd.daemon.durable.drain import newest_whole
+from baftd.checkpoint.model.ids import FencingToken
+from baftd.daemon.durable.drain import newest_persistable
 from baftd.daemon.durable.writer import DurableWriter
-from baftd.daemon.job.local_job import JobOnNode
+from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.runtime.clients import ClientTable
-from baftd.daemon.runtime.context import Context
+from baftd.daemon.runtime.context import DaemonContext
 from baftd.errors import BaftError
 
-__all__ = ["Crashed"]
+__all__ = ["CrashFlusher"]
 
-QUIET = 10.0
+IDLE_DELAY = 10.0
 """Seconds that a job must have had no live trainer on this node. A launcher restarts a job sooner than that, and it
 then resumes from memory.
 """
-LOOK_AGAIN = 2.0
-ASK_AGAIN = 60.0
+POLL_INTERVAL = 2.0
+RETRY_DELAY = 60.0
 """Seconds before a failed write is retried."""
 
 
-class Crashed:
+class CrashFlusher:
     """Watches all jobs on this node and makes the newest step of crashed ones durable."""
 
-    def __init__(self, context: Context, clients: ClientTable, durable: DurableWriter) -> None:
+    def __init__(self, context: DaemonContext, clients: ClientTable, durable: DurableWriter) -> None:
         self._context = context
         self._clients = clients
         self._durable = durable
-        self._quiet: dict[str, tuple[Token, float]] = {}
+        self._idle_since: dict[str, tuple[FencingToken, float]] = {}
         """Job -> (its attempt's token, time since which it has had no live trainer on this node)."""
-        self._asked: dict[str, float] = {}
+        self._requested_at: dict[str, float] = {}
 
-    async def watch(self, jobs: Collection[JobOnNode]) -> None:
+    async def watch(self, jobs: Collection[LocalJob]) -> None:
         """Poll until the daemon stops. `jobs` must be a live view of the daemon's jobs."""
         while True:
-            await asyncio.sleep(LOOK_AGAIN)
+            await asyncio.sleep(POLL_INTERVAL)
             for job in list(jobs):
                 if self.is_due(job):
-                    await self._save(job)
+                    await self._flush(job)
 
-    async def save(self, jobs: Collection[JobOnNode]) -> None:
+    async def flush_now(self, jobs: Collection[LocalJob]) -> None:
         """Flush crashed jobs without delay, because the daemon and possibly the machine are being shut down."""
         for job in list(jobs):
-            if self._has_ended(job):
-                await self._save(job)
+            if self._has_crashed(job):
+                await self._flush(job)
 
-    def is_due(self, job: JobOnNode) -> bool:
+    def is_due(self, job: LocalJob) -> bool:
         """Return True if an attempt that trained here stopped without finishing, and its flush is due."""
         token, now = job.token, self._context.clock()
-        if token is None or not self._has_ended(job):
-            self._quiet.pop(job.name, None)
-            self._asked.pop(job.name, None)
+        if token is None or not self._has_crashed(job):
+            self._idle_since.pop(job.name, None)
+            self._requested_at.pop(job.name, None)
             return False
-        if self._quiet.get(job.name, (None, 0.0))[0] != token:
-            self._quiet[job.name] = (token, now)
-        requested_at = self._asked.get(job.name)
-        return now - self._quiet[job.name][1] >= QUIET and (requested_at is None or now - requested_at >= ASK_AGAIN)
+        if self._idle_since.get(job.name, (None, 0.0))[0] != token:
+            self._idle_since[job.name] = (token, now)
+        requested_at = self._requested_at.get(job.name)
+        return now - self._idle_since[job.name][1] >= IDLE_DELAY and (
+            requested_at is None or now - requested_at >= RETRY_DELAY
+        )
 
-    def _has_ended(self, job: JobOnNode) -> bool:
+    def _has_crashed(self, job: LocalJob) -> bool:
         token, view = job.token, job.view
         return (
             token is not None
             and view is not None
-            and not (view.finished or job.orphans or job.rendezvous.incarnations)
+            and not (view.finished or job.orphans or job.rendezvous.active_attempts)
             and not any(client.alive and client.state != "left" for client in self._clients.of_job(job.name))
-            and job.core.takes_part(token)
+            and job.machine.participates_in(token)
         )
 
-    async def _save(self, job: JobOnNode) -> None:
-        token, view, newest = job.token, job.view, newest_whole(job)
+    async def _flush(self, job: LocalJob) -> None:
+        token, view, newest = job.token, job.view, newest_persistable(job)
         if token is None or view is None or newest is None or newest == view.durable:
             return
-        first = job.name not in self._asked
-        self._asked[job.name] = self._context.clock()
-        self._durable.hurry(job)
+        first = job.name not in self._requested_at
+        self._requested_at[job.name] = self._context.clock()
+        self._durable.expedite(job)
         try:
             await self._context.coordinator.want_durable(job.name, token, newest.step)
         except BaftError as error:

@@ -5,34 +5,34 @@ from __future__ import annotations
 import asyncio
 
 from baftd.checkpoint.model.ids import CheckpointId
-from baftd.daemon.job.local_job import JobOnNode
-from baftd.daemon.runtime.context import Context
+from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.runtime.context import DaemonContext
 from baftd.errors import BaftError
-from baftd.wire.messages.nodes import Holdings, HoldingsRequest
+from baftd.wire.messages.nodes import InventoryReply, InventoryRequest
 from baftd.wire.records import read_inventory
 
-__all__ = ["LOOK_AGAIN", "can_become_durable", "newest_whole"]
+__all__ = ["RECHECK_INTERVAL", "can_become_durable", "newest_persistable"]
 
-ASK_WITHIN = 3.0
+REQUEST_TIMEOUT = 3.0
 """Seconds for another node to report its shards."""
-LOOK_AGAIN = 2.0
+RECHECK_INTERVAL = 2.0
 """Seconds between checks while waiting for a durable write."""
 
 
-def newest_whole(job: JobOnNode) -> CheckpointId | None:
+def newest_persistable(job: LocalJob) -> CheckpointId | None:
     """Return the newest checkpoint committed in memory, if the current attempt can persist it.
 
     The restored checkpoint qualifies only if the world size is unchanged. After resharding, ranks hold shards other
     than their own, and no rank writes those.
     """
     view = job.view
-    if view is None or view.committed is None or not view.line:
+    if view is None or view.committed is None or not view.lineage:
         return None
-    origin = job.core.history.find(view.committed.epoch)
-    return view.committed if origin is not None and origin.world == view.line[0].world else None
+    origin = job.machine.history.find(view.committed.epoch)
+    return view.committed if origin is not None and origin.world == view.lineage[0].world else None
 
 
-async def can_become_durable(context: Context, job: JobOnNode) -> bool:
+async def can_become_durable(context: DaemonContext, job: LocalJob) -> bool:
     """Return True if live nodes may still hold every shard of the step that is being persisted.
 
     The step's slots are retained until it is durable or aborted, so a shard that is in no node's memory was lost with
@@ -41,13 +41,15 @@ async def can_become_durable(context: Context, job: JobOnNode) -> bool:
     view = job.view
     if view is None or view.token is None or not view.persist:
         return False
-    request = HoldingsRequest(node=context.node, job=job.name, rescue=True)
+    request = InventoryRequest(node=context.node, job=job.name, rescue=True)
     try:
         leases = await context.coordinator.nodes(sure=True)
-        names = {lease.facts.name for lease in leases if lease.alive} | {context.node}
-        answers = await asyncio.gather(*(context.ask(node, request, timeout=ASK_WITHIN) for node in sorted(names)))
-        found = [read_inventory(record) for one in answers if isinstance(one, Holdings) for record in one.inventories]
+        names = {lease.info.name for lease in leases if lease.alive} | {context.node}
+        answers = await asyncio.gather(*(context.ask(node, request, timeout=REQUEST_TIMEOUT) for node in sorted(names)))
+        found = [
+            read_inventory(record) for one in answers if isinstance(one, InventoryReply) for record in one.inventories
+        ]
     except BaftError:  # unknown for now, so assume that it can
         return True
     shards = [held.shard for one in found for held in one.shards if held.source.tier == "memory"]
-    return len({shard.rank for shard in shards if shard.checkpoint in view.persisting}) == view.line[0].world
+    return len({shard.rank for shard in shards if shard.checkpoint in view.persisting}) == view.lineage[0].world

@@ -16,65 +16,65 @@ from baftd.checkpoint.commit.machine import WriteManifest
 from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.ids import CheckpointId
 from baftd.daemon.durable.inventory import divergence_tag
-from baftd.daemon.runtime.context import Context
+from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.wire_convert import read_token, wire_token
 from baftd.errors import BaftError, Unreachable
 from baftd.storage.base.interface import ShardRecord, Tier
-from baftd.wire.messages.nodes import NameCheckpoint
+from baftd.wire.messages.nodes import FinalizeRequest
 from baftd.wire.records import read_parts
 
-__all__ = ["NAME_TIMEOUT", "Naming", "is_spread"]
+__all__ = ["FINALIZE_TIMEOUT", "CheckpointFinalizer", "spans_directories"]
 
-NAME_TIMEOUT = 120.0
+FINALIZE_TIMEOUT = 120.0
 """Seconds for another node to write a manifest, which may involve waiting for shards to become visible."""
-_AT_ONCE = 16
+_MAX_CONCURRENT_REQUESTS = 16
 """Limited because each request lists all shards."""
 
 
-def is_spread(order: WriteManifest) -> bool:
+def spans_directories(command: WriteManifest) -> bool:
     """Return True if the shards are stored in more than one durable directory."""
-    return len({(part.place or {}).get("store", "") for part in order.parts}) > 1
+    return len({(part.place or {}).get("store", "") for part in command.parts}) > 1
 
 
-class Naming:
+class CheckpointFinalizer:
     """Writes manifests, locally and through other nodes' daemons."""
 
-    def __init__(self, context: Context, tier: Tier) -> None:
+    def __init__(self, context: DaemonContext, tier: Tier) -> None:
         self._context = context
         self._tier = tier
 
-    async def name(self, job: str, order: WriteManifest, history: History) -> None:
+    async def finalize(self, job: str, command: WriteManifest, history: History) -> None:
         """Write the manifest to all directories that hold a shard. Raises `BaftError`, `OSError`."""
-        records = [ShardRecord.from_fields(part.place or {}) for part in order.parts]
+        records = [ShardRecord.from_fields(part.place or {}) for part in command.parts]
         nodes: dict[str, list[str]] = {}
-        for part, record in zip(order.parts, records, strict=True):
+        for part, record in zip(command.parts, records, strict=True):
             nodes.setdefault(record.store, []).append(part.node)
-        message = NameCheckpoint(
+        message = FinalizeRequest(
             node=self._context.node,
             job=job,
-            token=wire_token(order.token),
-            origin=wire_token(order.origin.token),
-            step=order.checkpoint.step,
-            parent=(parent.epoch, parent.step) if (parent := order.origin.parent) else None,
-            world=order.origin.world,
-            updates=order.updates,
-            digest=order.plan_digest,
+            token=wire_token(command.token),
+            origin=wire_token(command.origin.token),
+            step=command.checkpoint.step,
+            parent=(parent.epoch, parent.step) if (parent := command.origin.parent) else None,
+            world=command.origin.world,
+            updates=command.updates,
+            digest=command.plan_digest,
             parts=msgpack.packb([record.to_fields() for record in records]),
         )
         others = [sorted(set(group)) for group in nodes.values() if self._context.node not in group]
         await self.write(message, history)
-        limit = asyncio.Semaphore(_AT_ONCE)
-        await asyncio.gather(*(self._ask(group, message, limit) for group in others))
+        limit = asyncio.Semaphore(_MAX_CONCURRENT_REQUESTS)
+        await asyncio.gather(*(self._write_remote(group, message, limit) for group in others))
 
-    async def write(self, message: NameCheckpoint, history: History) -> None:
+    async def write(self, message: FinalizeRequest, history: History) -> None:
         """Write the manifest to this node's directory, after a tag if `history` marks the checkpoint as diverged."""
         origin, token = map(read_token, (message.origin, message.token))
         records = [ShardRecord.from_fields(fields) for fields in read_parts(message.parts)]
         checkpoint = CheckpointId(origin.epoch, message.step)
         if mark := history.divergence(checkpoint):
             tag = divergence_tag(checkpoint, mark, time.time())
-            await self._context.workers.naming(self._tier.put_tag, message.job, tag)
-        await self._context.workers.naming(
+            await self._context.workers.finalize(self._tier.put_tag, message.job, tag)
+        await self._context.workers.finalize(
             lambda: self._tier.commit(
                 message.job,
                 checkpoint,
@@ -88,12 +88,12 @@ class Naming:
             )
         )
 
-    async def _ask(self, nodes: list[str], message: NameCheckpoint, limit: asyncio.Semaphore) -> None:
+    async def _write_remote(self, nodes: list[str], message: FinalizeRequest, limit: asyncio.Semaphore) -> None:
         """Have one of `nodes`, which share a directory, write the manifest there."""
         async with limit:
             for node in nodes:
                 try:
-                    await self._context.ask(node, message, timeout=NAME_TIMEOUT)
+                    await self._context.ask(node, message, timeout=FINALIZE_TIMEOUT)
                     return
                 except Unreachable:
                     if node == nodes[-1]:

@@ -5,10 +5,10 @@ from __future__ import annotations
 from dataclasses import replace
 
 from baftd.checkpoint.model.divergence import DIVERGED, Divergence
-from baftd.checkpoint.model.ids import CheckpointId, Token
-from baftd.checkpoint.model.metadata import EpochFacts, Held, Inventory, ShardFacts, Source
-from baftd.daemon.runtime.context import Context
-from baftd.daemon.slots.verify import NO_PLACE
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken
+from baftd.checkpoint.model.metadata import EpochMetadata, ShardAddress, ShardInventory, ShardMetadata, StoredShard
+from baftd.daemon.runtime.context import DaemonContext
+from baftd.daemon.slots.verify import NO_INSTANCE_ID
 from baftd.errors import BaftError, FormatError
 from baftd.storage.base.interface import DurableCheckpoint
 from baftd.storage.base.tags import Tag
@@ -21,7 +21,7 @@ def divergence_tag(checkpoint: CheckpointId, mark: Divergence, now: float) -> Ta
     return Tag(DIVERGED, str(checkpoint), checkpoint, now, f"{mark.rank} {mark.tensor}")
 
 
-def _with_marks(epoch: EpochFacts, tags: list[Tag]) -> EpochFacts:
+def _with_marks(epoch: EpochMetadata, tags: list[Tag]) -> EpochMetadata:
     """Add the marks that `tags` record for checkpoints of `epoch`."""
     marks = []
     for tag in tags:
@@ -32,7 +32,7 @@ def _with_marks(epoch: EpochFacts, tags: list[Tag]) -> EpochFacts:
     return epoch.with_annotations(replace(epoch, divergences=tuple(marks)))
 
 
-async def read_durable(context: Context, job: str, problems: list[str] | None = None) -> Inventory | None:
+async def read_durable(context: DaemonContext, job: str, problems: list[str] | None = None) -> ShardInventory | None:
     """Return the durable tier's inventory of a job.
 
     Return None if there is no tier or it is unreadable. The latter is logged and appended to `problems`.
@@ -42,9 +42,9 @@ async def read_durable(context: Context, job: str, problems: list[str] | None = 
         return None
     history = await context.coordinator.history(job)
     try:
-        store = await own_store(context)
-        found, fence = await context.workers.asking(lambda: (list(tier.list(job)), _fence(context, job)))
-        tags = await context.workers.asking(tier.tags, job) if found else ()
+        store = await private_store_id(context)
+        found, fence = await context.workers.query_storage(lambda: (list(tier.list(job)), _newest_token(context, job)))
+        tags = await context.workers.query_storage(tier.tags, job) if found else ()
     except (BaftError, OSError) as error:
         # An unreadable directory must not prevent a restore from memory.
         context.log.warning("durable_unreadable", job=job, why=str(error))
@@ -57,16 +57,16 @@ async def read_durable(context: Context, job: str, problems: list[str] | None = 
     return replace(inventory, epochs=tuple(_with_marks(epoch, unknown) for epoch in inventory.epochs))
 
 
-async def own_store(context: Context) -> str:
+async def private_store_id(context: DaemonContext) -> str:
     """Return the ID of this node's durable directory if a live node uses a different one, else ""."""
-    if context.tier is None or not context.coordinator.several_nodes:
+    if context.tier is None or not context.coordinator.is_multi_node:
         return ""
-    own = await context.workers.asking(context.tier.identity)
-    stores = {lease.facts.store for lease in await context.coordinator.nodes() if lease.alive}
+    own = await context.workers.query_storage(context.tier.identity)
+    stores = {lease.info.store for lease in await context.coordinator.nodes() if lease.alive}
     return own if stores - {own} else ""
 
 
-def _fence(context: Context, job: str) -> Token | None:
+def _newest_token(context: DaemonContext, job: str) -> FencingToken | None:
     assert context.tier is not None
     try:
         return context.tier.newest_token(job)
@@ -75,7 +75,9 @@ def _fence(context: Context, job: str) -> Token | None:
         return None
 
 
-def durable_inventory(found: list[DurableCheckpoint], fence: Token | None, node: str, store: str = "") -> Inventory:
+def durable_inventory(
+    checkpoints: list[DurableCheckpoint], fence: FencingToken | None, node: str, store: str = ""
+) -> ShardInventory:
     """Build a recovery inventory from a list of durable checkpoints.
 
     Args:
@@ -85,19 +87,21 @@ def durable_inventory(found: list[DurableCheckpoint], fence: Token | None, node:
         node: Name of this node.
         store: ID of the directory if not every node can read it. Its shards are then attributed to `node`.
     """
-    shards: list[Held] = []
-    epochs: dict[int, EpochFacts] = {}
+    shards: list[StoredShard] = []
+    epochs: dict[int, EpochMetadata] = {}
     bad: list[tuple[CheckpointId, int, str]] = []
     highest = 0
-    for checkpoint in found:
+    for checkpoint in checkpoints:
         highest = max(highest, checkpoint.checkpoint.step)
         if checkpoint.token is not None and checkpoint.world:
-            epochs.setdefault(checkpoint.token.epoch, EpochFacts(checkpoint.token, checkpoint.world, checkpoint.parent))
+            epochs.setdefault(
+                checkpoint.token.epoch, EpochMetadata(checkpoint.token, checkpoint.world, checkpoint.parent)
+            )
         if checkpoint.state != "complete" or checkpoint.token is None:
             bad.append((checkpoint.checkpoint, 0, f"durable: {checkpoint.state}: {checkpoint.reason}"))
             continue
         for part in checkpoint.parts:
-            shard = ShardFacts(
+            shard = ShardMetadata(
                 token=checkpoint.token,
                 rank=part.rank,
                 world=checkpoint.world,
@@ -109,10 +113,12 @@ def durable_inventory(found: list[DurableCheckpoint], fence: Token | None, node:
                 plan=part.plan,
             )
             location = replace(part, store=store).to_fields()
-            shards.append(Held(shard, Source("durable", node if store else "", location)))
+            shards.append(StoredShard(shard, ShardAddress("durable", node if store else "", location)))
     if fence is not None and fence.epoch not in epochs:
-        complete = [c for c in found if c.state == "complete" and c.token is not None and c.token.epoch < fence.epoch]
+        complete = [
+            c for c in checkpoints if c.state == "complete" and c.token is not None and c.token.epoch < fence.epoch
+        ]
         newest = max(complete, key=lambda c: c.checkpoint, default=None)
         parent = newest.checkpoint if newest is not None else None
-        epochs[fence.epoch] = EpochFacts(fence, newest.world if newest is not None else 1, parent, revision=-1)
-    return Inventory(node, NO_PLACE, tuple(shards), tuple(epochs.values()), highest, tuple(bad))
+        epochs[fence.epoch] = EpochMetadata(fence, newest.world if newest is not None else 1, parent, revision=-1)
+    return ShardInventory(node, NO_INSTANCE_ID, tuple(shards), tuple(epochs.values()), highest, tuple(bad))

@@ -7,12 +7,12 @@ import asyncio
 from msgspec import structs
 
 from baftd.checkpoint.model.ids import CheckpointId
-from baftd.daemon.durable.drain import ASK_WITHIN, LOOK_AGAIN, can_become_durable, newest_whole
-from baftd.daemon.job.local_job import JobOnNode
-from baftd.daemon.runtime.context import Context
+from baftd.daemon.durable.drain import RECHECK_INTERVAL, REQUEST_TIMEOUT, can_become_durable, newest_persistable
+from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.wire_convert import wire_token
 from baftd.errors import BaftError, Degraded, UsageError
-from baftd.wire.messages.nodes import Holdings, HoldingsRequest
+from baftd.wire.messages.nodes import InventoryReply, InventoryRequest
 from baftd.wire.records import read_inventory
 
 __all__ = ["persist_newest", "persist_parent"]
@@ -21,7 +21,7 @@ POLL_INTERVAL = 0.05
 
 
 async def persist_newest(
-    context: Context, job: JobOnNode, *, timeout: float = 600.0, hold: bool = False
+    context: DaemonContext, job: LocalJob, *, timeout: float = 600.0, hold: bool = False
 ) -> CheckpointId | None:
     """Make the newest checkpoint committed in memory durable, and wait for the write.
 
@@ -40,9 +40,9 @@ async def persist_newest(
     """
     if context.tier is None:
         return None
-    await job.caught_up()
+    await job.flush()
     await _report_parent(context, job)
-    token, newest = job.token, newest_whole(job)
+    token, newest = job.token, newest_persistable(job)
     if token is None or newest is None:
         return None
     await context.coordinator.want_durable(job.name, token, newest.step)
@@ -59,7 +59,7 @@ async def persist_newest(
             cause = f"the write did not finish within {timeout:g} s"
             break
         if context.clock() >= next_check:
-            next_check = context.clock() + LOOK_AGAIN
+            next_check = context.clock() + RECHECK_INTERVAL
             await _expedite_writes(context, job, hold)
             if not await can_become_durable(context, job) and job.view == view:
                 cause = "a node that held part of it is gone"
@@ -71,21 +71,23 @@ async def persist_newest(
     )
 
 
-async def persist_parent(context: Context, job: JobOnNode, parent: CheckpointId) -> str:
+async def persist_parent(context: DaemonContext, job: LocalJob, parent: CheckpointId) -> str:
     """Make the checkpoint that the running attempt resumed from durable, if it is not yet, and return its path.
 
     Raises `UsageError` without a durable tier, and otherwise as `persist_newest`.
     """
     if context.tier is None:
         raise UsageError("no durable tier is configured.", hint="Set durable_dir in baftd.toml.")
-    stored = await context.workers.asking(context.tier.describe, job.name, parent)
+    stored = await context.workers.query_storage(context.tier.describe, job.name, parent)
     if stored is None or stored.state != "complete":
-        for _ in range(round(ASK_WITHIN / POLL_INTERVAL)):  # Other nodes may still be reporting that they loaded it.
-            if newest_whole(job) is not None:
+        for _ in range(
+            round(REQUEST_TIMEOUT / POLL_INTERVAL)
+        ):  # Other nodes may still be reporting that they loaded it.
+            if newest_persistable(job) is not None:
                 break
             await asyncio.sleep(POLL_INTERVAL)
         await persist_newest(context, job, timeout=context.settings.durable_timeout)
-        stored = await context.workers.asking(context.tier.describe, job.name, parent)
+        stored = await context.workers.query_storage(context.tier.describe, job.name, parent)
     if stored is None or stored.state != "complete":
         raise Degraded(
             f"job {job.name} resumed from step {parent.step} in memory, which its current ranks cannot persist.",
@@ -94,7 +96,7 @@ async def persist_parent(context: Context, job: JobOnNode, parent: CheckpointId)
     return stored.path
 
 
-async def _report_parent(context: Context, job: JobOnNode) -> None:
+async def _report_parent(context: DaemonContext, job: LocalJob) -> None:
     """Commit the checkpoint that the epoch starts from if no process is going to load it.
 
     That is the state after `baftd restore` or a failed load. Only a committed checkpoint can be made durable.
@@ -102,11 +104,11 @@ async def _report_parent(context: Context, job: JobOnNode) -> None:
     view = job.view
     if view is None or view.committed is not None or view.restored is None:
         return
-    head = view.line[0]
-    nodes = [lease.facts.name for lease in await context.coordinator.nodes() if lease.alive]
-    request = HoldingsRequest(node=context.node, job=job.name, rescue=True)
-    replies = await asyncio.gather(*(context.ask(node, request, timeout=ASK_WITHIN) for node in nodes))
-    holdings = [reply for reply in replies if isinstance(reply, Holdings)]
+    head = view.lineage[0]
+    nodes = [lease.info.name for lease in await context.coordinator.nodes() if lease.alive]
+    request = InventoryRequest(node=context.node, job=job.name, rescue=True)
+    replies = await asyncio.gather(*(context.ask(node, request, timeout=REQUEST_TIMEOUT) for node in nodes))
+    holdings = [reply for reply in replies if isinstance(reply, InventoryReply)]
     shards = [held for reply in holdings for record in reply.inventories for held in read_inventory(record).shards]
     holders = {
         held.shard.rank: held.source.node
@@ -118,18 +120,18 @@ async def _report_parent(context: Context, job: JobOnNode) -> None:
     for node in set(holders.values()):
         ranks = [rank for rank, holder in holders.items() if holder == node]
         assignment = structs.replace(request, report_parent=(wire_token(head.token), ranks))
-        await context.ask(node, assignment, timeout=ASK_WITHIN)
-    job.apply(job.core.take_view(await context.coordinator.view(job.name)))
+        await context.ask(node, assignment, timeout=REQUEST_TIMEOUT)
+    job.apply(job.machine.apply_view(await context.coordinator.view(job.name)))
 
 
-async def _expedite_writes(context: Context, job: JobOnNode, hold: bool) -> None:
+async def _expedite_writes(context: DaemonContext, job: LocalJob, hold: bool) -> None:
     """Ask every node to stop throttling the job's durable writes."""
-    request = HoldingsRequest(node=context.node, job=job.name, shards=hold, hold=hold, rescue=True, ends=True)
+    request = InventoryRequest(node=context.node, job=job.name, shards=hold, hold=hold, rescue=True, ends=True)
 
     async def notify(node: str) -> None:
         try:
-            await context.ask(node, request, timeout=ASK_WITHIN)
+            await context.ask(node, request, timeout=REQUEST_TIMEOUT)
         except BaftError as error:
             job.log.warning("node_does_not_answer", node=node, why=str(error))
 
-    await asyncio.gather(*(notify(lease.facts.name) for lease in await context.coordinator.nodes() if lease.alive))
+    await asyncio.gather(*(notify(lease.info.name) for lease in await context.coordinator.nodes() if lease.alive))

@@ -8,7 +8,7 @@ from functools import partial
 
 from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.ids import CheckpointId
-from baftd.daemon.runtime.context import Context
+from baftd.daemon.runtime.context import DaemonContext
 from baftd.errors import NoRoom
 from baftd.storage.base.interface import DurableCheckpoint, Tier
 from baftd.storage.base.retention import to_delete
@@ -22,7 +22,7 @@ a branch that is restored and abandoned again gets a new period."""
 
 
 async def expired_checkpoints(
-    context: Context,
+    context: DaemonContext,
     tier: Tier,
     job: str,
     history: History,
@@ -55,6 +55,6 @@ async def expired_checkpoints(
         abandoned=history.is_abandoned,
         quarantined=list(history.quarantined),
         diverged=[one.checkpoint for one in found if history.divergence(one.checkpoint)],
-        keep_before=[epoch.parent for epoch in history.line if epoch.parent and history.divergence(epoch.parent)],
+        keep_before=[epoch.parent for epoch in history.lineage if epoch.parent and history.divergence(epoch.parent)],
         current_epoch=history.epoch,
     )

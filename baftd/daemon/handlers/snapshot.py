@@ -6,22 +6,22 @@ import os
 from collections.abc import Iterable, Mapping
 from types import MappingProxyType
 
-from baftd.checkpoint.model.ids import Token
-from baftd.checkpoint.model.metadata import Record, token_from, token_record
-from baftd.checkpoint.serialization.header import ImageLayout, plan_image
-from baftd.checkpoint.serialization.shard import TensorEntry, small_room_for
-from baftd.checkpoint.sharding.slicing import cut_entry
+from baftd.checkpoint.model.ids import FencingToken
+from baftd.checkpoint.model.metadata import Record, token_from_record, token_record
+from baftd.checkpoint.serialization.header import ShardLayout, plan_shard
+from baftd.checkpoint.serialization.shard import TensorEntry, aux_capacity_for
+from baftd.checkpoint.sharding.slicing import slice_entry
 from baftd.daemon.durable.allocation import allocate
 from baftd.daemon.durable.persist import persist_parent
-from baftd.daemon.handlers.dedup import Divisions
-from baftd.daemon.handlers.step_validation import check_step, is_near
-from baftd.daemon.job.local_job import JobOnNode
-from baftd.daemon.job.waiters import Waiters
+from baftd.daemon.handlers.dedup import DedupHandler
+from baftd.daemon.handlers.step_validation import check_step, is_plausible_step
+from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.job.waiters import SaveWaiters
 from baftd.daemon.runtime.clients import Client
-from baftd.daemon.runtime.context import Context
-from baftd.daemon.runtime.throttle import Work
+from baftd.daemon.runtime.context import DaemonContext
+from baftd.daemon.runtime.throttle import ThrottledWork
 from baftd.daemon.runtime.wire_convert import read_token, wire_cadence, wire_token
-from baftd.daemon.scheduling.schedules import schedule_record, schedule_said
+from baftd.daemon.scheduling.schedules import schedule_from_record, schedule_to_record
 from baftd.errors import BaftError, Degraded, Fenced, FormatError, NoRoom, RankError, UsageError, VerificationFailed
 from baftd.memory import preflight
 from baftd.memory.control import ControlPage
@@ -39,22 +39,22 @@ from baftd.wire.messages import (
     Leave,
     Save,
     Saved,
-    ScheduleSaid,
+    ScheduleInfo,
     Seal,
     Share,
     Skip,
-    SlotPlace,
+    SlotInfo,
     Timings,
     WireToken,
 )
 
-__all__ = ["Trainer", "layout_record", "to_entry"]
+__all__ = ["SnapshotHandler", "layout_record", "to_entry"]
 
-TOUCH_RATE = 256 << 20
+MIN_PREFAULT_RATE = 256 << 20
 """Minimum bytes per second at which additional slots are prefaulted while the rank uses its first slot."""
-AT_ONCE = 64 << 20
+SYNC_PREFAULT_BYTES = 64 << 20
 """Slots up to this total size are all prefaulted before `Declared` is sent; above it, only the first one is."""
-TELL_AGAIN = 1.0
+SCHEDULE_RESEND_DELAY = 1.0
 """Seconds that a rank may follow an outdated snapshot schedule before it is resent. An update may be in flight."""
 
 
@@ -75,14 +75,14 @@ def to_entry(entry: Entry) -> TensorEntry:
 
 def layout_record(
     client: Client,
-    token: Token,
-    layout: ImageLayout,
+    token: FencingToken,
+    layout: ShardLayout,
     slots: Iterable[int],
     stages: Iterable[int] = (),
     coordinates: Mapping[str, int] = MappingProxyType({}),
     *,
     held: int = 0,
-    schedule: ScheduleSaid | None = None,
+    schedule: ScheduleInfo | None = None,
 ) -> Record:
     """Build the journal record of a registered layout.
 
@@ -95,7 +95,7 @@ def layout_record(
         "token": token_record(token),
         "world": client.world,
         "tree": layout.tree_digest,
-        "room": layout.small_room,
+        "room": layout.aux_capacity,
         "capacity": layout.capacity,
         "slots": list(slots),
         "stages": list(stages),
@@ -105,23 +105,23 @@ def layout_record(
     if held:
         record["held"] = held
     if schedule is not None:
-        record["schedule"] = schedule_record(schedule)
+        record["schedule"] = schedule_to_record(schedule)
     if layout.plan:
         record["plan"] = layout.plan
     return record
 
 
-class Trainer:
+class SnapshotHandler:
     """Handles the messages of trainers that have a fencing token."""
 
-    def __init__(self, context: Context, waiters: Waiters) -> None:
+    def __init__(self, context: DaemonContext, waiters: SaveWaiters) -> None:
         self._context = context
         self._waiters = waiters
-        self._divisions = Divisions(context)
+        self._dedup = DedupHandler(context)
 
     # ------------------------------------------------------------------ authorization
 
-    def admit(self, job: JobOnNode, client: Client, token: WireToken | None, rank: int) -> Token:
+    def authorize(self, job: LocalJob, client: Client, token: WireToken | None, rank: int) -> FencingToken:
         """Return the sender's token if it may write. Raises `RankError`, or `Fenced` after notifying the client."""
         if rank != client.rank:
             raise RankError(
@@ -142,22 +142,22 @@ class Trainer:
 
     # ------------------------------------------------------------------ layout
 
-    async def declare(self, job: JobOnNode, client: Client, message: Declare) -> None:
+    async def register(self, job: LocalJob, client: Client, message: Declare) -> None:
         """Plan a rank's shard layout, allocate its slots and grant the first one.
 
         Raises `TryAgain` if tensors are deduplicated and not all ranks have registered yet.
         """
-        token = self.admit(job, client, message.token, message.rank)
+        token = self.authorize(job, client, message.token, message.rank)
         workers = self._context.workers
-        aux_capacity = small_room_for(message.small_bytes)
+        aux_capacity = aux_capacity_for(message.small_bytes)
         held = [to_entry(entry) for entry in message.entries]
-        division = await self._divisions.agree(job, client, token, held, message.uncut)
+        division = await self._dedup.register(job, client, token, held, message.uncut)
         plan = b"" if division is None else division.plan
-        shares = () if division is None else division.cuts[client.rank]
+        shares = () if division is None else division.slices[client.rank]
 
-        def plan_layout() -> ImageLayout:
-            entries = held if not plan else [cut_entry(held[share.entry], share.ranges)[0] for share in shares]
-            return plan_image(
+        def plan_layout() -> ShardLayout:
+            entries = held if not plan else [slice_entry(held[share.entry], share.ranges)[0] for share in shares]
+            return plan_shard(
                 entries, aux_capacity, job=job.name, rank=client.rank, world=client.world, plan=plan, held=held
             )
 
@@ -169,21 +169,21 @@ class Trainer:
             held=sum(entry.nbytes for entry in held if entry.kind == "stable") if plan else 0,
             schedule=message.schedule,
         )  # fmt: skip
-        job.remember_layout(client.rank, record)
-        self._divisions.tell(job, token, plan)
+        job.record_layout(client.rank, record)
+        self._dedup.announce_plan(job, token, plan)
         grants: list[Grant] = []
         writer = job.writer_of(client)
         # A slot that is not prefaulted would stall the trainer at its first staging barrier, so the state machine gets
         # it only when it is ready.
         ready = [slot for slot in slots if slot not in fresh]
         job.apply(
-            job.core.declare(
+            job.machine.register(
                 client.rank, writer, token, world=client.world, tree_digest=layout.tree_digest, slots=ready
             ),
             keep_grants=grants,
         )
         client.state = "training"
-        self._pace(job, client.rank, record)
+        self._register_with_planner(job, client.rank, record)
         size = file_size(layout.capacity)
         capacity = size - IMAGE_OFFSET
         reply = Declared(
@@ -191,7 +191,7 @@ class Trainer:
             token=message.token,
             plan_generation=job.layout_generation(),
             control_path=job.arena.control_path(client.rank),
-            slots=[SlotPlace(slot, job.arena.slot_path(client.rank, slot), capacity) for slot in slots],
+            slots=[SlotInfo(slot, job.arena.slot_path(client.rank, slot), capacity) for slot in slots],
             small_room=aux_capacity,
             grants=grants,
             cadence=self.cadence(job, message.token),
@@ -204,36 +204,36 @@ class Trainer:
             plan=plan.hex()[:8] or None,
         )  # fmt: skip
         for slot in fresh:
-            with workers.work("touch", size, within=size / TOUCH_RATE) as work:
-                await workers.touching(self._prefault, job, client.rank, slot, message.numa_node, work, paced=work)
+            with workers.create_work("touch", size, within=size / MIN_PREFAULT_RATE) as work:
+                await workers.prefault(self._prefault, job, client.rank, slot, message.numa_node, work, throttle=work)
             if job.closed or job.layouts.get(client.rank) != record:
-                async with self._context.provisioning:
+                async with self._context.allocation_lock:
                     self._remove_untracked(job, client.rank, fresh)
                 return  # the layout has changed or the job was closed
-            job.apply(job.core.lay_slots(client.rank, [slot]))
+            job.apply(job.machine.add_slots(client.rank, [slot]))
 
     async def _provision(
-        self, job: JobOnNode, client: Client, message: Declare, layout: ImageLayout
+        self, job: LocalJob, client: Client, message: Declare, layout: ShardLayout
     ) -> tuple[list[int], list[int]]:
         """Reuse or create the slot files of a layout, and return them as `_allocate_slots` does. Raises `NoRoom`."""
         rank, writer = client.rank, job.writer_of(client)
 
         async def lay_out(excluded: set[int]) -> tuple[list[int], list[int]]:
             return await self._context.workers.urgent(
-                self._lay_out, job, rank, layout, excluded, job.restored_slots(), message.numa_node
+                self._allocate_slots, job, rank, layout, excluded, job.restored_slots(), message.numa_node
             )
 
-        async with self._context.provisioning:
+        async with self._context.allocation_lock:
             self._check_active(job, client, message)
             taken = job.granted_to_others(writer, rank)
             try:
-                slots, fresh = await lay_out(taken | job.core.undo_slots(rank))
+                slots, fresh = await lay_out(taken | job.machine.undo_slots(rank))
             except NoRoom:
                 # Reuse the undo slot, and drop the empty slots of old layouts and of ranks that have not registered.
                 self._check_active(job, client, message)
-                keep = {rank: self._fitting(job, rank, layout, taken)}
-                for other in [other for other in job.core.tables if other in keep or not job.declared(other)]:
-                    job.apply(job.core.shed(other, writer, keep.get(other, [])))
+                keep = {rank: self._reusable_slots(job, rank, layout, taken)}
+                for other in [other for other in job.machine.tables if other in keep or not job.is_registered(other)]:
+                    job.apply(job.machine.shrink_slots(other, writer, keep.get(other, [])))
                 slots, fresh = await lay_out(taken)
             try:
                 self._check_active(job, client, message)
@@ -242,67 +242,67 @@ class Trainer:
                 raise
         return slots, fresh
 
-    def _check_active(self, job: JobOnNode, client: Client, message: Declare) -> None:
+    def _check_active(self, job: LocalJob, client: Client, message: Declare) -> None:
         """Raise if the process has exited or was fenced: a slot granted after its exit would never be released."""
         if not client.alive or client.state in ("finished", "left"):
             raise Degraded(f"{client} of job {job.name} exited while its slots were being allocated.")
-        self.admit(job, client, message.token, message.rank)
+        self.authorize(job, client, message.token, message.rank)
 
-    def _remove_untracked(self, job: JobOnNode, rank: int, slots: Iterable[int]) -> None:
+    def _remove_untracked(self, job: LocalJob, rank: int, slots: Iterable[int]) -> None:
         """Remove the files of an interrupted allocation, unless the state machine or the current layout uses them."""
         if job.closed:
             return
-        tracked = {slot.index for slot in job.core.tables.get(rank) or ()}
+        tracked = {slot.index for slot in job.machine.tables.get(rank) or ()}
         for slot in set(slots) - tracked - set(job.layouts.get(rank, {}).get("slots", ())):
             job.files.remove(rank, slot)
 
-    def declare_again(self, job: JobOnNode, client: Client) -> bool:
+    def restore_registration(self, job: LocalJob, client: Client) -> bool:
         """Reinstate a rank's registration after a reconnect or daemon restart. Return False if it is no longer
         valid.
         """
         record = job.layouts.get(client.rank)
-        if record is None or client.token is None or token_from(record["token"]) != client.token:
+        if record is None or client.token is None or token_from_record(record["token"]) != client.token:
             return False
         present = job.files.find(client.rank)
         slots = [int(slot) for slot in record["slots"] if int(slot) in present]
         if len(slots) < len(record["slots"]) or int(record["world"]) != client.world:
             return False
-        if self._divisions.outdated(job, client):
+        if self._dedup.is_outdated(job, client):
             return False
         writer = job.writer_of(client)
         job.apply(
-            job.core.declare(
+            job.machine.register(
                 client.rank, writer, client.token, world=client.world, tree_digest=record["tree"], slots=slots
             )
         )
-        self._pace(job, client.rank, record)
+        self._register_with_planner(job, client.rank, record)
         return True
 
-    def _pace(self, job: JobOnNode, rank: int, record: Record) -> None:
+    def _register_with_planner(self, job: LocalJob, rank: int, record: Record) -> None:
         """Pass a rank's registered layout to the snapshot planner."""
         try:
-            schedule = schedule_said(record.get("schedule"))
+            schedule = schedule_from_record(record.get("schedule"))
         except FormatError as error:  # the journal record is corrupt
             job.log.warning("schedule_not_known", rank=rank, why=str(error))
             schedule = None
         capacity = int(record["capacity"])
-        job.pacing.declared(
+        job.planner.register_rank(
             rank,
-            token_from(record["token"]),
+            token_from_record(record["token"]),
             nbytes=int(record.get("stable", capacity)),
-            most=capacity,
+            max_bytes=capacity,
             held_bytes=int(record.get("held", 0)),
-            said=schedule,
+            reported=schedule,
         )
 
-    def cadence(self, job: JobOnNode, token: WireToken) -> Cadence:
+    def cadence(self, job: LocalJob, token: WireToken) -> Cadence:
         """Return the snapshot schedule that the job's coordinator has set."""
         view = job.view
         if view is None:
             return Cadence(token=token, from_step=0, every=self._context.settings.first_interval)
         return wire_cadence(view.cadence, token)
 
-    def _fitting(self, job: JobOnNode, rank: int, layout: ImageLayout, taken: set[int]) -> list[int]:
+    def _reusable_slots(self, job: LocalJob, rank: int, layout: ShardLayout, taken: set[int]) -> list[int]:
         """Return the existing slots that fit `layout` without wasting much memory.
 
         Slots in `taken` are excluded: a process of an older attempt may write to them for as long as it lives.
@@ -313,18 +313,18 @@ class Trainer:
         found = [slot for slot, size in present if capacity <= size <= max_capacity and slot not in taken]
         return found[: self._context.slots]
 
-    def _lay_out(
+    def _allocate_slots(
         self,
-        job: JobOnNode,
+        job: LocalJob,
         rank: int,
-        layout: ImageLayout,
+        layout: ShardLayout,
         taken: set[int],
         restored: Mapping[tuple[int, int], int],
         numa_node: int,
     ) -> tuple[list[int], list[int]]:
         """Return the layout's slots, and those that are not prefaulted yet. The first new slot is always prefaulted."""
         settings, count = self._context.settings, self._context.slots
-        slots = self._fitting(job, rank, layout, taken)
+        slots = self._reusable_slots(job, rank, layout, taken)
         missing = count - len(slots)
         if missing:
             size = file_size(layout.capacity)
@@ -344,18 +344,18 @@ class Trainer:
         control = job.arena.control_path(rank)
         if not os.path.exists(control):
             ControlPage.create(control, rank=rank).close()
-            job.arena.let_in(control)
-        prefault_count = len(fresh) if missing * file_size(layout.capacity) <= AT_ONCE else 1
+            job.arena.grant_access(control)
+        prefault_count = len(fresh) if missing * file_size(layout.capacity) <= SYNC_PREFAULT_BYTES else 1
         for slot in fresh[:prefault_count]:
             job.files.get(rank, slot).prefault(numa_node=numa_node)
         return slots + fresh, fresh[prefault_count:]
 
-    def _prefault(self, job: JobOnNode, rank: int, slot: int, numa_node: int, work: Work) -> None:
+    def _prefault(self, job: LocalJob, rank: int, slot: int, numa_node: int, work: ThrottledWork) -> None:
         refused = job.counters["no_slot"]
 
         def pace(nbytes: int) -> None:
             if job.counters["no_slot"] > refused:
-                work.hurry()  # a rank is already short of slots
+                work.expedite()  # a rank is already short of slots
             work(nbytes)
 
         try:
@@ -366,28 +366,28 @@ class Trainer:
 
     # ------------------------------------------------------------------ every step
 
-    def begin(self, job: JobOnNode, client: Client, message: Begin) -> None:
+    def begin(self, job: LocalJob, client: Client, message: Begin) -> None:
         """Record that the trainer has started filling a slot."""
-        token = self.admit(job, client, message.token, message.rank)
+        token = self.authorize(job, client, message.token, message.rank)
         check_step(job, client, message.step, "begin")
-        self._passed(job, client, message.step)
+        self._record_step(job, client, message.step)
         writer = job.writer_of(client)
-        job.apply(job.core.begin(client.rank, writer, token, message.step, message.slot, message.generation))
+        job.apply(job.machine.begin(client.rank, writer, token, message.step, message.slot, message.generation))
 
-    def seal(self, job: JobOnNode, client: Client, message: Seal) -> None:
+    def seal(self, job: LocalJob, client: Client, message: Seal) -> None:
         """Accept a slot that holds the complete snapshot of a step."""
         token = read_token(message.token)
-        plausible = is_near(job, client, message.step)
+        plausible = is_plausible_step(job, client, message.step)
         if plausible:
-            self._passed(job, client, message.step)
+            self._record_step(job, client, message.step)
         rank, slot, generation = client.rank, message.slot, message.generation
         writer = job.writer_of(client)
         if not job.is_granted(writer, rank, slot, generation):
             # Either a duplicate after a reconnect or never granted. The slot may hold another step by now.
-            self.admit(job, client, message.token, message.rank)
+            self.authorize(job, client, message.token, message.rank)
             return
         try:
-            shard, digested = job.files.sealed(rank, slot, generation, message.digests)
+            shard, digested = job.files.read_sealed_shard(rank, slot, generation, message.digests)
             if (shard.token, shard.step, shard.updates) != (token, message.step, message.updates):
                 raise FormatError(f"slot {slot} of rank {rank} holds step {shard.step}, not {message.step}.")
             digested = digested and job.divergence.passes(slot, shard)  # otherwise the digest task screens it
@@ -395,22 +395,22 @@ class Trainer:
             job.counters.add("torn")
             job.log.warning("seal_refused", rank=rank, step=message.step, why=str(error))
             if plausible:
-                job.apply(job.core.skip(rank, writer, token, message.step, str(error), slot, generation))
+                job.apply(job.machine.skip(rank, writer, token, message.step, str(error), slot, generation))
             else:
-                job.apply(job.core.give_up(rank, writer, slot, generation))
+                job.apply(job.machine.discard_slot(rank, writer, slot, generation))
             raise VerificationFailed(str(error)) from error
         if not plausible:
-            self._passed(job, client, message.step)  # accept any jump, since the slot header confirms it
-        client.proved = True
+            self._record_step(job, client, message.step)  # accept any jump, since the slot header confirms it
+        client.mutation_check_passed = True
         job.counters.add("sealed")
-        job.training.held_ms.append(message.held_ms)
-        job.training.sealed(message.step)
+        job.stats.stall_ms.append(message.held_ms)
+        job.stats.record_seal(message.step)
         job.log.debug("sealed", rank=rank, step=message.step, bytes=shard.image_length, held_ms=message.held_ms)
-        job.apply(job.core.seal(rank, writer, shard, slot, generation, digested=digested))
+        job.apply(job.machine.seal(rank, writer, shard, slot, generation, digested=digested))
         job.verifier.mark_verified(rank, slot, generation)
-        self.admit(job, client, message.token, message.rank)
+        self.authorize(job, client, message.token, message.rank)
 
-    def skip(self, job: JobOnNode, client: Client, message: Skip) -> None:
+    def skip(self, job: LocalJob, client: Client, message: Skip) -> None:
         """Record that the rank has no snapshot of a step."""
         token = read_token(message.token)
         writer = job.writer_of(client)
@@ -418,32 +418,32 @@ class Trainer:
             check_step(job, client, message.step, "skip")
         except FormatError:
             if message.slot is not None:
-                job.apply(job.core.give_up(client.rank, writer, message.slot, message.generation))
-            self.admit(job, client, message.token, message.rank)
+                job.apply(job.machine.discard_slot(client.rank, writer, message.slot, message.generation))
+            self.authorize(job, client, message.token, message.rank)
             raise
-        self._passed(job, client, message.step)
-        client.proved &= not message.torn
+        self._record_step(job, client, message.step)
+        client.mutation_check_passed &= not message.torn
         job.counters.add("torn" if message.torn else "skipped")
-        repeated = job.training.skipped(client.rank, message.step, message.reason)
+        repeated = job.stats.record_skip(client.rank, message.step, message.reason)
         log = job.log.debug if repeated else job.log.info  # a fast job that skips every step must not fill the log
         log("skipped", rank=client.rank, step=message.step, torn=message.torn, why=message.reason)
         job.apply(
-            job.core.skip(client.rank, writer, token, message.step, message.reason, message.slot, message.generation)
+            job.machine.skip(client.rank, writer, token, message.step, message.reason, message.slot, message.generation)
         )
-        self.admit(job, client, message.token, message.rank)
+        self.authorize(job, client, message.token, message.rank)
 
-    def timings(self, job: JobOnNode, client: Client, message: Timings) -> None:
+    def timings(self, job: LocalJob, client: Client, message: Timings) -> None:
         """Record a rank's timings between two step boundaries."""
-        token = self.admit(job, client, message.token, message.rank)
+        token = self.authorize(job, client, message.token, message.rank)
         self._check_cadence(job, client, token, message.cadence)
         try:
-            job.pacing.timings(client, token, message)
+            job.planner.record_timings(client, token, message)
         except FormatError:
             job.counters.add("timings_refused")
             raise
-        self._divisions.reconsider(job)
+        self._dedup.maybe_rebalance(job)
 
-    def _check_cadence(self, job: JobOnNode, client: Client, token: Token, known: tuple[int, int, int]) -> None:
+    def _check_cadence(self, job: LocalJob, client: Client, token: FencingToken, known: tuple[int, int, int]) -> None:
         """Resend the snapshot schedule to a rank that keeps following an old one. Nothing else detects a lost
         update.
         """
@@ -452,63 +452,63 @@ class Trainer:
             return
         cadence = view.cadence
         if known == (cadence.from_step, cadence.every, cadence.probe):
-            client.outdated = None
-        elif client.outdated is None or client.outdated[0] != cadence:
-            client.outdated = (cadence, now)
-        elif now - client.outdated[1] >= TELL_AGAIN:
-            client.outdated = (cadence, now)
+            client.stale_schedule = None
+        elif client.stale_schedule is None or client.stale_schedule[0] != cadence:
+            client.stale_schedule = (cadence, now)
+        elif now - client.stale_schedule[1] >= SCHEDULE_RESEND_DELAY:
+            client.stale_schedule = (cadence, now)
             job.counters.add("cadences_told_again")
             job.log.debug("cadence_told_again", rank=client.rank, went_by=known, every=cadence.every)
             self._context.server.send(client.peer, self.cadence(job, wire_token(token)))
 
-    def _passed(self, job: JobOnNode, client: Client, step: int) -> None:
+    def _record_step(self, job: LocalJob, client: Client, step: int) -> None:
         client.step = max(client.step, step)
         client.state = "training"
         if client.token is not None and client.token == job.token:
-            job.pace.boundary(step, self._context.clock())
+            job.progress.record_boundary(step, self._context.clock())
 
     # ------------------------------------------------------------------ save and exit
 
-    async def save(self, job: JobOnNode, client: Client, message: Save) -> None:
+    async def save(self, job: LocalJob, client: Client, message: Save) -> None:
         """Persist the newest committed step now. It must be at least `message.step`."""
-        await job.caught_up()
-        token = self.admit(job, client, message.token, message.rank)
-        view, table = job.view, job.core.tables.get(client.rank)
+        await job.flush()
+        token = self.authorize(job, client, message.token, message.rank)
+        view, table = job.view, job.machine.tables.get(client.rank)
         if view is not None and view.restored is not None and view.restored.step == message.step:
             path = await persist_parent(self._context, job, view.restored)
             self._context.server.send(client.peer, Saved(id=message.id, step=message.step, tier="durable", path=path))
             return
         committed = view.committed if view is not None else None
         reached = committed is not None and committed.epoch == token.epoch and committed.step >= message.step
-        if not reached and (table is None or message.step not in table.held(token)):
+        if not reached and (table is None or message.step not in table.live_steps(token)):
             raise Degraded(
                 f"step {message.step} of rank {client.rank} has no snapshot, so it cannot be made durable "
-                f"({job.training.last_skip or 'it was not taken'})."
+                f"({job.stats.last_skip or 'it was not taken'})."
             )
-        self._waiters.want(job, client.peer, message.id, message.step, finish=False)
+        self._waiters.add(job, client.peer, message.id, message.step, finish=False)
         try:
             await self._context.coordinator.want_durable(job.name, token, message.step)
         except BaftError:
-            self._waiters.drop(job, client.peer, message.id)
+            self._waiters.remove(job, client.peer, message.id)
             raise
-        self._waiters.settle(job)
+        self._waiters.on_view(job)
 
-    async def finish(self, job: JobOnNode, client: Client, message: Finish) -> None:
+    async def finish(self, job: LocalJob, client: Client, message: Finish) -> None:
         """Record that the rank has finished training."""
-        await job.caught_up()
-        token = self.admit(job, client, message.token, message.rank)
+        await job.flush()
+        token = self.authorize(job, client, message.token, message.rank)
         client.state = "finished"
-        job.apply(job.core.finish(client.rank, job.writer_of(client)))
-        self._waiters.want(job, client.peer, message.id, message.step, finish=True)
+        job.apply(job.machine.finish(client.rank, job.writer_of(client)))
+        self._waiters.add(job, client.peer, message.id, message.step, finish=True)
         try:
             await self._context.coordinator.finish(job.name, token, client.rank, message.step)
         except BaftError:
-            self._waiters.drop(job, client.peer, message.id)
+            self._waiters.remove(job, client.peer, message.id)
             raise
 
-    def leave(self, job: JobOnNode, client: Client, message: Leave) -> None:
+    def leave(self, job: LocalJob, client: Client, message: Leave) -> None:
         """Record that the rank exits without finishing. Its slots are kept."""
         client.state = "left"
-        job.client_died(client)  # release the slots that it was filling, as for a dead trainer
+        job.on_client_death(client)  # release the slots that it was filling, as for a dead trainer
         job.log.info("left", rank=client.rank, pid=client.pid, why=message.reason)
         self._context.server.send(client.peer, Ack(id=message.id))

@@ -6,43 +6,43 @@ later message confirms it. A job that starts at a step unknown to this daemon th
 
 from __future__ import annotations
 
-from baftd.daemon.job.local_job import JobOnNode
+from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.runtime.clients import Client
-from baftd.daemon.scheduling.planner import JUMP, MOST_STEPS_AHEAD
+from baftd.daemon.scheduling.planner import MAX_STEP_JUMP, MAX_STEPS_AHEAD
 from baftd.errors import FormatError
 
-__all__ = ["check_step", "is_near"]
+__all__ = ["check_step", "is_plausible_step"]
 
 
-def _known(job: JobOnNode, client: Client) -> int:
+def _latest_known_step(job: LocalJob, client: Client) -> int:
     """Return the latest step known on this node for the rank or its job."""
-    return max(client.step, job.pacing.newest, job.core.history.highest_step)
+    return max(client.step, job.planner.latest_step, job.machine.history.highest_step)
 
 
-def is_near(job: JobOnNode, client: Client, step: int) -> bool:
+def is_plausible_step(job: LocalJob, client: Client, step: int) -> bool:
     """Return True if `step` is at most `MAX_STEP_JUMP` ahead of the latest known step."""
-    return step <= _known(job, client) + JUMP
+    return step <= _latest_known_step(job, client) + MAX_STEP_JUMP
 
 
-def check_step(job: JobOnNode, client: Client, step: int, what: str) -> None:
+def check_step(job: LocalJob, client: Client, step: int, message_type: str) -> None:
     """Raise `FormatError` for a step far ahead of the job, unless it confirms the rank's previous message.
 
     Rejections are counted, and the first one per trainer is logged as a warning.
     """
-    known, before, client.jumped = _known(job, client), client.jumped, -1
-    if step <= known + JUMP:
+    known, before, client.unconfirmed_step = _latest_known_step(job, client), client.unconfirmed_step, -1
+    if step <= known + MAX_STEP_JUMP:
         return
-    confirmable = step <= known + MOST_STEPS_AHEAD
-    if confirmable and 0 <= before < step <= before + JUMP:
+    confirmable = step <= known + MAX_STEPS_AHEAD
+    if confirmable and 0 <= before < step <= before + MAX_STEP_JUMP:
         return
-    client.jumped = step
+    client.unconfirmed_step = step
     job.counters.add("steps_refused")
     outcome = "it is accepted once a later step confirms it" if confirmable else "it is ignored"
     problem = (
-        f"rank {client.rank} reported step {step} ({what}), but the latest known step of job {job.name} is {known}: "
+        f"rank {client.rank} reported step {step} ({message_type}), but the latest known step of job {job.name} is {known}: "
         f"{outcome}."
     )
-    log = job.log.debug if client.lied else job.log.warning
+    log = job.log.debug if client.sent_implausible_step else job.log.warning
     log("step_refused", rank=client.rank, why=problem)
-    client.lied = True
+    client.sent_implausible_step = True
     raise FormatError(problem)

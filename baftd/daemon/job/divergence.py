@@ -14,12 +14,12 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass, field, replace
 
 from baftd.checkpoint.model.divergence import Divergence
-from baftd.checkpoint.model.ids import CheckpointId, Token
-from baftd.checkpoint.model.metadata import EpochFacts, Ready, ShardFacts
-from baftd.checkpoint.node.commands import NodeInstruction
-from baftd.checkpoint.node.machine import NodeJob
-from baftd.daemon.runtime.context import Context
-from baftd.daemon.runtime.throttle import Work
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken
+from baftd.checkpoint.model.metadata import Effects, EpochMetadata, ShardMetadata
+from baftd.checkpoint.node.commands import NodeCommand
+from baftd.checkpoint.node.machine import NodeStateMachine
+from baftd.daemon.runtime.context import DaemonContext
+from baftd.daemon.runtime.throttle import ThrottledWork
 from baftd.daemon.slots.files import SlotFiles
 from baftd.daemon.slots.nonfinite import Findings, Region, float_regions, sample_regions, scan
 from baftd.errors import BaftError, Degraded
@@ -38,7 +38,7 @@ _MAY_BECOME_INFINITE = re.compile(r"mask|exp_avg_sq|moment2|adam_v", re.IGNORECA
 class _Baseline:
     """The expected contents of one rank's shards, for one attempt and layout."""
 
-    key: tuple[Token, bytes]
+    key: tuple[FencingToken, bytes]
     regions: list[Region]
     samples: list[Region]
     clean_step: int
@@ -62,39 +62,39 @@ class DivergenceMonitor:
 
     def __init__(
         self,
-        context: Context,
-        core: NodeJob,
+        context: DaemonContext,
+        machine: NodeStateMachine,
         files: SlotFiles,
-        apply: Callable[[Ready[NodeInstruction]], None],
-        annotate: Callable[[EpochFacts], Awaitable[None]],
+        apply: Callable[[Effects[NodeCommand]], None],
+        annotate: Callable[[EpochMetadata], Awaitable[None]],
     ) -> None:
         """Create the monitor. `apply` executes the output of `machine`; `annotate` publishes an epoch's annotations."""
         self._context = context
-        self._core = core
+        self._machine = machine
         self._files = files
         self._apply = apply
         self._annotate = annotate
-        self._log = context.log.bind(job=core.job)
+        self._log = context.log.bind(job=machine.job)
         self._baselines: dict[int, _Baseline] = {}
         self._transition = asyncio.Lock()
 
     @property
     def problem(self) -> str:
         """Describe an ongoing divergence for `baftd status` and the trainer's log; empty if there is none."""
-        head = self._core.history.head
+        head = self._machine.history.head
         mark = next((mark for mark in head.divergences if mark.stop is None), None) if head is not None else None
         if mark is None:
             return ""
         target = f"step {mark.last_finite.step}" if mark.last_finite is not None else "the newest finite checkpoint"
         return (
             f"training has diverged: {mark}. A restart resumes from {target}. If that diverges again, select an "
-            f"earlier step with `baftd restore --job {self._core.job} --step N` or use a new job name. If these values "
+            f"earlier step with `baftd restore --job {self._machine.job} --step N` or use a new job name. If these values "
             "are intended, restart the daemon with divergence_check = false."
         )
 
-    def passes(self, slot: int, shard: ShardFacts) -> bool:
+    def passes(self, slot: int, shard: ShardMetadata) -> bool:
         """Sample a sealed slot. Return False if it must go through `screen` before it is reported."""
-        if shard.token != self._core.token:
+        if shard.token != self._machine.token:
             return True
         mark = self._open_mark(shard)
         if not self._context.settings.divergence_check:
@@ -106,7 +106,7 @@ class DivergenceMonitor:
             return bool(scan(file, baseline.evidence))
         return not self._transition.locked() and not baseline.unexpected(scan(file, baseline.samples))
 
-    async def screen(self, slot: int, shard: ShardFacts) -> None:
+    async def screen(self, slot: int, shard: ShardMetadata) -> None:
         """Open or close a divergence if the sealed slot calls for it.
 
         Raises `BaftError` or `OSError` if that failed; the shard must not be reported then.
@@ -115,7 +115,7 @@ class DivergenceMonitor:
             return
         async with self._transition:
             mark = self._open_mark(shard)
-            if shard.token != self._core.token:
+            if shard.token != self._machine.token:
                 return
             if not self._context.settings.divergence_check:
                 if mark is not None:
@@ -138,27 +138,27 @@ class DivergenceMonitor:
                 await self._publish(shard, replace(mark, stop=shard.step))
 
     @contextlib.asynccontextmanager
-    async def scanning(self, slot: int, shard: ShardFacts, *, urgent: bool) -> AsyncIterator[None]:
+    async def scanning(self, slot: int, shard: ShardMetadata, *, urgent: bool) -> AsyncIterator[None]:
         """Scan a whole shard while the body writes it to the durable tier, and mark it if it has diverged.
 
         Unless `urgent`, the scan uses only idle cores until the body has finished.
         """
-        enabled = self._context.settings.divergence_check and shard.token == self._core.token
+        enabled = self._context.settings.divergence_check and shard.token == self._machine.token
         baseline = self._baseline(slot, shard) if enabled and not self._mark(shard.checkpoint) else None
         if baseline is None or baseline.samples == baseline.regions:
             yield
             return
         workers = self._context.workers
-        with workers.work("scan", shard.image_length) as work:
+        with workers.create_work("scan", shard.image_length) as work:
             if urgent:
-                work.hurry()
+                work.expedite()
             task = asyncio.ensure_future(
-                workers.touching(self._scan, shard.rank, slot, baseline.regions, work, paced=work)
+                workers.prefault(self._scan, shard.rank, slot, baseline.regions, work, throttle=work)
             )
             try:
                 yield
             finally:
-                work.hurry()
+                work.expedite()
                 await asyncio.gather(task, *map(asyncio.shield, baseline.scans), return_exceptions=True)
         found = baseline.unexpected(task.result())
         if not found:
@@ -172,16 +172,16 @@ class DivergenceMonitor:
     # ------------------------------------------------------------------ marks
 
     def _mark(self, checkpoint: CheckpointId) -> Divergence | None:
-        return self._core.history.divergence(checkpoint)
+        return self._machine.history.divergence(checkpoint)
 
-    def _open_mark(self, shard: ShardFacts) -> Divergence | None:
+    def _open_mark(self, shard: ShardMetadata) -> Divergence | None:
         """Return an ongoing divergence that covers the shard, preferring one that its rank must close."""
-        epoch = self._core.history.find(shard.token.epoch)
+        epoch = self._machine.history.find(shard.token.epoch)
         marks = [mark for mark in epoch.divergences if mark.stop is None and mark.covers(shard.step)] if epoch else []
         return min(marks, key=lambda mark: mark.rank != shard.rank, default=None)
 
-    async def _publish(self, shard: ShardFacts, mark: Divergence) -> None:
-        epoch = self._core.history.find(shard.token.epoch)
+    async def _publish(self, shard: ShardMetadata, mark: Divergence) -> None:
+        epoch = self._machine.history.find(shard.token.epoch)
         assert epoch is not None
         await self._annotate(replace(epoch, divergences=(mark,)))
         if mark.stop is None:
@@ -190,20 +190,20 @@ class DivergenceMonitor:
             self._log.info("divergence_ended", step=mark.stop, rank=mark.rank)
 
     def _last_finite(self) -> CheckpointId | None:
-        view = self._core.last_view
+        view = self._machine.last_view
         return None if view is None else view.last_finite
 
-    async def _secure_last_finite(self, shard: ShardFacts) -> CheckpointId | None:
+    async def _secure_last_finite(self, shard: ShardMetadata) -> CheckpointId | None:
         """Let earlier steps commit, then start the durable write of the newest.
 
         Only the newest commit can be made durable, so this cannot wait until `shard` is reported.
         """
-        machine = self._core
+        machine = self._machine
 
         def settled() -> bool:
             committed = machine.last_view.committed if machine.last_view is not None else None
             newest = committed.step if committed is not None else -1
-            return not any(newest < step < shard.step for step in machine.tables[shard.rank].held(shard.token))
+            return not any(newest < step < shard.step for step in machine.tables[shard.rank].live_steps(shard.token))
 
         def persisting() -> bool:
             view = machine.last_view
@@ -224,10 +224,10 @@ class DivergenceMonitor:
 
     # ------------------------------------------------------------------ baselines
 
-    def _regions(self, slot: int, shard: ShardFacts) -> list[Region]:
+    def _regions(self, slot: int, shard: ShardMetadata) -> list[Region]:
         return float_regions(self._files.layout_of(shard.rank, slot, shard.tree_digest))
 
-    def _baseline(self, slot: int, shard: ShardFacts) -> _Baseline:
+    def _baseline(self, slot: int, shard: ShardMetadata) -> _Baseline:
         """Return the rank's baseline. Build it from the last finite checkpoint, and from `shard` for new tensors."""
         key = (shard.token, shard.tree_digest)
         baseline = self._baselines.get(shard.rank)
@@ -247,14 +247,14 @@ class DivergenceMonitor:
         self._baselines[shard.rank] = baseline
         return baseline
 
-    def _references(self, shard: ShardFacts) -> list[tuple[int, ShardFacts]]:
+    def _references(self, shard: ShardMetadata) -> list[tuple[int, ShardMetadata]]:
         """Return (slot, shard) of the rank's last accepted snapshot, or of all resumed shards after a reshard."""
-        head = self._core.history.head
+        head = self._machine.history.head
         assert head is not None
-        earlier: list[tuple[int, ShardFacts]] = []
-        resumed: list[tuple[int, ShardFacts]] = []
-        for table in self._core.tables.values():
-            for slot in table.contents():
+        earlier: list[tuple[int, ShardMetadata]] = []
+        resumed: list[tuple[int, ShardMetadata]] = []
+        for table in self._machine.tables.values():
+            for slot in table.verified_slots():
                 held = slot.shard
                 assert held is not None
                 if held.checkpoint == head.parent:
@@ -266,25 +266,25 @@ class DivergenceMonitor:
                     earlier.append((slot.index, held))
         return [max(earlier, key=lambda pair: pair[1].step)] if earlier else resumed
 
-    def _learn(self, baseline: _Baseline, slot: int, shard: ShardFacts, regions: list[Region]) -> None:
+    def _learn(self, baseline: _Baseline, slot: int, shard: ShardMetadata, regions: list[Region]) -> None:
         """Add the non-finite values of `regions` to the baseline: from a sample now, from the rest in a thread."""
 
         async def scan_all() -> None:
-            pinned = self._core.send(shard.rank, shard.checkpoint)
+            pinned = self._machine.send(shard.rank, shard.checkpoint)
             try:
                 baseline.expected.update(await self._context.workers.urgent(self._scan, shard.rank, slot, regions))
             except (BaftError, OSError) as error:
                 self._log.warning("baseline_not_scanned", rank=shard.rank, step=shard.step, why=str(error))
             finally:
                 if pinned is not None:
-                    self._apply(self._core.sent(shard.rank, pinned.index, pinned.generation))
+                    self._apply(self._machine.sent(shard.rank, pinned.index, pinned.generation))
 
         samples = sample_regions(regions)
         baseline.expected.update(scan(self._files.get(shard.rank, slot), samples))
         if samples != regions:
-            baseline.scans.append(self._context.tasks.start(scan_all(), f"divergence baseline of {self._core.job}"))
+            baseline.scans.append(self._context.tasks.start(scan_all(), f"divergence baseline of {self._machine.job}"))
 
-    def _scan(self, rank: int, slot: int, regions: list[Region], work: Work | None = None) -> Findings:
+    def _scan(self, rank: int, slot: int, regions: list[Region], work: ThrottledWork | None = None) -> Findings:
         """Scan in a worker thread. Raises `Degraded` when the daemon stops."""
 
         def pace(nbytes: int) -> None:

@@ -4,25 +4,25 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from baftd.checkpoint.model.metadata import EpochFacts, Record, checkpoint_from, is_lasting
-from baftd.checkpoint.node.machine import NodeJob
+from baftd.checkpoint.model.metadata import EpochMetadata, Record, checkpoint_from_record, is_manifest_record
+from baftd.checkpoint.node.machine import NodeStateMachine
 from baftd.checkpoint.node.slots import table_records
-from baftd.daemon.runtime.context import Context
+from baftd.daemon.runtime.context import DaemonContext
 from baftd.errors import BaftError, FormatError
 from baftd.memory.journal import Journal
 from baftd.memory.manifest import NodeManifest
 from baftd.telemetry.log import Logger
 
-__all__ = ["JobRecords"]
+__all__ = ["JobJournal"]
 
 
-class JobRecords:
+class JobJournal:
     """Writes the state machine's records to the journal and the manifest. Use only on the event loop."""
 
     def __init__(
         self,
-        context: Context,
-        core: NodeJob,
+        context: DaemonContext,
+        machine: NodeStateMachine,
         journal: Journal,
         manifest: NodeManifest | None,
         layouts: Mapping[int, Record],
@@ -35,19 +35,19 @@ class JobRecords:
         """
         self.manifest = manifest
         self._context = context
-        self._core = core
+        self._machine = machine
         self._journal = journal
         self._layouts = layouts
         self._log = log
-        self._broken = False
+        self._write_failed = False
 
     def write(self, records: Iterable[Record]) -> None:
         """Write each record to the manifest, the journal or both, according to its kind."""
-        for_manifest = [record for record in records if is_lasting(record)]
+        for_manifest = [record for record in records if is_manifest_record(record)]
         for record in for_manifest:
-            self._write_lasting(record)
+            self._write_to_manifest(record)
         # Epochs also go to the journal, so that the slots stay usable if the state directory is lost.
-        for_journal = [record for record in records if not is_lasting(record) or record["k"] == "epoch"]
+        for_journal = [record for record in records if not is_manifest_record(record) or record["k"] == "epoch"]
         if for_journal:
             self.append(for_journal)
 
@@ -57,31 +57,31 @@ class JobRecords:
         The slot headers hold the same information as a lost record, and the journal is rewritten as soon as possible.
         """
         try:
-            if self._broken or self._journal.wants_rewrite:
-                self._journal.rewrite(self.all())
+            if self._write_failed or self._journal.needs_rewrite:
+                self._journal.rewrite(self.compacted_records())
             else:
                 self._journal.append(*records)
         except (BaftError, OSError) as error:
-            if not self._broken:
+            if not self._write_failed:
                 self._context.counters.add("journal_repairs")
                 self._log.error(
                     "journal_not_written", why=str(error), note="slot headers are used until it can be written"
                 )
-            self._broken = True
+            self._write_failed = True
         else:
-            self._broken = False
+            self._write_failed = False
 
-    def all(self) -> list[Record]:
+    def compacted_records(self) -> list[Record]:
         """Return the fewest records that describe the current state."""
-        records: list[Record] = [{"k": "epoch", **epoch.to_record()} for epoch in self._core.history.epochs()]
+        records: list[Record] = [{"k": "epoch", **epoch.to_record()} for epoch in self._machine.history.epochs()]
         records += self._layouts.values()
-        records.append(self._core.copied_record())
-        records += self._core.loaded_records()
-        for table in self._core.tables.values():
+        records.append(self._machine.replicated_record())
+        records += self._machine.loaded_records()
+        for table in self._machine.tables.values():
             records += table_records(table)
         return records
 
-    def _write_lasting(self, record: Record) -> None:
+    def _write_to_manifest(self, record: Record) -> None:
         kind = record["k"]
         if kind == "highest":
             if self.manifest is not None:
@@ -90,18 +90,18 @@ class JobRecords:
         manifest = self.open_manifest()
         if kind == "epoch":
             try:
-                manifest.begin_epoch(EpochFacts.from_record(record))
+                manifest.begin_epoch(EpochMetadata.from_record(record))
             except FormatError as error:
                 self._log.error("epoch_conflict", why=str(error))
         elif kind == "quarantine":
-            checkpoint = checkpoint_from(record["checkpoint"])
+            checkpoint = checkpoint_from_record(record["checkpoint"])
             if checkpoint is not None:
                 manifest.quarantine(checkpoint, str(record["reason"]))
 
     def open_manifest(self) -> NodeManifest:
         """Return the node's manifest of the job, creating it on first use."""
         if self.manifest is None:
-            directory = self._context.settings.state_dir / self._core.job
+            directory = self._context.settings.state_dir / self._machine.job
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
             self.manifest, problem = NodeManifest.open(directory / "manifest", ops=self._context.journal_ops)
             if problem:

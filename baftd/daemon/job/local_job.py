@@ -12,50 +12,50 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from typing import Protocol
 
-from baftd.checkpoint.health.node_loss import CopyWatch
-from baftd.checkpoint.health.stalls import IncompleteSteps
-from baftd.checkpoint.model.ids import Token
+from baftd.checkpoint.health.node_loss import ReplicationMonitor
+from baftd.checkpoint.health.stalls import CommitStallTracker
+from baftd.checkpoint.model.ids import FencingToken
 from baftd.checkpoint.model.metadata import (
-    EpochFacts,
-    Inventory,
+    Effects,
+    EpochMetadata,
     JobView,
-    Ready,
     Record,
-    Writer,
-    token_from,
+    ShardInventory,
+    WriterId,
+    token_from_record,
 )
 from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.node.commands import (
     CancelPersist,
-    Digest,
     DropShard,
     FreeSlot,
     GrantSlot,
-    NodeInstruction,
+    NodeCommand,
+    NodeSuperseded,
     ReceiveSlot,
     RemoveRank,
     RemoveSlot,
-    Rescue,
-    StartCopies,
+    SalvageSlot,
     StartPersist,
-    Superseded,
+    StartReplication,
+    VerifySlot,
 )
-from baftd.checkpoint.node.machine import NodeJob
+from baftd.checkpoint.node.machine import NodeStateMachine
 from baftd.daemon.job.divergence import DivergenceMonitor
-from baftd.daemon.job.journal import JobRecords
+from baftd.daemon.job.journal import JobJournal
 from baftd.daemon.job.notifier import ClientCommand, ClientNotifier, grant_message
 from baftd.daemon.job.outbox import RESEND_AFTER, CoordinatorCommand, CoordinatorOutbox
 from baftd.daemon.job.rendezvous import Rendezvous
-from baftd.daemon.job.salvage import Rescues
+from baftd.daemon.job.salvage import SnapshotSalvager
 from baftd.daemon.job.verifier import SlotVerifier
 from baftd.daemon.runtime.clients import Client, ClientTable
-from baftd.daemon.runtime.context import Context
-from baftd.daemon.scheduling.planner import JobPacing
-from baftd.daemon.scheduling.progress import Pace
-from baftd.daemon.scheduling.step_stats import Training
+from baftd.daemon.runtime.context import DaemonContext
+from baftd.daemon.scheduling.planner import SnapshotPlanner
+from baftd.daemon.scheduling.progress import StepProgress
+from baftd.daemon.scheduling.step_stats import StepStats
 from baftd.daemon.slots.files import SlotFiles
-from baftd.daemon.slots.parity_store import KeptParity
-from baftd.daemon.slots.replica_store import KeptCopies
+from baftd.daemon.slots.parity_store import ParityStore
+from baftd.daemon.slots.replica_store import ReplicaStore
 from baftd.errors import FormatError
 from baftd.memory.arena import JobArena
 from baftd.memory.journal import Journal
@@ -65,17 +65,17 @@ from baftd.telemetry.counters import JOB_COUNTERS, Counters
 from baftd.telemetry.spans import Spans
 from baftd.wire.messages import Grant
 
-__all__ = ["RESEND_AFTER", "JobOnNode", "Persister", "ReplicationBackend"]
+__all__ = ["RESEND_AFTER", "LocalJob", "Persister", "ReplicationBackend"]
 
 
 class Persister(Protocol):
     """Writes shards to the durable tier."""
 
-    def start_persist(self, job: JobOnNode, command: StartPersist) -> None:
+    def start_persist(self, job: LocalJob, command: StartPersist) -> None:
         """Start writing a shard of `job`."""
         ...
 
-    def cancel_persist(self, job: JobOnNode, command: CancelPersist) -> None:
+    def cancel_persist(self, job: LocalJob, command: CancelPersist) -> None:
         """Cancel the write of a shard of `job`."""
         ...
 
@@ -83,21 +83,21 @@ class Persister(Protocol):
 class ReplicationBackend(Protocol):
     """Replicates one job's shards to other nodes."""
 
-    def start(self, command: StartCopies, /) -> None:
+    def start(self, command: StartReplication, /) -> None:
         """Start the replication that `command` asks for."""
         ...
 
 
-class JobOnNode:
+class LocalJob:
     """Owns one job's state on this node and routes its state machine's commands. Use only on the event loop."""
 
     def __init__(
         self,
         name: str,
-        context: Context,
+        context: DaemonContext,
         clients: ClientTable,
         *,
-        core: NodeJob,
+        machine: NodeStateMachine,
         arena: JobArena,
         journal: Journal,
         manifest: NodeManifest | None,
@@ -111,62 +111,62 @@ class JobOnNode:
         self.name = name
         self.context = context
         self.clients = clients
-        self.core = core
+        self.machine = machine
         self.arena = arena
         self.files = SlotFiles(arena)
-        self.copies = KeptCopies(core, arena, self.files)
+        self.replicas = ReplicaStore(machine, arena, self.files)
         """Replicas of other nodes' shards."""
-        self.copy_watch = CopyWatch()
-        self.incomplete = IncompleteSteps()
-        self.parity = KeptParity(core, arena, context.settings)
+        self.copy_watch = ReplicationMonitor()
+        self.incomplete = CommitStallTracker()
+        self.parity = ParityStore(machine, arena, context.settings)
         """Parity of other nodes' shards."""
-        self.lost_in: Token | None = None
+        self.rank_lost_in: FencingToken | None = None
         """The latest attempt in which a rank died, on any node, and for which all nodes were notified."""
         self.lost_rank = 0
         """The rank that died."""
-        self.withdrawn_in: Token | None = None
+        self.withdrawn_in: FencingToken | None = None
         """The attempt, if any, that has not committed since the loss of a node that its last committed step needs."""
         self.log = context.log.bind(job=name)
         self.counters = Counters(JOB_COUNTERS)
         self.spans = Spans()
-        self.training = Training()
-        self.pace = Pace()
+        self.stats = StepStats()
+        self.progress = StepProgress()
         self.rendezvous = Rendezvous(
             name,
             node=context.node,
             gather_wait=context.settings.rendezvous_timeout,
             restore_wait=context.settings.restore_wait,
-            several_nodes=context.coordinator.several_nodes,
+            several_nodes=context.coordinator.is_multi_node,
         )
         self.layouts: dict[int, Record] = {int(record["rank"]): dict(record) for record in layouts}
         """Rank -> registered layout. Journaled, so that it survives a daemon restart."""
-        self.records = JobRecords(context, core, journal, manifest, self.layouts, self.log)
+        self.journal = JobJournal(context, machine, journal, manifest, self.layouts, self.log)
         self._persister: Persister | None = None
         self._replicator: ReplicationBackend | None = None
         self._aux_replicator: ReplicationBackend | None = None
-        self._pending_replication: StartCopies | None = None
-        self.orphans: dict[Writer, Callable[[], None]] = {}
+        self._pending_replication: StartReplication | None = None
+        self.orphans: dict[WriterId, Callable[[], None]] = {}
         """Trainers that held a slot at daemon startup and have not reconnected -> callback that stops watching them."""
-        self.pinned = False
+        self.manual_restore_active = False
         """True during `baftd restore`, when garbage collection must leave the job alone."""
         self.closed = False
-        self.pacing = JobPacing(self)
-        self.rescues = Rescues(self)
-        self.divergence = DivergenceMonitor(context, core, self.files, self.apply, self.annotate)
+        self.planner = SnapshotPlanner(self)
+        self.salvager = SnapshotSalvager(self)
+        self.divergence = DivergenceMonitor(context, machine, self.files, self.apply, self.annotate)
         self._recording_commit: asyncio.Task[None] | None = None
         self._trees: tuple[bytes, ...] = ()
         self._generation = 0
         self.verifier = SlotVerifier(
             context,
-            core,
+            machine,
             self.apply,
             files=self.files,
             divergence=self.divergence,
             counters=self.counters,
             spans=self.spans,
         )
-        self._notifier = ClientNotifier(context, core, clients, self.counters)
-        self._outbox = CoordinatorOutbox(context, core, self.apply)
+        self._notifier = ClientNotifier(context, machine, clients, self.counters)
+        self._outbox = CoordinatorOutbox(context, machine, self.apply)
 
     # ------------------------------------------------------------------ collaborators
 
@@ -187,157 +187,159 @@ class JobOnNode:
     # ------------------------------------------------------------------ queries
 
     @property
-    def token(self) -> Token | None:
+    def token(self) -> FencingToken | None:
         """Return the fencing token of the only attempt that may write."""
-        return self.core.token
+        return self.machine.token
 
     @property
     def view(self) -> JobView | None:
         """Return the latest job state received from the coordinator."""
-        return self.core.last_view
+        return self.machine.last_view
 
     @property
     def manifest(self) -> NodeManifest | None:
         """Return the node's manifest of the job, or None if none was written yet."""
-        return self.records.manifest
+        return self.journal.manifest
 
-    def writer_of(self, client: Client) -> Writer:
+    def writer_of(self, client: Client) -> WriterId:
         """Return the state machine's identity for a trainer."""
-        return Writer(client.pid, client.pid_start)
+        return WriterId(client.pid, client.pid_start)
 
     # ------------------------------------------------------------------ commands
 
-    def apply(self, ready: Ready[NodeInstruction], *, keep_grants: list[Grant] | None = None) -> None:
+    def apply(self, ready: Effects[NodeCommand], *, keep_grants: list[Grant] | None = None) -> None:
         """Write the records, then execute the commands. If given, `keep_grants` collects grants instead of sending
         them.
         """
         if self.closed:
             return
         if ready.records:
-            self.records.write(ready.records)
-        for command in ready.announce:
+            self.journal.write(ready.records)
+        for command in ready.actions:
             if isinstance(command, GrantSlot) and keep_grants is not None:
                 keep_grants.append(grant_message(command))
             else:
-                self._carry_out(command)
+                self._execute(command)
         self._record_first_commit()
 
-    async def annotate(self, epoch: EpochFacts) -> None:
+    async def annotate(self, epoch: EpochMetadata) -> None:
         """Add the annotations of `epoch` to the job's history on all nodes. Raises `Unreachable`."""
-        inventory = Inventory(self.context.node, self.context.incarnation, (), (epoch,))
+        inventory = ShardInventory(self.context.node, self.context.instance_id, (), (epoch,))
         joined = await self.context.coordinator.join(self.name, inventory)
-        self.apply(self.core.take_view(joined.view))
+        self.apply(self.machine.apply_view(joined.view))
 
     def _record_first_commit(self) -> None:
         """Record that the job has a checkpoint to lose, so that it never restarts from step 0 automatically."""
         view, task = self.view, self._recording_commit
-        if view is None or not view.begun or view.line[0].has_committed is not False:
+        if view is None or not view.has_own_commit or view.lineage[0].has_committed is not False:
             return
         if (task is None or task.done()) and self.context.coordinator.health().reachable:
-            annotation = self.annotate(replace(view.line[0], has_committed=True))
+            annotation = self.annotate(replace(view.lineage[0], has_committed=True))
             self._recording_commit = self.context.tasks.start(annotation, f"first commit of {self.name}")
 
-    def remember_layout(self, rank: int, record: Record) -> None:
+    def record_layout(self, rank: int, record: Record) -> None:
         """Store and journal the layout that a rank registered."""
         if self.layouts.get(rank) != record:
             self.layouts[rank] = record
-            self.records.append([record])
+            self.journal.append([record])
 
     @property
-    def reached(self) -> int:
+    def highest_step(self) -> int:
         """Return the job's highest known step, with or without a snapshot. Lost steps are counted from it."""
-        return max(self.core.history.highest_step, self.pacing.newest + 1)
+        return max(self.machine.history.highest_step, self.planner.latest_step + 1)
 
-    def _carry_out(self, order: NodeInstruction) -> None:
-        if isinstance(order, CoordinatorCommand):
-            self._outbox.put(order)
-        elif isinstance(order, ClientCommand):
-            self._notifier.notify(order)
-        elif isinstance(order, FreeSlot):
+    def _execute(self, command: NodeCommand) -> None:
+        if isinstance(command, CoordinatorCommand):
+            self._outbox.put(command)
+        elif isinstance(command, ClientCommand):
+            self._notifier.notify(command)
+        elif isinstance(command, FreeSlot):
             try:
-                self.files.free(order.rank, order.slot, order.generation)
+                self.files.free(command.rank, command.slot, command.generation)
             except (OSError, FormatError) as error:
-                self.log.warning("slot_not_freed", rank=order.rank, slot=order.slot, why=str(error))
-        elif isinstance(order, RemoveSlot):
-            self.files.remove(order.rank, order.slot)
-        elif isinstance(order, RemoveRank):
-            self.tidy()
-        elif isinstance(order, Digest):
-            self.verifier.start(order, within=self._until_next_snapshot())
-        elif isinstance(order, Rescue):
-            self.rescues.start(order)
-        elif isinstance(order, StartPersist):
-            self._start_persist(order)
-        elif isinstance(order, CancelPersist):
+                self.log.warning("slot_not_freed", rank=command.rank, slot=command.slot, why=str(error))
+        elif isinstance(command, RemoveSlot):
+            self.files.remove(command.rank, command.slot)
+        elif isinstance(command, RemoveRank):
+            self.remove_stale_ranks()
+        elif isinstance(command, VerifySlot):
+            self.verifier.start(command, within=self._snapshot_period())
+        elif isinstance(command, SalvageSlot):
+            self.salvager.start(command)
+        elif isinstance(command, StartPersist):
+            self._start_persist(command)
+        elif isinstance(command, CancelPersist):
             if self._persister is not None:
-                self._persister.cancel_persist(self, order)
-        elif isinstance(order, StartCopies):
-            self.copies.look()
-            self.parity.look()
-            self._start_replication(order)
-        elif isinstance(order, DropShard):
-            step = order.checkpoint.step
+                self._persister.cancel_persist(self, command)
+        elif isinstance(command, StartReplication):
+            self.replicas.prune()
+            self.parity.prune()
+            self._start_replication(command)
+        elif isinstance(command, DropShard):
+            step = command.checkpoint.step
             self.log.warning(
-                "shard_dropped", rank=order.rank, step=step, epoch=order.checkpoint.epoch, why=order.reason
+                "shard_dropped", rank=command.rank, step=step, epoch=command.checkpoint.epoch, why=command.reason
             )
-        elif isinstance(order, Superseded):
+        elif isinstance(command, NodeSuperseded):
             self.log.error("superseded", why="another daemon is running with this node name", node=self.context.node)
         else:
-            assert isinstance(order, ReceiveSlot)  # handled by the caller of `receive`
+            assert isinstance(command, ReceiveSlot)  # handled by the caller of `receive`
 
     @contextlib.contextmanager
-    def held(self) -> Iterator[None]:
+    def hold_slots(self) -> Iterator[None]:
         """Keep all slots of the job from being overwritten, while a restore is planned from them."""
-        self.core.hold()
+        self.machine.hold()
         try:
             yield
         finally:
-            self.apply(self.core.release())
+            self.apply(self.machine.release())
 
-    async def caught_up(self, *, rescues: bool = True) -> None:
+    async def flush(self, *, salvage: bool = True) -> None:
         """Wait until all slots sealed so far are digested and reported.
 
         With `salvage`, first wait for the partial snapshots of dead ranks that can be completed.
         """
-        if rescues:
-            await self.rescues.settled()
+        if salvage:
+            await self.salvager.wait()
         await self.verifier.flush()
         await self._outbox.flush()
 
-    def _until_next_snapshot(self) -> float | None:
+    def _snapshot_period(self) -> float | None:
         """Return the seconds between snapshots, within which a slot must become free, or None if unknown."""
-        step, view = self.pace.median_step, self.view
+        step, view = self.progress.median_step, self.view
         return step * view.cadence.every if step > 0 and view is not None else None
 
-    def _start_persist(self, order: StartPersist) -> None:
+    def _start_persist(self, command: StartPersist) -> None:
         if self._persister is not None:
-            self._persister.start_persist(self, order)
+            self._persister.start_persist(self, command)
         else:
-            self.apply(self.core.persist_failed(order.rank, order.shard.checkpoint, "no durable tier is configured"))
+            self.apply(
+                self.machine.persist_failed(command.rank, command.shard.checkpoint, "no durable tier is configured")
+            )
 
-    def _start_replication(self, order: StartCopies) -> None:
-        if order.light:
+    def _start_replication(self, command: StartReplication) -> None:
+        if command.aux_only:
             if self._aux_replicator is not None:
-                self._aux_replicator.start(order)
+                self._aux_replicator.start(command)
         elif self._replicator is not None:
-            self._replicator.start(order)
+            self._replicator.start(command)
         elif self.context.links is not None:
-            self._pending_replication = order
-        elif order.checkpoint is not None and order.shards:
+            self._pending_replication = command
+        elif command.checkpoint is not None and command.shards:
             reason = f"node {self.context.node} is not connected to other nodes"
-            self.apply(self.core.copy_failed(order.shards[0].rank, order.checkpoint, reason))
+            self.apply(self.machine.copy_failed(command.shards[0].rank, command.checkpoint, reason))
 
-    def inventory(self) -> Inventory:
+    def inventory(self) -> ShardInventory:
         """Return this node's inventory of the job, including replicas and parity of other nodes' shards."""
-        own = self.core.inventory()
-        received = (*self.copies.inventory(self.context.node), *self.parity.inventory())
+        own = self.machine.inventory()
+        received = (*self.replicas.inventory(self.context.node), *self.parity.inventory())
         return replace(own, shards=(*own.shards, *received))
 
     # ------------------------------------------------------------------ trainers and their slots
 
-    def is_granted(self, writer: Writer, rank: int, slot: int, generation: int) -> bool:
+    def is_granted(self, writer: WriterId, rank: int, slot: int, generation: int) -> bool:
         """Return True if the slot is still granted to `writer` under this generation."""
-        table = self.core.tables.get(rank)
+        table = self.machine.tables.get(rank)
         entry = table.slots.get(slot) if table is not None else None
         return (
             entry is not None
@@ -346,9 +348,9 @@ class JobOnNode:
             and entry.writer == writer
         )
 
-    def granted_to_others(self, writer: Writer, rank: int) -> set[int]:
+    def granted_to_others(self, writer: WriterId, rank: int) -> set[int]:
         """Return the rank's slots that another process may be writing to."""
-        table = self.core.tables.get(rank)
+        table = self.machine.tables.get(rank)
         return {slot.index for slot in table or () if slot.state is SlotState.FILLING and slot.writer != writer}
 
     def restored_slots(self) -> dict[tuple[int, int], int]:
@@ -357,23 +359,23 @@ class JobOnNode:
         These are the slots of ranks that the current attempt lacks, of layouts that it does not use, and of ranks that
         have not registered yet.
         """
-        view, head = self.view, self.core.history.head
+        view, head = self.view, self.machine.history.head
         if view is None or view.restored is None or head is None:
             return {}
         return {
             (rank, slot.index): self.files.get(rank, slot.index).size
-            for rank, table in self.core.tables.items()
-            for slot in table.contents()
+            for rank, table in self.machine.tables.items()
+            for slot in table.verified_slots()
             if slot.shard is not None and slot.shard.checkpoint == view.restored
-            if slot.retired or rank >= head.world or not self.declared(rank)
+            if slot.retired or rank >= head.world or not self.is_registered(rank)
         }
 
-    def declared(self, rank: int) -> bool:
+    def is_registered(self, rank: int) -> bool:
         """Return True if the rank has registered its layout in the current attempt."""
         record = self.layouts.get(rank)
-        return record is not None and token_from(record["token"]) == self.token
+        return record is not None and token_from_record(record["token"]) == self.token
 
-    def adopted(self, writer: Writer) -> None:
+    def on_orphan_reconnect(self, writer: WriterId) -> None:
         """Stop watching a trainer as an orphan, because it has reconnected and the client table watches it now."""
         stop_watching = self.orphans.pop(writer, None)
         if stop_watching is not None:
@@ -387,23 +389,23 @@ class JobOnNode:
             self._generation += 1
         return self._generation
 
-    def client_died(self, client: Client) -> None:
+    def on_client_death(self, client: Client) -> None:
         """Handle a trainer's death: accept a slot that it sealed, and salvage or drop one that it was filling."""
         writer = self.writer_of(client)
-        headers = self.files.headers(self.core.granted_to(writer), proved=client.proved)
-        self.apply(self.core.writer_dead(writer, headers))
-        self.tidy()
+        headers = self.files.headers(self.machine.granted_to(writer), mutation_checked=client.mutation_check_passed)
+        self.apply(self.machine.writer_dead(writer, headers))
+        self.remove_stale_ranks()
 
-    def tidy(self) -> None:
+    def remove_stale_ranks(self) -> None:
         """Remove the control page, lock and layout of ranks that the current attempt does not have.
 
         A rank keeps them while it still has a slot or an active trainer.
         """
-        head = self.core.history.head
+        head = self.machine.history.head
         if head is None or self.closed:
             return
         known = {client.rank for client in self.clients.of_job(self.name)}
-        kept = {rank for rank, table in self.core.tables.items() if table.slots}
+        kept = {rank for rank, table in self.machine.tables.items() if table.slots}
         kept |= {c.rank for c in self.clients.of_job(self.name) if c.alive and c.state not in ("finished", "left")}
         for rank in self.arena.ranks():
             if rank < head.world or rank in kept:
@@ -417,11 +419,11 @@ class JobOnNode:
     def close(self) -> None:
         """Stop the job's tasks and close its files. Slots and journal are kept."""
         self.closed = True
-        self.pacing.close()
+        self.planner.close()
         for stop in self.orphans.values():
             stop()
         self.orphans.clear()
         self._outbox.close()
         self.files.close()
         self.parity.close()
-        self.records.close()
+        self.journal.close()

@@ -4,17 +4,24 @@ from __future__ import annotations
 
 from typing import TypeAlias
 
-from baftd.checkpoint.node.commands import FenceWriter, GrantSlot, Refuse, RefuseGrant, TellCadence, TellCommitted
-from baftd.checkpoint.node.machine import NodeJob
+from baftd.checkpoint.node.commands import (
+    FenceWriter,
+    GrantSlot,
+    NotifyCadence,
+    NotifyCommitted,
+    RefuseGrant,
+    RejectMessage,
+)
+from baftd.checkpoint.node.machine import NodeStateMachine
 from baftd.daemon.runtime.clients import Client, ClientTable
-from baftd.daemon.runtime.context import Context
+from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.wire_convert import wire_cadence, wire_token
 from baftd.telemetry.counters import Counters
 from baftd.wire.messages import Committed, ErrorReply, Fence, Grant, NoGrant, Reply
 
 __all__ = ["ClientCommand", "ClientNotifier", "grant_message"]
 
-ClientCommand: TypeAlias = GrantSlot | RefuseGrant | TellCommitted | TellCadence | FenceWriter | Refuse
+ClientCommand: TypeAlias = GrantSlot | RefuseGrant | NotifyCommitted | NotifyCadence | FenceWriter | RejectMessage
 
 
 def grant_message(command: GrantSlot) -> Grant:
@@ -25,7 +32,9 @@ def grant_message(command: GrantSlot) -> Grant:
 class ClientNotifier:
     """Turns commands into messages and sends each to the right trainer session. Use only on the event loop."""
 
-    def __init__(self, context: Context, machine: NodeJob, clients: ClientTable, counters: Counters) -> None:
+    def __init__(
+        self, context: DaemonContext, machine: NodeStateMachine, clients: ClientTable, counters: Counters
+    ) -> None:
         self._context = context
         self._machine = machine
         self._clients = clients
@@ -44,9 +53,9 @@ class ClientNotifier:
             self._counters.add("no_slot")
             self._log.info("no_slot", rank=command.rank, why=command.reason)
             reply = NoGrant(token=wire_token(command.token), reason=command.reason[:4000])
-        elif isinstance(command, TellCommitted):
+        elif isinstance(command, NotifyCommitted):
             reply = Committed(token=wire_token(command.token), step=command.step, tier=command.tier)
-        elif isinstance(command, TellCadence):
+        elif isinstance(command, NotifyCadence):
             reply = wire_cadence(command.cadence, wire_token(command.token))
         elif isinstance(command, FenceWriter):
             if self._machine.token is None:
@@ -73,7 +82,7 @@ class ClientNotifier:
         ]
         current = token.incarnation if token is not None else ""
         if isinstance(command, FenceWriter):
-            sessions = [client for client in sessions if client.incarnation != current]
-        elif not isinstance(command, Refuse):
-            sessions = [client for client in sessions if client.incarnation == command.token.incarnation]
+            sessions = [client for client in sessions if client.attempt_id != current]
+        elif not isinstance(command, RejectMessage):
+            sessions = [client for client in sessions if client.attempt_id == command.token.incarnation]
         return sessions[-1] if sessions else None

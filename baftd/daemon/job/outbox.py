@@ -7,23 +7,25 @@ from collections import deque
 from collections.abc import Callable
 from typing import TypeAlias
 
-from baftd.checkpoint.model.metadata import Ready, Said
+from baftd.checkpoint.model.metadata import Effects, RankMessage
 from baftd.checkpoint.node.commands import (
-    NodeInstruction,
-    SendCopyFailed,
+    NodeCommand,
     SendJoin,
     SendPersistFailed,
+    SendReplicationFailed,
     SendReport,
     SendRestored,
     SendSkip,
 )
-from baftd.checkpoint.node.machine import NodeJob
-from baftd.daemon.runtime.context import Context
+from baftd.checkpoint.node.machine import NodeStateMachine
+from baftd.daemon.runtime.context import DaemonContext
 from baftd.errors import BaftError, Unreachable
 
 __all__ = ["RESEND_AFTER", "CoordinatorCommand", "CoordinatorOutbox"]
 
-CoordinatorCommand: TypeAlias = SendReport | SendSkip | SendRestored | SendJoin | SendPersistFailed | SendCopyFailed
+CoordinatorCommand: TypeAlias = (
+    SendReport | SendSkip | SendRestored | SendJoin | SendPersistFailed | SendReplicationFailed
+)
 
 RESEND_AFTER = 1.0
 """Seconds before unanswered messages are sent to the coordinator again."""
@@ -35,7 +37,9 @@ class CoordinatorOutbox:
     Messages that cannot be delivered are dropped; the state machine emits them again from `resend`.
     """
 
-    def __init__(self, context: Context, machine: NodeJob, apply: Callable[[Ready[NodeInstruction]], None]) -> None:
+    def __init__(
+        self, context: DaemonContext, machine: NodeStateMachine, apply: Callable[[Effects[NodeCommand]], None]
+    ) -> None:
         """Start the sender task. `apply` executes the output of `machine`."""
         self._context = context
         self._machine = machine
@@ -92,7 +96,7 @@ class CoordinatorOutbox:
                 except Unreachable as error:
                     self._drop_queued()
                     self._log.warning("coordinator_away", why=str(error))
-                    self._apply(self._machine.away())
+                    self._apply(self._machine.coordinator_unreachable())
                     self._schedule_resend()
                 except (BaftError, OSError) as error:
                     self._log.warning("report_not_taken", why=str(error))
@@ -101,13 +105,13 @@ class CoordinatorOutbox:
     async def _send_next(self) -> None:
         """Send the rank reports at the head of the queue as one batch, or else the next message."""
         coordinator, job = self._context.coordinator, self._job
-        reports: list[Said] = []
+        reports: list[RankMessage] = []
         while self._queue and isinstance(command := self._queue[0], SendReport | SendSkip | SendRestored):
             reports.append(_rank_report(command))
             self._queue.popleft()
         if reports:
             for answer in await coordinator.report(job, reports):
-                self._apply(self._machine.take_answer(answer))
+                self._apply(self._machine.apply_reply(answer))
             return
         command = self._queue.popleft()
         if isinstance(command, asyncio.Future):
@@ -120,7 +124,7 @@ class CoordinatorOutbox:
                 self._schedule_resend()
         elif isinstance(command, SendPersistFailed):
             await coordinator.durable_failed(job, command.token, command.step, command.rank, command.reason)
-        elif isinstance(command, SendCopyFailed):
+        elif isinstance(command, SendReplicationFailed):
             await coordinator.copy_failed(job, command.token, command.step, command.rank, command.reason, command.pause)
 
     def _schedule_resend(self) -> None:
@@ -151,7 +155,7 @@ class CoordinatorOutbox:
                 self._apply(self._machine.resend())
 
 
-def _rank_report(command: SendReport | SendSkip | SendRestored) -> Said:
+def _rank_report(command: SendReport | SendSkip | SendRestored) -> RankMessage:
     if isinstance(command, SendReport):
         return command.report
     return command.skipped if isinstance(command, SendSkip) else command.restored

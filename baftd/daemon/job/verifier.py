@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from baftd.checkpoint.model.metadata import Ready, ShardFacts
+from baftd.checkpoint.model.metadata import Effects, ShardMetadata
 from baftd.checkpoint.model.slot_state import SlotState
-from baftd.checkpoint.node.commands import Digest, NodeInstruction
-from baftd.checkpoint.node.machine import NodeJob
+from baftd.checkpoint.node.commands import NodeCommand, VerifySlot
+from baftd.checkpoint.node.machine import NodeStateMachine
 from baftd.daemon.job.divergence import DivergenceMonitor
-from baftd.daemon.runtime.context import Context
-from baftd.daemon.runtime.throttle import Work
+from baftd.daemon.runtime.context import DaemonContext
+from baftd.daemon.runtime.throttle import ThrottledWork
 from baftd.daemon.slots.files import SlotFiles
 from baftd.errors import BaftError, Degraded, FormatError
 from baftd.telemetry.counters import Counters
@@ -25,9 +25,9 @@ class SlotVerifier:
 
     def __init__(
         self,
-        context: Context,
-        machine: NodeJob,
-        apply: Callable[[Ready[NodeInstruction]], None],
+        context: DaemonContext,
+        machine: NodeStateMachine,
+        apply: Callable[[Effects[NodeCommand]], None],
         *,
         files: SlotFiles,
         divergence: DivergenceMonitor,
@@ -43,16 +43,16 @@ class SlotVerifier:
         self._counters = counters
         self._spans = spans
         self._log = context.log.bind(job=machine.job)
-        self._running: dict[asyncio.Task[None], Work] = {}
+        self._running: dict[asyncio.Task[None], ThrottledWork] = {}
 
     @property
     def is_busy(self) -> bool:
         """Return True while a sealed slot is being digested."""
         return bool(self._running)
 
-    def start(self, command: Digest, *, within: float | None) -> None:
+    def start(self, command: VerifySlot, *, within: float | None) -> None:
         """Start digesting a slot, throttled to finish within `within` seconds (None if there is no known deadline)."""
-        work = self._context.workers.work("digest", command.shard.image_length, within=within)
+        work = self._context.workers.create_work("digest", command.shard.image_length, within=within)
         name = f"digest of {self._machine.job} rank {command.rank}"
         task = self._context.tasks.start(self._verify(command, work), name)
         self._running[task] = work
@@ -64,7 +64,7 @@ class SlotVerifier:
         Digests that start meanwhile are not awaited, because a live trainer keeps sealing slots.
         """
         for work in self._running.values():
-            work.hurry()
+            work.expedite()
         if self._running:
             await asyncio.wait(set(self._running))
 
@@ -82,16 +82,16 @@ class SlotVerifier:
         except (OSError, FormatError) as error:
             self._log.warning("slot_not_marked", rank=rank, slot=slot, why=str(error))
 
-    async def _verify(self, command: Digest, work: Work) -> None:
+    async def _verify(self, command: VerifySlot, work: ThrottledWork) -> None:
         rank, slot, generation = command.rank, command.slot, command.generation
 
-        def digest() -> ShardFacts:
+        def digest() -> ShardMetadata:
             with self._spans.span("digest", rank=rank, step=command.shard.step, bytes=command.shard.image_length):
                 return self._files.verify(rank, slot, self._context.workers.cancel, work)
 
         try:
             with work:
-                shard = await self._context.workers.background(digest, paced=work)
+                shard = await self._context.workers.background(digest, throttle=work)
             self._counters.add("late_work", work.late)
             await self._divergence.screen(slot, shard)
         except Degraded:

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import TypeVar
 
 from baftd.checkpoint.model.ids import CheckpointId
-from baftd.daemon.runtime.context import Context
+from baftd.daemon.runtime.context import DaemonContext
 from baftd.errors import BaftError, ProtocolError, Unreachable, UsageError
 from baftd.storage.base.tags import PIN
 from baftd.wire.messages import Ack
@@ -23,7 +23,7 @@ METADATA_TIMEOUT = 60.0
 
 
 async def ask_node(
-    context: Context, node: str, request: NodeRequest, reply_type: type[T], timeout: float = METADATA_TIMEOUT
+    context: DaemonContext, node: str, request: NodeRequest, reply_type: type[T], timeout: float = METADATA_TIMEOUT
 ) -> T:
     """Send a request to one daemon, which may be this one, and return its reply."""
     reply = await context.ask(node, request, timeout=timeout)
@@ -43,7 +43,7 @@ async def gather_all(calls: Iterable[Awaitable[T]]) -> list[T]:
 
 
 async def broadcast(
-    context: Context, nodes: Iterable[str], request: NodeRequest, timeout: float = METADATA_TIMEOUT
+    context: DaemonContext, nodes: Iterable[str], request: NodeRequest, timeout: float = METADATA_TIMEOUT
 ) -> None:
     """Send a request to several daemons and wait until all have acknowledged it."""
     await gather_all(ask_node(context, node, request, Ack, timeout) for node in nodes)
@@ -120,13 +120,13 @@ def select_checkpoint(
     return matches[0]
 
 
-async def read_catalog(context: Context, job: str) -> Catalog:
+async def read_catalog(context: DaemonContext, job: str) -> Catalog:
     """Ask every live node about a job. Raise `Degraded` if a node cannot read its durable tier."""
     leases = await context.coordinator.nodes(sure=True)
     groups: dict[str, list[str]] = {}
     for lease in leases:
-        if (lease.alive and not lease.stopped) or lease.facts.name == context.node:
-            groups.setdefault(lease.facts.store or lease.facts.name, []).append(lease.facts.name)
+        if (lease.alive and not lease.stopped) or lease.info.name == context.node:
+            groups.setdefault(lease.info.store or lease.info.name, []).append(lease.info.name)
     nodes: dict[str, NodeCatalog] = {}
 
     async def ask(node: str, *, durable: bool) -> bool:
@@ -152,4 +152,4 @@ async def read_catalog(context: Context, job: str) -> Catalog:
 
     await gather_all(ask_group(members) for members in groups.values())
     stores = sorted(name for name, node in nodes.items() if node.durable)
-    return Catalog(job, nodes, stores, sorted(lease.facts.name for lease in leases if lease.facts.name not in nodes))
+    return Catalog(job, nodes, stores, sorted(lease.info.name for lease in leases if lease.info.name not in nodes))

@@ -11,7 +11,7 @@ from baftd.checkpoint.model.divergence import DIVERGED
 from baftd.checkpoint.model.ids import CheckpointId
 from baftd.daemon.management.catalog import Catalog, ask_node, broadcast, gather_all, read_catalog
 from baftd.daemon.management.pins import hold_durable
-from baftd.daemon.runtime.context import Context
+from baftd.daemon.runtime.context import DaemonContext
 from baftd.errors import BaftError, UsageError, VerificationFailed
 from baftd.storage.base.interface import ShardRecord
 from baftd.wire.messages import ForkReply, ForkRequest, WireToken
@@ -19,7 +19,7 @@ from baftd.wire.messages.nodes import (
     CommitFork,
     CopyShard,
     DeleteDurable,
-    NameCheckpoint,
+    FinalizeRequest,
     ShardCopied,
     UpdateTags,
     WireTag,
@@ -29,13 +29,13 @@ from baftd.wire.records import read_parts
 __all__ = ["check_name_unused", "fork"]
 
 
-async def check_name_unused(context: Context, job: str) -> None:
+async def check_name_unused(context: DaemonContext, job: str) -> None:
     """Raise `UsageError` if a job of this name exists."""
     if (await read_catalog(context, job)).exists:
         raise UsageError(f"job {job} already exists.", hint="Choose another name for --as.")
 
 
-async def fork(context: Context, request: ForkRequest) -> ForkReply:
+async def fork(context: DaemonContext, request: ForkRequest) -> ForkReply:
     """Copy a checkpoint to epoch 1 of a new job. The caller holds the new job's restore lease."""
     job, new_job = request.job, request.new_job
     await check_name_unused(context, new_job)
@@ -67,7 +67,7 @@ def _divergence_tags(catalog: Catalog, checkpoint: CheckpointId) -> list[WireTag
 
 
 async def _copy(
-    context: Context, catalog: Catalog, checkpoint: CheckpointId, new_job: str, token: WireToken
+    context: DaemonContext, catalog: Catalog, checkpoint: CheckpointId, new_job: str, token: WireToken
 ) -> list[ShardRecord]:
     entries = {node: entry for node, entry in catalog.entries(checkpoint, "durable").items() if not entry.problem}
     node_of_rank = {rank: node for node, entry in entries.items() for rank in entry.ranks}
@@ -83,7 +83,7 @@ async def _copy(
 
     await gather_all(copy_on(node) for node in nodes)
     records.sort(key=lambda record: record.rank)
-    manifest = NameCheckpoint(
+    manifest = FinalizeRequest(
         node=context.node,
         job=new_job,
         token=token,

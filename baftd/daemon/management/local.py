@@ -10,13 +10,13 @@ import msgpack
 
 from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.ids import CheckpointId
-from baftd.checkpoint.model.metadata import Held
-from baftd.daemon.durable.drain import newest_whole
-from baftd.daemon.durable.finalize import Naming
+from baftd.checkpoint.model.metadata import StoredShard
+from baftd.daemon.durable.drain import newest_persistable
+from baftd.daemon.durable.finalize import CheckpointFinalizer
 from baftd.daemon.durable.persist import POLL_INTERVAL, persist_newest
-from baftd.daemon.job.local_job import JobOnNode
+from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.runtime.clients import ClientTable
-from baftd.daemon.runtime.context import Context
+from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.wire_convert import read_token
 from baftd.errors import TryAgain, UsageError
 from baftd.storage.base.forking import copy_shard
@@ -55,10 +55,10 @@ class LocalOperations:
 
     def __init__(
         self,
-        context: Context,
+        context: DaemonContext,
         clients: ClientTable,
-        jobs: Mapping[str, JobOnNode],
-        release: Callable[[JobOnNode], None],
+        jobs: Mapping[str, LocalJob],
+        release: Callable[[LocalJob], None],
         forget: Callable[[str], None],
     ) -> None:
         self._context = context
@@ -75,11 +75,11 @@ class LocalOperations:
         if isinstance(request, CopyShard):
             return await workers.urgent(self._copy_shard, request)
         if isinstance(request, UpdateTags):
-            await workers.asking(self._update_tags, request)
+            await workers.query_storage(self._update_tags, request)
         elif isinstance(request, PersistCheckpoint):
             await self._persist(request)
         elif isinstance(request, CommitFork):
-            await Naming(self._context, self._tier).write(request.manifest, History())
+            await CheckpointFinalizer(self._context, self._tier).write(request.manifest, History())
         elif isinstance(request, DeleteDurable):
             await workers.urgent(self._delete_durable, request)
         else:
@@ -90,9 +90,15 @@ class LocalOperations:
         """Return whether the daemon has the job open."""
         return name in self._jobs
 
-    def close_if_empty(self, job: JobOnNode) -> None:
+    def close_if_empty(self, job: LocalJob) -> None:
         """Close a job that has neither processes nor data in this node's memory."""
-        if not (job.closed or job.pinned or job.arena.slots() or job.arena.keeps_others() or self._running(job.name)):
+        if not (
+            job.closed
+            or job.manual_restore_active
+            or job.arena.slots()
+            or job.arena.has_peer_data()
+            or self._is_running(job.name)
+        ):
             self._release(job)
 
     @property
@@ -101,31 +107,31 @@ class LocalOperations:
             raise UsageError(f"node {self._context.node} has no durable tier.")
         return self._context.tier
 
-    def _running(self, name: str) -> bool:
+    def _is_running(self, name: str) -> bool:
         job, clients = self._jobs.get(name), self._clients.of_job(name)
-        if job is not None and (job.orphans or job.rendezvous.incarnations):
+        if job is not None and (job.orphans or job.rendezvous.active_attempts):
             return True
-        if any(one.state not in ("finished", "left") and self._clients.still_alive(one) for one in clients):
+        if any(one.state not in ("finished", "left") and self._clients.check_alive(one) for one in clients):
             return True
         # A process that has outlived the previous daemon holds its lock, but may not have reconnected yet.
-        return bool(set(self._context.root.job(name).holders()) - {one.rank for one in clients})
+        return bool(set(self._context.root.job(name).lock_holders()) - {one.rank for one in clients})
 
     async def _catalog(self, request: CatalogRequest) -> NodeCatalog:
         context, name = self._context, request.job
         catalog = NodeCatalog()
         if request.durable and context.tier is not None:
-            catalog = await context.workers.asking(self._durable_catalog, name)
-        shards: dict[CheckpointId, list[Held]] = {}
+            catalog = await context.workers.query_storage(self._durable_catalog, name)
+        shards: dict[CheckpointId, list[StoredShard]] = {}
         job = self._jobs.get(name)
         if job is not None:
-            await job.caught_up()
+            await job.flush()
             for held in job.inventory().shards:
                 if held.source.tier != "durable":
                     shards.setdefault(held.shard.checkpoint, []).append(held)
         for checkpoint, parts in shards.items():
             nbytes = sum(held.shard.image_length for held in parts if held.source.tier == "memory")
             catalog.entries.append(CatalogEntry((checkpoint.epoch, checkpoint.step), "memory", nbytes))
-        catalog.running = self._running(name)
+        catalog.running = self._is_running(name)
         history = await context.coordinator.history(name)
         has_manifest = (context.settings.state_dir / name / "manifest").exists()
         catalog.exists |= bool(shards or catalog.running or history.epoch or history.highest_step or has_manifest)
@@ -166,8 +172,8 @@ class LocalOperations:
         job, checkpoint = self._jobs.get(request.job), CheckpointId(*request.checkpoint)
         if job is None:
             return
-        job.apply(job.core.take_view(await self._context.coordinator.view(job.name)))
-        if job.view is not None and checkpoint in (newest_whole(job), job.view.restored, *job.view.persisting):
+        job.apply(job.machine.apply_view(await self._context.coordinator.view(job.name)))
+        if job.view is not None and checkpoint in (newest_persistable(job), job.view.restored, *job.view.persisting):
             await persist_newest(self._context, job, timeout=self._context.settings.durable_timeout)
 
     def _copy_shard(self, request: CopyShard) -> ShardCopied:
@@ -195,13 +201,13 @@ class LocalOperations:
         name = request.job
         checkpoint = CheckpointId(*request.checkpoint) if request.checkpoint else None
         job = self._jobs.get(name)
-        if job is not None and not self._running(name):
+        if job is not None and not self._is_running(name):
             await self._wait_until_idle(job)
         if checkpoint is not None:
             if job is not None and not job.closed:
                 _drop_checkpoint(job, checkpoint)
             return
-        if self._running(name):
+        if self._is_running(name):
             raise TryAgain(
                 f"job {name} was started on node {self._context.node} during its removal, which is incomplete.",
                 hint="Stop the job and repeat the command.",
@@ -216,9 +222,9 @@ class LocalOperations:
             self._forget(name)
             await self._context.coordinator.forget(name)
 
-    async def _wait_until_idle(self, job: JobOnNode) -> None:
+    async def _wait_until_idle(self, job: LocalJob) -> None:
         def slots_busy() -> bool:
-            return any(slot.persisting or slot.sending for table in job.core.tables.values() for slot in table)
+            return any(slot.persisting or slot.sending for table in job.machine.tables.values() for slot in table)
 
         deadline = self._context.clock() + IDLE_TIMEOUT
         while not job.closed and (slots_busy() or (job.view is not None and job.view.persist)):
@@ -232,11 +238,11 @@ class LocalOperations:
             await asyncio.sleep(POLL_INTERVAL)
 
 
-def _drop_checkpoint(job: JobOnNode, checkpoint: CheckpointId) -> None:
+def _drop_checkpoint(job: LocalJob, checkpoint: CheckpointId) -> None:
     """Discard a checkpoint's replicas, parity and slots."""
-    for replica in list(job.copies):
+    for replica in list(job.replicas):
         if replica.shard.checkpoint == checkpoint:
-            job.copies.drop(replica)
+            job.replicas.drop(replica)
     job.parity.drop(checkpoint)
-    for rank in list(job.core.tables):
-        job.apply(job.core.damaged(rank, checkpoint, "removed by `baftd rm`"))
+    for rank in list(job.machine.tables):
+        job.apply(job.machine.damaged(rank, checkpoint, "removed by `baftd rm`"))

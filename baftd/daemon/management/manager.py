@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from msgspec import structs
 
 from baftd.checkpoint.model.ids import check_job_name
-from baftd.daemon.job.local_job import JobOnNode
+from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.management.catalog import ask_node, read_catalog
 from baftd.daemon.management.fork import check_name_unused, fork
 from baftd.daemon.management.local import LocalOperations
@@ -18,7 +18,7 @@ from baftd.daemon.management.pins import pin, unpin
 from baftd.daemon.management.remove import Remover
 from baftd.daemon.recovery.restore import Restorer
 from baftd.daemon.runtime.clients import Client
-from baftd.daemon.runtime.context import Context, may_go_unheard
+from baftd.daemon.runtime.context import DaemonContext, start_optional_task
 from baftd.errors import Fenced, Unreachable
 from baftd.wire.messages import ForkRequest, ManagementRequest, PinReply, PinRequest, Progress, Reply, UnpinRequest
 from baftd.wire.messages.nodes import ForwardedPin, ManagementStep, NodeReply
@@ -34,10 +34,10 @@ class CheckpointManager:
 
     def __init__(
         self,
-        context: Context,
+        context: DaemonContext,
         restorer: Restorer,
         local: LocalOperations,
-        open_job: Callable[[str], Awaitable[JobOnNode]],
+        open_job: Callable[[str], Awaitable[LocalJob]],
     ) -> None:
         self._context = context
         self._restorer = restorer
@@ -49,7 +49,7 @@ class CheckpointManager:
     async def handle(self, peer: Peer, request: ManagementRequest, trainer: Client | None) -> None:
         """Answer a request from the command line, or from `trainer`."""
         check_job_name(request.job)
-        task = may_go_unheard(self._run(peer, request, trainer))
+        task = start_optional_task(self._run(peer, request, trainer))
         try:
             while not (await asyncio.wait({task}, timeout=KEEPALIVE_INTERVAL))[0]:
                 if trainer is None:
@@ -67,7 +67,7 @@ class CheckpointManager:
         key = (message.job, message.step, message.epoch, message.label, message.from_trainer)
         task = self._pending_pins.get(key)
         if task is None:
-            task = self._pending_pins[key] = may_go_unheard(self._pin(message))
+            task = self._pending_pins[key] = start_optional_task(self._pin(message))
             task.add_done_callback(lambda _: self._pending_pins.pop(key))
         return structs.replace(await asyncio.shield(task))
 
@@ -83,7 +83,7 @@ class CheckpointManager:
             async with self._exclusive(request.new_job, "fork", peer):
                 reply = await fork(context, request)
                 # Record the new job's history, so that a run that cannot read the copy does not begin at step 0.
-                await self._restorer.look(request.new_job, hold=False)
+                await self._restorer.survey(request.new_job, hold=False)
                 return reply
         (await read_catalog(context, request.job)).check_exists()
         async with self._exclusive(request.job, "rm", peer) as job:
@@ -98,7 +98,7 @@ class CheckpointManager:
             request.job, request.step, request.epoch, request.label, from_trainer=trainer is not None, node=context.node
         )
         for lease in await context.coordinator.nodes():
-            node = lease.facts.name
+            node = lease.info.name
             if lease.alive and not lease.stopped and node < context.node:
                 try:
                     return await ask_node(context, node, message, PinReply, context.settings.durable_timeout)
@@ -115,14 +115,14 @@ class CheckpointManager:
         return self._locks.setdefault(job, asyncio.Lock())
 
     @contextlib.asynccontextmanager
-    async def _exclusive(self, name: str, command: str, peer: Peer) -> AsyncIterator[JobOnNode]:
+    async def _exclusive(self, name: str, command: str, peer: Peer) -> AsyncIterator[LocalJob]:
         """Open a job and hold its restore lease, which keeps it from starting."""
         holder = f"baftd {command} (pid {peer.pid} on node {self._context.node})"
         async with self._lock(name):
             was_open = self._local.is_open(name)
             job = await self._open_job(name)
             try:
-                async with self._restorer.alone(job, holder):
+                async with self._restorer.exclusive(job, holder):
                     yield job
             finally:
                 if not was_open:

@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator
 
 from baftd.checkpoint.model.ids import CheckpointId, check_pin_label
 from baftd.daemon.management.catalog import Catalog, broadcast, read_catalog, select_checkpoint
-from baftd.daemon.runtime.context import Context
+from baftd.daemon.runtime.context import DaemonContext
 from baftd.errors import BaftError, Degraded, UsageError
 from baftd.storage.base.tags import PIN
 from baftd.wire.messages import PinReply, PinRequest, RemovedPin, UnpinReply, UnpinRequest
@@ -20,7 +20,7 @@ from baftd.wire.messages.nodes import PersistCheckpoint, UpdateTags, WireTag
 __all__ = ["hold_durable", "persist", "pin", "unpin"]
 
 
-async def pin(context: Context, request: PinRequest, *, from_trainer: bool) -> PinReply:
+async def pin(context: DaemonContext, request: PinRequest, *, from_trainer: bool) -> PinReply:
     """Pin a checkpoint. If this fails, a label stays where it was."""
     job, label = request.job, request.label and check_pin_label(request.label)
     catalog = await read_catalog(context, job)
@@ -41,7 +41,7 @@ async def pin(context: Context, request: PinRequest, *, from_trainer: bool) -> P
     return PinReply(job, checkpoint.step, checkpoint.epoch, label, previous[0].step if len(previous) == 1 else None)
 
 
-async def unpin(context: Context, request: UnpinRequest) -> UnpinReply:
+async def unpin(context: DaemonContext, request: UnpinRequest) -> UnpinReply:
     """Remove the pins that match the request."""
     job, label = request.job, request.label
     if request.step is None and (not label or request.epoch is not None):
@@ -69,7 +69,7 @@ async def unpin(context: Context, request: UnpinRequest) -> UnpinReply:
 
 
 @contextlib.asynccontextmanager
-async def hold_durable(context: Context, catalog: Catalog, checkpoint: CheckpointId) -> AsyncIterator[Catalog]:
+async def hold_durable(context: DaemonContext, catalog: Catalog, checkpoint: CheckpointId) -> AsyncIterator[Catalog]:
     """Keep a checkpoint durable while the block runs, persisting it first if necessary. Yield a fresh catalog.
 
     A temporary pin is written before the checkpoint is checked, as `Tier.delete` requires.
@@ -97,7 +97,7 @@ async def hold_durable(context: Context, catalog: Catalog, checkpoint: Checkpoin
             context.log.warning("temporary_pin_left", job=job, pin=tag.name, why=str(error))
 
 
-async def persist(context: Context, catalog: Catalog, checkpoint: CheckpointId) -> None:
+async def persist(context: DaemonContext, catalog: Catalog, checkpoint: CheckpointId) -> None:
     """Write a checkpoint to the durable tier if it is the newest one in memory."""
     request = PersistCheckpoint(node=context.node, job=catalog.job, checkpoint=(checkpoint.epoch, checkpoint.step))
     holders = sorted(catalog.entries(checkpoint, "memory"))

@@ -8,11 +8,11 @@ from dataclasses import replace
 
 from baftd.checkpoint.model.ids import CheckpointId
 from baftd.checkpoint.recovery.planner import RestorePlan
-from baftd.daemon.job.local_job import JobOnNode
+from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.management.catalog import Catalog, broadcast, read_catalog
 from baftd.daemon.management.pins import persist
-from baftd.daemon.recovery.restore import Found, Restorer
-from baftd.daemon.runtime.context import Context
+from baftd.daemon.recovery.restore import JobSurvey, Restorer
+from baftd.daemon.runtime.context import DaemonContext
 from baftd.display import join_limited
 from baftd.errors import NothingRestorable, TryAgain, UsageError
 from baftd.wire.messages import RemovedCheckpoint, RemoveReply, RemoveRequest, Tier
@@ -24,7 +24,7 @@ __all__ = ["Remover"]
 class Remover:
     """Handles one `RemoveRequest`. The caller holds the job's restore lease, so the job cannot start meanwhile."""
 
-    def __init__(self, context: Context, restorer: Restorer, job: JobOnNode, request: RemoveRequest) -> None:
+    def __init__(self, context: DaemonContext, restorer: Restorer, job: LocalJob, request: RemoveRequest) -> None:
         self._context = context
         self._restorer = restorer
         self._job = job
@@ -97,7 +97,7 @@ class Remover:
     async def _find_fallback(self, checkpoint: CheckpointId, is_current: bool) -> RestorePlan | None:
         """Return the plan that replaces `checkpoint` as the resume point, or None if the job does not depend on it."""
         job = self._job.name
-        survey = await self._restorer.look(job, hold=False)
+        survey = await self._restorer.survey(job, hold=False)
         plan = await self._plan(survey)
         if plan is None or plan.checkpoint != checkpoint:
             return plan if is_current else None
@@ -113,9 +113,9 @@ class Remover:
             )
         return fallback
 
-    async def _plan(self, found: Found) -> RestorePlan | None:
+    async def _plan(self, survey: JobSurvey) -> RestorePlan | None:
         try:
-            plan = await self._restorer.plan(self._job, found, world=None)
+            plan = await self._restorer.plan(self._job, survey, world=None)
         except NothingRestorable:
             return None
         return plan if plan.checkpoint is not None else None

@@ -10,43 +10,45 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable
 
-from baftd.daemon.job.local_job import JobOnNode
-from baftd.daemon.job.rendezvous import Completed, Member, Phase, Predecessor
-from baftd.daemon.recovery.restore import Found, Restorer
-from baftd.daemon.runtime.context import Context
+from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.job.rendezvous import Member, Phase, Predecessor, RendezvousResult
+from baftd.daemon.recovery.restore import JobSurvey, Restorer
+from baftd.daemon.runtime.context import DaemonContext
 from baftd.errors import BaftError, RankError, TryAgain, Unreachable
 from baftd.wire.codec import error_reply, reply_error
-from baftd.wire.messages.nodes import StartNews, StartPhase
+from baftd.wire.messages.nodes import RendezvousReply, RendezvousRequest
 
-__all__ = ["Leading"]
+__all__ = ["RendezvousLeader"]
 
-CHECK_EVERY = 0.25
+CHECK_INTERVAL = 0.25
 """Seconds between checks of an attempt that waits for missing ranks or for a predecessor to stop."""
 
-LOOK_EVERY = 2.0
+PREDECESSOR_CHECK_INTERVAL = 2.0
 """Seconds between queries to all nodes about whether an earlier attempt is still training."""
 
-AGAIN_AFTER = 1.0
+RETRY_DELAY = 1.0
 """Seconds before a restore is retried when the coordinator is unreachable or the restore lease is taken."""
 
-PATIENCE = 2.0
+LONG_POLL_TIMEOUT = 2.0
 """Seconds for which the reply to a report is delayed while nothing changes."""
 
 
-class Leading:
-    """Answers `StartNews` for all jobs whose rendezvous this daemon leads."""
+class RendezvousLeader:
+    """Answers `RendezvousRequest` for all jobs whose rendezvous this daemon leads."""
 
-    def __init__(self, context: Context, restorer: Restorer, open_job: Callable[[str], Awaitable[JobOnNode]]) -> None:
+    def __init__(
+        self, context: DaemonContext, restorer: Restorer, open_job: Callable[[str], Awaitable[LocalJob]]
+    ) -> None:
         self._context = context
         self._restorer = restorer
         self._open_job = open_job
-        self._leading: dict[str, asyncio.Task[None]] = {}
+        self._tasks: dict[str, asyncio.Task[None]] = {}
         self._restoring: set[str] = set()
         self._changed: dict[str, asyncio.Event] = {}
         """Job -> event that is set, and then replaced, when the job's state may have changed."""
-        self._looked: dict[str, tuple[float, Predecessor | None]] = {}
+        self._predecessor_cache: dict[str, tuple[float, Predecessor | None]] = {}
 
-    async def news(self, node: str, message: StartNews) -> StartPhase:
+    async def handle_report(self, node: str, message: RendezvousRequest) -> RendezvousReply:
         """Record one node's ranks, and return the attempt's phase when it changes or the long poll times out."""
         job = await self._open_job(message.job)
         rendezvous, clock = job.rendezvous, self._context.clock
@@ -58,18 +60,18 @@ class Leading:
                 for entry in message.ranks
             ]
             try:
-                rendezvous.news(
+                rendezvous.report_ranks(
                     message.incarnation, message.world, node, members, clock(), lost=message.lost,
                     complete=bool(message.complete),
                 )  # fmt: skip
             except RankError as error:  # two nodes disagree, so this attempt can never complete
                 rendezvous.fail(message.incarnation, error)
         self._wake(job)
-        if job.name not in self._leading and rendezvous.incarnations:
+        if job.name not in self._tasks and rendezvous.active_attempts:
             task = self._context.tasks.start(self._lead(job), f"rendezvous of {job.name}")
-            self._leading[job.name] = task
-            task.add_done_callback(lambda _: self._leading.pop(job.name, None))
-        until = clock() + (PATIENCE if message.known else CHECK_EVERY)
+            self._tasks[job.name] = task
+            task.add_done_callback(lambda _: self._tasks.pop(job.name, None))
+        until = clock() + (LONG_POLL_TIMEOUT if message.known else CHECK_INTERVAL)
         while True:
             changed = self._changed.setdefault(job.name, asyncio.Event())
             phase = rendezvous.phase(message.incarnation, clock())
@@ -84,17 +86,17 @@ class Leading:
             except asyncio.TimeoutError:
                 continue
 
-    def _wake(self, job: JobOnNode) -> None:
+    def _wake(self, job: LocalJob) -> None:
         changed = self._changed.pop(job.name, None)
         if changed is not None:
             changed.set()
 
-    async def _lead(self, job: JobOnNode) -> None:
+    async def _lead(self, job: LocalJob) -> None:
         """Drive the job's rendezvous until no attempt is active."""
-        while job.rendezvous.incarnations and not job.closed:
-            predecessor = await self._predecessor(job) if job.rendezvous.complete else None
+        while job.rendezvous.active_attempts and not job.closed:
+            predecessor = await self._find_predecessor(job) if job.rendezvous.has_gathered else None
             before = {
-                attempt_id: job.rendezvous.phase(attempt_id, 0.0).kind for attempt_id in job.rendezvous.incarnations
+                attempt_id: job.rendezvous.phase(attempt_id, 0.0).kind for attempt_id in job.rendezvous.active_attempts
             }
             for completed in job.rendezvous.check(self._context.clock(), predecessor):
                 self._context.tasks.start(self._restore(job, completed), f"restore of {job.name}")
@@ -102,78 +104,91 @@ class Leading:
                 self._wake(job)
             changed = self._changed.setdefault(job.name, asyncio.Event())
             try:
-                await asyncio.wait_for(changed.wait(), CHECK_EVERY)
+                await asyncio.wait_for(changed.wait(), CHECK_INTERVAL)
             except asyncio.TimeoutError:
                 continue
 
-    async def _predecessor(self, job: JobOnNode) -> Predecessor | None:
+    async def _find_predecessor(self, job: LocalJob) -> Predecessor | None:
         """Return the trainers of the current token if all are alive and making progress.
 
         An attempt that has lost a rank can no longer commit, so it blocks no one.
         """
         now = self._context.clock()
-        cached = self._looked.get(job.name)
-        if cached is not None and self._context.coordinator.several_nodes and now - cached[0] < LOOK_EVERY:
+        cached = self._predecessor_cache.get(job.name)
+        if (
+            cached is not None
+            and self._context.coordinator.is_multi_node
+            and now - cached[0] < PREDECESSOR_CHECK_INTERVAL
+        ):
             return cached[1]
         token = job.token
-        survey = await self._restorer.look(job.name, shards=False) if token is not None else None
-        predecessor = None if token is None or survey is None else _predecessor(survey, token.incarnation, token.epoch)
-        self._looked[job.name] = (now, predecessor)
+        survey = await self._restorer.survey(job.name, shards=False) if token is not None else None
+        predecessor = (
+            None if token is None or survey is None else _live_predecessor(survey, token.incarnation, token.epoch)
+        )
+        self._predecessor_cache[job.name] = (now, predecessor)
         return predecessor
 
     # ------------------------------------------------------------------ restore
 
-    async def _restore(self, job: JobOnNode, completed: Completed) -> None:
+    async def _restore(self, job: LocalJob, result: RendezvousResult) -> None:
         if job.name in self._restoring:  # another attempt is being restored; this one is next
-            job.rendezvous.retry(completed.incarnation)
+            job.rendezvous.retry(result.attempt_id)
             return
         self._restoring.add(job.name)
         try:
-            await self._restore_patiently(job, completed)
+            await self._restore_with_retries(job, result)
         except BaftError as error:
             job.log.error("restore_failed", why=str(error), code=error.code)
-            job.rendezvous.fail(completed.incarnation, error)
+            job.rendezvous.fail(result.attempt_id, error)
         except Exception as error:
-            job.rendezvous.fail(completed.incarnation, BaftError(f"the daemon failed to restore: {error!r}"))
+            job.rendezvous.fail(result.attempt_id, BaftError(f"the daemon failed to restore: {error!r}"))
             raise
         finally:
             self._restoring.discard(job.name)
             self._wake(job)
 
-    async def _restore_patiently(self, job: JobOnNode, completed: Completed) -> None:
+    async def _restore_with_retries(self, job: LocalJob, result: RendezvousResult) -> None:
         """Restore under the job's lease, retrying while the coordinator is unreachable or another restore holds it.
 
         Every step of a restore can be repeated safely.
         """
         context = self._context
         # The holder identifies the attempt, not this daemon, so that a new leader of it need not wait for the lease.
-        holder, lease = f"a start of the job ({completed.incarnation[:8]}...)", context.settings.node_lease
+        holder, lease = f"a start of the job ({result.attempt_id[:8]}...)", context.settings.node_lease
         until = context.clock() + context.settings.rendezvous_timeout
-        while job.rendezvous.phase(completed.incarnation, context.clock()).kind != "failed":
+        while job.rendezvous.phase(result.attempt_id, context.clock()).kind != "failed":
             has_lease = False
             try:
-                async with self._restorer.alone(job, holder, lease=lease):
+                async with self._restorer.exclusive(job, holder, lease=lease):
                     has_lease = True
-                    await self._restore_now(job, completed)
+                    await self._restore_once(job, result)
                 break
             except (TryAgain, Unreachable) as error:
                 if (has_lease and isinstance(error, TryAgain)) or context.clock() >= until:
                     raise
                 job.log.warning("restore_waits", why=str(error))
-                await asyncio.sleep(AGAIN_AFTER)
+                await asyncio.sleep(RETRY_DELAY)
 
-    async def _restore_now(self, job: JobOnNode, completed: Completed) -> None:
+    async def _restore_once(self, job: LocalJob, result: RendezvousResult) -> None:
         started, started_ns = self._context.clock(), time.monotonic_ns()
-        world, reshard, rank_nodes = completed.world, completed.reshard, dict(completed.places)
-        highest_step = job.reached  # read before the new epoch resets it
-        token, plan, survey = await self._restorer.open(
-            job, completed.incarnation, world, fresh=completed.fresh, reshard=reshard, places=rank_nodes,
-            given=completed.given,
+        world, reshard, rank_nodes = result.world, result.reshard, dict(result.rank_nodes)
+        highest_step = job.highest_step  # read before the new epoch resets it
+        token, plan, survey = await self._restorer.open_epoch(
+            job, result.attempt_id, world, fresh=result.fresh, reshard=reshard, rank_nodes=rank_nodes,
+            partially_loaded=result.partially_loaded,
         )  # fmt: skip
-        plan = await self._restorer.bring(
-            job, token, plan, survey, world=world, places=rank_nodes, reshard=reshard, given=completed.given
+        plan = await self._restorer.load_shards(
+            job,
+            token,
+            plan,
+            survey,
+            world=world,
+            rank_nodes=rank_nodes,
+            reshard=reshard,
+            partially_loaded=result.partially_loaded,
         )
-        self._looked.pop(job.name, None)
+        self._predecessor_cache.pop(job.name, None)
         seconds = self._context.clock() - started
         nbytes = sum(held.shard.image_length for held in plan.sources.values())
         job.spans.add("restore", started_ns, step=plan.step, bytes=nbytes)
@@ -181,26 +196,26 @@ class Leading:
         job.counters.add("passed_over", len(plan.passed_over))
         job.log.info(
             "restore_plan", step=plan.step, epoch=token.epoch, seconds=round(seconds, 3),
-            lost_steps=max(0, max(highest_step, survey.reached) - plan.step), passed_over=list(plan.passed_over),
+            lost_steps=max(0, max(highest_step, survey.highest_step) - plan.step), passed_over=list(plan.passed_over),
             world=world, saved_by=len(plan.sources), reshard=reshard, nodes=sorted(set(rank_nodes.values())),
         )  # fmt: skip
-        job.rendezvous.ready(completed.incarnation, self._context.clock())
+        job.rendezvous.mark_ready(result.attempt_id, self._context.clock())
 
-    def close(self, job: JobOnNode) -> None:
+    def close(self, job: LocalJob) -> None:
         """Wake pending long polls and drop the job's cached state."""
         self._wake(job)
-        self._looked.pop(job.name, None)
+        self._predecessor_cache.pop(job.name, None)
 
 
-def _predecessor(found: Found, incarnation: str, epoch: int) -> Predecessor | None:
-    trainers, holdings = found.living, found.holdings.values()
+def _live_predecessor(survey: JobSurvey, attempt_id: str, epoch: int) -> Predecessor | None:
+    trainers, holdings = survey.live_trainers, survey.holdings.values()
     if not trainers or any(one.broken for one in holdings) or not any(one.advances for one in holdings):
         return None
-    return Predecessor(incarnation, epoch, tuple(trainers), tuple(sorted(set(trainers.values()))))
+    return Predecessor(attempt_id, epoch, tuple(trainers), tuple(sorted(set(trainers.values()))))
 
 
-def _to_wire(phase: Phase) -> StartPhase:
-    return StartPhase(
+def _to_wire(phase: Phase) -> RendezvousReply:
+    return RendezvousReply(
         phase=phase.kind,
         text=phase.text[:4000],
         missing=list(phase.missing[:64]),

@@ -11,39 +11,39 @@ import contextlib
 import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable
 
-from baftd.checkpoint.model.ids import Token
-from baftd.checkpoint.model.metadata import Held
-from baftd.checkpoint.recovery.parity_sources import Rebuilding
-from baftd.daemon.job.local_job import JobOnNode
-from baftd.daemon.recovery.restore import Found, Restorer
-from baftd.daemon.runtime.context import Context
+from baftd.checkpoint.model.ids import FencingToken
+from baftd.checkpoint.model.metadata import StoredShard
+from baftd.checkpoint.recovery.parity_sources import ParityRebuild
+from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.recovery.restore import JobSurvey, Restorer
+from baftd.daemon.runtime.context import DaemonContext
 from baftd.errors import NothingRestorable, TryAgain
 from baftd.wire.messages import Progress, RestoreReply, RestoreRequest, RestoreSource
 from baftd.wire.server import Peer
 
-__all__ = ["Operator"]
+__all__ = ["ManualRestoreHandler"]
 
 
-class Operator:
+class ManualRestoreHandler:
     """Answers `RestoreRequest`."""
 
     def __init__(
         self,
-        context: Context,
+        context: DaemonContext,
         restorer: Restorer,
-        open_job: Callable[[str], Awaitable[JobOnNode]],
-        known: Callable[[], Awaitable[set[str]]],
+        open_job: Callable[[str], Awaitable[LocalJob]],
+        known_jobs: Callable[[], Awaitable[set[str]]],
     ) -> None:
         """Create the handler. `known_jobs` returns the names of the jobs that have any stored state."""
         self._context = context
         self._restorer = restorer
         self._open_job = open_job
-        self._known = known
+        self._known_jobs = known_jobs
 
     async def restore(self, peer: Peer, message: RestoreRequest) -> None:
         """Select the checkpoint that the job resumes from next. With `dry_run`, only report the selection."""
         started = self._context.clock()
-        names = await self._known()
+        names = await self._known_jobs()
         if message.job not in names:
             raise NothingRestorable(
                 f"job {message.job} is not known on node {self._context.node}.",
@@ -51,25 +51,25 @@ class Operator:
             )
         job = await self._open_job(message.job)
         holder = f"baftd restore (pid {peer.pid} on node {self._context.node})"
-        async with self._restorer.alone(job, holder):
-            job.pinned = True
+        async with self._restorer.exclusive(job, holder):
+            job.manual_restore_active = True
             try:
                 await self._restore(job, peer, message, started)
             finally:
-                job.pinned = False
+                job.manual_restore_active = False
 
-    async def _restore(self, job: JobOnNode, peer: Peer, message: RestoreRequest, started: float) -> None:
+    async def _restore(self, job: LocalJob, peer: Peer, message: RestoreRequest, started: float) -> None:
         node, restorer = self._context.node, self._restorer
-        token: Token | None = None
+        token: FencingToken | None = None
         changes = not message.dry_run
         if changes and not message.force:  # check first: holding all nodes' slots costs a running job snapshots
-            _check_still(job.name, await restorer.look(job.name, shards=False))
-        with job.held():
-            survey = await restorer.look(job.name, hold=changes)
+            _check_not_training(job.name, await restorer.survey(job.name, shards=False))
+        with job.hold_slots():
+            survey = await restorer.survey(job.name, hold=changes)
             if changes and not message.force:
-                _check_still(job.name, survey)
-            trainers = list(survey.living)
-            highest_step = max(job.reached, survey.reached)  # read before the new epoch resets it
+                _check_not_training(job.name, survey)
+            trainers = list(survey.live_trainers)
+            highest_step = max(job.highest_step, survey.highest_step)  # read before the new epoch resets it
             try:
                 candidates = survey if message.epoch is None else survey.of_epoch(message.epoch)
                 plan = await restorer.plan(job, candidates, world=None, step=message.step, at_most=message.at_most)
@@ -79,9 +79,9 @@ class Operator:
                         hint="Start the job as usual; it begins at step 0.",
                     )
             except NothingRestorable as error:
-                head = job.core.history.head
+                head = job.machine.history.head
                 selected = message.step is not None or message.at_most is not None
-                if head is None or len(trainers) < head.world or not job.core.history.highest_step or selected:
+                if head is None or len(trainers) < head.world or not job.machine.history.highest_step or selected:
                     raise
                 raise TryAgain(
                     f"job {job.name} is training but has no complete step yet: its ranks are at step {highest_step}.",
@@ -89,8 +89,8 @@ class Operator:
                 ) from error
             if changes:
                 attempt_id = secrets.token_hex(16)
-                async with self._telling(peer, message.id, f"step {plan.step}", lambda: 0, plan.nbytes):
-                    token, plan, survey = await restorer.open(job, attempt_id, plan.world, chosen=(survey, plan))
+                async with self._report_progress(peer, message.id, f"step {plan.step}", lambda: 0, plan.nbytes):
+                    token, plan, survey = await restorer.open_epoch(job, attempt_id, plan.world, chosen=(survey, plan))
         if token is not None:
             done = 0
 
@@ -98,8 +98,8 @@ class Operator:
                 nonlocal done
                 done += nbytes
 
-            async with self._telling(peer, message.id, f"step {plan.step}", lambda: done, plan.nbytes):
-                plan = await restorer.bring(job, token, plan, survey, world=None, told=on_progress)
+            async with self._report_progress(peer, message.id, f"step {plan.step}", lambda: done, plan.nbytes):
+                plan = await restorer.load_shards(job, token, plan, survey, world=None, on_progress=on_progress)
         lost = max(0, highest_step - plan.step)
         reply = RestoreReply(
             id=message.id,
@@ -109,7 +109,12 @@ class Operator:
             updates=plan.updates,
             world=plan.world,
             sources=[
-                RestoreSource(rank, held.source.tier, _rebuilt(held) or self._where(job, held), held.shard.image_length)
+                RestoreSource(
+                    rank,
+                    held.source.tier,
+                    _format_parity_source(held) or self._format_location(job, held),
+                    held.shard.image_length,
+                )
                 for rank, held in sorted(plan.sources.items())
             ],
             passed_over=[text[:4000] for text in plan.passed_over],
@@ -123,7 +128,7 @@ class Operator:
         self._context.server.send(peer, reply)
 
     @contextlib.asynccontextmanager
-    async def _telling(
+    async def _report_progress(
         self, peer: Peer, id: int, what: str, done: Callable[[], int], total: int
     ) -> AsyncIterator[None]:
         """Send progress every second while the body runs. The CLI treats a silent daemon as dead."""
@@ -139,11 +144,11 @@ class Operator:
         finally:
             reporter.cancel()
 
-    def _where(self, job: JobOnNode, held: Held) -> str:
+    def _format_location(self, job: LocalJob, held: StoredShard) -> str:
         if held.source.tier == "peer" and held.source.node != self._context.node:
             return f"node {held.source.node}, peer replica"
         if held.source.tier == "peer":
-            return job.arena.copy_path(held.shard.rank, int(held.source.place["copy"]))
+            return job.arena.replica_path(held.shard.rank, int(held.source.place["copy"]))
         if held.source.tier == "memory" and held.source.node != self._context.node:
             return f"node {held.source.node}, slot {held.source.place['slot']}"
         if held.source.tier == "memory":
@@ -152,15 +157,15 @@ class Operator:
         return f"{prefix}{held.source.place['path']}"
 
 
-def _rebuilt(held: Held) -> str:
+def _format_parity_source(held: StoredShard) -> str:
     """Describe the parity that a lost shard is reconstructed from; empty if the shard is stored directly."""
-    decode_plan = Rebuilding.of(held.source)
-    return f"rebuilt from parity on nodes {', '.join(decode_plan.keepers)}" if decode_plan is not None else ""
+    decode_plan = ParityRebuild.from_source(held.source)
+    return f"rebuilt from parity on nodes {', '.join(decode_plan.holders)}" if decode_plan is not None else ""
 
 
-def _check_still(job: str, found: Found) -> None:
+def _check_not_training(job: str, survey: JobSurvey) -> None:
     """Raise `TryAgain` if the job is training."""
-    trainers = list(found.living)
-    if trainers and any(one.advances for one in found.holdings.values()):
+    trainers = list(survey.live_trainers)
+    if trainers and any(one.advances for one in survey.holdings.values()):
         names = ", ".join(trainers[:8])
         raise TryAgain(f"job {job} is training: {names}.", hint="Stop it first, or fence it with --force.")

@@ -7,73 +7,73 @@ from __future__ import annotations
 
 import asyncio
 
-from baftd.checkpoint.model.ids import Token
-from baftd.daemon.job.local_job import JobOnNode
+from baftd.checkpoint.model.ids import FencingToken
+from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.runtime.clients import Client
-from baftd.daemon.runtime.context import Context
+from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.wire_convert import read_token, wire_token
 from baftd.errors import BaftError, Fenced
 from baftd.wire.messages import Ack, RankLost
 from baftd.wire.messages.nodes import RankDied
 
-__all__ = ["Deaths"]
+__all__ = ["RankFailureNotifier"]
 
-ANSWER_WITHIN = 10.0
+REQUEST_TIMEOUT = 10.0
 """Seconds for another node to answer."""
-SAY_AGAIN = 1.0
+RETRY_DELAY = 1.0
 """Seconds before a node that has not answered is notified again."""
-GIVE_UP = 60.0
+BROADCAST_TIMEOUT = 60.0
 """Seconds after which retries stop, because salvaging no longer waits for that node's replicas."""
 
 
-class Deaths:
+class RankFailureNotifier:
     """Propagates rank deaths for all jobs."""
 
-    def __init__(self, context: Context) -> None:
+    def __init__(self, context: DaemonContext) -> None:
         self._context = context
 
-    def here(self, job: JobOnNode, lost: Client) -> None:
+    def on_local_death(self, job: LocalJob, lost: Client) -> None:
         """Handle the death of a trainer on this node."""
         if lost.token is None:
             return  # no rank of this attempt has started copying
-        self._tell(job, lost.token, lost.rank)
+        self._notify_trainers(job, lost.token, lost.rank)
         context = self._context
-        if context.coordinator.several_nodes and job.token == lost.token != job.lost_in:
-            job.lost_in, job.lost_rank = lost.token, lost.rank
-            context.tasks.start(self._say_on(job, lost.token, lost.rank), f"death of {job.name} rank {lost.rank}")
+        if context.coordinator.is_multi_node and job.token == lost.token != job.rank_lost_in:
+            job.rank_lost_in, job.lost_rank = lost.token, lost.rank
+            context.tasks.start(self._broadcast(job, lost.token, lost.rank), f"death of {job.name} rank {lost.rank}")
 
-    async def elsewhere(self, job: JobOnNode, message: RankDied) -> Ack:
+    async def on_remote_death(self, job: LocalJob, message: RankDied) -> Ack:
         """Handle the death of a trainer on another node. Raises `Fenced` if it belongs to an older attempt."""
         token = read_token(message.token)
         if job.token is not None and token != job.token and token.epoch <= job.token.epoch:
             raise Fenced(f"epoch {token.epoch} of job {job.name} has ended: another run has taken over.")
         if token == job.token:
             # All nodes are notified of the first death, so later ones in this attempt need no broadcast.
-            job.lost_in, job.lost_rank = token, message.rank
+            job.rank_lost_in, job.lost_rank = token, message.rank
             job.log.info("rank_died_elsewhere", rank=message.rank, on=message.node)
-            self._tell(job, token, message.rank)
+            self._notify_trainers(job, token, message.rank)
         return Ack()
 
-    def hurry(self, job: JobOnNode) -> None:
+    def request_flush(self, job: LocalJob) -> None:
         """Make the local trainers finish their copies, because a rank on some node received a termination notice.
 
         The other ranks may get theirs later or never, and the last finished step is incomplete without their copies.
         """
         if job.token is not None:
-            self._tell(job, job.token)
+            self._notify_trainers(job, job.token)
 
-    def remind(self, job: JobOnNode, client: Client) -> None:
+    def on_reconnect(self, job: LocalJob, client: Client) -> None:
         """Notify a reconnecting trainer of a death that it may have missed."""
-        if client.token is not None and client.token == job.lost_in:
+        if client.token is not None and client.token == job.rank_lost_in:
             self._context.server.send(client.peer, RankLost(token=wire_token(client.token), rank=job.lost_rank))
 
-    def _tell(self, job: JobOnNode, token: Token, rank: int | None = None) -> None:
+    def _notify_trainers(self, job: LocalJob, token: FencingToken, rank: int | None = None) -> None:
         """Tell the attempt's trainers to finish their snapshots now, since they may be terminated at any moment."""
         for client in job.clients.of_job(job.name):
             if client.alive and client.token == token:
                 self._context.server.send(client.peer, RankLost(token=wire_token(token), rank=rank))
 
-    async def _say_on(self, job: JobOnNode, token: Token, rank: int) -> None:
+    async def _broadcast(self, job: LocalJob, token: FencingToken, rank: int) -> None:
         """Notify all other nodes concurrently, so that an unresponsive node delays no other.
 
         Each is retried: its daemon may be restarting while its ranks hang in a collective with a half-finished copy.
@@ -81,19 +81,19 @@ class Deaths:
         context = self._context
         message = RankDied(node=context.node, job=job.name, token=wire_token(token), rank=rank)
         try:
-            names = [lease.facts.name for lease in await context.coordinator.nodes() if lease.alive]
+            names = [lease.info.name for lease in await context.coordinator.nodes() if lease.alive]
         except BaftError as error:
             job.log.warning("death_not_said_on", rank=rank, why=error.message)
             return
-        await asyncio.gather(*(self._say_to(job, name, message) for name in names if name != context.node))
+        await asyncio.gather(*(self._notify_node(job, name, message) for name in names if name != context.node))
 
-    async def _say_to(self, job: JobOnNode, name: str, message: RankDied) -> None:
+    async def _notify_node(self, job: LocalJob, name: str, message: RankDied) -> None:
         context, token = self._context, job.token
-        until = context.clock() + GIVE_UP
+        until = context.clock() + BROADCAST_TIMEOUT
         logged = False
         while job.token == token and not job.closed:
             try:
-                await context.ask(name, message, timeout=ANSWER_WITHIN)
+                await context.ask(name, message, timeout=REQUEST_TIMEOUT)
             except Fenced:
                 return
             except BaftError as error:
@@ -104,4 +104,4 @@ class Deaths:
                 return
             if context.clock() >= until:
                 return
-            await asyncio.sleep(SAY_AGAIN)
+            await asyncio.sleep(RETRY_DELAY)

@@ -7,10 +7,10 @@ from collections.abc import Callable, Mapping
 from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.node.eviction import checkpoint_at_risk
 from baftd.daemon.durable.persist import persist_newest
-from baftd.daemon.job.local_job import JobOnNode
+from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.recovery.restore import Restorer
 from baftd.daemon.runtime.clients import ClientTable
-from baftd.daemon.runtime.context import Context
+from baftd.daemon.runtime.context import DaemonContext
 from baftd.display import join_limited
 from baftd.errors import BaftError
 from baftd.memory.preflight import format_bytes
@@ -27,10 +27,10 @@ class MemoryReclaimer:
 
     def __init__(
         self,
-        context: Context,
+        context: DaemonContext,
         clients: ClientTable,
-        jobs: Mapping[str, JobOnNode],
-        release: Callable[[JobOnNode], None],
+        jobs: Mapping[str, LocalJob],
+        release: Callable[[LocalJob], None],
     ) -> None:
         self._context = context
         self._clients = clients
@@ -43,18 +43,18 @@ class MemoryReclaimer:
     def is_active(self, name: str) -> bool:
         """Return True if a trainer or a restore is using the job on this node."""
         job = self._jobs.get(name)
-        if job is not None and (job.orphans or job.rendezvous.incarnations or job.pinned):
+        if job is not None and (job.orphans or job.rendezvous.active_attempts or job.manual_restore_active):
             return True
         if any(client.alive and client.state not in ("finished", "left") for client in self._clients.of_job(name)):
             return True
-        return bool(self._context.root.job(name).holders())
+        return bool(self._context.root.job(name).lock_holders())
 
     def in_use(self, name: str) -> bool:
         """Return True if the job is active, or if a daemon is reading its slots or planning to."""
         job = self._jobs.get(name)
-        slots = [slot for table in job.core.tables.values() for slot in table] if job is not None else []
+        slots = [slot for table in job.machine.tables.values() for slot in table] if job is not None else []
         busy = any(slot.persisting or slot.sending or slot.state is SlotState.SEALED for slot in slots)
-        return busy or (job is not None and job.core.planning) or self.is_active(name)
+        return busy or (job is not None and job.machine.is_planning_restore) or self.is_active(name)
 
     async def reclaim(self, requester: str, need: int) -> tuple[int, list[str]]:
         """Try to free `need` bytes held by jobs other than `requester`, least recently used first.
@@ -95,7 +95,7 @@ class MemoryReclaimer:
         job = self._jobs.get(name)
         if job is None:
             arena = self._context.root.job(name)
-            if arena.slots() or arena.keeps_others():
+            if arena.slots() or arena.has_peer_data():
                 return "its slots have not been opened and may hold a checkpoint"
             return "in use" if self.in_use(name) else ""
         reason = ""
@@ -132,13 +132,13 @@ class MemoryReclaimer:
         if job is None:
             return 0
         before = job.files.usage()
-        job.apply(job.core.remove_free_slots())
+        job.apply(job.machine.remove_free_slots())
         freed = before - job.files.usage()
         if freed:
             job.log.info("spare_slots_freed", bytes=freed)
         return freed
 
-    async def _persist(self, job: JobOnNode, deadline: float) -> None:
+    async def _persist(self, job: LocalJob, deadline: float) -> None:
         if job.view is None or not job.view.persist:
             self._slow.discard(job.name)
         timeout = 0 if job.name in self._slow else max(0, round(deadline - self._context.clock()))
@@ -148,14 +148,14 @@ class MemoryReclaimer:
             self._slow.add(job.name)
             raise
 
-    async def _describe_risk(self, job: JobOnNode) -> str:
+    async def _describe_risk(self, job: LocalJob) -> str:
         """Describe what freeing the job's memory could destroy, based on a fresh listing of the durable tier."""
-        await job.caught_up()
+        await job.flush()
         token, local = job.token, job.inventory().shards
         if not local:
             return ""
-        survey = await self._restorer.look(job.name, hold=False)
-        unreachable = await self._restorer.out_of_reach(survey)
+        survey = await self._restorer.survey(job.name, hold=False)
+        unreachable = await self._restorer.unreachable_nodes(survey)
         history = await self._context.coordinator.history(job.name)
         if job.token != token or any(held not in local for held in job.inventory().shards):
             return "in use"

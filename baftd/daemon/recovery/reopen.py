@@ -14,14 +14,14 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from baftd.checkpoint.model.history import History
-from baftd.checkpoint.model.metadata import EpochFacts, Record, Writer, checkpoint_from
+from baftd.checkpoint.model.metadata import EpochMetadata, Record, WriterId, checkpoint_from_record
 from baftd.checkpoint.model.slot_state import SlotState
-from baftd.checkpoint.node.machine import NodeJob
-from baftd.checkpoint.node.slots import HeaderFacts, rebuild_table
+from baftd.checkpoint.node.machine import NodeStateMachine
+from baftd.checkpoint.node.slots import SlotHeaderInfo, rebuild_table
 from baftd.daemon.durable.inventory import read_durable
-from baftd.daemon.job.local_job import JobOnNode
+from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.runtime.clients import ClientTable
-from baftd.daemon.runtime.context import Context
+from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.slots.files import SlotFiles
 from baftd.errors import BaftError, FormatError, Unreachable
 from baftd.memory.journal import Journal
@@ -31,19 +31,19 @@ from baftd.memory.processes import ProcessHandle, lock_holder
 __all__ = ["open_job"]
 
 
-async def open_job(context: Context, clients: ClientTable, name: str) -> JobOnNode:
+async def open_job(context: DaemonContext, clients: ClientTable, name: str) -> LocalJob:
     """Open a job on this node, recovering any state that it left. Raises `UsageError`, `OSError`."""
     arena = context.root.job(name)
     arena.create(context.settings.clients)
-    if not context.root.incarnation():
-        context.root.set_incarnation(context.incarnation)
+    if not context.root.instance_id():
+        context.root.set_instance_id(context.instance_id)
     changed = arena.last_change()
     journal, contents = Journal.open(arena.journal_path, fsync=False, ops=context.journal_ops)
     log = context.log.bind(job=name)
     if contents.problem:
         context.counters.add("journal_repairs")
         log.warning("journal_damaged", why=contents.problem)
-    records = [record for record in contents.all_records if _is_sane(record)]
+    records = [record for record in contents.all_records if _is_valid_record(record)]
     if len(records) < len(contents.all_records):
         context.counters.add("journal_repairs")
         log.warning("journal_records_dropped", count=len(contents.all_records) - len(records))
@@ -51,18 +51,18 @@ async def open_job(context: Context, clients: ClientTable, name: str) -> JobOnNo
     files = SlotFiles(arena)
     headers = files.headers()
     files.close()
-    history = _history(records, manifest)
+    history = _merge_history(records, manifest)
     with contextlib.suppress(Unreachable):  # the node's own manifest is enough to continue
         history.merge((await context.coordinator.history(name)).epochs())
-    await _learn_from_headers(context, name, history, headers.values())
-    machine, ready = NodeJob.rebuild(
-        name, context.node, context.incarnation, history=history, records=records, headers=headers
+    await _extend_history_from_headers(context, name, history, headers.values())
+    machine, ready = NodeStateMachine.rebuild(
+        name, context.node, context.instance_id, history=history, records=records, headers=headers
     )
-    job = JobOnNode(
+    job = LocalJob(
         name,
         context,
         clients,
-        core=machine,
+        machine=machine,
         arena=arena,
         journal=journal,
         manifest=manifest,
@@ -71,7 +71,7 @@ async def open_job(context: Context, clients: ClientTable, name: str) -> JobOnNo
     for (rank, slot), header in headers.items():
         if header is None:
             log.warning("slot_damaged", rank=rank, slot=slot, why="its header is unreadable; ignoring its contents")
-            _mend(job, rank, slot)
+            _repair_slot(job, rank, slot)
     job.apply(ready)
     try:
         job.apply(machine.joined((await context.coordinator.join(name, machine.inventory())).view))
@@ -79,23 +79,23 @@ async def open_job(context: Context, clients: ClientTable, name: str) -> JobOnNo
         job.apply(machine.not_joined())  # the join is retried until it is answered
     for writer in machine.writers():
         _watch_orphan(job, writer)
-    job.tidy()
+    job.remove_stale_ranks()
     if headers or records:
         os.utime(arena.journal_path, (changed, changed))  # reopening must not restart the job's retention period
-        verified = sum(1 for table in machine.tables.values() for _ in table.contents())
+        verified = sum(1 for table in machine.tables.values() for _ in table.verified_slots())
         log.info("taken_up", slots=len(headers), verified=verified, epoch=history.epoch, highest=history.highest_step)
     return job
 
 
-def _mend(job: JobOnNode, rank: int, slot: int) -> None:
+def _repair_slot(job: LocalJob, rank: int, slot: int) -> None:
     """Rewrite a corrupt slot header so that the slot can be reused. A slot that may be in use is repaired later."""
-    entry = job.core.tables[rank].slots[slot]
+    entry = job.machine.tables[rank].slots[slot]
     if entry.state is SlotState.FREE:
         with contextlib.suppress(FormatError, OSError):  # not a slot file at all; registration creates a new one
             job.files.free(rank, slot, entry.generation)
 
 
-def _open_manifest(context: Context, name: str) -> NodeManifest | None:
+def _open_manifest(context: DaemonContext, name: str) -> NodeManifest | None:
     path = Path(context.settings.state_dir) / name / "manifest"
     if not path.exists():
         return None
@@ -106,7 +106,7 @@ def _open_manifest(context: Context, name: str) -> NodeManifest | None:
     return manifest
 
 
-def _is_sane(record: Record) -> bool:
+def _is_valid_record(record: Record) -> bool:
     """Return True if the state machines can read a journal record. Other records are treated as lost."""
     kind = record.get("k")
     try:
@@ -117,30 +117,30 @@ def _is_sane(record: Record) -> bool:
             int(record["capacity"]), int(record.get("stable", 0)), int(record.get("held", 0))
             return isinstance(record["token"], list)
         if kind in ("grant", "verified", "free"):
-            rebuild_table(NodeJob.table_class(int(record["rank"])), [record], {})
+            rebuild_table(NodeStateMachine.table_class(int(record["rank"])), [record], {})
         elif kind == "epoch":
-            EpochFacts.from_record(record)
+            EpochMetadata.from_record(record)
         elif kind == "peer":
-            checkpoint_from(record["checkpoint"])
+            checkpoint_from_record(record["checkpoint"])
     except (BaftError, KeyError, TypeError, ValueError, AttributeError):
         return False
     return isinstance(kind, str)
 
 
-def _history(records: Iterable[Record], manifest: NodeManifest | None) -> History:
+def _merge_history(records: Iterable[Record], manifest: NodeManifest | None) -> History:
     """Merge the lineage from the manifest and the journal. The manifest takes precedence."""
     history = History()
     if manifest is not None:
         history.merge(manifest.epochs.values())
-        history.see_step(manifest.highest_step)
+        history.observe_step(manifest.highest_step)
         for checkpoint, reason in manifest.quarantined.items():
             history.quarantine(checkpoint, reason)
-    history.merge(EpochFacts.from_record(record) for record in records if record["k"] == "epoch")
+    history.merge(EpochMetadata.from_record(record) for record in records if record["k"] == "epoch")
     return history
 
 
-async def _learn_from_headers(
-    context: Context, name: str, history: History, headers: Iterable[HeaderFacts | None]
+async def _extend_history_from_headers(
+    context: DaemonContext, name: str, history: History, headers: Iterable[SlotHeaderInfo | None]
 ) -> None:
     """Add the steps and epochs that the slot headers prove to have existed."""
     shards = sorted(
@@ -148,7 +148,7 @@ async def _learn_from_headers(
         key=lambda shard: shard.token,
     )
     for shard in shards:
-        history.see_step(shard.step)
+        history.observe_step(shard.step)
     unknown = {shard.token.epoch: shard for shard in shards if history.find(shard.token.epoch) is None}
     if not unknown:
         return
@@ -158,25 +158,25 @@ async def _learn_from_headers(
     for shard in unknown.values():
         # A header does not record its epoch's parent. If no other source does, no older checkpoint can be shown to be
         # an ancestor, so none is offered for a restore.
-        history.merge([EpochFacts(shard.token, shard.world, None, revision=-1)])
+        history.merge([EpochMetadata(shard.token, shard.world, None, revision=-1)])
 
 
-def _watch_orphan(job: JobOnNode, writer: Writer) -> None:
+def _watch_orphan(job: LocalJob, writer: WriterId) -> None:
     """Watch a trainer that was filling a slot when the previous daemon stopped, until it reconnects or dies."""
     loop = asyncio.get_running_loop()
-    handle = _handle(writer)
+    handle = _open_process(writer)
 
     def on_exit() -> None:
         stop = job.orphans.pop(writer, None)
         if stop is not None:
             stop()
         if not job.closed:
-            headers = job.files.headers(job.core.granted_to(writer))
+            headers = job.files.headers(job.machine.granted_to(writer))
             job.log.info("writer_dead", pid=writer.pid)
-            job.apply(job.core.writer_dead(writer, headers))
+            job.apply(job.machine.writer_dead(writer, headers))
 
     if handle is None:
-        ranks = {rank for rank, _ in job.core.granted_to(writer)}
+        ranks = {rank for rank, _ in job.machine.granted_to(writer)}
         if any(lock_holder(job.arena.lock_path(rank)) is not None for rank in ranks):
             return  # it is in another PID namespace; it holds its lock and will reconnect
         on_exit()
@@ -190,7 +190,7 @@ def _watch_orphan(job: JobOnNode, writer: Writer) -> None:
     loop.add_reader(handle.fileno(), on_exit)
 
 
-def _handle(writer: Writer) -> ProcessHandle | None:
+def _open_process(writer: WriterId) -> ProcessHandle | None:
     try:
         return ProcessHandle.open(writer.pid, writer.start)
     except OSError:

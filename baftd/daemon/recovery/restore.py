@@ -20,15 +20,15 @@ import msgpack
 from msgspec import structs
 
 from baftd.checkpoint.model.history import BadSource, History
-from baftd.checkpoint.model.ids import CheckpointId, Token
-from baftd.checkpoint.model.metadata import Inventory
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken
+from baftd.checkpoint.model.metadata import ShardInventory
 from baftd.checkpoint.recovery.codec import plan_record
 from baftd.checkpoint.recovery.planner import RestorePlan, restorable
 from baftd.daemon.durable.persist import persist_newest
-from baftd.daemon.job.local_job import JobOnNode
-from baftd.daemon.runtime.context import Context
+from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.wire_convert import wire_token
-from baftd.daemon.slots.verify import NO_PLACE
+from baftd.daemon.slots.verify import NO_INSTANCE_ID
 from baftd.display import join_limited
 from baftd.errors import (
     BaftError,
@@ -40,29 +40,29 @@ from baftd.errors import (
     Unreachable,
     UsageError,
 )
-from baftd.wire.messages.nodes import BadShard, Bring, BringReply, Holdings, HoldingsRequest
+from baftd.wire.messages.nodes import BadShard, InventoryReply, InventoryRequest, LoadShardsReply, LoadShardsRequest
 from baftd.wire.records import read_inventory
 
-__all__ = ["Found", "Restorer"]
+__all__ = ["JobSurvey", "Restorer"]
 
-ASK_TIMEOUT = 30.0
+SURVEY_TIMEOUT = 30.0
 """Seconds for a node to report its shards. It first digests the slots that were sealed last."""
 
-QUICKLY = 3.0
+QUICK_SURVEY_TIMEOUT = 3.0
 """The timeout for surveys that only serve a status query."""
 
-ASK_AGAIN = 0.5
+RETRY_DELAY = 0.5
 """Seconds before an unreachable daemon is asked again."""
 
-LEASE = 30.0
+RESTORE_LEASE = 30.0
 """Duration in seconds of the exclusive restore lease. It is renewed during a restore, so that a dead daemon does not
 block the job for long.
 """
 
-LOOK_AFTER = 1.0
+LIVENESS_CHECK_INTERVAL = 1.0
 """Seconds between liveness checks of nodes that have not answered yet."""
 
-BRING_TIMEOUT = 3600.0
+LOAD_TIMEOUT = 3600.0
 """Seconds for a node to load its part of a restore plan. A node that dies is detected sooner."""
 
 
@@ -70,22 +70,22 @@ T = TypeVar("T")
 
 
 @dataclass(frozen=True)
-class Found:
+class JobSurvey:
     """The shards and live trainers of a job on all nodes."""
 
-    inventories: tuple[Inventory, ...]
-    holdings: Mapping[str, Holdings]
+    inventories: tuple[ShardInventory, ...]
+    holdings: Mapping[str, InventoryReply]
     """Node -> its reply."""
-    absent: Mapping[str, str]
+    unreachable: Mapping[str, str]
     """Live node that did not answer -> reason."""
 
     @property
-    def reached(self) -> int:
+    def highest_step(self) -> int:
         """Return the highest step that any node knows."""
         return max((one.reached for one in self.holdings.values()), default=0)
 
     @property
-    def living(self) -> dict[str, str]:
+    def live_trainers(self) -> dict[str, str]:
         """Map each trainer of the current attempt, as `rank 0 (pid 4711) on node a`, to its node."""
         return {
             f"rank {process.rank} (pid {process.pid or 'unknown'}) on node {node}": node
@@ -93,7 +93,7 @@ class Found:
             for process in holdings.living
         }
 
-    def without(self, nodes: Iterable[str]) -> Found:
+    def without_nodes(self, nodes: Iterable[str]) -> JobSurvey:
         """Return a copy without the shards stored on `nodes`."""
         gone = set(nodes)
         kept = tuple(
@@ -102,7 +102,7 @@ class Found:
         )
         return replace(self, inventories=kept)
 
-    def of_epoch(self, epoch: int) -> Found:
+    def of_epoch(self, epoch: int) -> JobSurvey:
         """Return only what one epoch has saved."""
         kept = tuple(
             replace(
@@ -118,11 +118,11 @@ class Found:
 class Restorer:
     """Plans restores and has the nodes execute them. Used by the daemon that leads a restore."""
 
-    def __init__(self, context: Context) -> None:
+    def __init__(self, context: DaemonContext) -> None:
         self._context = context
 
     @contextlib.asynccontextmanager
-    async def alone(self, job: JobOnNode, holder: str, *, lease: float = LEASE) -> AsyncIterator[None]:
+    async def exclusive(self, job: LocalJob, holder: str, *, lease: float = RESTORE_LEASE) -> AsyncIterator[None]:
         """Hold the job's restore lease. Raises `TryAgain` with the current holder if it is taken.
 
         `lease` is the number of seconds that others wait if this daemon dies.
@@ -150,7 +150,7 @@ class Restorer:
 
     # ------------------------------------------------------------------ survey
 
-    async def look(self, name: str, *, shards: bool = True, hold: bool = True, quick: bool = False) -> Found:
+    async def survey(self, name: str, *, shards: bool = True, hold: bool = True, quick: bool = False) -> JobSurvey:
         """Ask every live node for its trainers of a job and, with `shards`, for its shards.
 
         The history that the replies prove is forwarded to the coordinator.
@@ -162,33 +162,33 @@ class Restorer:
             quick: Do not wait for salvaging or for slow nodes.
         """
         leases = [lease for lease in await self._context.coordinator.nodes(sure=True) if lease.alive]
-        names = {lease.facts.name for lease in leases} | {self._context.node}
-        own = next((lease.facts.store for lease in leases if lease.facts.name == self._context.node), "")
+        names = {lease.info.name for lease in leases} | {self._context.node}
+        own = next((lease.info.store for lease in leases if lease.info.name == self._context.node), "")
         # Only one node reports each durable directory.
-        stores = {lease.facts.store: lease.facts.name for lease in reversed(leases)}
+        stores = {lease.info.store: lease.info.name for lease in reversed(leases)}
         stores[own] = self._context.node
         reporters = set(stores.values())
-        request = HoldingsRequest(node=self._context.node, job=name, shards=shards, hold=hold, rescue=quick)
+        request = InventoryRequest(node=self._context.node, job=name, shards=shards, hold=hold, rescue=quick)
         requests = {
-            node: self._ask(
+            node: self._request_holdings(
                 node,
                 structs.replace(request, durable=shards and node in reporters),
-                QUICKLY if quick else ASK_TIMEOUT,
+                QUICK_SURVEY_TIMEOUT if quick else SURVEY_TIMEOUT,
             )
             for node in sorted(names)
         }
-        results = await self._while_alive(requests)
-        holdings: dict[str, Holdings] = {}
+        results = await self._gather_from_live_nodes(requests)
+        holdings: dict[str, InventoryReply] = {}
         unreachable: dict[str, str] = {}
-        inventories: list[Inventory] = []
+        inventories: list[ShardInventory] = []
         for node, answer in results.items():
-            result: Holdings | BaseException = answer
-            if isinstance(answer, Holdings):
+            result: InventoryReply | BaseException = answer
+            if isinstance(answer, InventoryReply):
                 try:
                     inventories += [read_inventory(record) for record in answer.inventories]
                 except BaftError as error:  # the other nodes may still have all the shards
                     result = error
-            if isinstance(result, Holdings):
+            if isinstance(result, InventoryReply):
                 holdings[node] = result
             elif isinstance(result, BaftError) and node != self._context.node:
                 unreachable[node] = result.message
@@ -196,16 +196,18 @@ class Restorer:
             else:
                 raise result
         if inventories:
-            await self._context.coordinator.join(name, self._lessons(inventories))
-        return Found(tuple(inventories), holdings, unreachable)
+            await self._context.coordinator.join(name, self._merged_history(inventories))
+        return JobSurvey(tuple(inventories), holdings, unreachable)
 
-    async def _while_alive(self, asked: Mapping[str, Coroutine[None, None, T]]) -> dict[str, T | BaseException]:
+    async def _gather_from_live_nodes(
+        self, requests: Mapping[str, Coroutine[None, None, T]]
+    ) -> dict[str, T | BaseException]:
         """Return each node's reply or exception. Stop waiting for a node when its lease expires."""
-        tasks = {node: asyncio.ensure_future(request) for node, request in asked.items()}
+        tasks = {node: asyncio.ensure_future(request) for node, request in requests.items()}
         lost: dict[str, BaseException] = {}
         try:
             while True:
-                _, pending = await asyncio.wait(tasks.values(), timeout=LOOK_AFTER)
+                _, pending = await asyncio.wait(tasks.values(), timeout=LIVENESS_CHECK_INTERVAL)
                 if not pending:
                     break
                 for node, seconds in (await self._lost_nodes()).items():
@@ -225,13 +227,13 @@ class Restorer:
             leases = await self._context.coordinator.nodes(sure=True)
         except Unreachable:  # rely on the control channel to detect lost nodes
             return {}
-        return {lease.facts.name: lease.silent for lease in leases if not lease.alive}
+        return {lease.info.name: lease.silent for lease in leases if not lease.alive}
 
-    def _lessons(self, inventories: list[Inventory]) -> Inventory:
+    def _merged_history(self, inventories: list[ShardInventory]) -> ShardInventory:
         """Merge the job history of all inventories into one inventory without shards."""
-        return Inventory(
+        return ShardInventory(
             self._context.node,
-            NO_PLACE,
+            NO_INSTANCE_ID,
             (),
             tuple(dict.fromkeys(facts for one in inventories for facts in one.epochs)),
             max(one.highest_step for one in inventories),
@@ -239,7 +241,7 @@ class Restorer:
             tuple(dict.fromkeys(bad for one in inventories for bad in one.quarantined)),
         )
 
-    async def _ask(self, node: str, message: HoldingsRequest, timeout: float) -> Holdings:
+    async def _request_holdings(self, node: str, message: InventoryRequest, timeout: float) -> InventoryReply:
         """Request a node's holdings, retrying while its daemon may be restarting with its slots intact.
 
         `_gather_from_live_nodes` cancels the request when the node is lost.
@@ -252,8 +254,8 @@ class Restorer:
             except Unreachable:
                 if not message.hold or node == self._context.node or self._context.clock() >= until:
                     raise
-                await asyncio.sleep(ASK_AGAIN)
-        if not isinstance(reply, Holdings):
+                await asyncio.sleep(RETRY_DELAY)
+        if not isinstance(reply, InventoryReply):
             raise ProtocolError(f"unexpected reply to a holdings request from node {node}: {type(reply).__name__}.")
         return reply
 
@@ -261,46 +263,46 @@ class Restorer:
 
     async def plan(
         self,
-        job: JobOnNode,
-        found: Found,
+        job: LocalJob,
+        survey: JobSurvey,
         *,
         world: int | None,
         step: int | None = None,
         at_most: int | None = None,
         fresh: bool = False,
         reshard: bool = False,
-        places: Mapping[int, str] | None = None,
+        rank_nodes: Mapping[int, str] | None = None,
     ) -> RestorePlan:
         """Return the plan that an attempt would resume from, without changing anything.
 
         `rank_nodes` maps each rank to its node, whose memory is the preferred source. With None, shards stay where they
         are.
         """
-        for holdings in found.holdings.values():
+        for holdings in survey.holdings.values():
             if holdings.relocated:
                 raise UsageError(holdings.relocated)
-        saved = {held.shard.rank for inventory in found.inventories for held in inventory.shards}
-        problems = dict.fromkeys(one.durable_problem for one in found.holdings.values() if one.durable_problem)
+        saved = {held.shard.rank for inventory in survey.inventories for held in inventory.shards}
+        problems = dict.fromkeys(one.durable_problem for one in survey.holdings.values() if one.durable_problem)
         durable_errors = [f"the durable tier could not be read: {problem}" for problem in problems]
         try:
             plan = await self._context.coordinator.plan(
                 job.name,
-                found.inventories,
+                survey.inventories,
                 world=world,
                 step=step,
                 at_most=at_most,
                 fresh=fresh,
                 reshard=reshard,
-                prefer={rank: (places or {}).get(rank, self._context.node) for rank in saved},
+                prefer={rank: (rank_nodes or {}).get(rank, self._context.node) for rank in saved},
             )
         except NothingRestorable as error:
-            missing = await self._missing(found)
+            missing = await self._format_missing_nodes(survey)
             history = await self._context.coordinator.history(job.name)
             if (
                 step is None
                 and at_most is None
                 and not durable_errors
-                and _never_committed(history, found, bool(missing))
+                and _never_committed(history, survey, bool(missing))
             ):
                 warning = "the previous run ended before it committed a checkpoint, so training restarts from step 0"
                 return RestorePlan(None, None, 0, world or 0, {}, (warning,), history.highest_step)
@@ -316,49 +318,49 @@ class Restorer:
             if missing or step is not None or at_most is not None:
                 raise NothingRestorable(message, hint=error.hint) from error
             hint = "No node is missing. To train from step 0 and keep what is stored, use a new job name."
-            if candidates := restorable(history, found.inventories):
+            if candidates := restorable(history, survey.inventories):
                 hint = f"To resume from one of these anyway, run `{_restore_command(job, candidates[-1])}`."
             raise NothingRestorable(message, hint=hint) from error
         if fresh:
             return plan
         if plan.checkpoint is None:
             return replace(plan, passed_over=tuple(durable_errors))
-        notes = [f"node {node} could not be queried for its shards: {why}" for node, why in found.absent.items()]
-        if plan.passed_over and (lost := await self.out_of_reach(replace(found, absent={}))):
+        notes = [f"node {node} could not be queried for its shards: {why}" for node, why in survey.unreachable.items()]
+        if plan.passed_over and (lost := await self.unreachable_nodes(replace(survey, unreachable={}))):
             notes.append(
                 f"nodes that were not queried may hold newer steps: {join_limited(lost)}; run `baftd start` there if "
                 "these machines are up"
             )
         return replace(plan, passed_over=(*plan.passed_over, *notes, *durable_errors))
 
-    async def _missing(self, found: Found) -> str:
-        return join_limited(await self.out_of_reach(found, ever=True))
+    async def _format_missing_nodes(self, survey: JobSurvey) -> str:
+        return join_limited(await self.unreachable_nodes(survey, include_expired=True))
 
-    async def out_of_reach(self, found: Found, *, ever: bool = False) -> list[str]:
+    async def unreachable_nodes(self, survey: JobSurvey, *, include_expired: bool = False) -> list[str]:
         """Describe the unresponsive and lost nodes, which may hold shards that the survey missed.
 
         With `include_expired`, also list nodes that have been lost for longer than the memory retention.
         """
-        reasons = dict.fromkeys(found.absent, "not responding")
+        reasons = dict.fromkeys(survey.unreachable, "not responding")
         # List the most recently lost first; the others may have been replaced long ago.
         for lease in sorted(await self._context.coordinator.nodes(), key=lambda lease: lease.silent):
-            if not lease.alive and (ever or lease.silent < self._context.settings.memory_retention):
+            if not lease.alive and (include_expired or lease.silent < self._context.settings.memory_retention):
                 reason = "its daemon was stopped" if lease.stopped else f"unresponsive for {lease.silent:.0f} s"
-                reasons.setdefault(lease.facts.name, reason)
+                reasons.setdefault(lease.info.name, reason)
         return [f"{node} ({reason})" for node, reason in reasons.items()]
 
-    async def open(
+    async def open_epoch(
         self,
-        job: JobOnNode,
-        incarnation: str,
+        job: LocalJob,
+        attempt_id: str,
         world: int,
         *,
         fresh: bool = False,
         reshard: bool = False,
-        places: Mapping[int, str] | None = None,
-        chosen: tuple[Found, RestorePlan] | None = None,
-        given: bool = False,
-    ) -> tuple[Token, RestorePlan, Found]:
+        rank_nodes: Mapping[int, str] | None = None,
+        chosen: tuple[JobSurvey, RestorePlan] | None = None,
+        partially_loaded: bool = False,
+    ) -> tuple[FencingToken, RestorePlan, JobSurvey]:
         """Open the epoch of an attempt, or return the one that it has already opened.
 
         `chosen` is an existing survey and plan to use. For `partially_loaded`, see `RendezvousResult`.
@@ -370,63 +372,65 @@ class Restorer:
                 `reshard` is False.
         """
         # Hold local slots until the epoch retains the chosen checkpoint. Other nodes hold theirs for a few seconds.
-        with job.held():
-            survey, plan = chosen or (await self.look(job.name), None)
-            token, plan = await self._open(job, incarnation, world, fresh, reshard, places, survey, plan, given)
+        with job.hold_slots():
+            survey, plan = chosen or (await self.survey(job.name), None)
+            token, plan = await self._open_epoch(
+                job, attempt_id, world, fresh, reshard, rank_nodes, survey, plan, partially_loaded
+            )
         return token, plan, survey
 
-    async def _open(
+    async def _open_epoch(
         self,
-        job: JobOnNode,
-        incarnation: str,
+        job: LocalJob,
+        attempt_id: str,
         world: int,
         fresh: bool,
         reshard: bool,
-        places: Mapping[int, str] | None,
-        found: Found,
+        rank_nodes: Mapping[int, str] | None,
+        survey: JobSurvey,
         plan: RestorePlan | None,
-        given: bool,
-    ) -> tuple[Token, RestorePlan]:
+        partially_loaded: bool,
+    ) -> tuple[FencingToken, RestorePlan]:
         coordinator = self._context.coordinator
         history = await coordinator.history(job.name)
         expected, head = history.epoch, history.head  # read before planning, to detect a concurrent attempt
-        if head is not None and head.token.incarnation == incarnation:
+        if head is not None and head.token.incarnation == attempt_id:
             view = await coordinator.view(job.name)
-            if view.begun or head.world != world:
+            if view.has_own_commit or head.world != world:
                 raise UsageError(
-                    f"job {job.name}: attempt ID {incarnation[:8]}... has already been used for training (epoch "
+                    f"job {job.name}: attempt ID {attempt_id[:8]}... has already been used for training (epoch "
                     f"{head.token.epoch}).",
                     hint="BAFTD_INCARNATION must have a new value for each run of the job.",
                 )
             if head.parent is None:
-                return head.token, await self.plan(job, found, world=world, fresh=True)
+                return head.token, await self.plan(job, survey, world=world, fresh=True)
             at_most = head.parent.step
-            plan = await self.plan(job, found, world=world, at_most=at_most, reshard=reshard, places=places)
+            plan = await self.plan(job, survey, world=world, at_most=at_most, reshard=reshard, rank_nodes=rank_nodes)
             if plan.checkpoint != head.parent:  # the checkpoint chosen earlier is no longer available
-                await self._reparent(job, head.token, plan, head.parent, given)
+                await self._reparent(job, head.token, plan, head.parent, partially_loaded)
             return head.token, plan
         rollback = plan is not None  # An operator chose it.
         if plan is None:
-            plan = await self.plan(job, found, world=world, fresh=fresh, reshard=reshard, places=places)
+            plan = await self.plan(job, survey, world=world, fresh=fresh, reshard=reshard, rank_nodes=rank_nodes)
         if fresh or rollback:
-            plan = replace(plan, passed_over=(*plan.passed_over, *await self._preserve_newest(job, found, plan)))
-        view = await coordinator.open_epoch(job.name, incarnation, plan, world=world, expected=expected)
+            plan = replace(plan, passed_over=(*plan.passed_over, *await self._preserve_newest(job, survey, plan)))
+        view = await coordinator.open_epoch(job.name, attempt_id, plan, world=world, expected=expected)
         token = view.token
-        if token is None or token.incarnation != incarnation:
+        if token is None or token.incarnation != attempt_id:
             raise UsageError(f"job {job.name}: another run has taken over.")
         if plan.checkpoint is None:
-            await job.annotate(replace(view.line[0], has_committed=False))
+            await job.annotate(replace(view.lineage[0], has_committed=False))
         return token, plan
 
-    async def _preserve_newest(self, job: JobOnNode, found: Found, plan: RestorePlan) -> list[str]:
+    async def _preserve_newest(self, job: LocalJob, survey: JobSurvey, plan: RestorePlan) -> list[str]:
         """Make the newest checkpoint durable if `plan` abandons it. Return a note on how to undo that, if it does."""
         history = await self._context.coordinator.history(job.name)
-        newest = max((c for c in restorable(history, found.inventories) if not history.is_abandoned(c)), default=None)
+        newest = max((c for c in restorable(history, survey.inventories) if not history.is_abandoned(c)), default=None)
         if newest is None or history.descends_from(plan.checkpoint, newest):
             return []
-        shards = [held for one in found.inventories for held in one.shards]
+        shards = [held for one in survey.inventories for held in one.shards]
         durable = any(held.shard.checkpoint == newest and held.source.tier == "durable" for held in shards)
-        if not durable and not any(one.durable_problem for one in found.holdings.values()):
+        if not durable and not any(one.durable_problem for one in survey.holdings.values()):
             try:
                 timeout = self._context.settings.rendezvous_timeout
                 persisted = await persist_newest(self._context, job, timeout=timeout, hold=True)
@@ -443,28 +447,28 @@ class Restorer:
         return [f"step {newest.step} (epoch {newest.epoch}) {kept}; to return to it: `{_restore_command(job, newest)}`"]
 
     async def _reparent(
-        self, job: JobOnNode, token: Token, plan: RestorePlan, before: CheckpointId | None, given: bool
+        self, job: LocalJob, token: FencingToken, plan: RestorePlan, before: CheckpointId | None, partially_loaded: bool
     ) -> None:
         """Make the planned checkpoint the epoch's parent. Raises `TryAgain` if ranks already loaded a different one."""
-        if given and plan.checkpoint != before:
+        if partially_loaded and plan.checkpoint != before:
             raise TryAgain(
                 f"job {job.name}: some ranks have loaded {before}, which is no longer available to the others.",
                 hint="Restart the job; it will resume from an older step.",
             )
         await self._context.coordinator.reparent(job.name, token, plan)
 
-    async def _open_durable(self, job: JobOnNode, token: Token, found: Found) -> None:
+    async def _fence_durable(self, job: LocalJob, token: FencingToken, survey: JobSurvey) -> None:
         """Fence older tokens in the durable tier, and remove the leftovers of killed writers."""
         tier, workers = self._context.tier, self._context.workers
-        own = found.holdings.get(self._context.node)
+        own = survey.holdings.get(self._context.node)
         if tier is None:
             return
         if own is not None and own.durable_problem:  # do not make the ranks wait for it a second time
             job.log.warning("durable_not_fenced", why=own.durable_problem)
             return
         try:
-            await workers.asking(tier.open_epoch, job.name, token)
-            await workers.asking(tier.sweep, job.name)
+            await workers.query_storage(tier.open_epoch, job.name, token)
+            await workers.query_storage(tier.sweep, job.name)
         except Fenced:
             raise
         except (BaftError, OSError) as error:  # every durable write also fences before it writes
@@ -472,18 +476,18 @@ class Restorer:
 
     # ------------------------------------------------------------------ loading
 
-    async def bring(
+    async def load_shards(
         self,
-        job: JobOnNode,
-        token: Token,
+        job: LocalJob,
+        token: FencingToken,
         plan: RestorePlan,
-        found: Found,
+        survey: JobSurvey,
         *,
         world: int | None,
-        places: Mapping[int, str] | None = None,
+        rank_nodes: Mapping[int, str] | None = None,
         reshard: bool = False,
-        told: Callable[[int], None] = lambda nbytes: None,
-        given: bool = False,
+        on_progress: Callable[[int], None] = lambda nbytes: None,
+        partially_loaded: bool = False,
     ) -> RestorePlan:
         """Have every node load its ranks' shards into slots, falling back to older checkpoints if a shard is bad.
 
@@ -501,29 +505,31 @@ class Restorer:
             Fenced: The durable tier has a newer token than `token`.
         """
         # Fence concurrently, so that a directory that is slow to sync does not delay the load.
-        fencing = asyncio.ensure_future(self._open_durable(job, token, found))
+        fencing = asyncio.ensure_future(self._fence_durable(job, token, survey))
         try:
-            return await self._bring_any(job, token, plan, found, world, places, reshard, told, given)
+            return await self._load_with_fallback(
+                job, token, plan, survey, world, rank_nodes, reshard, on_progress, partially_loaded
+            )
         finally:
             await fencing
 
-    async def _bring_any(
+    async def _load_with_fallback(
         self,
-        job: JobOnNode,
-        token: Token,
+        job: LocalJob,
+        token: FencingToken,
         plan: RestorePlan,
-        found: Found,
+        survey: JobSurvey,
         world: int | None,
-        places: Mapping[int, str] | None,
+        rank_nodes: Mapping[int, str] | None,
         reshard: bool,
-        told: Callable[[int], None],
-        given: bool,
+        on_progress: Callable[[int], None],
+        partially_loaded: bool,
     ) -> RestorePlan:
         """Load `plan`, or else the newest older checkpoint that has no bad shard."""
         notes: list[str] = list(plan.passed_over)
         unreachable: dict[str, str] = {}
         while True:
-            bad = await self._bring(job, token, plan, places, reshard, told)
+            bad = await self._load_plan(job, token, plan, rank_nodes, reshard, on_progress)
             if not bad:
                 return replace(plan, passed_over=tuple(dict.fromkeys(notes)))
             assert plan.checkpoint is not None
@@ -541,28 +547,34 @@ class Restorer:
                 await self._context.coordinator.source_failed(job.name, token, source)
             before = plan.checkpoint
             plan = await self.plan(
-                job, found.without(unreachable), world=world, at_most=plan.step, reshard=reshard, places=places
+                job,
+                survey.without_nodes(unreachable),
+                world=world,
+                at_most=plan.step,
+                reshard=reshard,
+                rank_nodes=rank_nodes,
             )
             notes += plan.passed_over
-            await self._reparent(job, token, plan, before, given)
+            await self._reparent(job, token, plan, before, partially_loaded)
 
-    async def _bring(
+    async def _load_plan(
         self,
-        job: JobOnNode,
-        token: Token,
+        job: LocalJob,
+        token: FencingToken,
         plan: RestorePlan,
-        places: Mapping[int, str] | None,
+        rank_nodes: Mapping[int, str] | None,
         reshard: bool,
-        told: Callable[[int], None],
+        on_progress: Callable[[int], None],
     ) -> list[tuple[str, BadShard]]:
         """Try to load `plan` once. Return (node, shard) for each shard that failed."""
-        parts = _parts(plan, places, reshard, self._context.node)
+        parts = _split_plan_by_node(plan, rank_nodes, reshard, self._context.node)
         requests = {
-            node: self._bring_on(node, job.name, token, part, reshard, told) for node, part in sorted(parts.items())
+            node: self._load_on_node(node, job.name, token, part, reshard, on_progress)
+            for node, part in sorted(parts.items())
         }
         bad: list[tuple[str, BadShard]] = []
-        for node, result in (await self._while_alive(requests)).items():
-            if isinstance(result, BringReply):
+        for node, result in (await self._gather_from_live_nodes(requests)).items():
+            if isinstance(result, LoadShardsReply):
                 bad += [(node, shard) for shard in result.bad]
             elif isinstance(result, Unreachable) and node != self._context.node:
                 raise TryAgain(
@@ -573,44 +585,54 @@ class Restorer:
                 raise result
         return bad
 
-    async def _bring_on(
-        self, node: str, job: str, token: Token, plan: RestorePlan, reshard: bool, told: Callable[[int], None]
-    ) -> BringReply:
+    async def _load_on_node(
+        self,
+        node: str,
+        job: str,
+        token: FencingToken,
+        plan: RestorePlan,
+        reshard: bool,
+        on_progress: Callable[[int], None],
+    ) -> LoadShardsReply:
         record = msgpack.packb(plan_record(plan))
-        message = Bring(node=self._context.node, job=job, token=wire_token(token), plan=record, reshard=reshard)
-        reply = await self._context.ask(node, message, timeout=BRING_TIMEOUT)
-        if not isinstance(reply, BringReply):
+        message = LoadShardsRequest(
+            node=self._context.node, job=job, token=wire_token(token), plan=record, reshard=reshard
+        )
+        reply = await self._context.ask(node, message, timeout=LOAD_TIMEOUT)
+        if not isinstance(reply, LoadShardsReply):
             raise ProtocolError(f"unexpected reply to a load request from node {node}: {type(reply).__name__}.")
-        told(plan.nbytes)
+        on_progress(plan.nbytes)
         return reply
 
 
-def _restore_command(job: JobOnNode, checkpoint: CheckpointId) -> str:
+def _restore_command(job: LocalJob, checkpoint: CheckpointId) -> str:
     return f"baftd restore --job {job.name} --step {checkpoint.step} --epoch {checkpoint.epoch}"
 
 
-def _never_committed(history: History, found: Found, nodes_missing: bool) -> bool:
+def _never_committed(history: History, survey: JobSurvey, nodes_missing: bool) -> bool:
     """Return True if the last attempt started at step 0 and is known to have left no checkpoint."""
     head = history.head
     if head is None or head.has_committed is not False:
         return False
-    epoch = found.of_epoch(head.token.epoch).inventories
+    epoch = survey.of_epoch(head.token.epoch).inventories
     if any(one.bad for one in epoch):
         return False
     # Nothing commits while the coordinator is down, so missing nodes may hold the rest of these shards.
     return not (nodes_missing and any(one.shards for one in epoch))
 
 
-def _parts(plan: RestorePlan, places: Mapping[int, str] | None, reshard: bool, own: str) -> dict[str, RestorePlan]:
+def _split_plan_by_node(
+    plan: RestorePlan, rank_nodes: Mapping[int, str] | None, reshard: bool, local_node: str
+) -> dict[str, RestorePlan]:
     """Return each node's part of the plan: all shards if ranks read from all of them, else its own ranks' shards."""
-    needs_all_shards = reshard or plan.divided
-    if places is None:
+    needs_all_shards = reshard or plan.is_deduplicated
+    if rank_nodes is None:
         wanted: dict[str, list[int]] = {}
         for rank, held in plan.sources.items():
-            wanted.setdefault(held.source.node if held.source.tier != "durable" else own, []).append(rank)
+            wanted.setdefault(held.source.node if held.source.tier != "durable" else local_node, []).append(rank)
     else:
-        wanted = {node: [] for node in places.values()}
-        for rank, node in places.items():
+        wanted = {node: [] for node in rank_nodes.values()}
+        for rank, node in rank_nodes.items():
             if not needs_all_shards and rank in plan.sources:
                 wanted[node].append(rank)
         if needs_all_shards:

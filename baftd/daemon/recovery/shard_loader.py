@@ -11,80 +11,82 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from baftd.checkpoint.model.history import BadSource
-from baftd.checkpoint.model.ids import Token
-from baftd.checkpoint.model.metadata import Held, ShardFacts, Source, Tier
+from baftd.checkpoint.model.ids import FencingToken
+from baftd.checkpoint.model.metadata import ShardAddress, ShardMetadata, StoredShard, TierName
 from baftd.checkpoint.node.commands import ReceiveSlot, RefuseGrant
-from baftd.checkpoint.recovery.parity_sources import Rebuilding
+from baftd.checkpoint.recovery.parity_sources import ParityRebuild
 from baftd.checkpoint.recovery.planner import RestorePlan
-from baftd.checkpoint.serialization.shard import small_room_for
+from baftd.checkpoint.serialization.shard import aux_capacity_for
 from baftd.daemon.durable.allocation import allocate
-from baftd.daemon.job.local_job import JobOnNode
-from baftd.daemon.replication.parity_decoder import PartFailed, fetch_rebuilt
-from baftd.daemon.runtime.context import Context
+from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.replication.parity_decoder import PartUnavailable, fetch_from_parity
+from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.slots.fetch import fetch_shard
 from baftd.errors import BaftError, Degraded, NoRoom, Unreachable, UsageError, VerificationFailed
 from baftd.memory import preflight
 from baftd.memory.slot_file import IMAGE_OFFSET, file_size
 from baftd.storage.base.interface import FileSink
-from baftd.wire.messages import RankImage, SlotImage
+from baftd.wire.messages import RankShard, SlotShard
 from baftd.wire.messages.nodes import BadShard
 
-__all__ = ["Bringer", "Brought", "Told"]
+__all__ = ["LoadResult", "ProgressCallback", "ShardLoader"]
 
-Told = Callable[[str, int, int], None]
+ProgressCallback = Callable[[str, int, int], None]
 """Called with (description, bytes done, total bytes)."""
 
-_FARTHEST_FIRST: tuple[Tier, ...] = ("durable", "peer", "memory")
+_FARTHEST_FIRST: tuple[TierName, ...] = ("durable", "peer", "memory")
 
 
 @dataclass(frozen=True)
-class Brought:
+class LoadResult:
     """The shards of a restore plan that are verified in this node's slots, ready for an attempt to resume from."""
 
-    token: Token
+    token: FencingToken
     plan: RestorePlan
-    images: dict[int, SlotImage] = field(default_factory=dict)
+    images: dict[int, SlotShard] = field(default_factory=dict)
     """Saved rank -> shard location, for the shards needed on this node. Empty if the job starts from scratch."""
     reshard: bool = False
     """Whether the attempt may have a different world size or layout."""
 
     @property
-    def together(self) -> bool:
+    def needs_all_shards(self) -> bool:
         """Return True if every rank reads from all shards."""
-        return self.reshard or self.plan.divided
+        return self.reshard or self.plan.is_deduplicated
 
-    def shards(self) -> list[RankImage]:
+    def shards(self) -> list[RankShard]:
         """Return the shards that every rank receives in addition to its own."""
-        return [RankImage(rank, image) for rank, image in sorted(self.images.items())] if self.together else []
+        return [RankShard(rank, image) for rank, image in sorted(self.images.items())] if self.needs_all_shards else []
 
-    def tier(self, rank: int) -> Tier | None:
+    def tier(self, rank: int) -> TierName | None:
         """Return the most distant tier that any part of the rank's state came from."""
-        held = self.plan.sources.values() if self.together else filter(None, [self.plan.sources.get(rank)])
+        held = self.plan.sources.values() if self.needs_all_shards else filter(None, [self.plan.sources.get(rank)])
         tiers = {one.source.tier for one in held}
         return next((tier for tier in _FARTHEST_FIRST if tier in tiers), None)
 
 
-def _capacity(held: Held) -> int:
+def _slot_capacity(held: StoredShard) -> int:
     """Return the slot size for a fetched shard. Slots reserve more space for auxiliary state than files do."""
-    return held.shard.image_length + small_room_for(1 << 19)
+    return held.shard.image_length + aux_capacity_for(1 << 19)
 
 
-class Bringer:
+class ShardLoader:
     """Executes this node's part of restore plans."""
 
-    def __init__(self, context: Context) -> None:
+    def __init__(self, context: DaemonContext) -> None:
         self._context = context
 
-    async def check_again(self, job: JobOnNode, brought: Brought, rank: int) -> list[BadSource]:
+    async def reverify(self, job: LocalJob, result: LoadResult, rank: int) -> list[BadSource]:
         """Reread the shards that `rank` was given, and return the sources of those that no longer verify."""
-        checkpoint = brought.plan.checkpoint
-        images = brought.images if brought.together else {rank: brought.images[rank]} if rank in brought.images else {}
+        checkpoint = result.plan.checkpoint
+        images = (
+            result.images if result.needs_all_shards else {rank: result.images[rank]} if rank in result.images else {}
+        )
         if checkpoint is None:
             return []
         workers = self._context.workers
 
-        async def check(owner: int, image: SlotImage) -> BadSource | None:
-            source = brought.plan.sources[owner].source
+        async def check(owner: int, image: SlotShard) -> BadSource | None:
+            source = result.plan.sources[owner].source
             slot = int(image.path.rsplit("-", 1)[1])
             try:
                 found = await workers.urgent(job.files.verify, owner, slot, workers.cancel)
@@ -99,9 +101,9 @@ class Bringer:
         found = await asyncio.gather(*(check(owner, image) for owner, image in sorted(images.items())))
         return [bad for bad in found if bad is not None]
 
-    async def bring(
-        self, job: JobOnNode, plan: RestorePlan, told: Told = lambda *_: None
-    ) -> tuple[dict[int, SlotImage], list[BadShard]]:
+    async def load(
+        self, job: LocalJob, plan: RestorePlan, on_progress: ProgressCallback = lambda *_: None
+    ) -> tuple[dict[int, SlotShard], list[BadShard]]:
         """Load every source of the plan into a slot and verify it. Raises `NoRoom`.
 
         Return the loaded shards by rank, and the shards that failed. One failure does not affect the other shards.
@@ -113,27 +115,27 @@ class Bringer:
 
         def progress(rank: int, count: int) -> None:
             done[rank] = count
-            told(f"step {plan.step}", sum(done.values()), total)
+            on_progress(f"step {plan.step}", sum(done.values()), total)
 
-        await allocate(self._context, job, lambda: self._check_room(job, plan))
+        await allocate(self._context, job, lambda: self._check_free_space(job, plan))
         ranks = sorted(plan.sources)
         results = await asyncio.gather(
-            *(self._bring_one(job, rank, plan.sources[rank], progress) for rank in ranks), return_exceptions=True
+            *(self._load_shard(job, rank, plan.sources[rank], progress) for rank in ranks), return_exceptions=True
         )
-        images: dict[int, SlotImage] = {}
+        images: dict[int, SlotShard] = {}
         bad: list[BadShard] = []
         for rank, result in zip(ranks, results, strict=True):
-            if isinstance(result, SlotImage):
+            if isinstance(result, SlotShard):
                 images[rank] = result
-            elif isinstance(result, PartFailed):
-                bad.append(self._bad(rank, plan.sources[rank].source, result.error, result.node))
+            elif isinstance(result, PartUnavailable):
+                bad.append(self._bad_shard(rank, plan.sources[rank].source, result.error, result.node))
             elif isinstance(result, NoRoom) or not isinstance(result, BaftError | OSError):
                 raise result
             else:
-                bad.append(self._bad(rank, plan.sources[rank].source, result))
+                bad.append(self._bad_shard(rank, plan.sources[rank].source, result))
         return images, bad
 
-    def _bad(self, rank: int, source: Source, error: BaftError | OSError, node: str = "") -> BadShard:
+    def _bad_shard(self, rank: int, source: ShardAddress, error: BaftError | OSError, node: str = "") -> BadShard:
         """Describe a failed shard. One that another node failed to send is absent, not corrupt.
 
         `node` is the node that failed, if several held parts of the shard.
@@ -142,15 +144,15 @@ class Bringer:
         where = node if absent and node else source.node
         return BadShard(rank=rank, tier=source.tier, node=where, reason=str(error)[:4000], absent=absent)
 
-    async def _check_room(self, job: JobOnNode, plan: RestorePlan) -> None:
+    async def _check_free_space(self, job: LocalJob, plan: RestorePlan) -> None:
         """Raise `NoRoom` unless all shards that must be fetched fit in memory."""
         held = fetched = 0
         for rank, source in plan.sources.items():
-            known = job.core.holding(rank, source.shard.checkpoint)
+            known = job.machine.find_slot(rank, source.shard.checkpoint)
             if known is not None:
                 held += job.files.get(rank, known.index).size
-            elif not self._fitting(job, rank, _capacity(source)):
-                fetched += file_size(_capacity(source))
+            elif not self._usable_slots(job, rank, _slot_capacity(source)):
+                fetched += file_size(_slot_capacity(source))
         if not fetched:
             return
         settings = self._context.settings
@@ -158,23 +160,23 @@ class Bringer:
         def check() -> None:
             preflight.check(settings.shm_dir, own=0, held=held, fetched=fetched, reserve=settings.memory_reserve)
 
-        async with self._context.provisioning:
+        async with self._context.allocation_lock:
             try:
                 check()
                 return
             except NoRoom:  # first free the slots of ranks that have moved to other nodes
-                job.apply(job.core.make_way(plan.sources))
+                job.apply(job.machine.evict_other_ranks(plan.sources))
             check()
 
-    def _fitting(self, job: JobOnNode, rank: int, capacity: int) -> list[int]:
+    def _usable_slots(self, job: LocalJob, rank: int, capacity: int) -> list[int]:
         """Return the rank's slots that can be overwritten and are large enough."""
-        capacities, table = job.files.find(rank), job.core.tables.get(rank)
-        usable = {slot.index for slot in table or () if not slot.retired} - job.core.undo_slots(rank)
+        capacities, table = job.files.find(rank), job.machine.tables.get(rank)
+        usable = {slot.index for slot in table or () if not slot.retired} - job.machine.undo_slots(rank)
         return [slot for slot in sorted(usable) if capacities.get(slot, 0) >= capacity]
 
-    async def _bring_one(
-        self, job: JobOnNode, rank: int, held: Held, progress: Callable[[int, int], None]
-    ) -> SlotImage:
+    async def _load_shard(
+        self, job: LocalJob, rank: int, held: StoredShard, progress: Callable[[int, int], None]
+    ) -> SlotShard:
         workers = self._context.workers
         if held.source.tier == "memory" and held.source.node == self._context.node:
             slot = int(held.source.place["slot"])
@@ -185,7 +187,7 @@ class Bringer:
                 )
             progress(rank, found.image_length)
             return job.files.image(rank, slot, found)
-        known = job.core.holding(rank, held.shard.checkpoint)
+        known = job.machine.find_slot(rank, held.shard.checkpoint)
         if known is not None and known.shard is not None and known.shard.root_digest == held.shard.root_digest:
             # An earlier try has already fetched it.
             found = await workers.urgent(job.files.verify, rank, known.index, workers.cancel)
@@ -193,41 +195,45 @@ class Bringer:
                 return job.files.image(rank, known.index, found)
         return await self._fetch(job, rank, held, progress)
 
-    async def _is_here(self, held: Held) -> bool:
+    async def _is_locally_readable(self, held: StoredShard) -> bool:
         """Return True if a durable shard is in a directory that this node can read."""
         tier, source = self._context.tier, held.source
         if source.node in ("", self._context.node):
             return True
-        return tier is not None and source.place.get("store") == await self._context.workers.asking(tier.identity)
+        return tier is not None and source.place.get("store") == await self._context.workers.query_storage(
+            tier.identity
+        )
 
-    async def _fetch(self, job: JobOnNode, rank: int, held: Held, progress: Callable[[int, int], None]) -> SlotImage:
+    async def _fetch(
+        self, job: LocalJob, rank: int, held: StoredShard, progress: Callable[[int, int], None]
+    ) -> SlotShard:
         """Fetch a shard from the durable tier or another node into a slot, verifying each chunk."""
-        workers, decode_plan = self._context.workers, Rebuilding.of(held.source)
+        workers, decode_plan = self._context.workers, ParityRebuild.from_source(held.source)
 
         async def receive() -> ReceiveSlot:
-            async with self._context.provisioning:
-                return await self._receive(job, rank, _capacity(held))
+            async with self._context.allocation_lock:
+                return await self._reserve_slot(job, rank, _slot_capacity(held))
 
         command = await allocate(self._context, job, receive)
         try:
-            if held.source.tier == "durable" and await self._is_here(held):
-                shard = await workers.urgent(self._fetch_into, job, command, held, progress)
+            if held.source.tier == "durable" and await self._is_locally_readable(held):
+                shard = await workers.urgent(self._fetch_from_tier, job, command, held, progress)
             elif decode_plan is not None:
-                shard = await fetch_rebuilt(self._context, job, command, held, decode_plan, progress)
+                shard = await fetch_from_parity(self._context, job, command, held, decode_plan, progress)
             else:
                 shard = await fetch_shard(self._context, job, command, held, progress)
         except BaseException:
-            job.apply(job.core.receive_failed(rank, command.slot, command.generation))
+            job.apply(job.machine.receive_failed(rank, command.slot, command.generation))
             raise
-        job.apply(job.core.received(rank, command.slot, command.generation, shard))
-        if job.core.holding(rank, shard.checkpoint) is None:
+        job.apply(job.machine.received(rank, command.slot, command.generation, shard))
+        if job.machine.find_slot(rank, shard.checkpoint) is None:
             raise UsageError(f"job {job.name}: another run took over while step {shard.step} was being fetched.")
         return job.files.image(rank, command.slot, shard)
 
-    async def _receive(self, job: JobOnNode, rank: int, capacity: int) -> ReceiveSlot:
+    async def _reserve_slot(self, job: LocalJob, rank: int, capacity: int) -> ReceiveSlot:
         """Reserve a slot of at least `capacity` bytes, creating one if necessary."""
         for attempt in range(2):
-            usable = self._fitting(job, rank, capacity)
+            usable = self._usable_slots(job, rank, capacity)
             created: list[int] = []
             if attempt or not usable:
                 slot = job.files.next_index(rank)
@@ -235,27 +241,27 @@ class Bringer:
                 preflight.check(settings.shm_dir, own=file_size(capacity), reserve=settings.memory_reserve)
                 await self._context.workers.urgent(job.files.create, rank, slot, capacity)
                 usable = created = [slot]
-            ready = job.core.receive(rank, usable, made=created)
+            ready = job.machine.receive(rank, usable, created=created)
             job.apply(ready)
-            for command in ready.announce:
+            for command in ready.actions:
                 if isinstance(command, ReceiveSlot):
                     return command
                 if isinstance(command, RefuseGrant):
                     reason = command.reason
         raise NoRoom(f"job {job.name}: no slot for the shard of rank {rank}: {reason}.")
 
-    def _fetch_into(
-        self, job: JobOnNode, order: ReceiveSlot, held: Held, progress: Callable[[int, int], None]
-    ) -> ShardFacts:
+    def _fetch_from_tier(
+        self, job: LocalJob, command: ReceiveSlot, held: StoredShard, progress: Callable[[int, int], None]
+    ) -> ShardMetadata:
         tier = self._context.tier
         assert tier is not None
-        file = job.files.get(order.rank, order.slot)
+        file = job.files.get(command.rank, command.slot)
         fetched = tier.fetch(
             job.name,
             held.shard.checkpoint,
-            order.rank,
+            command.rank,
             FileSink(file.fd, IMAGE_OFFSET, file.capacity),
             cancel=self._context.workers.cancel,
-            progress=lambda count: progress(order.rank, count),
+            progress=lambda count: progress(command.rank, count),
         )
-        return job.files.take_fetched(order.slot, order.generation, held.shard, fetched.digests)
+        return job.files.finish_fetch(command.slot, command.generation, held.shard, fetched.digests)

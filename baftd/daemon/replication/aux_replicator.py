@@ -9,66 +9,66 @@ from __future__ import annotations
 import asyncio
 import math
 
-from baftd.checkpoint.commit.peer import LIGHT_SECONDS
-from baftd.checkpoint.model.ids import Token
-from baftd.checkpoint.node.commands import StartCopies
-from baftd.daemon.job.local_job import JobOnNode
-from baftd.daemon.replication.replicator import Protector
-from baftd.daemon.runtime.context import Context
+from baftd.checkpoint.commit.peer import MIN_AUX_SECONDS
+from baftd.checkpoint.model.ids import FencingToken
+from baftd.checkpoint.node.commands import StartReplication
+from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.replication.replicator import Replicator
+from baftd.daemon.runtime.context import DaemonContext
 from baftd.errors import BaftError
 
-__all__ = ["LightProtector", "copied_every"]
+__all__ = ["AuxStateReplicator", "replication_stride"]
 
 
-def copied_every(snapshot: float) -> int:
+def replication_stride(snapshot_period: float) -> int:
     """Return n such that the auxiliary state of every n-th snapshot is replicated.
 
-    n is a power of two; see `copy_light` of the node state machine. `snapshot_period` is in seconds, 0 if unknown.
+    n is a power of two; see `set_aux_interval` of the node state machine. `snapshot_period` is in seconds, 0 if unknown.
     """
-    return 1 << math.ceil(math.log2(LIGHT_SECONDS / snapshot)) if 0 < snapshot < LIGHT_SECONDS else 1
+    return 1 << math.ceil(math.log2(MIN_AUX_SECONDS / snapshot_period)) if 0 < snapshot_period < MIN_AUX_SECONDS else 1
 
 
-class LightProtector(Protector):
+class AuxStateReplicator(Replicator):
     """Replicates one job's auxiliary state on a best-effort basis: nothing waits for it or fails with it."""
 
-    def __init__(self, context: Context, job: JobOnNode) -> None:
+    def __init__(self, context: DaemonContext, job: LocalJob) -> None:
         super().__init__(context, job)
-        self._of: Token | None = None
+        self._token: FencingToken | None = None
         """Token of the last command."""
-        job.apply(job.core.copy_light(1))
+        job.apply(job.machine.set_aux_interval(1))
 
-    def start(self, order: StartCopies) -> None:
+    def start(self, order: StartReplication) -> None:
         """Start replicating, unless a command of the same attempt is still running."""
         if self._task is not None and not self._task.done():
-            if order.token == self._of:
+            if order.token == self._token:
                 return
             self._task.cancel()
-        if order.token != self._of:
-            self._of, self._paused = order.token, 0.0
-        self._task = self._context.tasks.start(self._copy(order), f"auxiliary state of {self._job.name}")
+        if order.token != self._token:
+            self._token, self._backoff = order.token, 0.0
+        self._task = self._context.tasks.start(self._replicate_aux(order), f"auxiliary state of {self._job.name}")
 
-    async def _copy(self, order: StartCopies) -> None:
+    async def _replicate_aux(self, command: StartReplication) -> None:
         job = self._job
         try:
-            self.keepers, self.problem = await self._place(order)
+            self.holders, self.problem = await self._place_replicas(command)
         except (BaftError, OSError) as error:
-            self.keepers, self.problem = (), str(error)
-            pause = self._longer_pause()
-            job.log.debug("no_light_copies", step=order.shards[0].step, seconds=pause, why=self.problem)
-            self._copy_each(order, 0)
+            self.holders, self.problem = (), str(error)
+            pause = self._increase_backoff()
+            job.log.debug("no_light_copies", step=command.shards[0].step, seconds=pause, why=self.problem)
+            self._set_stride(command, 0)
             await asyncio.sleep(pause)
-            self._copy_each(order, 1)
+            self._set_stride(command, 1)
             return
-        self._paused = 0.0
+        self._backoff = 0.0
         every = job.view.cadence.every if job.view is not None else 1
-        self._copy_each(order, copied_every(every * job.pace.median_step))
+        self._set_stride(command, replication_stride(every * job.progress.median_step))
 
-    def _copy_each(self, order: StartCopies, every: int) -> None:
+    def _set_stride(self, command: StartReplication, every: int) -> None:
         """Replicate every `every`-th snapshot, unless a newer attempt has started; the result may not apply to that
         one.
         """
-        if order.token == self._job.token:
-            self._job.apply(self._job.core.copy_light(every))
+        if command.token == self._job.token:
+            self._job.apply(self._job.machine.set_aux_interval(every))
 
-    def _least_alike(self, chunks: int) -> int:
+    def _min_shared_chunks(self, chunks: int) -> int:
         return chunks

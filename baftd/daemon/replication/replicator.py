@@ -10,56 +10,64 @@ from typing import overload
 import msgpack
 from msgspec.structs import replace as replace_fields
 
-from baftd.checkpoint.model.ids import CheckpointId, Token
-from baftd.checkpoint.model.metadata import copied_record
-from baftd.checkpoint.node.commands import StartCopies
-from baftd.checkpoint.redundancy.placement import Seat, keepers
-from baftd.daemon.job.local_job import JobOnNode
-from baftd.daemon.runtime.context import Context
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken
+from baftd.checkpoint.model.metadata import replicated_record
+from baftd.checkpoint.node.commands import StartReplication
+from baftd.checkpoint.redundancy.placement import PlacementCandidate, rank_holders
+from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.wire_convert import wire_token
-from baftd.daemon.slots.replica_store import LIGHT
+from baftd.daemon.slots.replica_store import MAX_AUX_BYTES
 from baftd.errors import BaftError, Degraded, ProtocolError, Unreachable
-from baftd.wire.messages.nodes import Encode, Keep, KeeperReply, KeeperRequest, Kept, Portion, Rebuild
+from baftd.wire.messages.nodes import (
+    EncodeParityRequest,
+    RebuildOffer,
+    RebuildRequest,
+    ReplicaProbeReply,
+    ReplicaProbeRequest,
+    ReplicateReply,
+    ReplicateRequest,
+)
 
-__all__ = ["Protector", "ask_until_done", "keep_message"]
+__all__ = ["Replicator", "poll_until_done", "replication_request"]
 
-ASK_WITHIN = 10.0
+REQUEST_TIMEOUT = 10.0
 """Seconds to wait for a reply. Peers reply within a few seconds even while a transfer is running."""
-ASK_AGAIN = 1.0
+UNRESPONSIVE_NODE_TIMEOUT = 1.0
 """A shorter timeout for a node that missed the last membership query, because every replication waits for it."""
-SILENT = 15.0
+STALL_TIMEOUT = 15.0
 """Seconds without progress after which a peer is considered stalled."""
-FIRST_PAUSE, LONGEST_PAUSE = 1.0, 600.0
+MIN_BACKOFF, MAX_BACKOFF = 1.0, 600.0
 """Bounds in seconds of the backoff after a failed replication of auxiliary state."""
-LOOK_AGAIN = 10.0
+MEMBERSHIP_TTL = 10.0
 """Seconds for which the list of participating nodes is cached. Also the backoff after two consecutive failures."""
 
 
-class Protector:
+class Replicator:
     """Replicates the shards of one job on this node."""
 
-    def __init__(self, context: Context, job: JobOnNode) -> None:
+    def __init__(self, context: DaemonContext, job: LocalJob) -> None:
         self._context = context
         self._job = job
         self._task: asyncio.Task[None] | None = None
-        self._seats: tuple[Token, float, list[Seat], list[str]] | None = None
+        self._membership: tuple[FencingToken, float, list[PlacementCandidate], list[str]] | None = None
         """Cached (token, query time, participating nodes, unresponsive nodes)."""
-        self.keepers: tuple[str, ...] = ()
+        self.holders: tuple[str, ...] = ()
         """The nodes that hold the newest replicas. They are tried first."""
         self.problem = ""
         """Why there are fewer replicas than configured; empty if there are enough."""
-        self._moved = 0
+        self._bytes_sent = 0
         """Bytes transferred so far for the current step."""
-        self._paused = 0.0
+        self._backoff = 0.0
         """The current backoff, in seconds."""
 
-    def start(self, order: StartCopies) -> None:
+    def start(self, order: StartReplication) -> None:
         """Cancel the running replication and start the one that `command` asks for."""
         if self._task is not None:
             self._task.cancel()
             self._task = None
         if order.checkpoint is not None:
-            work = self._protect(order.checkpoint, order)
+            work = self._replicate(order.checkpoint, order)
             self._task = self._context.tasks.start(work, f"copies of {self._job.name}")
 
     def close(self) -> None:
@@ -67,58 +75,60 @@ class Protector:
         if self._task is not None:
             self._task.cancel()
 
-    async def _protect(self, checkpoint: CheckpointId, order: StartCopies) -> None:
-        job, shards = self._job, order.shards
-        self._moved = 0
+    async def _replicate(self, checkpoint: CheckpointId, command: StartReplication) -> None:
+        job, shards = self._job, command.shards
+        self._bytes_sent = 0
         try:
-            self.keepers, problem = await self._place(order)
+            self.holders, problem = await self._place_replicas(command)
         except Exception as error:  # report every error: all nodes wait until this one succeeds or aborts the step
             if not self.problem:
                 log = job.log.warning if self._context.settings.redundancy != "none" else job.log.debug
                 log("no_copies", step=checkpoint.step, why=str(error))
-            pause, self.problem, self.keepers = self._pause(), str(error), ()
+            pause, self.problem, self.holders = self._retry_delay(), str(error), ()
             reason = error.message if isinstance(error, BaftError) else self.problem
-            job.apply(job.core.copy_failed(shards[0].rank, checkpoint, reason[:4000], pause))
+            job.apply(job.machine.copy_failed(shards[0].rank, checkpoint, reason[:4000], pause))
             if not isinstance(error, BaftError | OSError):
                 raise
             return
-        self._paused = 0.0
+        self._backoff = 0.0
         if problem != self.problem:
-            job.log.info("copies", step=checkpoint.step, on=self.keepers, missing=problem or None)
+            job.log.info("copies", step=checkpoint.step, on=self.holders, missing=problem or None)
             self.problem = problem
-        location = {"nodes": list(self.keepers), "light": self._moved <= LIGHT * len(shards)}
+        location = {"nodes": list(self.holders), "light": self._bytes_sent <= MAX_AUX_BYTES * len(shards)}
         for shard in shards:
-            job.apply(job.core.copied(shard.rank, checkpoint, location))
+            job.apply(job.machine.copied(shard.rank, checkpoint, location))
 
-    def _pause(self) -> float:
+    def _retry_delay(self) -> float:
         """Return the seconds to wait after a failure. After the first failure, the next step is tried immediately."""
         if self._context.settings.redundancy == "none":
-            return self._longer_pause()
-        return LOOK_AGAIN if self.problem else 0.0
+            return self._increase_backoff()
+        return MEMBERSHIP_TTL if self.problem else 0.0
 
-    def _longer_pause(self) -> float:
+    def _increase_backoff(self) -> float:
         """Double the backoff for auxiliary-state replication and return it.
 
         The usual cause is that no other node holds the same tensors, which rarely changes while the job trains.
         """
-        self._paused = min(max(2 * self._paused, FIRST_PAUSE), LONGEST_PAUSE)
-        return self._paused
+        self._backoff = min(max(2 * self._backoff, MIN_BACKOFF), MAX_BACKOFF)
+        return self._backoff
 
-    async def _place(self, order: StartCopies) -> tuple[tuple[str, ...], str]:
+    async def _place_replicas(self, command: StartReplication) -> tuple[tuple[str, ...], str]:
         """Replicate all shards to the configured number of nodes.
 
         Return the nodes that succeeded and, if they are too few, the reason. Raises `Degraded` if none succeeded.
         """
         wanted = self._context.settings.copies
-        participants, unresponsive = await self._find(order)
-        own = Seat(self._context.node, self._context.settings.domain)
-        nodes = keepers(own, participants, wanted)
-        nodes = (*(node for node in self.keepers if node in nodes), *(n for n in nodes if n not in self.keepers))
+        participants, unresponsive = await self._find_participants(command)
+        own = PlacementCandidate(self._context.node, self._context.settings.domain)
+        nodes = rank_holders(own, participants, wanted)
+        nodes = (*(node for node in self.holders if node in nodes), *(n for n in nodes if n not in self.holders))
         succeeded: list[str] = []
         problems: list[str] = []
         while nodes and len(succeeded) < wanted:
             batch, nodes = nodes[: wanted - len(succeeded)], nodes[wanted - len(succeeded) :]
-            answers = await asyncio.gather(*(self._keep(node, order) for node in batch), return_exceptions=True)
+            answers = await asyncio.gather(
+                *(self._replicate_to(node, command) for node in batch), return_exceptions=True
+            )
             for node, answer in zip(batch, answers, strict=True):
                 if answer is None:
                     succeeded.append(node)
@@ -129,101 +139,113 @@ class Protector:
         problems += [f"{node} is not responding" for node in unresponsive]
         reason = "; ".join(problems[:4]) or "no other node takes part in the job"
         if not succeeded:
-            self._seats = None  # another node may be responding by now
+            self._membership = None  # another node may be responding by now
             raise Degraded(f"node {self._context.node} has no replicas of its shards on other nodes: {reason}")
         return tuple(succeeded), f"{len(succeeded)} of {wanted} replicas: {reason}" if len(succeeded) < wanted else ""
 
-    async def _keep(self, node: str, order: StartCopies) -> None:
+    async def _replicate_to(self, node: str, command: StartReplication) -> None:
         """Replicate to one node. Raises as `poll_until_done`."""
         context = self._context
-        message = keep_message(context, context.node, self._job.name, order)
+        message = replication_request(context, context.node, self._job.name, command)
         started_ns = time.monotonic_ns()
-        reply = await ask_until_done(context, node, message)
-        self._moved += reply.fetched
+        reply = await poll_until_done(context, node, message)
+        self._bytes_sent += reply.fetched
         self._job.counters.add("copy_bytes_sent", reply.fetched)
-        self._job.spans.add("copy", started_ns, step=order.shards[0].step, bytes=reply.fetched)
+        self._job.spans.add("copy", started_ns, step=command.shards[0].step, bytes=reply.fetched)
 
     # ------------------------------------------------------------------ membership
 
-    def _least_alike(self, chunks: int) -> int:
+    def _min_shared_chunks(self, chunks: int) -> int:
         """Return how many of `chunks` sampled chunks a node must already hold to qualify as a replica holder."""
         return {"replicas": min(1, chunks), "none": chunks}.get(self._context.settings.redundancy, 0)
 
-    async def _find(self, order: StartCopies) -> tuple[list[Seat], list[str]]:
+    async def _find_participants(self, command: StartReplication) -> tuple[list[PlacementCandidate], list[str]]:
         """Return the attempt's other nodes, with how much of the shards each holds, and the unresponsive live nodes.
 
         Unresponsive nodes may also be participating.
         """
-        shards, token, clock, replicas = order.shards, order.token, self._context.clock, self._job.copies
+        shards, token, clock, replicas = command.shards, command.token, self._context.clock, self._job.replicas
         previously_unresponsive: list[str] = []
-        if self._seats is not None and self._seats[0] == token:
-            _, since, participants, previously_unresponsive = self._seats
-            if clock() - since < LOOK_AGAIN:
+        if self._membership is not None and self._membership[0] == token:
+            _, since, participants, previously_unresponsive = self._membership
+            if clock() - since < MEMBERSHIP_TTL:
                 return participants, previously_unresponsive
         leases = [lease for lease in await self._context.coordinator.nodes() if lease.alive]
-        message = KeeperRequest(
+        message = ReplicaProbeRequest(
             node=self._context.node,
             job=self._job.name,
             token=wire_token(token),
             step=shards[0].step,
-            chunks=await self._context.workers.urgent(replicas.sample, replicas.own(shards[0].checkpoint)),
+            chunks=await self._context.workers.urgent(replicas.sample, replicas.local_shards(shards[0].checkpoint)),
         )
-        others = [lease.facts for lease in leases if lease.facts.name != self._context.node]
-        timeouts = [ASK_AGAIN if peer.name in previously_unresponsive else ASK_WITHIN for peer in others]
+        others = [lease.info for lease in leases if lease.info.name != self._context.node]
+        timeouts = [
+            UNRESPONSIVE_NODE_TIMEOUT if peer.name in previously_unresponsive else REQUEST_TIMEOUT for peer in others
+        ]
         answers = await asyncio.gather(
             *(self._context.ask(one.name, message, timeout=wait) for one, wait in zip(others, timeouts, strict=True)),
             return_exceptions=True,
         )
-        min_shared = self._least_alike(len(message.chunks))
+        min_shared = self._min_shared_chunks(len(message.chunks))
         participants = [
-            Seat(peer.name, peer.domain, answer.alike)
+            PlacementCandidate(peer.name, peer.domain, answer.alike)
             for peer, answer in zip(others, answers, strict=True)
-            if isinstance(answer, KeeperReply) and answer.takes_part and answer.alike >= min_shared
+            if isinstance(answer, ReplicaProbeReply) and answer.takes_part and answer.alike >= min_shared
         ]
-        if min_shared and not participants and any(isinstance(one, KeeperReply) and one.takes_part for one in answers):
+        if (
+            min_shared
+            and not participants
+            and any(isinstance(one, ReplicaProbeReply) and one.takes_part for one in answers)
+        ):
             raise Degraded(f"node {self._context.node} has no replicas: no other node holds the same tensors.")
         failed = (isinstance(answer, BaseException) for answer in answers)
         unresponsive = [peer.name for peer, has_failed in zip(others, failed, strict=True) if has_failed]
-        self._seats = (token, clock(), participants, unresponsive) if participants or not unresponsive else None
+        self._membership = (token, clock(), participants, unresponsive) if participants or not unresponsive else None
         return participants, unresponsive
 
 
-def keep_message(context: Context, node: str, job: str, order: StartCopies) -> Keep:
+def replication_request(context: DaemonContext, node: str, job: str, command: StartReplication) -> ReplicateRequest:
     """Build the request that asks a peer to replicate the shards on `node`."""
-    return Keep(
+    return ReplicateRequest(
         node=node,
         job=job,
-        token=wire_token(order.token),
-        shards=msgpack.packb([replace(shard, digests=b"").to_record() for shard in order.shards]),
-        whole=context.settings.redundancy == "peer" and not order.light,
-        light=order.light,
-        safe=copied_record(order.safe),
+        token=wire_token(command.token),
+        shards=msgpack.packb([replace(shard, digests=b"").to_record() for shard in command.shards]),
+        whole=context.settings.redundancy == "peer" and not command.aux_only,
+        light=command.aux_only,
+        safe=replicated_record(command.last_replicated),
     )
 
 
 @overload
-async def ask_until_done(context: Context, node: str, message: Keep | Encode) -> Kept: ...
+async def poll_until_done(
+    context: DaemonContext, node: str, message: ReplicateRequest | EncodeParityRequest
+) -> ReplicateReply: ...
 
 
 @overload
-async def ask_until_done(context: Context, node: str, message: Rebuild) -> Kept | Portion: ...
+async def poll_until_done(
+    context: DaemonContext, node: str, message: RebuildRequest
+) -> ReplicateReply | RebuildOffer: ...
 
 
-async def ask_until_done(context: Context, node: str, message: Keep | Encode | Rebuild) -> Kept | Portion:
+async def poll_until_done(
+    context: DaemonContext, node: str, message: ReplicateRequest | EncodeParityRequest | RebuildRequest
+) -> ReplicateReply | RebuildOffer:
     """Repeat a request until it completes or fails. Raises the remote error, or `Unreachable` if progress stops."""
     moved, fetched = context.clock(), 0
     while True:
-        reply = await context.ask(node, message, timeout=ASK_WITHIN)
-        if isinstance(reply, Portion) and isinstance(message, Rebuild):
+        reply = await context.ask(node, message, timeout=REQUEST_TIMEOUT)
+        if isinstance(reply, RebuildOffer) and isinstance(message, RebuildRequest):
             return reply
-        if not isinstance(reply, Kept):
+        if not isinstance(reply, ReplicateReply):
             kinds = f"{type(message).__name__} with {type(reply).__name__}"
             raise ProtocolError(f"node {node} answered {kinds}.", field="type")
         if reply.fetched > fetched:
             moved, fetched = context.clock(), reply.fetched
         if reply.complete or reply.away:
             return replace_fields(reply, fetched=fetched)  # the final reply may carry no byte count
-        if context.clock() - moved >= SILENT:
+        if context.clock() - moved >= STALL_TIMEOUT:
             raise Unreachable(
-                f"node {node} has made no progress for {SILENT:g} s while replicating or reconstructing shards."
+                f"node {node} has made no progress for {STALL_TIMEOUT:g} s while replicating or reconstructing shards."
             )

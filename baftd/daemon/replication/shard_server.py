@@ -9,14 +9,14 @@ import asyncio
 from collections.abc import Callable
 
 from baftd.checkpoint.model.ids import CheckpointId
-from baftd.daemon.job.local_job import JobOnNode
-from baftd.daemon.replication.receiver import offer_copy
-from baftd.daemon.runtime.context import Context
-from baftd.daemon.runtime.peer_links import where_to_listen
-from baftd.daemon.runtime.throttle import Yielding
+from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.replication.receiver import offer_replica
+from baftd.daemon.runtime.context import DaemonContext
+from baftd.daemon.runtime.peer_links import resolve_listen_address
+from baftd.daemon.runtime.throttle import TransferThrottle
 from baftd.errors import Degraded, UsageError
 from baftd.memory.slot_file import IMAGE_OFFSET
-from baftd.peers.part import Part
+from baftd.peers.part import FileRange
 from baftd.peers.server import BulkServer
 from baftd.peers.tls import make_certificate
 from baftd.settings import Settings
@@ -31,7 +31,7 @@ BULK_PORT = 7412
 async def open_bulk(
     settings: Settings, counters: Counters, *, keys: bool, allowed: Callable[[str], bool] = lambda node: True
 ) -> BulkServer:
-    """Start the bulk transfer server. Its `address` goes into `NodeFacts.bulk`.
+    """Start the bulk transfer server. Its `address` goes into `NodeInfo.bulk`.
 
     `keys` is whether this node has keys. `allowed` is passed to `BulkServer`.
 
@@ -44,7 +44,7 @@ async def open_bulk(
         hint = "Run `baftd keygen` on every node: certificates are exchanged over the channel that the keys protect."
         raise UsageError("bulk_tls is on, but this daemon has no keys.", hint=hint)
     server = BulkServer(
-        await where_to_listen(settings.bulk_listen, BULK_PORT, settings.redis, keys=keys),
+        await resolve_listen_address(settings.bulk_listen, BULK_PORT, settings.redis, keys=keys),
         counters=counters,
         certificate=await asyncio.to_thread(make_certificate) if settings.bulk_tls else None,
         allowed=allowed,
@@ -53,7 +53,7 @@ async def open_bulk(
     return server
 
 
-async def offer_shard(context: Context, job: JobOnNode, request: FetchRequest) -> FetchOffer:
+async def offer_shard(context: DaemonContext, job: LocalJob, request: FetchRequest) -> FetchOffer:
     """Hold a verified shard and offer it to the requesting node. Raises `Degraded` if it is gone.
 
     The shard comes from a slot if possible, else from a replica, else from the durable directory.
@@ -62,18 +62,18 @@ async def offer_shard(context: Context, job: JobOnNode, request: FetchRequest) -
     bulk = context.bulk
     if bulk is None:
         raise Degraded(f"node {context.node} does not serve shards to other nodes.")
-    slot = job.core.send(rank, checkpoint, preemptible=request.yields)
+    slot = job.machine.send(rank, checkpoint, preemptible=request.yields)
     if slot is None or slot.shard is None:
-        replica = job.copies.find(rank, checkpoint, request.root)
+        replica = job.replicas.find(rank, checkpoint, request.root)
         if replica is not None:
-            return await offer_copy(context, bulk, job, request, replica)
+            return await offer_replica(context, bulk, job, request, replica)
         return await asyncio.to_thread(_offer_durable, context, bulk, job, request)
     index, generation, shard = slot.index, slot.generation, slot.shard
 
     def release(why: str) -> None:
         if why:
             job.log.warning("not_sent", rank=rank, step=request.step, to=request.node, why=f"{request.node} {why}")
-        job.apply(job.core.sent(rank, index, generation, preemptible=request.yields))
+        job.apply(job.machine.sent(rank, index, generation, preemptible=request.yields))
 
     try:
         if shard.root_digest != request.root:
@@ -82,13 +82,13 @@ async def offer_shard(context: Context, job: JobOnNode, request: FetchRequest) -
                 f"{request.node} requested."
             )
         layout = await asyncio.to_thread(job.files.layout_of, rank, index, shard.tree_digest)
-        part = Part(job.files.get(rank, index).fd, IMAGE_OFFSET, shard.image_length)
+        part = FileRange(job.files.get(rank, index).fd, IMAGE_OFFSET, shard.image_length)
         ticket = bulk.offer(
             part,
-            lambda why: context.loop_call(release, why),
+            lambda why: context.call_in_loop(release, why),
             to=request.node,
             certificate=request.certificate,
-            pace=Yielding(context.workers.priorities, context.clock) if request.yields else lambda nbytes: None,
+            pace=TransferThrottle(context.workers.priorities, context.clock) if request.yields else lambda nbytes: None,
         )
     except BaseException as error:
         release(f"got no reply: {str(error) or 'the request was cancelled'}")
@@ -104,7 +104,7 @@ async def offer_shard(context: Context, job: JobOnNode, request: FetchRequest) -
     )
 
 
-def _offer_durable(context: Context, bulk: BulkServer, job: JobOnNode, request: FetchRequest) -> FetchOffer:
+def _offer_durable(context: DaemonContext, bulk: BulkServer, job: LocalJob, request: FetchRequest) -> FetchOffer:
     """Offer a shard from this node's durable directory. Blocks."""
     what = f"a verified shard of rank {request.rank}, step {request.step}"
     checkpoint = CheckpointId(request.epoch, request.step)
@@ -119,8 +119,8 @@ def _offer_durable(context: Context, bulk: BulkServer, job: JobOnNode, request: 
                 "not_sent", rank=request.rank, step=request.step, to=request.node, why=f"{request.node} {why}"
             )
 
-    with context.tier.lend(job.name, checkpoint, request.rank) as shard:
-        part = Part(shard.fd, 0, shard.record.nbytes)
+    with context.tier.open_shard(job.name, checkpoint, request.rank) as shard:
+        part = FileRange(shard.fd, 0, shard.record.nbytes)
         ticket = bulk.offer(part, on_done, to=request.node, certificate=request.certificate)
         return FetchOffer(
             address=bulk.address,

@@ -11,19 +11,19 @@ import asyncio
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 
-from baftd.checkpoint.model.cadence import Cadence
-from baftd.checkpoint.model.ids import Token
+from baftd.checkpoint.model.cadence import SnapshotCadence
+from baftd.checkpoint.model.ids import FencingToken
 from baftd.errors import RankError
 from baftd.memory.processes import Liveness, watch
 from baftd.wire.messages.training import Stall
 from baftd.wire.server import Peer
 
-__all__ = ["LOST_AFTER", "Client", "ClientTable"]
+__all__ = ["HEARTBEAT_TIMEOUT", "Client", "ClientTable"]
 
-POLL = 1.0
+POLL_INTERVAL = 1.0
 """Seconds between liveness checks of processes that have no pidfd."""
 
-LOST_AFTER = 60.0
+HEARTBEAT_TIMEOUT = 60.0
 """Seconds without a message after which a trainer that cannot be watched otherwise is considered dead."""
 
 
@@ -32,7 +32,7 @@ class Client:
     """One trainer process."""
 
     job: str
-    incarnation: str
+    attempt_id: str
     rank: int
     world: int
     pid: int
@@ -40,41 +40,41 @@ class Client:
     pid_start: int
     peer: Peer
     framework: str = ""
-    token: Token | None = None
+    token: FencingToken | None = None
     state: str = "joining"
     """One of joining, restoring, training, finished, left, dead."""
     step: int = 0
-    proved: bool = False
+    mutation_check_passed: bool = False
     """Whether the last snapshot that the trainer attempted was sealed, which means that it passed the mutation
     check.
     """
-    visible: bool = True
+    pid_visible: bool = True
     """Whether the daemon can see the PID. If not, liveness comes from the trainer's lock or heartbeats."""
     lock_path: str = ""
     process: Liveness | None = field(default=None, repr=False)
-    asked: dict[str, int] = field(default_factory=dict)
+    pending_requests: dict[str, int] = field(default_factory=dict)
     """Message type -> ID of a request whose reply is deferred."""
-    wishes: tuple[bool, bool, bool] = (False, False, False)
+    resume_options: tuple[bool, bool, bool] = (False, False, False)
     """The resume options: fresh, takeover, reshard."""
-    since: float = 0.0
+    resume_requested_at: float = 0.0
     """Time of the resume request."""
-    loads: bool = False
+    has_restore_plan: bool = False
     """Whether the trainer was told which checkpoint to load."""
     loaded: bool = False
     """Whether the trainer has loaded that checkpoint."""
-    told: float = float("-inf")
+    progress_sent_at: float = float("-inf")
     """Time of the last progress message for a pending request."""
-    jumped: int = -1
+    unconfirmed_step: int = -1
     """The last reported step if it was implausibly far ahead, else -1. Steps in timings are tracked separately."""
-    lied: bool = False
+    sent_implausible_step: bool = False
     """Whether the trainer ever reported an implausible step."""
-    ending: bool = False
+    terminating: bool = False
     """Whether the trainer received a termination notice and its state is not safe yet."""
-    outdated: tuple[Cadence, float] | None = None
+    stale_schedule: tuple[SnapshotCadence, float] | None = None
     """If the trainer follows an outdated snapshot schedule: the current one, and when this was noticed or the trainer
     was last notified. None if it is up to date.
     """
-    refused: bool = False
+    resume_failed: bool = False
     """Whether the last resume request failed."""
     stall: Stall | None = None
     """From its latest heartbeat."""
@@ -82,7 +82,7 @@ class Client:
     @property
     def key(self) -> tuple[str, str, int]:
         """Return (job, attempt ID, rank)."""
-        return (self.job, self.incarnation, self.rank)
+        return (self.job, self.attempt_id, self.rank)
 
     @property
     def alive(self) -> bool:
@@ -140,20 +140,20 @@ class ClientTable:
             known.peer = client.peer
             self._by_peer[client.peer] = known
             return known
-        if known is not None and known.alive and self.still_alive(known):
+        if known is not None and known.alive and self.check_alive(known):
             raise RankError(
                 f"job {client.job}: rank {client.rank} is claimed twice, by pid {known.pid} and by pid {client.pid}.",
                 hint="Each process needs its own RANK; is the launcher's environment passed to all of them?",
             )
         if known is not None:
-            self.dead(known)
+            self.mark_dead(known)
             self.remove(known)
         client.process = watch(
-            client.pid if client.visible else 0,
+            client.pid if client.pid_visible else 0,
             client.pid_start,
             lock_path=client.lock_path or None,
             clock=self._clock,
-            timeout=LOST_AFTER,
+            timeout=HEARTBEAT_TIMEOUT,
         )
         if client.process is None:
             raise RankError(f"job {client.job}: {client} has already exited.")
@@ -170,7 +170,7 @@ class ClientTable:
             del self._by_peer[client.peer]
         self._unwatch(client)
 
-    def dead(self, client: Client) -> None:
+    def mark_dead(self, client: Client) -> None:
         """Record that a trainer has exited, and call `on_death` unless it had finished or left.
 
         The entry stays in the table for `baftd status` until another attempt replaces it.
@@ -196,9 +196,9 @@ class ClientTable:
         assert client.process is not None
         descriptor = client.process.fileno()
         if descriptor >= 0:
-            asyncio.get_running_loop().add_reader(descriptor, self._readable, client)
+            asyncio.get_running_loop().add_reader(descriptor, self._on_pidfd_readable, client)
         elif self._timer is None:
-            self._timer = asyncio.get_running_loop().call_later(POLL, self._poll)
+            self._timer = asyncio.get_running_loop().call_later(POLL_INTERVAL, self._poll)
 
     def _unwatch(self, client: Client) -> None:
         if client.process is None:
@@ -209,23 +209,23 @@ class ClientTable:
         client.process.close()
         client.process = None
 
-    def _readable(self, client: Client) -> None:
-        if not self.still_alive(client):
-            self.dead(client)
+    def _on_pidfd_readable(self, client: Client) -> None:
+        if not self.check_alive(client):
+            self.mark_dead(client)
 
     def _poll(self) -> None:
         self._timer = None
         polled = [c for c in self._by_key.values() if c.process is not None and c.process.fileno() < 0]
         for client in polled:
-            if not self.still_alive(client):
-                self.dead(client)
+            if not self.check_alive(client):
+                self.mark_dead(client)
         if any(client.alive for client in polled):
-            self._timer = asyncio.get_running_loop().call_later(POLL, self._poll)
+            self._timer = asyncio.get_running_loop().call_later(POLL_INTERVAL, self._poll)
 
-    def still_alive(self, client: Client) -> bool:
+    def check_alive(self, client: Client) -> bool:
         """Check now whether the process is alive."""
         if client.process is None:
             return False
-        if self._clock() - self._last_heard(client.peer) < LOST_AFTER:
+        if self._clock() - self._last_heard(client.peer) < HEARTBEAT_TIMEOUT:
             client.process.beat()
         return client.process.alive()

@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 from typing import Any, Protocol, TypeVar
 
 from baftd.coordination.interface import Coordinator
-from baftd.daemon.runtime.throttle import Yielding
-from baftd.daemon.runtime.workers import Workers
+from baftd.daemon.runtime.throttle import TransferThrottle
+from baftd.daemon.runtime.workers import WorkerPools
 from baftd.errors import BaftError, Unreachable
 from baftd.memory.arena import ArenaRoot
 from baftd.memory.journal import FileOps
@@ -23,15 +23,15 @@ from baftd.telemetry.log import Logger
 from baftd.wire.messages.nodes import NodeReply, NodeRequest
 from baftd.wire.server import Server
 
-__all__ = ["Asking", "Context", "Tasks", "may_go_unheard"]
+__all__ = ["BackgroundTasks", "ControlChannel", "DaemonContext", "start_optional_task"]
 
 T = TypeVar("T")
 
 
-class Asking(Protocol):
+class ControlChannel(Protocol):
     """The control channel to other daemons (`baftd.wire.links.Links`)."""
 
-    async def ask(self, node: str, message: NodeRequest, *, timeout: float) -> NodeReply:
+    async def request_async(self, node: str, message: NodeRequest, *, timeout: float) -> NodeReply:
         """Send a request to a node's daemon and return the reply. Raises `Unreachable` or the remote error."""
         ...
 
@@ -40,7 +40,7 @@ class Asking(Protocol):
         ...
 
 
-def may_go_unheard(work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+def start_optional_task(work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
     """Start a task whose result may never be read, and keep asyncio from reporting its exception as unhandled.
 
     Use this for requests that may be abandoned or made redundant. Cancelling them is not enough: in Python 3.11 and
@@ -51,7 +51,7 @@ def may_go_unheard(work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
     return task
 
 
-class Tasks:
+class BackgroundTasks:
     """Keeps references to the daemon's background tasks, logs their failures and cancels them at shutdown."""
 
     def __init__(self, counters: Counters, log: Logger) -> None:
@@ -94,59 +94,59 @@ class Tasks:
 
 
 @dataclass
-class Context:
+class DaemonContext:
     """Resources shared by all components of the daemon."""
 
     settings: Settings
-    incarnation: str
+    instance_id: str
     """Node instance ID. Changes when the node's shared memory is lost."""
     root: ArenaRoot
     server: Server
     coordinator: Coordinator
-    workers: Workers
+    workers: WorkerPools
     clock: Callable[[], float]
     tier: Tier | None = None
     journal_ops: FileOps = field(default_factory=FileOps)
     log: Logger = field(default_factory=lambda: get_logger("daemon"))
     counters: Counters = field(default_factory=lambda: Counters(DAEMON_COUNTERS))
-    tasks: Tasks = field(init=False)
+    tasks: BackgroundTasks = field(init=False)
     loop: asyncio.AbstractEventLoop = field(default_factory=asyncio.get_running_loop)
-    provisioning: asyncio.Lock = field(default_factory=asyncio.Lock)
+    allocation_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     """Held while slots are allocated, so that two ranks do not count the same free memory."""
 
     reclaim: Callable[[str, int], Awaitable[tuple[int, list[str]]]] | None = None
     """`MemoryReclaimer.reclaim`. Set by the garbage collector."""
 
-    answer: Callable[[str, NodeRequest], Awaitable[NodeReply]] = field(init=False)
+    handle_peer_request: Callable[[str, NodeRequest], Awaitable[NodeReply]] = field(init=False)
     """Handles a request from the daemon of the named node. Set by the service."""
 
-    links: Asking | None = None
+    links: ControlChannel | None = None
     """Control channel to other daemons; None on a single node."""
 
     bulk: BulkServer | None = None
     """Sends shards to other nodes; None on a single node."""
 
-    copies_limit: Callable[[int], float] | None = None
+    replication_limit: Callable[[int], float] | None = None
     """Rate limit on bytes fetched to replicate other nodes' shards. See `Limiter`."""
 
     def __post_init__(self) -> None:
-        self.tasks = Tasks(self.counters, self.log)
+        self.tasks = BackgroundTasks(self.counters, self.log)
         rate = self.settings.copies_rate
-        self.copies_limit = TokenBucket(rate, rate, self.clock) if rate else None
+        self.replication_limit = TokenBucket(rate, rate, self.clock) if rate else None
 
-    def yielding(self) -> Yielding:
+    def transfer_throttle(self) -> TransferThrottle:
         """Return a throttle for one background shard transfer."""
-        return Yielding(self.workers.priorities, self.clock, self.copies_limit)
+        return TransferThrottle(self.workers.priorities, self.clock, self.replication_limit)
 
     async def ask(self, node: str, message: NodeRequest, *, timeout: float) -> NodeReply:
         """Send a request to any node's daemon, including this one. Raises as `ControlChannel.ask`."""
         if self.links is not None and node != self.node:
-            return await self.links.ask(node, message, timeout=timeout)
+            return await self.links.request_async(node, message, timeout=timeout)
         if node != self.node:
             raise Unreachable(f"cannot reach node {node}: this daemon runs in single-node mode.")
-        return await self.answer(node, message)
+        return await self.handle_peer_request(node, message)
 
-    def loop_call(self, function: Callable[..., object], *args: Any) -> None:
+    def call_in_loop(self, function: Callable[..., object], *args: Any) -> None:
         """Schedule a call on the event loop. Safe from worker threads and from the loop itself."""
         self.loop.call_soon_threadsafe(function, *args)
 

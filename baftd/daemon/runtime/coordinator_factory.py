@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from baftd.checkpoint.commit.machine import Policy
+from baftd.checkpoint.commit.machine import CommitPolicy
 from baftd.coordination.inprocess import InProcessCoordinator
 from baftd.coordination.interface import Coordinator
 from baftd.coordination.owner import Owner
@@ -12,7 +12,7 @@ from baftd.daemon.runtime.state_files import JournalFiles
 from baftd.memory.journal import FileOps
 from baftd.settings import Settings
 
-__all__ = ["make_coordinator", "policy_in_words", "policy_of"]
+__all__ = ["format_policy", "make_coordinator", "policy_from_settings"]
 
 
 def make_coordinator(
@@ -27,7 +27,7 @@ def make_coordinator(
 
     `durable` is whether a durable tier is configured. Raises `UsageError`.
     """
-    policy = policy_of(settings, durable=durable)
+    policy = policy_from_settings(settings, durable=durable)
     files = JournalFiles(journal_ops)
     if not settings.redis:
         return InProcessCoordinator(
@@ -46,10 +46,10 @@ def make_coordinator(
     )
 
 
-def policy_of(settings: Settings, *, durable: bool) -> Policy:
+def policy_from_settings(settings: Settings, *, durable: bool) -> CommitPolicy:
     """Build the checkpoint policy from the settings. `durable` is whether a durable tier is configured."""
     every = settings.durable_every
-    return Policy(
+    return CommitPolicy(
         interval=settings.first_interval,
         interval_fixed=settings.interval is not None and bool(settings.interval.steps),
         copies=bool(settings.redis),
@@ -60,7 +60,7 @@ def policy_of(settings: Settings, *, durable: bool) -> Policy:
     )
 
 
-def policy_in_words(settings: Settings) -> str:
+def format_policy(settings: Settings) -> str:
     """Format the policy for display. Nodes also compare this string to detect differing settings."""
     every = settings.shown("durable_every") if settings.durable_place else "off"
     words = {"interval": settings.shown("interval"), "durable_every": every}

@@ -8,7 +8,7 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from urllib.parse import urlsplit
 
-from baftd.checkpoint.model.membership import NodeFacts, NodeLease
+from baftd.checkpoint.model.membership import NodeInfo, NodeLease
 from baftd.errors import Unreachable
 from baftd.settings import Settings
 from baftd.settings.addresses import is_loopback, join_address, parse_address
@@ -18,26 +18,26 @@ from baftd.wire.keys import AllowList, load_keys
 from baftd.wire.links import Links
 from baftd.wire.messages.nodes import NodeReply, NodeRequest
 
-__all__ = ["CONTROL_PORT", "Registry", "open_links", "where_to_listen"]
+__all__ = ["CONTROL_PORT", "NodeRegistry", "open_links", "resolve_listen_address"]
 
 CONTROL_PORT = 7411
 
 _REDIS_PORT = 6379
-_HERE = ("localhost", "127.0.0.1", "::1")
+_LOCAL_HOSTS = ("localhost", "127.0.0.1", "::1")
 
 
-class Registry:
+class NodeRegistry:
     """Looks up nodes by name, using the last known addresses while the coordinator is unreachable."""
 
     def __init__(self, nodes: Callable[[], Awaitable[Sequence[NodeLease]]]) -> None:
         """Create the registry. `nodes` is `Coordinator.nodes`."""
         self._nodes = nodes
-        self._known: dict[str, NodeFacts] = {}
+        self._known: dict[str, NodeInfo] = {}
 
-    async def find(self, node: str) -> NodeFacts:
+    async def find(self, node: str) -> NodeInfo:
         """Return a node's metadata. Raises `Unreachable` if the node is neither registered nor cached."""
         try:
-            self._known = {lease.facts.name: lease.facts for lease in await self._nodes()}
+            self._known = {lease.info.name: lease.info for lease in await self._nodes()}
         except Unreachable:
             if node not in self._known:
                 raise
@@ -59,7 +59,7 @@ async def open_links(
 ) -> Links:
     """Open the control channel and start listening.
 
-    The `address` and `key` of the result go into `NodeFacts.control` and `NodeFacts.key`. `nodes` is
+    The `address` and `key` of the result go into `NodeInfo.control` and `NodeInfo.key`. `nodes` is
     `Coordinator.nodes`; `answer` and `counters` are passed to `Links`. Requests from other daemons may arrive
     immediately.
 
@@ -68,13 +68,13 @@ async def open_links(
         Unreachable: The Redis host cannot be resolved, so the local address that routes to it is unknown.
     """
     keys = load_keys(settings.keys)
-    if keys is None and (urlsplit(settings.redis).hostname or "localhost") not in _HERE:
+    if keys is None and (urlsplit(settings.redis).hostname or "localhost") not in _LOCAL_HOSTS:
         hint = "For multi-host jobs, run `baftd keygen` on each host."
         get_logger("links").warning("no_keys", why="only daemons on this host can connect", hint=hint)
     links = Links(
         settings.node,
-        listen=await where_to_listen(settings.listen, CONTROL_PORT, settings.redis, keys=keys is not None),
-        find=Registry(nodes).find,
+        listen=await resolve_listen_address(settings.listen, CONTROL_PORT, settings.redis, keys=keys is not None),
+        find=NodeRegistry(nodes).find,
         answer=answer,
         keys=keys,
         allowed=AllowList(settings.keys / "allowed", clock=clock) if keys is not None else None,
@@ -85,7 +85,7 @@ async def open_links(
     return links
 
 
-async def where_to_listen(setting: str, port: int, redis: str, *, keys: bool) -> str:
+async def resolve_listen_address(setting: str, port: int, redis: str, *, keys: bool) -> str:
     """Resolve a setting such as `listen` to host:port.
 
     With keys, "auto" means `port` on the local address that routes to Redis. Without keys, or if Redis is reached over
@@ -94,12 +94,12 @@ async def where_to_listen(setting: str, port: int, redis: str, *, keys: bool) ->
     """
     if setting != "auto":
         host, port = parse_address(setting)
-        return join_address(await _facing(redis), port) if host in ("0.0.0.0", "::") else setting
-    host = await _facing(redis) if keys else "127.0.0.1"
+        return join_address(await _local_address_toward(redis), port) if host in ("0.0.0.0", "::") else setting
+    host = await _local_address_toward(redis) if keys else "127.0.0.1"
     return join_address(host, 0 if is_loopback(host) else port)
 
 
-async def _facing(redis: str) -> str:
+async def _local_address_toward(redis: str) -> str:
     """Return the local address that the kernel would use to reach Redis. No packet is sent."""
     parts = urlsplit(redis)
     if not parts.hostname:

@@ -23,27 +23,27 @@ import struct
 import threading
 from dataclasses import dataclass
 
-__all__ = ["Priorities", "Thread", "make_way"]
+__all__ = ["ManagedThread", "ThreadPriorities", "use_batch_scheduling"]
 
-LOWEST = 19
-_LITTLE = 10
+MAX_NICE = 19
+_NICE_INCREMENT = 10
 _IOPRIO_WHO_PROCESS = 1
 _CLASS_SHIFT = 13
 _CLASS_NONE, _CLASS_IDLE = 0, 3
 _IOPRIO_SET = {"x86_64": 251, "aarch64": 30}
 """Syscall numbers of ioprio_set, which the C library does not wrap."""
-_SET_ATTRIBUTES = {"x86_64": 314, "aarch64": 274}
+_SCHED_SETATTR = {"x86_64": 314, "aarch64": 274}
 """Syscall numbers of sched_setattr."""
-_ATTRIBUTES = struct.Struct("=IIQiIQQQ")
+_SCHED_ATTR = struct.Struct("=IIQiIQQQ")
 """struct sched_attr: size, policy, flags, nice, priority, runtime, deadline, period."""
-_SLICE = 20_000_000
+_TIME_SLICE_NS = 20_000_000
 """Longer than any kernel's default time slice, which is at most 3 ms."""
 
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
 @dataclass(eq=False)
-class Thread:
+class ManagedThread:
     """A thread whose priority `ThreadPriorities` controls."""
 
     id: int
@@ -51,7 +51,7 @@ class Thread:
     """None if the priority was never changed."""
 
 
-class Priorities:
+class ThreadPriorities:
     """Lowers and restores thread priorities. Thread-safe. `nice` is the nice value of lowered threads."""
 
     def __init__(self) -> None:
@@ -59,32 +59,34 @@ class Priorities:
         self._policy = os.sched_getscheduler(0)
         self._local = threading.local()
         self._lock = threading.Lock()
-        self.refused: set[str] = set()
+        self.denied: set[str] = set()
         """The operations that the OS denied: any of "nice", "raise" and "io"."""
-        if not _can_come_back(self._base):
-            self.refused.add("raise")
-        self.nice = max(self._base, LOWEST if "raise" not in self.refused else min(LOWEST, self._base + _LITTLE))
+        if not _can_raise_priority(self._base):
+            self.denied.add("raise")
+        self.nice = max(
+            self._base, MAX_NICE if "raise" not in self.denied else min(MAX_NICE, self._base + _NICE_INCREMENT)
+        )
 
     @property
-    def mine(self) -> Thread:
+    def current_thread(self) -> ManagedThread:
         """Return the calling thread."""
-        thread: Thread | None = getattr(self._local, "thread", None)
+        thread: ManagedThread | None = getattr(self._local, "thread", None)
         if thread is None:
-            thread = self._local.thread = Thread(threading.get_native_id())
+            thread = self._local.thread = ManagedThread(threading.get_native_id())
         return thread
 
     def lower(self) -> None:
         """Lower the priority of the calling thread."""
-        self._set(self.mine, lowered=True)
+        self._set(self.current_thread, lowered=True)
 
-    def lift(self, thread: Thread | None = None) -> None:
+    def restore(self, thread: ManagedThread | None = None) -> None:
         """Give `thread` (default: the caller) the daemon's own priority, if permitted.
 
         Other threads must be able to do this: when all cores are busy, a lowered thread may not run for many seconds.
         """
-        self._set(thread or self.mine, lowered=False)
+        self._set(thread or self.current_thread, lowered=False)
 
-    def _set(self, thread: Thread, *, lowered: bool) -> None:
+    def _set(self, thread: ManagedThread, *, lowered: bool) -> None:
         if thread.lowered is lowered:
             return
         with self._lock:
@@ -93,22 +95,22 @@ class Priorities:
                 self._change(thread.id, lowered=lowered)
 
     def _change(self, thread: int, *, lowered: bool) -> None:
-        if lowered or "raise" not in self.refused:
+        if lowered or "raise" not in self.denied:
             try:
                 os.setpriority(os.PRIO_PROCESS, thread, self.nice if lowered else self._base)
-                if "raise" not in self.refused:
+                if "raise" not in self.denied:
                     _change_policy(os.SCHED_IDLE if lowered else self._policy, thread)
             except ProcessLookupError:
                 raise
             except OSError:  # in some sandboxes
-                self.refused.add("nice")
+                self.denied.add("nice")
         syscall = _IOPRIO_SET.get(platform.machine())
         wanted = (_CLASS_IDLE if lowered else _CLASS_NONE) << _CLASS_SHIFT
         if syscall is None or _libc.syscall(syscall, _IOPRIO_WHO_PROCESS, thread, wanted) != 0:
-            self.refused.add("io")
+            self.denied.add("io")
 
 
-def make_way() -> None:
+def use_batch_scheduling() -> None:
     """Switch the calling thread, and threads that it starts later, to SCHED_BATCH with a long time slice.
 
     Such threads preempt no one when they wake up, and are themselves preempted: since Linux 6.12, a waking thread
@@ -120,23 +122,23 @@ def make_way() -> None:
 
 def _change_policy(policy: int, thread: int = 0) -> None:
     """Set the scheduling policy of a thread (0 for the caller), keeping its nice value. Raises `OSError`."""
-    call = _SET_ATTRIBUTES.get(platform.machine())
+    call = _SCHED_SETATTR.get(platform.machine())
     if call is not None and policy == os.SCHED_BATCH:
         nice = os.getpriority(os.PRIO_PROCESS, thread or threading.get_native_id())
-        attributes = _ATTRIBUTES.pack(_ATTRIBUTES.size, policy, 0, nice, 0, _SLICE, 0, 0)
+        attributes = _SCHED_ATTR.pack(_SCHED_ATTR.size, policy, 0, nice, 0, _TIME_SLICE_NS, 0, 0)
         if _libc.syscall(call, thread, attributes, 0) == 0:
             return
     os.sched_setscheduler(thread, policy, os.sched_param(0))
 
 
-def _can_come_back(base: int) -> bool:
+def _can_raise_priority(base: int) -> bool:
     """Test in a temporary thread whether a lowered thread can be raised again."""
     found: list[bool] = []
 
     def attempt() -> None:
         me, policy = threading.get_native_id(), os.sched_getscheduler(0)
         try:
-            os.setpriority(os.PRIO_PROCESS, me, LOWEST)
+            os.setpriority(os.PRIO_PROCESS, me, MAX_NICE)
             _change_policy(os.SCHED_IDLE)
             _change_policy(policy)
             os.setpriority(os.PRIO_PROCESS, me, base)

@@ -22,8 +22,8 @@ class _Log:
         self._journal = journal
 
     @property
-    def wants_rewrite(self) -> bool:
-        return self._journal.wants_rewrite
+    def needs_rewrite(self) -> bool:
+        return self._journal.needs_rewrite
 
     def append(self, *records: Record, sync: bool) -> None:
         self._journal.append(*records, sync=sync)

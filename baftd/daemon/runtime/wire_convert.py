@@ -3,23 +3,23 @@
 from __future__ import annotations
 
 from baftd.checkpoint.model import metadata
-from baftd.checkpoint.model.ids import Token
+from baftd.checkpoint.model.ids import FencingToken
 from baftd.wire.messages import Cadence, WireToken
 
 __all__ = ["read_token", "wire_cadence", "wire_token"]
 
 
-def wire_token(token: Token) -> WireToken:
+def wire_token(token: FencingToken) -> WireToken:
     """Convert a fencing token to its wire form."""
     return WireToken(token.epoch, token.incarnation)
 
 
-def read_token(token: WireToken) -> Token:
+def read_token(token: WireToken) -> FencingToken:
     """Convert a fencing token from its wire form."""
-    return Token(token.epoch, token.incarnation)
+    return FencingToken(token.epoch, token.incarnation)
 
 
-def wire_cadence(cadence: metadata.Cadence, token: WireToken) -> Cadence:
+def wire_cadence(cadence: metadata.SnapshotCadence, token: WireToken) -> Cadence:
     """Convert a snapshot schedule to the message that announces it."""
     return Cadence(
         token=token,

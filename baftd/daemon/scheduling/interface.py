@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import Protocol
 
 from baftd.checkpoint.model.metadata import JobView
-from baftd.checkpoint.node.machine import NodeJob
+from baftd.checkpoint.node.machine import NodeStateMachine
 from baftd.daemon.runtime.clients import ClientTable
-from baftd.daemon.runtime.context import Context
-from baftd.daemon.scheduling.progress import Pace
+from baftd.daemon.runtime.context import DaemonContext
+from baftd.daemon.scheduling.progress import StepProgress
 from baftd.memory.manifest import NodeManifest
 from baftd.telemetry.counters import Counters
 from baftd.telemetry.log import Logger
@@ -20,10 +20,10 @@ class ScheduledJob(Protocol):
     """A job whose snapshots are scheduled on this node. `LocalJob` implements it."""
 
     name: str
-    context: Context
+    context: DaemonContext
     clients: ClientTable
-    core: NodeJob
-    pace: Pace
+    machine: NodeStateMachine
+    progress: StepProgress
     counters: Counters
     log: Logger
 

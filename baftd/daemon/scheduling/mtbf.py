@@ -15,22 +15,22 @@ from baftd.daemon.scheduling.interface import ScheduledJob
 from baftd.errors import BaftError
 from baftd.pipeline.interval import daly
 
-__all__ = ["Failures"]
+__all__ = ["FailureStats"]
 
-KEPT_WRITES = 9
+WRITE_SAMPLES = 9
 """Number of recent durable writes whose median estimates the cost of a write."""
 
 
-class Failures:
+class FailureStats:
     """Failure statistics of one job on this node. Times are in seconds. Use only on the event loop."""
 
     def __init__(self, job: ScheduledJob) -> None:
         self._job = job
-        self._seen: JobView | None = None
-        self._trains = False
+        self._last_view: JobView | None = None
+        self._has_trained = False
         """Whether ranks of the current epoch have completed steps on this node."""
-        self._writing: dict[int, float] = {}
-        self._writes: deque[float] = deque(maxlen=KEPT_WRITES)
+        self._write_started_at: dict[int, float] = {}
+        self._write_durations: deque[float] = deque(maxlen=WRITE_SAMPLES)
 
     @property
     def count(self) -> int:
@@ -39,7 +39,7 @@ class Failures:
         return manifest.failures if manifest is not None else 0
 
     @property
-    def between(self) -> float | None:
+    def mtbf(self) -> float | None:
         """Return the mean training time between failures, or None without failures or training time."""
         manifest = self._job.manifest
         if manifest is None or not manifest.failures or manifest.trained <= 0:
@@ -49,48 +49,48 @@ class Failures:
     @property
     def write_seconds(self) -> float | None:
         """Return the median time from scheduling a durable write to its manifest, or None before the first write."""
-        return statistics.median(self._writes) if self._writes else None
+        return statistics.median(self._write_durations) if self._write_durations else None
 
     def young_daly(self) -> float | None:
         """Return the durable checkpoint interval that minimizes the expected loss (`pipeline.interval.daly`)."""
-        mtbf, write = self.between, self.write_seconds
+        mtbf, write = self.mtbf, self.write_seconds
         return None if mtbf is None or not write else daly(write, mtbf)
 
     # ------------------------------------------------------------------ events
 
-    def trained(self, seconds: float) -> None:
+    def record_training(self, seconds: float) -> None:
         """Add `seconds` of training time."""
-        self._trains = True
+        self._has_trained = True
         if self._job.manifest is not None:
             self._job.manifest.note_trained(seconds)
 
-    def died(self, epoch: int) -> None:
+    def on_rank_death(self, epoch: int) -> None:
         """Record that a trainer of `epoch` exited without finishing or leaving."""
-        if epoch == self._job.core.history.epoch:
-            self._fail(epoch, "a trainer exited")
+        if epoch == self._job.machine.history.epoch:
+            self._record_failure(epoch, "a trainer exited")
 
-    def viewed(self, view: JobView, now: float) -> None:
+    def on_view(self, view: JobView, now: float) -> None:
         """Process a view published by the coordinator."""
-        before, self._seen = self._seen, view
+        before, self._last_view = self._last_view, view
         for step in view.persist:
-            self._writing.setdefault(step, now)
-        for step in [step for step in self._writing if step not in view.persist]:
+            self._write_started_at.setdefault(step, now)
+        for step in [step for step in self._write_started_at if step not in view.persist]:
             if view.durable is None or view.durable.step != step:
-                del self._writing[step]  # the write was aborted
+                del self._write_started_at[step]  # the write was aborted
         if before is None or before.token is None or before.token == view.token:
             return
-        if not before.finished and (before.begun or self._trains):
-            self._fail(before.token.epoch, "a newer attempt took over")
-        self._trains = False
-        self._writing.clear()
+        if not before.finished and (before.has_own_commit or self._has_trained):
+            self._record_failure(before.token.epoch, "a newer attempt took over")
+        self._has_trained = False
+        self._write_started_at.clear()
 
-    def durable(self, step: int, now: float) -> None:
+    def on_durable(self, step: int, now: float) -> None:
         """Record that `step` became durable."""
-        began = self._writing.pop(step, None)
+        began = self._write_started_at.pop(step, None)
         if began is not None:
-            self._writes.append(now - began)
+            self._write_durations.append(now - began)
 
-    def _fail(self, epoch: int, why: str) -> None:
+    def _record_failure(self, epoch: int, why: str) -> None:
         job = self._job
         if job.manifest is None:
             return  # the job has no manifest, so it has never trained

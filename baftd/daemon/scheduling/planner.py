@@ -19,62 +19,62 @@ from dataclasses import dataclass, replace
 from statistics import median_low
 from typing import NamedTuple
 
-from baftd.checkpoint.model.ids import Token
+from baftd.checkpoint.model.ids import FencingToken
 from baftd.checkpoint.model.metadata import CadenceProposal, JobView, is_probe
 from baftd.daemon.runtime.clients import Client
 from baftd.daemon.scheduling.interface import ScheduledJob
-from baftd.daemon.scheduling.mtbf import Failures
-from baftd.daemon.scheduling.sampling import CLOSELY_AGAIN, LOOKED_AT_FIRST, SHARE, Thinning
-from baftd.daemon.scheduling.schedules import schedules_of
+from baftd.daemon.scheduling.mtbf import FailureStats
+from baftd.daemon.scheduling.sampling import CPU_BUDGET, REPLAN_DENSE_STEPS, WARMUP_STEPS, EventSampler
+from baftd.daemon.scheduling.schedules import build_schedules
 from baftd.daemon.scheduling.trace_store import TraceStore
 from baftd.errors import BaftError, FormatError
 from baftd.pipeline.events import EVENT_BYTES
 from baftd.pipeline.governor import Decision, Governor, RankSetup, StepRecord
 from baftd.pipeline.interval import Interval
 from baftd.wire import codec
-from baftd.wire.messages import CopyPlan, RankStep, ScheduleSaid, Timings, WireToken
+from baftd.wire.messages import CopyPlan, RankStep, ScheduleInfo, Timings, WireToken
 
-__all__ = ["JobPacing", "Told"]
+__all__ = ["AttemptTimings", "SnapshotPlanner"]
 
-DECIDE_EVERY = 1.0
+DECISION_INTERVAL = 1.0
 """Seconds between decisions. A tenth of this during a job's first steps, and longer if deciding exceeds
 `CPU_BUDGET`.
 """
-MOST_STEPS_AHEAD = 1 << 20
+MAX_STEPS_AHEAD = 1 << 20
 """How far a reported step may be ahead of the job's latest known step."""
-JUMP = 256
+MAX_STEP_JUMP = 256
 """How far a step may be ahead without confirmation. Ranks advance step by step, and few timings are lost. A larger jump
 is accepted from the second such step on, and one such rank alone does not move the job's step.
 """
-SILENT = 60.0
+RANK_TIMEOUT = 60.0
 """Seconds without timings after which a rank no longer counts toward the job's step."""
-LONGEST_PERIOD = 7 * 86400 * 10**9
+MAX_PERIOD_NS = 7 * 86400 * 10**9
 """Upper limit on the duration of one step."""
-RESEND_PLAN = 4
+RESEND_PLAN_STEPS = 4
 """Steps after which a plan that the rank does not follow is sent again."""
-MOST_COUNTED = 1 << 32
+MAX_COUNT = 1 << 32
 """Upper limit on the windows or events of one step."""
-MOST_GENERATION = 1 << 48
+MAX_GENERATION = 1 << 48
 
 
 @dataclass
-class _Rank:
+class _RankState:
     """Planner state of one rank, in addition to its profile in the governor."""
 
     setup: RankSetup
-    said: ScheduleSaid | None
-    largest: int
+    reported_schedule: ScheduleInfo | None
+    max_snapshot_bytes: int
     """Size of the largest snapshot that the rank has registered."""
-    newest: int = -1
-    heard: float = 0.0
+    latest_step: int = -1
+    reported_at: float = 0.0
     """Time at which `latest_step` was reported."""
-    jumped: int = -1
+    unconfirmed_step: int = -1
     """The last reported step if it was too far ahead to accept, else -1."""
-    refused: bool = False
+    plan_rejected: bool = False
     """Whether the last plan could not be encoded. Used to warn only once."""
     generation: int = 0
     plan: CopyPlan | None = None
-    sent_at: int = -1
+    plan_sent_at_step: int = -1
     """The rank's latest step when its plan was sent."""
 
 
@@ -82,27 +82,27 @@ class _Proposal(NamedTuple):
     """An interval proposal, and the coordinator instance (`store`) that received it."""
 
     store: str
-    token: Token
+    token: FencingToken
     every: int
     probe: int
     slowest: int
     rung: str
 
 
-class Told(NamedTuple):
+class AttemptTimings(NamedTuple):
     """The timings that the ranks of one attempt reported, and the decisions made for them."""
 
     epoch: int
     setups: Mapping[int, RankSetup]
     governor: Governor
     traces: TraceStore
-    newest: int
+    latest_step: int
     """See `SnapshotPlanner.latest_step`."""
     view: JobView | None
     """The last job state received from the coordinator during that attempt."""
 
 
-class JobPacing:
+class SnapshotPlanner:
     """Plans snapshot copies and proposes the snapshot interval for one job. Use only on the event loop."""
 
     def __init__(self, job: ScheduledJob) -> None:
@@ -116,22 +116,22 @@ class JobPacing:
         # With an explicit interval the user wants every snapshot, however long the staging barrier blocks.
         self._fence_budget = settings.overhead_budget if interval is None else 0.0
         self.traces = TraceStore()
-        self.failures = Failures(job)
+        self.failures = FailureStats(job)
         self.governor = self._new_governor()
-        self._ranks: dict[int, _Rank] = {}
-        self._token: Token | None = None
-        self._thinning = Thinning()
-        self._newest = -1
+        self._ranks: dict[int, _RankState] = {}
+        self._token: FencingToken | None = None
+        self._sampler = EventSampler()
+        self._latest_step = -1
         """See `latest_step`."""
         self._view: JobView | None = None
-        self._earlier: Told | None = None
+        self._previous_attempt: AttemptTimings | None = None
         """The previous attempt's timings, kept for inspection after a crash until a rank of a newer attempt
         registers.
         """
         self._proposed: _Proposal | None = None
         self._proposing = False
-        self._unlearnt = self._learning = False
-        self._deciding = 0.0
+        self._schedules_stale = self._building_schedules = False
+        self._decision_cpu_seconds = 0.0
         """CPU time of the last decision."""
         self._timer: asyncio.TimerHandle | None = None
         self._closed = False
@@ -141,15 +141,15 @@ class JobPacing:
 
     # ------------------------------------------------------------------ rank registration
 
-    def declared(
+    def register_rank(
         self,
         rank: int,
-        token: Token,
+        token: FencingToken,
         *,
         nbytes: int,
-        most: int,
+        max_bytes: int,
         held_bytes: int = 0,
-        said: ScheduleSaid | None = None,
+        reported: ScheduleInfo | None = None,
     ) -> None:
         """Register what a rank saves, and schedule a first plan from the windows that its pipeline schedule predicts.
 
@@ -161,42 +161,46 @@ class JobPacing:
             held_bytes: Bytes that the rank would copy without deduplication; 0 if nothing is deduplicated.
             reported: The rank's pipeline schedule, if it has one.
         """
-        self._begin(token)
-        self._earlier = None
+        self._switch_attempt(token)
+        self._previous_attempt = None
         known = self._ranks.get(rank)
-        schedule = known.setup.schedule if known is not None and known.said == said else None
+        schedule = known.setup.schedule if known is not None and known.reported_schedule == reported else None
         setup = RankSetup(
             rank=rank,
             nbytes=nbytes,
             held_bytes=held_bytes,
             schedule=schedule,
-            place=said.place if said is not None else 0,
-            idle=said.idle if said is not None else 0.0,
+            place=reported.place if reported is not None else 0,
+            idle=reported.idle if reported is not None else 0.0,
         )
         if known is None:
-            self._ranks[rank] = _Rank(setup, said, most)
+            self._ranks[rank] = _RankState(setup, reported, max_bytes)
         else:
-            known.setup, known.said, known.largest = setup, said, max(known.largest, most)
+            known.setup, known.reported_schedule, known.max_snapshot_bytes = (
+                setup,
+                reported,
+                max(known.max_snapshot_bytes, max_bytes),
+            )
         self.governor.declare(setup)
-        if said is not None and schedule is None:
-            self._unlearnt = True
-            if not self._learning:
-                self._learning = True
-                self._job.context.tasks.start(self._learn_schedules(), f"schedules of {self._job.name}")
+        if reported is not None and schedule is None:
+            self._schedules_stale = True
+            if not self._building_schedules:
+                self._building_schedules = True
+                self._job.context.tasks.start(self._build_schedules(), f"schedules of {self._job.name}")
         self._decide_after(0.0)  # deferred, so that planning cannot delay or fail a registration
 
-    async def _learn_schedules(self) -> None:
+    async def _build_schedules(self) -> None:
         """Build the pipeline schedules from what the ranks have reported so far."""
         try:
-            while self._unlearnt and not self._closed:
-                self._unlearnt = False
-                token, reported = self._token, self._said()
-                found = await self._job.context.workers.urgent(schedules_of, reported)
+            while self._schedules_stale and not self._closed:
+                self._schedules_stale = False
+                token, reported = self._token, self._reported_schedules()
+                found = await self._job.context.workers.urgent(build_schedules, reported)
                 if self._closed or token != self._token:
                     continue
                 for rank, (schedule, problem) in found.items():
                     state = self._ranks.get(rank)
-                    if state is None or state.said != reported[rank]:
+                    if state is None or state.reported_schedule != reported[rank]:
                         continue
                     if problem:
                         self._job.log.warning("schedule_not_known", rank=rank, why=problem)
@@ -205,25 +209,25 @@ class JobPacing:
                         self.governor.declare(state.setup)
                 self._decide_after(0.0)
         finally:
-            self._learning = False
+            self._building_schedules = False
 
-    def _said(self) -> dict[int, ScheduleSaid]:
-        return {rank: one.said for rank, one in self._ranks.items() if one.said is not None}
+    def _reported_schedules(self) -> dict[int, ScheduleInfo]:
+        return {rank: one.reported_schedule for rank, one in self._ranks.items() if one.reported_schedule is not None}
 
-    def _begin(self, token: Token) -> None:
+    def _switch_attempt(self, token: FencingToken) -> None:
         """If `token` belongs to another attempt, archive the current timings and reset ranks, steps and plans."""
         if token == self._token:
             return
-        self._earlier = self.told
+        self._previous_attempt = self.attempt_timings
         self._token = token
         self._ranks.clear()
         self.traces = TraceStore()
         self.governor = self._new_governor()
-        self._thinning = Thinning()
-        self._newest = -1
+        self._sampler = EventSampler()
+        self._latest_step = -1
         self._proposed = None
         if self._view is not None:
-            self._tell_governor(self._view)
+            self._update_governor_cadence(self._view)
 
     def setup(self, rank: int) -> RankSetup | None:
         """Return what a rank registered in this attempt, or None."""
@@ -231,12 +235,12 @@ class JobPacing:
         return known.setup if known is not None else None
 
     @property
-    def told(self) -> Told | None:
+    def attempt_timings(self) -> AttemptTimings | None:
         """Return the timings of the latest attempt that registered ranks here, even if they have exited, or None."""
         if not self._ranks or self._token is None:
-            return self._earlier
+            return self._previous_attempt
         setups = {rank: one.setup for rank, one in sorted(self._ranks.items())}
-        return Told(self._token.epoch, setups, self.governor, self.traces, self.newest, self._view)
+        return AttemptTimings(self._token.epoch, setups, self.governor, self.traces, self.latest_step, self._view)
 
     @property
     def decision(self) -> Decision | None:
@@ -259,19 +263,23 @@ class JobPacing:
         return found
 
     @property
-    def newest(self) -> int:
+    def latest_step(self) -> int:
         """Return the latest step that this node's ranks reported, or -1.
 
         A rank far ahead of the median, because it is faulty or counts steps differently, is ignored.
         """
-        return self._newest
+        return self._latest_step
 
-    def _agreed(self, now: float) -> int:
-        steps = [one.newest for one in self._ranks.values() if one.newest >= 0 and now - one.heard <= SILENT]
-        limit = median_low(steps) + JUMP
+    def _consensus_step(self, now: float) -> int:
+        steps = [
+            one.latest_step
+            for one in self._ranks.values()
+            if one.latest_step >= 0 and now - one.reported_at <= RANK_TIMEOUT
+        ]
+        limit = median_low(steps) + MAX_STEP_JUMP
         return max(step for step in steps if step <= limit)
 
-    def greeted(self, client: Client) -> None:
+    def on_reconnect(self, client: Client) -> None:
         """Resend a rank's plan after a reconnect, since messages on the old connection may be lost."""
         known = self._ranks.get(client.rank)
         if known is not None and known.plan is not None and client.token == self._token:
@@ -279,17 +287,17 @@ class JobPacing:
 
     # ------------------------------------------------------------------ every step
 
-    def timings(self, client: Client, token: Token, message: Timings) -> None:
+    def record_timings(self, client: Client, token: FencingToken, message: Timings) -> None:
         """Record a rank's timings for one step. Raises `FormatError`, without recording them, if they are invalid."""
         rank = self._ranks.get(client.rank)
         if rank is None or token != self._token:
             return  # the rank has not registered with this daemon process, so it cannot be planned for
         job, step = self._job, message.step
-        if step <= rank.newest:
+        if step <= rank.latest_step:
             return  # duplicate
-        self._check(rank, message)
+        self._validate(rank, message)
         now = self._clock()
-        sampled = self._thinning.wants(step, message.copied, now)
+        sampled = self._sampler.should_sample(step, message.copied, now)
         began = time.thread_time() if sampled else 0.0
         self.governor.add(
             StepRecord(
@@ -309,12 +317,12 @@ class JobPacing:
                 apart=message.apart,
             )
         )
-        rank.newest, rank.heard = step, now
-        before, self._newest = self._newest, self._agreed(now)
+        rank.latest_step, rank.reported_at = step, now
+        before, self._latest_step = self._latest_step, self._consensus_step(now)
         if sampled:
-            self._thinning.took(message.copied, time.thread_time() - began)
+            self._sampler.record_cost(message.copied, time.thread_time() - began)
         if message.at_fence:  # only the barrier matters: bytes that slipped to a later window are harmless
-            self._thinning.closely(1)
+            self._sampler.sample_densely(1)
         self.traces.add(
             RankStep(
                 rank=client.rank,
@@ -326,52 +334,54 @@ class JobPacing:
                 copied=message.copied,
             )
         )
-        self._count(message)
+        self._update_counters(message)
         client.step = max(client.step, step + 1)
-        if self._newest > before:
-            job.pace.boundary(self._newest + 1, now)
-            self.failures.trained(message.period * 1e-9)
+        if self._latest_step > before:
+            job.progress.record_boundary(self._latest_step + 1, now)
+            self.failures.record_training(message.period * 1e-9)
             if not message.copied:
-                self._count_left_out(step)
+                self._count_step_without_snapshot(step)
         if rank.generation and message.plan != rank.generation:
-            self._follow(client, rank, message.plan)
+            self._resync_plan(client, rank, message.plan)
         if self._timer is None:
-            early = self._thinning.steps <= 2 * LOOKED_AT_FIRST
-            self._decide_after(DECIDE_EVERY / 10 if early else max(DECIDE_EVERY, self._deciding / SHARE))
+            early = self._sampler.steps <= 2 * WARMUP_STEPS
+            self._decide_after(
+                DECISION_INTERVAL / 10 if early else max(DECISION_INTERVAL, self._decision_cpu_seconds / CPU_BUDGET)
+            )
 
-    def _check(self, rank: _Rank, message: Timings) -> None:
+    def _validate(self, rank: _RankState, message: Timings) -> None:
         """Raise `FormatError` for out-of-range values and for an unconfirmed step jump."""
         prefix = f"rank {message.rank}, step {message.step}: "
         if len(message.events) % EVENT_BYTES:
             raise FormatError(
                 f"{prefix}invalid events: expected a multiple of {EVENT_BYTES} bytes, got {len(message.events)}."
             )
-        known = max(rank.newest, self._newest, self._job.core.history.highest_step)
-        if message.step > known + MOST_STEPS_AHEAD:
+        known = max(rank.latest_step, self._latest_step, self._job.machine.history.highest_step)
+        if message.step > known + MAX_STEPS_AHEAD:
             raise FormatError(f"{prefix}implausible step: the job's latest known step is {known}.")
-        if not 0 < message.period <= LONGEST_PERIOD:
+        if not 0 < message.period <= MAX_PERIOD_NS:
             raise FormatError(f"{prefix}invalid step period of {message.period} ns.")
         held = max(message.fence_ns, message.held_ns)
-        if held > LONGEST_PERIOD:  # may exceed the period, which ends at a step boundary that reallocates slots
+        if held > MAX_PERIOD_NS:  # may exceed the period, which ends at a step boundary that reallocates slots
             raise FormatError(f"{prefix}invalid stall time of {held} ns.")
         copied = message.in_windows + message.outside + message.at_fence
-        if copied > rank.largest:
-            raise FormatError(f"{prefix}{copied} bytes copied, but the snapshot has at most {rank.largest}.")
-        if message.plan > MOST_GENERATION:
+        if copied > rank.max_snapshot_bytes:
+            raise FormatError(f"{prefix}{copied} bytes copied, but the snapshot has at most {rank.max_snapshot_bytes}.")
+        if message.plan > MAX_GENERATION:
             raise FormatError(f"{prefix}invalid copy plan generation {message.plan}.")
-        if max(message.lost, message.overruns) > MOST_COUNTED:
+        if max(message.lost, message.overruns) > MAX_COUNT:
             raise FormatError(
                 f"{prefix}invalid counts: {message.lost} events lost, {message.overruns} windows overrun."
             )
-        before, rank.jumped = rank.jumped, -1
-        if message.step > known + JUMP and not 0 <= before < message.step <= before + JUMP:
-            rank.jumped = message.step
+        before, rank.unconfirmed_step = rank.unconfirmed_step, -1
+        if message.step > known + MAX_STEP_JUMP and not 0 <= before < message.step <= before + MAX_STEP_JUMP:
+            rank.unconfirmed_step = message.step
             raise FormatError(
                 f"{prefix}implausible step: the job's latest known step is {known}; it is accepted once a following "
                 "step confirms it."
             )
 
-    def _count(self, message: Timings) -> None:
+    def _update_counters(self, message: Timings) -> None:
         add = self._job.counters.add
         add("timings")
         if message.lost:
@@ -387,7 +397,7 @@ class JobPacing:
         if message.at_fence:
             add("bytes_at_fence", message.at_fence)
 
-    def _count_left_out(self, step: int) -> None:
+    def _count_step_without_snapshot(self, step: int) -> None:
         """Count a step that had no snapshot because of the schedule. Failed snapshots are counted as skips
         elsewhere.
         """
@@ -400,12 +410,12 @@ class JobPacing:
         elif is_probe(step, cadence.probe):
             self._job.counters.add("probes")
 
-    def _follow(self, client: Client, rank: _Rank, plan: int) -> None:
+    def _resync_plan(self, client: Client, rank: _RankState, plan: int) -> None:
         """Handle a rank that follows a plan generation other than the one last sent to it."""
         if plan > rank.generation:
             # A previous daemon process sent that plan. The rank accepts ours only with a higher generation.
             self._send(client.rank, rank, plan + 1)
-        elif rank.newest >= rank.sent_at + RESEND_PLAN:
+        elif rank.latest_step >= rank.plan_sent_at_step + RESEND_PLAN_STEPS:
             self._send(client.rank, rank, rank.generation)
 
     # ------------------------------------------------------------------ deciding
@@ -413,37 +423,37 @@ class JobPacing:
     def _decide_after(self, seconds: float) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        self._timer = asyncio.get_running_loop().call_later(seconds, self._decide_on_time)
+        self._timer = asyncio.get_running_loop().call_later(seconds, self._on_timer)
 
-    def _decide_on_time(self) -> None:
+    def _on_timer(self) -> None:
         self._timer = None
         if not self._closed:
             self._decide()
 
     def _decide(self) -> None:
         """Run the governor and send the plans that changed."""
-        self.look()
+        self.sync_view()
         began = time.thread_time()
         decision = self.governor.decide()
-        self._deciding = time.thread_time() - began
+        self._decision_cpu_seconds = time.thread_time() - began
         if decision is not None:
             for number in decision.changed:
-                self._plan(number, decision)
+                self._update_plan(number, decision)
             if decision.changed:
-                self._thinning.closely(CLOSELY_AGAIN)
+                self._sampler.sample_densely(REPLAN_DENSE_STEPS)
             self._job.log.debug(
                 "paced", rung=decision.rung, interval=decision.interval, slowest=decision.slowest,
                 snapshot=f"{decision.snapshot:.5f}", why=decision.why,
             )  # fmt: skip
         self._propose()
 
-    def _plan(self, number: int, decision: Decision) -> None:
-        plan, rank = decision.plans.get(number), self._ranks.get(number)
+    def _update_plan(self, rank_id: int, decision: Decision) -> None:
+        plan, rank = decision.plans.get(rank_id), self._ranks.get(rank_id)
         if plan is None or rank is None or self._token is None:
             return
         message = CopyPlan(
             token=WireToken(self._token.epoch, self._token.incarnation),
-            rank=number,
+            rank=rank_id,
             generation=rank.generation + 1,
             rung=plan.rung,
             windows=list(plan.windows),
@@ -458,22 +468,22 @@ class JobPacing:
             codec.decode_reply([codec.encode(message)])
         except (BaftError, OverflowError) as error:
             self._job.counters.add("plans_refused")
-            log = self._job.log.debug if rank.refused else self._job.log.warning
-            log("plan_refused", rank=number, why=str(error), note="the rank keeps its previous plan, if any")
-            rank.refused = True
+            log = self._job.log.debug if rank.plan_rejected else self._job.log.warning
+            log("plan_refused", rank=rank_id, why=str(error), note="the rank keeps its previous plan, if any")
+            rank.plan_rejected = True
             return
-        rank.plan, rank.refused = message, False
+        rank.plan, rank.plan_rejected = message, False
         self._job.counters.add("copy_plans")
-        self._send(number, rank, message.generation)
+        self._send(rank_id, rank, message.generation)
 
-    def _send(self, number: int, rank: _Rank, generation: int) -> None:
+    def _send(self, rank_id: int, rank: _RankState, generation: int) -> None:
         """Send the rank's plan under `generation`, and keep it for resending after a reconnect."""
         if rank.plan is None:
             return
         rank.generation = rank.plan.generation = generation
-        rank.sent_at = rank.newest
+        rank.plan_sent_at_step = rank.latest_step
         for client in self._job.clients.of_job(self._job.name):
-            if client.rank == number and client.alive and client.token == self._token:
+            if client.rank == rank_id and client.alive and client.token == self._token:
                 self._job.context.server.send(client.peer, rank.plan)
 
     # ------------------------------------------------------------------ the interval
@@ -495,32 +505,32 @@ class JobPacing:
             probe=wanted.probe,
             rank=wanted.slowest,
             why=wanted.why,
-            step=max(0, self._newest + 1),
+            step=max(0, self._latest_step + 1),
             step_seconds=wanted.step_seconds,
         )
         name = f"interval of {self._job.name}"
-        self._job.context.tasks.start(self._say_interval(message, self._token, proposal), name)
+        self._job.context.tasks.start(self._send_proposal(message, self._token, proposal), name)
 
-    async def _say_interval(self, said: CadenceProposal, token: Token, proposal: _Proposal) -> None:
+    async def _send_proposal(self, message: CadenceProposal, token: FencingToken, proposal: _Proposal) -> None:
         try:
-            await self._job.context.coordinator.propose(self._job.name, token, said)
+            await self._job.context.coordinator.propose(self._job.name, token, message)
             self._proposed = proposal
         except BaftError as error:  # unreachable, or a newer attempt; retried with the next decision
             self._job.log.debug("interval_not_said", why=str(error))
         finally:
             self._proposing = False
 
-    def look(self) -> None:
+    def sync_view(self) -> None:
         """Process the job state that the coordinator last published."""
         view, before = self._job.view, self._view
         if view is None or view is before:
             return
         if view.token is not None and self._token is not None:
-            self._begin(view.token)  # first, so that the archived attempt keeps its own view
+            self._switch_attempt(view.token)  # first, so that the archived attempt keeps its own view
         self._view = view
-        self.failures.viewed(view, self._clock())
+        self.failures.on_view(view, self._clock())
         if before is None or before.cadence != view.cadence:
-            self._tell_governor(view)
+            self._update_governor_cadence(view)
         cadence, by = view.cadence, view.cadence_by
         if before is None or (before.cadence.every, before.cadence.probe) == (cadence.every, cadence.probe):
             return
@@ -534,7 +544,7 @@ class JobPacing:
             slowest=by.rank if by is not None else None, why=by.why if by is not None else "from the settings",
         )  # fmt: skip
 
-    def _tell_governor(self, view: JobView) -> None:
+    def _update_governor_cadence(self, view: JobView) -> None:
         cadence = view.cadence
         self.governor.cadence(cadence.every, cadence.probe, cadence.from_step)
 
@@ -545,10 +555,10 @@ class JobPacing:
 
     # ------------------------------------------------------------------ failure and shutdown
 
-    def lost(self, client: Client) -> None:
+    def on_rank_death(self, client: Client) -> None:
         """Record the death of a trainer."""
         if client.token is not None and client.token == self._token:
-            self.failures.died(client.token.epoch)
+            self.failures.on_rank_death(client.token.epoch)
 
     def close(self) -> None:
         """Stop planning and cancel the timer."""

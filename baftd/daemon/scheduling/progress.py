@@ -5,13 +5,13 @@ from __future__ import annotations
 import statistics
 from collections import deque
 
-__all__ = ["Pace"]
+__all__ = ["StepProgress"]
 
-QUIET_AFTER = 60.0
+MIN_STALL_TIMEOUT = 60.0
 """A job is stalled after max(this many seconds, three median steps) without a step boundary."""
 
 
-class Pace:
+class StepProgress:
     """Records when a job's trainers passed step boundaries. Times are monotonic seconds."""
 
     def __init__(self) -> None:
@@ -19,7 +19,7 @@ class Pace:
         self._step = -1
         self._intervals: deque[float] = deque(maxlen=31)
 
-    def boundary(self, step: int, now: float) -> None:
+    def record_boundary(self, step: int, now: float) -> None:
         """Record that a rank passed the boundary of `step`. Only a new highest step counts."""
         if step <= self._step:
             return
@@ -37,14 +37,14 @@ class Pace:
         """Return the median seconds per step, or 0 before the second boundary."""
         return statistics.median(self._intervals) if self._intervals else 0.0
 
-    def advances(self, now: float) -> bool:
+    def is_advancing(self, now: float) -> bool:
         """Return True if there was activity within `stall_timeout`."""
-        return self._last is not None and now - self._last <= self.quiet_after
+        return self._last is not None and now - self._last <= self.stall_timeout
 
     @property
-    def quiet_after(self) -> float:
+    def stall_timeout(self) -> float:
         """Return the seconds without activity after which the job counts as stalled."""
-        return max(QUIET_AFTER, 3 * self.median_step)
+        return max(MIN_STALL_TIMEOUT, 3 * self.median_step)
 
     def age(self, now: float) -> float:
         """Return the seconds since the last activity, or infinity if there was none."""

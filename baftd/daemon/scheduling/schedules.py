@@ -15,26 +15,26 @@ from baftd.errors import BaftError, FormatError, UsageError
 from baftd.pipeline.events import unpack_order
 from baftd.pipeline.operations import Schedule
 from baftd.pipeline.schedules import build
-from baftd.wire.messages import ScheduleSaid
+from baftd.wire.messages import ScheduleInfo
 
-__all__ = ["schedule_record", "schedule_said", "schedules_of"]
+__all__ = ["build_schedules", "schedule_from_record", "schedule_to_record"]
 
-MOST = 1 << 20
+MAX_OPERATIONS = 1 << 20
 """Upper limit on the operations of all ranks of a schedule. 64 stages with 1,024 micro-batches have 131,072."""
 
 
-def schedules_of(said: Mapping[int, ScheduleSaid]) -> dict[int, tuple[Schedule | None, str]]:
+def build_schedules(reported: Mapping[int, ScheduleInfo]) -> dict[int, tuple[Schedule | None, str]]:
     """Return (schedule, "") or (None, reason) for each rank in `reported`, which holds this node's ranks.
 
     Invalid reports never raise. The largest schedules take about a second, so call this from a worker thread.
     """
-    built: dict[_Family, tuple[Schedule | None, str]] = {}
+    built: dict[_PipelineShape, tuple[Schedule | None, str]] = {}
     found = {}
-    for rank, own in said.items():
-        shape = _family(own)
+    for rank, own in reported.items():
+        shape = _shape_of(own)
         if shape not in built:
             try:
-                built[shape] = _schedule(shape, said), ""
+                built[shape] = _assemble(shape, reported), ""
             except BaftError as error:
                 built[shape] = None, str(error)
         schedule, problem = built[shape]
@@ -44,7 +44,7 @@ def schedules_of(said: Mapping[int, ScheduleSaid]) -> dict[int, tuple[Schedule |
     return found
 
 
-class _Family(NamedTuple):
+class _PipelineShape(NamedTuple):
     """The values shared by all ranks of a pipeline and of its data-parallel replicas."""
 
     name: str
@@ -54,81 +54,80 @@ class _Family(NamedTuple):
     pieces: int
 
 
-def _family(said: ScheduleSaid) -> _Family:
-    return _Family(said.name, said.ranks, said.stages, said.micro, said.pieces)
+def _shape_of(reported: ScheduleInfo) -> _PipelineShape:
+    return _PipelineShape(reported.name, reported.ranks, reported.stages, reported.micro, reported.pieces)
 
 
-def _schedule(family: _Family, said: Mapping[int, ScheduleSaid]) -> Schedule:
-    if not 0 < family.ranks <= family.stages:
+def _assemble(shape: _PipelineShape, reported: Mapping[int, ScheduleInfo]) -> Schedule:
+    if not 0 < shape.ranks <= shape.stages:
         raise UsageError(
-            f"invalid pipeline: expected 1 <= ranks <= stages, got {family.ranks} ranks and {family.stages} stages."
+            f"invalid pipeline: expected 1 <= ranks <= stages, got {shape.ranks} ranks and {shape.stages} stages."
         )
-    if family.stages * max(1, family.micro) * max(1, family.pieces) * 3 > MOST:
-        raise UsageError(f"pipeline too large to analyze: {family.stages} stages and {family.micro} micro-batches.")
+    if shape.stages * max(1, shape.micro) * max(1, shape.pieces) * 3 > MAX_OPERATIONS:
+        raise UsageError(f"pipeline too large to analyze: {shape.stages} stages and {shape.micro} micro-batches.")
     by_pipeline_rank = {
-        one.place: one for _, one in sorted(said.items(), reverse=True) if _family(one) == family and one.order
+        one.place: one for _, one in sorted(reported.items(), reverse=True) if _shape_of(one) == shape and one.order
     }
-    if any(place not in by_pipeline_rank for place in range(family.ranks)):
-        return _named(family)
-    stage_rank = [-1] * family.stages
-    for place in range(family.ranks):
+    if any(place not in by_pipeline_rank for place in range(shape.ranks)):
+        return _build_by_name(shape)
+    stage_rank = [-1] * shape.stages
+    for place in range(shape.ranks):
         for stage in by_pipeline_rank[place].own:
-            if stage >= family.stages or stage_rank[stage] != -1:
+            if stage >= shape.stages or stage_rank[stage] != -1:
                 raise UsageError(
                     f"pipeline rank {place} claims stage {stage}, which does not exist or belongs to another rank."
                 )
             stage_rank[stage] = place
     if -1 in stage_rank:
-        raise UsageError(f"no rank claims stage {stage_rank.index(-1)} of {family.stages}.")
-    orders = [unpack_order(by_pipeline_rank[place].order) for place in range(family.ranks)]
-    if sum(map(len, orders)) > MOST:
+        raise UsageError(f"no rank claims stage {stage_rank.index(-1)} of {shape.stages}.")
+    orders = [unpack_order(by_pipeline_rank[place].order) for place in range(shape.ranks)]
+    if sum(map(len, orders)) > MAX_OPERATIONS:
         raise UsageError(f"pipeline too large to analyze: {sum(map(len, orders))} operations.")
     try:
-        sends = _named(family).sends
+        sends = _build_by_name(shape).sends
     except UsageError:
-        return Schedule.of_orders(family.name, orders, stage_rank)
-    return Schedule.of_orders(family.name, orders, stage_rank, sends)
+        return Schedule.of_orders(shape.name, orders, stage_rank)
+    return Schedule.of_orders(shape.name, orders, stage_rank, sends)
 
 
-def _named(family: _Family) -> Schedule:
+def _build_by_name(shape: _PipelineShape) -> Schedule:
     """Build a schedule from its name alone. Raises `UsageError` for an unknown name."""
-    if family.stages % family.ranks:
+    if shape.stages % shape.ranks:
         raise UsageError(
-            f"{family.stages} stages do not divide evenly among {family.ranks} ranks, and not all ranks are on this "
-            "node."
+            f"{shape.stages} stages do not divide evenly among {shape.ranks} ranks, and not all ranks are on this node."
         )
-    return build(family.name, family.ranks, family.micro, family.stages // family.ranks, family.pieces)
+    return build(shape.name, shape.ranks, shape.micro, shape.stages // shape.ranks, shape.pieces)
 
 
-KEPT_ORDER = 1 << 18
+MAX_JOURNALED_ORDER_BYTES = 1 << 18
 """A longer operation order is not journaled; after a daemon restart, only the schedule's name is used."""
 
 
-def schedule_record(said: ScheduleSaid | None) -> Record | None:
+def schedule_to_record(reported: ScheduleInfo | None) -> Record | None:
     """Convert a reported schedule to a journal record."""
-    if said is None:
+    if reported is None:
         return None
     return {
-        "name": said.name,
-        "ranks": said.ranks,
-        "place": said.place,
-        "stages": said.stages,
-        "own": list(said.own),
-        "micro": said.micro,
-        "order": said.order if len(said.order) <= KEPT_ORDER else b"",
-        "pieces": said.pieces,
-        "idle": said.idle,
+        "name": reported.name,
+        "ranks": reported.ranks,
+        "place": reported.place,
+        "stages": reported.stages,
+        "own": list(reported.own),
+        "micro": reported.micro,
+        "order": reported.order if len(reported.order) <= MAX_JOURNALED_ORDER_BYTES else b"",
+        "pieces": reported.pieces,
+        "idle": reported.idle,
     }
 
 
-def schedule_said(record: object) -> ScheduleSaid | None:
+def schedule_from_record(record: object) -> ScheduleInfo | None:
     """Convert a journal record to a reported schedule. Raises `FormatError`."""
     if record is None:
         return None
     if not isinstance(record, dict):
         raise FormatError(f"invalid schedule record: expected a dict, got {type(record).__name__}")
     try:
-        return ScheduleSaid(
+        return ScheduleInfo(
             name=str(record["name"]),
             ranks=int(record["ranks"]),
             place=int(record["place"]),

@@ -7,10 +7,10 @@ import time
 from collections import deque
 from dataclasses import dataclass, field
 
-from baftd.checkpoint.model.ids import CheckpointId, Token
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.errors import BaftError, Fenced, NothingRestorable
 
-__all__ = ["DurableFailure", "Training"]
+__all__ = ["DurableFailure", "StepStats"]
 
 
 @dataclass(frozen=True)
@@ -24,25 +24,25 @@ class DurableFailure:
 
 
 @dataclass
-class Training:
+class StepStats:
     """Statistics of one job on one node."""
 
-    held_ms: deque[float] = field(default_factory=lambda: deque(maxlen=64))
+    stall_ms: deque[float] = field(default_factory=lambda: deque(maxlen=64))
     last_skip: str = ""
-    reasons: dict[int, str] = field(default_factory=dict)
-    sealing: dict[int, int] = field(default_factory=dict)
+    skip_reasons: dict[int, str] = field(default_factory=dict)
+    first_sealed_at: dict[int, int] = field(default_factory=dict)
     """Uncommitted step -> time of its first seal on this node, in CLOCK_MONOTONIC nanoseconds."""
     aborted: tuple[CheckpointId, str] | None = None
     """The newest checkpoint that can no longer be committed, and the reason."""
     durable_failures: deque[DurableFailure] = field(default_factory=lambda: deque(maxlen=2))
-    failed_start: tuple[Token | None, BaftError] | None = None
+    failed_attempt: tuple[FencingToken | None, BaftError] | None = None
     """The job's token when an attempt last failed to start, and the error. Cleared by the next commit."""
 
-    def unrestorable(self, token: Token | None) -> str:
+    def unrestorable(self, token: FencingToken | None) -> str:
         """Return the last attempt's error if it found nothing to restore and `token` is still the job's."""
-        if self.failed_start is None or self.failed_start[0] != token:
+        if self.failed_attempt is None or self.failed_attempt[0] != token:
             return ""
-        error = self.failed_start[1]
+        error = self.failed_attempt[1]
         return error.message if isinstance(error, NothingRestorable) else ""
 
     def record_durable_failure(self, checkpoint: CheckpointId, error: BaftError, now: float) -> None:
@@ -50,24 +50,24 @@ class Training:
         if all(failure.checkpoint != checkpoint for failure in self.durable_failures):
             self.durable_failures.append(DurableFailure(checkpoint, str(error), isinstance(error, Fenced), now))
 
-    def sealed(self, step: int) -> None:
+    def record_seal(self, step: int) -> None:
         """Record that a rank sealed its snapshot of `step`."""
-        if step not in self.sealing:
-            self.sealing[step] = time.monotonic_ns()
-            for old in sorted(self.sealing)[:-64]:
-                del self.sealing[old]
+        if step not in self.first_sealed_at:
+            self.first_sealed_at[step] = time.monotonic_ns()
+            for old in sorted(self.first_sealed_at)[:-64]:
+                del self.first_sealed_at[old]
 
-    def committed(self, step: int) -> int | None:
+    def record_commit(self, step: int) -> int | None:
         """Record the commit of `step` and return the time of its first seal, if known."""
-        self.failed_start = None
-        began = self.sealing.get(step)
-        self.sealing = {later: when for later, when in self.sealing.items() if later > step}
+        self.failed_attempt = None
+        began = self.first_sealed_at.get(step)
+        self.first_sealed_at = {later: when for later, when in self.first_sealed_at.items() if later > step}
         return began
 
-    def skipped(self, rank: int, step: int, reason: str) -> bool:
+    def record_skip(self, rank: int, step: int, reason: str) -> bool:
         """Record a skipped snapshot. Return True if the rank's previous skip had the same reason."""
         self.last_skip = f"rank {rank}, step {step}: {reason}"
         kind = re.sub(r"[0-9]+", "#", reason)
-        repeated = self.reasons.get(rank) == kind
-        self.reasons[rank] = kind
+        repeated = self.skip_reasons.get(rank) == kind
+        self.skip_reasons[rank] = kind
         return repeated

@@ -12,11 +12,11 @@ from collections.abc import Iterable
 from baftd.telemetry.spans import Spans
 from baftd.wire.messages import DaemonSpan, RankStep, TraceReply, TraceRequest
 
-__all__ = ["KEPT_BYTES", "KEPT_STEPS", "TraceStore"]
+__all__ = ["MAX_EVENT_BYTES", "MAX_STEPS", "TraceStore"]
 
-KEPT_STEPS = 256
+MAX_STEPS = 256
 """Steps stored per rank."""
-KEPT_BYTES = 32 << 20
+MAX_EVENT_BYTES = 32 << 20
 """Event bytes stored per job on this node, divided equally among its ranks."""
 REPLY_BYTES = 64 << 20
 """Maximum event bytes in one reply. A message is limited to 96 MiB."""
@@ -31,10 +31,10 @@ class _Ring:
         self.steps: deque[RankStep] = deque()
         self.nbytes = 0
 
-    def add(self, step: RankStep, most: int) -> None:
+    def add(self, step: RankStep, max_bytes: int) -> None:
         self.steps.append(step)
         self.nbytes += len(step.events)
-        while len(self.steps) > KEPT_STEPS or (self.nbytes > most and len(self.steps) > 1):
+        while len(self.steps) > MAX_STEPS or (self.nbytes > max_bytes and len(self.steps) > 1):
             self.nbytes -= len(self.steps.popleft().events)
 
 
@@ -49,7 +49,7 @@ class TraceStore:
         ring = self._ranks.get(step.rank)
         if ring is None:
             ring = self._ranks[step.rank] = _Ring()
-        ring.add(step, KEPT_BYTES // len(self._ranks))
+        ring.add(step, MAX_EVENT_BYTES // len(self._ranks))
 
     def forget(self, ranks: Iterable[int] | None = None) -> None:
         """Drop the steps of `ranks` (default: all). A new attempt may repeat step numbers."""
@@ -61,7 +61,7 @@ class TraceStore:
         """Return the size of the stored events."""
         return sum(ring.nbytes for ring in self._ranks.values())
 
-    def kept(self) -> tuple[int, int]:
+    def step_range(self) -> tuple[int, int]:
         """Return the first and last stored step, or (0, 0) if there is none."""
         rings = [ring.steps for ring in self._ranks.values() if ring.steps]
         return (min(steps[0].step for steps in rings), max(steps[-1].step for steps in rings)) if rings else (0, 0)
@@ -88,5 +88,5 @@ class TraceStore:
         end = max((step.begun + step.period for step in found), default=-1)
         work = [DaemonSpan(**span._asdict()) for span in spans.within(begin, end)] if found else []
         return TraceReply(
-            id=message.id, job=message.job, node=node, epoch=epoch, kept=self.kept(), steps=found, spans=work
+            id=message.id, job=message.job, node=node, epoch=epoch, kept=self.step_range(), steps=found, spans=work
         )

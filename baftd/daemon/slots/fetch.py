@@ -9,27 +9,27 @@ from collections.abc import Awaitable, Callable, Container
 from concurrent.futures import wait
 from typing import Protocol, TypeVar
 
-from baftd.checkpoint.model.metadata import Held, ShardFacts
+from baftd.checkpoint.model.metadata import ShardMetadata, StoredShard
 from baftd.checkpoint.node.commands import ReceiveSlot
 from baftd.checkpoint.serialization.shard import root_digest
-from baftd.daemon.runtime.context import Context
+from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.slots.files import SlotFiles
 from baftd.errors import Degraded, ProtocolError, Unreachable, VerificationFailed
 from baftd.memory.slot_file import IMAGE_OFFSET
-from baftd.peers.fetch import Peer, Take, fetch
-from baftd.peers.missing import Missing
-from baftd.peers.part import Part
+from baftd.peers.fetch import ChunkSink, Peer, fetch
+from baftd.peers.missing import MissingChunks
+from baftd.peers.part import FileRange
 from baftd.peers.tls import context as tls_context
 from baftd.telemetry.spans import Spans
 from baftd.wire.messages.nodes import FetchOffer, FetchRequest
 
-__all__ = ["FetchingJob", "Transfer", "encryption", "fetch_chunks", "fetch_shard", "run_to_end"]
+__all__ = ["FetchingJob", "ShardTransfer", "client_tls_context", "fetch_chunks", "fetch_shard", "run_until_stopped"]
 
 T = TypeVar("T")
 
-ASK_WITHIN = 15.0
+REQUEST_TIMEOUT = 15.0
 """Seconds for the other daemon to answer a `FetchRequest`."""
-TICK = 0.25
+CANCEL_POLL_INTERVAL = 0.25
 """Seconds between cancellation checks while a thread waits for that answer."""
 
 
@@ -42,44 +42,52 @@ class FetchingJob(Protocol):
 
 
 async def fetch_shard(
-    context: Context, job: FetchingJob, order: ReceiveSlot, held: Held, progress: Callable[[int, int], None]
-) -> ShardFacts:
+    context: DaemonContext,
+    job: FetchingJob,
+    command: ReceiveSlot,
+    shard_copy: StoredShard,
+    progress: Callable[[int, int], None],
+) -> ShardMetadata:
     """Fetch `shard_copy` from another node's memory into the slot of `command`, and mark the slot VERIFIED.
 
     Worker threads call `progress` with (rank, bytes received). Once this returns or raises, no thread writes to the
     slot, and the caller must report `received` or `receive_failed`. Raises as `ShardTransfer`.
     """
-    shard, rank = held.shard, order.rank
-    transfer = Transfer(context, job.name, held.source.node, shard)
+    shard, rank = shard_copy.shard, command.rank
+    transfer = ShardTransfer(context, job.name, shard_copy.source.node, shard)
 
-    def run() -> ShardFacts:
+    def run() -> ShardMetadata:
         with job.spans.span("fetch", rank=rank, step=shard.step, bytes=shard.image_length):
-            file = job.files.get(rank, order.slot)
-            target = Part(file.fd, IMAGE_OFFSET, file.capacity)
-            digests = transfer.bring(transfer.ask(), target, progress=lambda done: progress(rank, done)).digests
-            return job.files.take_fetched(order.slot, order.generation, shard, digests)
+            file = job.files.get(rank, command.slot)
+            target = FileRange(file.fd, IMAGE_OFFSET, file.capacity)
+            digests = transfer.receive(
+                transfer.request_offer(), target, progress=lambda done: progress(rank, done)
+            ).digests
+            return job.files.finish_fetch(command.slot, command.generation, shard, digests)
 
-    return await run_to_end(context.workers.urgent, run, transfer.stop)
+    return await run_until_stopped(context.workers.urgent, run, transfer.stop)
 
 
 async def fetch_chunks(
-    context: Context, job: FetchingJob, order: ReceiveSlot, held: Held, wanted: Container[int]
+    context: DaemonContext, job: FetchingJob, command: ReceiveSlot, shard_copy: StoredShard, wanted: Container[int]
 ) -> bytes:
     """Fetch only the `wanted` chunks into the slot of `command`, leaving the rest of the slot unchanged.
 
     Return the digests of all chunks of the source shard. Raises as `fetch_shard`.
     """
-    transfer = Transfer(context, job.name, held.source.node, held.shard)
+    transfer = ShardTransfer(context, job.name, shard_copy.source.node, shard_copy.shard)
 
     def run() -> bytes:
-        file, offer = job.files.get(order.rank, order.slot), transfer.ask()
+        file, offer = job.files.get(command.rank, command.slot), transfer.request_offer()
         here = [number for number in range(len(offer.lengths)) if number not in wanted]
-        return transfer.bring(offer, Part(file.fd, IMAGE_OFFSET, file.capacity), here=frozenset(here)).digests
+        return transfer.receive(offer, FileRange(file.fd, IMAGE_OFFSET, file.capacity), present=frozenset(here)).digests
 
-    return await run_to_end(context.workers.urgent, run, transfer.stop)
+    return await run_until_stopped(context.workers.urgent, run, transfer.stop)
 
 
-async def run_to_end(pool: Callable[[Callable[[], T]], Awaitable[T]], run: Callable[[], T], stop: threading.Event) -> T:
+async def run_until_stopped(
+    pool: Callable[[Callable[[], T]], Awaitable[T]], run: Callable[[], T], stop: threading.Event
+) -> T:
     """Call `run` in a thread of `pool`. On cancellation, set `stop` and wait for the thread to finish.
 
     The thread must not outlive this call, because it writes to memory that could then be granted to a trainer.
@@ -95,7 +103,7 @@ async def run_to_end(pool: Callable[[Callable[[], T]], Awaitable[T]], run: Calla
         raise
 
 
-def encryption(context: Context, node: str, certificate: bytes) -> ssl.SSLContext | None:
+def client_tls_context(context: DaemonContext, node: str, certificate: bytes) -> ssl.SSLContext | None:
     """Return a TLS context that accepts only `certificate`, or None if encryption is off. Raises `ProtocolError`."""
     bulk = context.bulk
     if bulk is None or bulk.certificate is None:
@@ -107,7 +115,7 @@ def encryption(context: Context, node: str, certificate: bytes) -> ssl.SSLContex
         raise ProtocolError(message, field="certificate") from error
 
 
-class Transfer:
+class ShardTransfer:
     """The transfer of one shard from `node`.
 
     `request_offer` and `receive` block and run in a worker thread. The offer is requested from that thread so that its
@@ -118,19 +126,21 @@ class Transfer:
     node, its address, the rank and the step.
     """
 
-    def __init__(self, context: Context, job: str, node: str, shard: ShardFacts, *, yields: bool = False) -> None:
+    def __init__(
+        self, context: DaemonContext, job: str, node: str, shard: ShardMetadata, *, background: bool = False
+    ) -> None:
         """Create the transfer. With `background`, the other node sends at the lowest priority."""
         self.stop = threading.Event()
         self._context = context
         self._job = job
         self._node = node
         self._shard = shard
-        self._yields = yields
+        self._background = background
 
-    def _stopped(self) -> bool:
+    def _is_stopped(self) -> bool:
         return self.stop.is_set() or self._context.workers.cancel.is_set()
 
-    def ask(self) -> FetchOffer:
+    def request_offer(self) -> FetchOffer:
         """Ask the other node to hold the shard for this transfer, and check that its offer matches the shard."""
         context, shard, node = self._context, self._shard, self._node
         request = FetchRequest(
@@ -140,12 +150,12 @@ class Transfer:
             epoch=shard.token.epoch,
             step=shard.step,
             root=shard.root_digest,
-            yields=self._yields,
+            yields=self._background,
             certificate=context.bulk.public if context.bulk is not None else b"",
         )
-        future = asyncio.run_coroutine_threadsafe(context.ask(node, request, timeout=ASK_WITHIN), context.loop)
-        while not wait({future}, timeout=TICK).done:
-            if self._stopped():  # the event loop may be waiting for this thread
+        future = asyncio.run_coroutine_threadsafe(context.ask(node, request, timeout=REQUEST_TIMEOUT), context.loop)
+        while not wait({future}, timeout=CANCEL_POLL_INTERVAL).done:
+            if self._is_stopped():  # the event loop may be waiting for this thread
                 future.cancel()
                 raise Degraded(
                     f"the request to node {node} for the shard of rank {shard.rank}, step {shard.step}, was cancelled."
@@ -170,33 +180,33 @@ class Transfer:
 
     def decline(self, offer: FetchOffer) -> None:
         """Fetch nothing, so that the other node can release the shard before the ticket expires."""
-        self.bring(offer, lambda chunk, at: None, here=range(len(offer.lengths)))
+        self.receive(offer, lambda chunk, at: None, present=range(len(offer.lengths)))
 
-    def bring(
+    def receive(
         self,
         offer: FetchOffer,
-        target: Part | Take,
+        target: FileRange | ChunkSink,
         *,
-        here: Container[int] = (),
+        present: Container[int] = (),
         progress: Callable[[int], None] = lambda done: None,
         limiter: Callable[[int], float] | None = None,
-    ) -> Missing:
+    ) -> MissingChunks:
         """Receive the shard into `target`, skipping the chunk numbers in `present`, and return the transfer's state.
 
         An interrupted transfer resumes under a new ticket, as long as each try makes progress.
         """
         shard = self._shard
         description = f"the shard of rank {shard.rank}, step {shard.step}, of {self._job}"
-        missing = Missing(offer.lengths, offer.digests, here)
+        missing = MissingChunks(offer.lengths, offer.digests, present)
         while True:
             before = missing.done
-            tls = encryption(self._context, self._node, offer.certificate)
+            tls = client_tls_context(self._context, self._node, offer.certificate)
             try:
                 fetch(
                     Peer(self._node, offer.address, offer.ticket, description, tls),
                     missing,
                     target,
-                    cancel=self._stopped,
+                    cancel=self._is_stopped,
                     progress=progress,
                     limiter=limiter,
                 )
@@ -205,7 +215,7 @@ class Transfer:
                     raise
                 fields = {"job": self._job, "done": missing.done, "of": missing.wanted, "why": str(error)}
                 self._context.log.warning("fetch_goes_on", rank=shard.rank, **fields)
-                offer = self.ask()
+                offer = self.request_offer()
             else:
                 return missing
             finally:

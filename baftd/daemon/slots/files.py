@@ -6,17 +6,17 @@ import os
 import threading
 from collections.abc import Callable, Collection
 
-from baftd.checkpoint.model.metadata import ShardFacts, Writer
+from baftd.checkpoint.model.metadata import ShardMetadata, WriterId
 from baftd.checkpoint.model.slot_state import SlotState
-from baftd.checkpoint.node.slots import HeaderFacts
-from baftd.checkpoint.serialization.shard import DIGEST_BYTES, ImageMap, root_digest
-from baftd.daemon.slots.verify import facts_of, read_sealed, shard_of_fetch, verify_slot
+from baftd.checkpoint.node.slots import SlotHeaderInfo
+from baftd.checkpoint.serialization.shard import DIGEST_BYTES, ShardMap, root_digest
+from baftd.daemon.slots.verify import check_fetched_shard, read_sealed, shard_metadata, verify_slot
 from baftd.errors import FormatError, VerificationFailed
 from baftd.memory.arena import JobArena
 from baftd.memory.control import ControlPage
 from baftd.memory.header import NO_DIGEST, SlotHeader
 from baftd.memory.slot_file import IMAGE_OFFSET, SlotFile
-from baftd.wire.messages import SlotImage
+from baftd.wire.messages import SlotShard
 
 __all__ = ["SlotFiles"]
 
@@ -30,7 +30,7 @@ class SlotFiles:
 
     def __init__(self, arena: JobArena) -> None:
         self.arena = arena
-        self.layouts: dict[bytes, ImageMap] = {}
+        self.layouts: dict[bytes, ShardMap] = {}
         """Tree digest -> layout, for the layouts seen since the daemon started."""
         self._files: dict[tuple[int, int], SlotFile] = {}
         self._lock = threading.Lock()
@@ -96,29 +96,29 @@ class SlotFiles:
 
     # ------------------------------------------------------------------ headers
 
-    def header(self, rank: int, slot: int, *, proved: bool = False) -> HeaderFacts | None:
+    def header(self, rank: int, slot: int, *, mutation_checked: bool = False) -> SlotHeaderInfo | None:
         """Return a slot's header, or None if it is unreadable. See `headers` for `mutation_checked`."""
         try:
             file = self.get(rank, slot)
             header = file.read_header()
             if header is None:
                 state, generation = file.read_state()
-                return HeaderFacts(SlotState(int(state)), generation)
+                return SlotHeaderInfo(SlotState(int(state)), generation)
         except (FormatError, OSError):
             return None
         if header.job != self.arena.job or header.rank != rank:
             return None
         marked = header.state is SlotState.FILLING and header.root_digest != NO_DIGEST
-        return HeaderFacts(
+        return SlotHeaderInfo(
             SlotState(int(header.state)),
             header.generation,
-            self._claimed(header),
-            Writer(header.writer_pid, header.writer_start),
+            self._metadata_from_header(header),
+            WriterId(header.writer_pid, header.writer_start),
             marked,
-            self._copied(header) if marked and proved else 0,
+            self._copied_bytes(header) if marked and mutation_checked else 0,
         )
 
-    def _copied(self, header: SlotHeader) -> int:
+    def _copied_bytes(self, header: SlotHeader) -> int:
         try:
             with ControlPage.open(self.arena.control_path(header.rank)) as page:
                 return page.copied_by(header.writer_pid, header.writer_start)
@@ -126,8 +126,8 @@ class SlotFiles:
             return 0
 
     def headers(
-        self, only: Collection[tuple[int, int]] | None = None, *, proved: bool = False
-    ) -> dict[tuple[int, int], HeaderFacts | None]:
+        self, only: Collection[tuple[int, int]] | None = None, *, mutation_checked: bool = False
+    ) -> dict[tuple[int, int], SlotHeaderInfo | None]:
         """Return the headers of all slot files, or of those in `only`.
 
         `mutation_checked` means that the dead writer had sealed the snapshot before the one it was filling, so its
@@ -135,13 +135,13 @@ class SlotFiles:
         """
         if only is None:
             only = [(ref.rank, ref.index) for ref in self.arena.slots()]
-        return {(rank, slot): self.header(rank, slot, proved=proved) for rank, slot in only}
+        return {(rank, slot): self.header(rank, slot, mutation_checked=mutation_checked) for rank, slot in only}
 
     def free(self, rank: int, slot: int, generation: int) -> None:
         """Write FREE into the header."""
         self.get(rank, slot).free(generation)
 
-    def mark_verified(self, rank: int, slot: int, shard: ShardFacts) -> None:
+    def mark_verified(self, rank: int, slot: int, shard: ShardMetadata) -> None:
         """Write VERIFIED into the header, with the digest if it has none yet."""
         file = self.get(rank, slot)
         header = file.read_header()
@@ -154,7 +154,7 @@ class SlotFiles:
 
     # ------------------------------------------------------------------ content
 
-    def sealed(self, rank: int, slot: int, generation: int, digests: bytes) -> tuple[ShardFacts, bool]:
+    def read_sealed_shard(self, rank: int, slot: int, generation: int, digests: bytes) -> tuple[ShardMetadata, bool]:
         """Return the metadata of a newly sealed slot, and whether it is already digested.
 
         If the copy engine supplied `digests`, they are checked against the header's root digest without rereading the
@@ -172,38 +172,38 @@ class SlotFiles:
         if layout is None:
             _, layout = read_sealed(file)
             self.layouts[header.tree_digest] = layout
-        if header.image_length != layout.image_length(header.small_length) or header.image_length > file.capacity:
+        if header.image_length != layout.total_length(header.small_length) or header.image_length > file.capacity:
             raise FormatError(f"{file.path}: a shard of {header.image_length} bytes does not fit its layout.")
         if not digests:
-            return self._claimed(header), False
+            return self._metadata_from_header(header), False
         chunks = layout.chunks(header.small_length)
         if len(digests) != DIGEST_BYTES * len(chunks):
             raise VerificationFailed(f"{file.path}: got {len(digests)} bytes of digests for {len(chunks)} chunks.")
         root = root_digest(digests, header.image_length)
         if root != header.root_digest:
             raise VerificationFailed(f"{file.path}: the reported chunk digests do not match the header's root digest.")
-        return facts_of(header, layout, root, digests), True
+        return shard_metadata(header, layout, root, digests), True
 
     def verify(
         self, rank: int, slot: int, cancel: threading.Event, pace: Callable[[int], object] | None = None
-    ) -> ShardFacts:
+    ) -> ShardMetadata:
         """Read a sealed slot in full and check it against its header. Blocks; `pace` can throttle the reads.
 
         Raises `FormatError`, `VerificationFailed`, or `Degraded` if cancelled.
         """
         verified = verify_slot(self.get(rank, slot), cancel=cancel, pace=pace)
-        if verified.facts.rank != rank or verified.header.job != self.arena.job:
+        if verified.metadata.rank != rank or verified.header.job != self.arena.job:
             raise FormatError(f"{self.arena.slot_path(rank, slot)}: the slot belongs to job {verified.header.job}.")
-        self.layouts.setdefault(verified.facts.tree_digest, verified.image)
-        return verified.facts
+        self.layouts.setdefault(verified.metadata.tree_digest, verified.image)
+        return verified.metadata
 
-    def take_fetched(self, slot: int, generation: int, claimed: ShardFacts, digests: bytes) -> ShardFacts:
+    def finish_fetch(self, slot: int, generation: int, expected: ShardMetadata, digests: bytes) -> ShardMetadata:
         """Mark a slot VERIFIED after the shard `expected` was fetched into it with the chunk digests `digests`.
 
         Blocks. Raises `FormatError` or `VerificationFailed` if the slot holds a different shard.
         """
-        file = self.get(claimed.rank, slot)
-        image, shard = shard_of_fetch(file, claimed, digests)
+        file = self.get(expected.rank, slot)
+        image, shard = check_fetched_shard(file, expected, digests)
         file.write_header(
             SlotHeader(
                 state=SlotState.VERIFIED,
@@ -223,7 +223,7 @@ class SlotFiles:
         self.layouts.setdefault(shard.tree_digest, image)
         return shard
 
-    def layout_of(self, rank: int, slot: int, tree: bytes) -> ImageMap:
+    def layout_of(self, rank: int, slot: int, tree: bytes) -> ShardMap:
         """Return the layout of the shard in a slot. Raises `FormatError` if it does not match `tree`."""
         layout = self.layouts.get(tree)
         if layout is None:
@@ -233,7 +233,7 @@ class SlotFiles:
             layout = self.layouts[tree] = image
         return layout
 
-    def known_layout(self, rank: int, tree: bytes) -> ImageMap | None:
+    def known_layout(self, rank: int, tree: bytes) -> ShardMap | None:
         """Return a layout from the cache or from any sealed slot of the rank, or None. Blocks."""
         for ref in self.arena.slots() if tree not in self.layouts else ():
             if ref.rank == rank:
@@ -244,9 +244,9 @@ class SlotFiles:
                 self.layouts.setdefault(image.tree_digest, image)
         return self.layouts.get(tree)
 
-    def image(self, rank: int, slot: int, shard: ShardFacts) -> SlotImage:
+    def image(self, rank: int, slot: int, shard: ShardMetadata) -> SlotShard:
         """Return the location of a verified slot's shard, for a restore."""
-        return SlotImage(
+        return SlotShard(
             path=self.arena.slot_path(rank, slot),
             offset=IMAGE_OFFSET,
             length=shard.image_length,
@@ -254,9 +254,9 @@ class SlotFiles:
             chunk_digests=shard.digests,
         )
 
-    def _claimed(self, header: SlotHeader) -> ShardFacts:
+    def _metadata_from_header(self, header: SlotHeader) -> ShardMetadata:
         """Return the unverified shard metadata in a header. Not meaningful for a free slot."""
-        return ShardFacts(
+        return ShardMetadata(
             token=header.token,
             rank=header.rank,
             world=header.world,

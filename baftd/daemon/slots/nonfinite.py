@@ -6,7 +6,7 @@ import os
 from collections.abc import Callable, Iterable
 from typing import NamedTuple, TypeAlias
 
-from baftd.checkpoint.serialization.shard import NATIVE_DTYPES, ImageMap
+from baftd.checkpoint.serialization.shard import NATIVE_DTYPES, ShardMap
 from baftd.memory.slot_file import IMAGE_OFFSET, SlotFile
 
 __all__ = ["SAMPLE_BYTES", "Findings", "Region", "float_regions", "sample_regions", "scan"]
@@ -38,7 +38,7 @@ Findings: TypeAlias = dict[tuple[str, str], Region]
 """(tensor, "nan" or "inf") -> the first such element."""
 
 
-def float_regions(layout: ImageMap) -> list[Region]:
+def float_regions(layout: ShardMap) -> list[Region]:
     """Return the floating-point parameters and optimizer state. Buffers, which often are masks, are left out."""
     return [
         Region(place.entry.name, dtype, place.offset, place.nbytes)

@@ -11,28 +11,28 @@ from dataclasses import dataclass
 
 import xxhash
 
-from baftd.checkpoint.model.metadata import ShardFacts
+from baftd.checkpoint.model.metadata import ShardMetadata
 from baftd.checkpoint.model.slot_state import SlotState
-from baftd.checkpoint.recovery.salvage import RescuePlan, boundary_chunks, boundary_digest, digests_of
-from baftd.checkpoint.serialization.header import ParsedImage
-from baftd.checkpoint.serialization.shard import CHUNK, DIGEST_BYTES, Chunk, root_digest
-from baftd.daemon.slots.verify import facts_of, read_sealed
+from baftd.checkpoint.recovery.salvage import SalvagePlan, boundary_chunks, boundary_digest, tensor_digests
+from baftd.checkpoint.serialization.header import ShardHeader
+from baftd.checkpoint.serialization.shard import CHUNK, DIGEST_BYTES, ShardChunk, root_digest
+from baftd.daemon.slots.verify import read_sealed, shard_metadata
 from baftd.errors import VerificationFailed
 from baftd.memory.header import SlotHeader
 from baftd.memory.slot_file import SlotFile
 
-__all__ = ["Begun", "complete_from", "complete_here", "complete_with", "read_begun"]
+__all__ = ["PartialSnapshot", "complete_after_fetch", "complete_from_slots", "complete_in_place", "read_partial"]
 
 
 @dataclass(frozen=True)
-class Begun:
+class PartialSnapshot:
     """A slot that contains at least the state that only its rank had at a step."""
 
     slot: SlotFile
     header: SlotHeader
-    image: ParsedImage
-    chunks: tuple[Chunk, ...]
-    there: tuple[int, ...]
+    image: ShardHeader
+    chunks: tuple[ShardChunk, ...]
+    present: tuple[int, ...]
     """Numbers of the chunks that were written at the step boundary."""
     digests: bytearray
     """Digests of all chunks. Those of stable tensors start as zeros."""
@@ -45,31 +45,31 @@ class Begun:
     @property
     def missing(self) -> tuple[int, ...]:
         """Return the numbers of the chunks that are copied after the step boundary."""
-        return tuple(sorted(set(range(len(self.chunks))) - set(self.there)))
+        return tuple(sorted(set(range(len(self.chunks))) - set(self.present)))
 
-    def put_digests(self, numbers: tuple[int, ...], found: bytes) -> None:
+    def put_digests(self, numbers: tuple[int, ...], digests: bytes) -> None:
         """Store the digests of the given chunks, 16 bytes each."""
         for position, number in enumerate(numbers):
-            digest = found[DIGEST_BYTES * position : DIGEST_BYTES * (position + 1)]
+            digest = digests[DIGEST_BYTES * position : DIGEST_BYTES * (position + 1)]
             self.digests[DIGEST_BYTES * number : DIGEST_BYTES * (number + 1)] = digest
 
-    def verified(self) -> ShardFacts:
+    def mark_verified(self) -> ShardMetadata:
         """Mark the slot VERIFIED. All digests must be set."""
         root = root_digest(self.digests, self.image.length)
         header = self.header.with_state(SlotState.VERIFIED, root_digest=root)
         self.slot.write_header(header)
-        return facts_of(header, self.image, root, bytes(self.digests))
+        return shard_metadata(header, self.image, root, bytes(self.digests))
 
 
-def read_begun(slot: SlotFile) -> Begun:
+def read_partial(slot: SlotFile) -> PartialSnapshot:
     """Read what the trainer wrote at the step boundary and check it against the boundary digest in the header.
 
     Raises `FormatError` or `VerificationFailed` with the slot's path.
     """
     header, image = read_sealed(slot, (SlotState.FILLING,))
     chunks = image.all_chunks()
-    present = tuple(boundary_chunks(image, image.small_length))
-    partial = Begun(slot, header, image, chunks, present, bytearray(DIGEST_BYTES * len(chunks)))
+    present = tuple(boundary_chunks(image, image.aux_length))
+    partial = PartialSnapshot(slot, header, image, chunks, present, bytearray(DIGEST_BYTES * len(chunks)))
     partial.put_digests(present, slot.digest_chunks([chunks[number] for number in present]))
     if boundary_digest(partial.digests, image.length) != header.root_digest:
         raise VerificationFailed(
@@ -78,35 +78,37 @@ def read_begun(slot: SlotFile) -> Begun:
     return partial
 
 
-def complete_here(begun: Begun) -> ShardFacts:
+def complete_in_place(partial: PartialSnapshot) -> ShardMetadata:
     """Compute the missing digests of a snapshot whose copy had finished. Raises `FormatError`."""
-    rest = begun.missing
-    begun.put_digests(rest, begun.slot.digest_chunks([begun.chunks[number] for number in rest]))
-    return begun.verified()
+    rest = partial.missing
+    partial.put_digests(rest, partial.slot.digest_chunks([partial.chunks[number] for number in rest]))
+    return partial.mark_verified()
 
 
-def complete_from(begun: Begun, plan: RescuePlan, replicas: Mapping[int, tuple[SlotFile, bytes]]) -> ShardFacts:
+def complete_from_slots(
+    partial: PartialSnapshot, plan: SalvagePlan, replicas: Mapping[int, tuple[SlotFile, bytes]]
+) -> ShardMetadata:
     """Copy the stable tensors from other ranks' slots, verifying each chunk.
 
     `replicas` maps each rank to its slot file and chunk digests. Raises `VerificationFailed`, `FormatError`, `OSError`.
     """
     view = memoryview(bytearray(CHUNK))
-    for source in plan.taken:
+    for source in plan.reads:
         file, known = replicas[source.rank]
-        expected = digests_of(known, source.there)
-        for number, done in enumerate(range(0, source.here.nbytes, CHUNK)):
-            part = view[: min(CHUNK, source.here.nbytes - done)]
-            file.pread_into(part, source.there.offset + done)
+        expected = tensor_digests(known, source.source)
+        for number, done in enumerate(range(0, source.target.nbytes, CHUNK)):
+            part = view[: min(CHUNK, source.target.nbytes - done)]
+            file.pread_into(part, source.source.offset + done)
             if xxhash.xxh3_128_digest(part) != expected[DIGEST_BYTES * number : DIGEST_BYTES * (number + 1)]:
-                raise VerificationFailed(f"{file.path}: {source.there.entry.name!r} does not match its digest.")
-            begun.slot.pwrite(part, source.here.offset + done)
-        first = source.here.first_chunk
-        begun.put_digests(tuple(range(first, first + source.here.chunk_count)), expected)
-    return begun.verified()
+                raise VerificationFailed(f"{file.path}: {source.source.entry.name!r} does not match its digest.")
+            partial.slot.pwrite(part, source.target.offset + done)
+        first = source.target.first_chunk
+        partial.put_digests(tuple(range(first, first + source.target.chunk_count)), expected)
+    return partial.mark_verified()
 
 
-def complete_with(begun: Begun, digests: bytes) -> ShardFacts:
+def complete_after_fetch(partial: PartialSnapshot, digests: bytes) -> ShardMetadata:
     """Finish a snapshot whose stable tensors were fetched from a replica with the same layout and these `digests`."""
-    rest = begun.missing
-    begun.put_digests(rest, b"".join(digests[DIGEST_BYTES * number : DIGEST_BYTES * (number + 1)] for number in rest))
-    return begun.verified()
+    rest = partial.missing
+    partial.put_digests(rest, b"".join(digests[DIGEST_BYTES * number : DIGEST_BYTES * (number + 1)] for number in rest))
+    return partial.mark_verified()

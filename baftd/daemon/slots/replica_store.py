@@ -12,40 +12,40 @@ from dataclasses import dataclass, replace
 from itertools import accumulate
 
 from baftd.checkpoint.model.ids import CheckpointId
-from baftd.checkpoint.model.metadata import Held, ShardFacts, Source
-from baftd.checkpoint.node.machine import NodeJob
-from baftd.checkpoint.redundancy.replica_buffers import LIGHT_PLACES, PLACES, are_left, place_for
+from baftd.checkpoint.model.metadata import ShardAddress, ShardMetadata, StoredShard
+from baftd.checkpoint.node.machine import NodeStateMachine
+from baftd.checkpoint.redundancy.replica_buffers import AUX_BUFFERS, NUM_BUFFERS, are_obsolete, choose_buffer
 from baftd.checkpoint.serialization.shard import DIGEST_BYTES
 from baftd.daemon.slots.files import SlotFiles
 from baftd.errors import Degraded
 from baftd.memory.arena import JobArena
-from baftd.memory.copy_files import Copy, CopyFiles
+from baftd.memory.copy_files import ReplicaFiles, StoredReplica
 from baftd.memory.slot_file import IMAGE_OFFSET
-from baftd.peers.part import Part
+from baftd.peers.part import FileRange
 
-__all__ = ["LIGHT", "ChunkPlace", "KeptCopies", "OwnShard", "digests_of"]
+__all__ = ["MAX_AUX_BYTES", "ChunkLocation", "LocalShard", "ReplicaStore", "digests_of"]
 
-LIGHT = 8 << 20
+MAX_AUX_BYTES = 8 << 20
 """Maximum bytes per shard in an auxiliary-state replica, which costs a few milliseconds of CPU."""
-SAMPLED = 64
+SAMPLE_CHUNKS = 64
 """Number of chunk digests that nodes exchange to find out which of them hold the same tensors."""
 
 
-def digests_of(shard: ShardFacts) -> Iterator[bytes]:
+def digests_of(shard: ShardMetadata) -> Iterator[bytes]:
     """Iterate over a shard's chunk digests in order."""
     return (shard.digests[at : at + DIGEST_BYTES] for at in range(0, len(shard.digests), DIGEST_BYTES))
 
 
 @dataclass(frozen=True)
-class OwnShard:
+class LocalShard:
     """A verified shard in a slot of this node."""
 
-    shard: ShardFacts
+    shard: ShardMetadata
     slot: int
 
 
 @dataclass(frozen=True)
-class ChunkPlace:
+class ChunkLocation:
     """The location of a chunk in a slot. `offset` is relative to the start of the serialized shard."""
 
     rank: int
@@ -53,140 +53,144 @@ class ChunkPlace:
     offset: int
 
 
-class KeptCopies:
+class ReplicaStore:
     """Stores one job's peer replicas. Use on the event loop, except for `chunks`, `sample` and `parts`, which block."""
 
-    def __init__(self, core: NodeJob, arena: JobArena, slots: SlotFiles) -> None:
-        self.files = CopyFiles(arena)
-        self._core = core
+    def __init__(self, machine: NodeStateMachine, arena: JobArena, slots: SlotFiles) -> None:
+        self.files = ReplicaFiles(arena)
+        self._machine = machine
         self._slots = slots
-        self._copies: dict[tuple[int, int], Copy] = {(c.shard.rank, c.place): c for c in self.files.load()}
+        self._replicas: dict[tuple[int, int], StoredReplica] = {(c.shard.rank, c.buffer): c for c in self.files.load()}
         self._filling: set[tuple[int, int]] = set()
-        self._lent: Counter[tuple[int, int]] = Counter()
-        self._known: tuple[frozenset[bytes], frozenset[bytes]] = (frozenset(), frozenset())
+        self._readers: Counter[tuple[int, int]] = Counter()
+        self._digest_cache: tuple[frozenset[bytes], frozenset[bytes]] = (frozenset(), frozenset())
         """The root digests of the shards last examined, and the digests of all their chunks."""
 
-    def __iter__(self) -> Iterator[Copy]:
+    def __iter__(self) -> Iterator[StoredReplica]:
         """Iterate over the complete replicas, those whose local slots still exist."""
-        return (copy for copy in self._copies.values() if self._is_whole(copy))
+        return (copy for copy in self._replicas.values() if self._is_complete(copy))
 
-    def _is_whole(self, copy: Copy) -> bool:
-        return all(self._core.holding(rank, copy.shard.checkpoint) is not None for rank in copy.rests_on)
+    def _is_complete(self, copy: StoredReplica) -> bool:
+        return all(self._machine.find_slot(rank, copy.shard.checkpoint) is not None for rank in copy.backing_ranks)
 
     @property
     def nbytes(self) -> int:
         """Return the bytes that the replicas occupy, excluding chunks shared with local slots."""
-        return sum(sum(copy.lengths[first:end]) for copy in self for first, end in copy.kept)
+        return sum(sum(copy.lengths[first:end]) for copy in self for first, end in copy.stored_runs)
 
-    def find(self, rank: int, checkpoint: CheckpointId, root: bytes, *, light: bool = True) -> Copy | None:
+    def find(self, rank: int, checkpoint: CheckpointId, root: bytes, *, aux: bool = True) -> StoredReplica | None:
         """Return the replica of the shard with digest `root`. With `aux`, an auxiliary-state replica also matches."""
         for copy in self:
             shard = copy.shard
             same = (shard.rank, shard.checkpoint, shard.root_digest) == (rank, checkpoint, root)
-            if same and (light or copy.place not in LIGHT_PLACES):
+            if same and (aux or copy.buffer not in AUX_BUFFERS):
                 return copy
         return None
 
-    def inventory(self, node: str) -> tuple[Held, ...]:
+    def inventory(self, node: str) -> tuple[StoredShard, ...]:
         """Return all complete replicas as restore sources."""
         return tuple(
-            Held(copy.shard, Source("peer", node, {"copy": copy.place}))
-            for copy in sorted(self, key=lambda one: (one.shard.rank, one.place))
+            StoredShard(copy.shard, ShardAddress("peer", node, {"copy": copy.buffer}))
+            for copy in sorted(self, key=lambda one: (one.shard.rank, one.buffer))
         )
 
     # ------------------------------------------------------------------ receiving
 
-    def begin(self, shard: ShardFacts, *, light: bool = False) -> tuple[int, Copy | None]:
+    def reserve_buffer(self, shard: ShardMetadata, *, aux: bool = False) -> tuple[int, StoredReplica | None]:
         """Reserve a buffer for the next replica of this rank (see `place_for`), invalidating its contents.
 
         Return the buffer's index, and the replica that it held if that has no readers. `aux` selects the
         auxiliary-state buffers. Raises `Degraded` if no buffer is available.
         """
-        rank, machine = shard.rank, self._core
-        buffers = LIGHT_PLACES if light else range(PLACES)
-        held = {index: found for index, found in self._held(rank).items() if index in buffers}
-        busy = [index for index in self._busy(rank) if index in buffers]
-        index = place_for(held, busy, None if light else machine.newest_copied, machine.history, buffers)
+        rank, machine = shard.rank, self._machine
+        buffers = AUX_BUFFERS if aux else range(NUM_BUFFERS)
+        held = {index: found for index, found in self._checkpoints_by_buffer(rank).items() if index in buffers}
+        busy = [index for index in self._reserved_buffers(rank) if index in buffers]
+        index = choose_buffer(held, busy, None if aux else machine.newest_replicated, machine.history, buffers)
         if index is None:
             raise Degraded(f"another replica of rank {rank} is still being received.")
         self._filling.add((rank, index))
-        old = self._copies.pop((rank, index), None)
-        return index, old if not self._lent[rank, index] else None
+        old = self._replicas.pop((rank, index), None)
+        return index, old if not self._readers[rank, index] else None
 
-    def end(self, rank: int, place: int, copy: Copy | None) -> None:
+    def release_buffer(self, rank: int, index: int, copy: StoredReplica | None) -> None:
         """End the reservation. `copy` is the finished replica, or None if the transfer failed."""
-        self._filling.discard((rank, place))
+        self._filling.discard((rank, index))
         if copy is not None:
-            self._copies[rank, place] = copy
+            self._replicas[rank, index] = copy
         else:
-            self.files.remove(rank, place)
+            self.files.remove(rank, index)
 
-    def look(self) -> None:
+    def prune(self) -> None:
         """Free replicas of ranks that now replicate to other nodes, and auxiliary-state replicas whose tensors are
         gone.
         """
-        view = self._core.last_view
-        for (_, index), copy in list(self._copies.items()):
-            if index in LIGHT_PLACES and not self._is_whole(copy):
+        view = self._machine.last_view
+        for (_, index), copy in list(self._replicas.items()):
+            if index in AUX_BUFFERS and not self._is_complete(copy):
                 self.drop(copy)
-        for rank in {rank for rank, _ in self._copies}:
-            if view is None or self._busy(rank) or not are_left(self._held(rank).values(), view.peer):
+        for rank in {rank for rank, _ in self._replicas}:
+            if (
+                view is None
+                or self._reserved_buffers(rank)
+                or not are_obsolete(self._checkpoints_by_buffer(rank).values(), view.peer)
+            ):
                 continue
-            for index in (*range(PLACES), *LIGHT_PLACES):
-                self._copies.pop((rank, index), None)
+            for index in (*range(NUM_BUFFERS), *AUX_BUFFERS):
+                self._replicas.pop((rank, index), None)
                 self.files.remove(rank, index)
 
-    def drop(self, copy: Copy) -> bool:
+    def drop(self, copy: StoredReplica) -> bool:
         """Remove a corrupt replica. Return False if it has already been replaced."""
-        rank, index = copy.shard.rank, copy.place
-        if self._copies.get((rank, index)) is not copy:
+        rank, index = copy.shard.rank, copy.buffer
+        if self._replicas.get((rank, index)) is not copy:
             return False
-        del self._copies[rank, index]
+        del self._replicas[rank, index]
         self.files.remove(rank, index)
         return True
 
-    def _held(self, rank: int) -> dict[int, CheckpointId]:
+    def _checkpoints_by_buffer(self, rank: int) -> dict[int, CheckpointId]:
         """Return buffer index -> checkpoint for a rank's replicas."""
-        return {index: copy.shard.checkpoint for (owner, index), copy in self._copies.items() if owner == rank}
+        return {index: copy.shard.checkpoint for (owner, index), copy in self._replicas.items() if owner == rank}
 
-    def _busy(self, rank: int) -> list[int]:
+    def _reserved_buffers(self, rank: int) -> list[int]:
         return [index for owner, index in self._filling if owner == rank]
 
     # ------------------------------------------------------------------ chunks in local slots
 
-    def own(self, checkpoint: CheckpointId) -> list[OwnShard]:
+    def local_shards(self, checkpoint: CheckpointId) -> list[LocalShard]:
         """Return the verified shards of a checkpoint in this node's slots."""
-        held = [self._core.holding(rank, checkpoint) for rank in self._core.tables]
-        return [OwnShard(slot.shard, slot.index) for slot in held if slot is not None and slot.shard is not None]
+        held = [self._machine.find_slot(rank, checkpoint) for rank in self._machine.tables]
+        return [LocalShard(slot.shard, slot.index) for slot in held if slot is not None and slot.shard is not None]
 
-    def alike(self, checkpoint: CheckpointId, chunks: Sequence[bytes]) -> int:
+    def count_shared_chunks(self, checkpoint: CheckpointId, chunks: Sequence[bytes]) -> int:
         """Count the digests in `chunks` that occur in local slots of `checkpoint`.
 
         The result is cached, because every node asks for every replicated step.
         """
-        shards = [one.shard for one in self.own(checkpoint)]
+        shards = [one.shard for one in self.local_shards(checkpoint)]
         roots = frozenset(shard.root_digest for shard in shards)
-        if self._known[0] != roots:
-            self._known = roots, frozenset(digest for shard in shards for digest in digests_of(shard))
-        return sum(digest in self._known[1] for digest in chunks)
+        if self._digest_cache[0] != roots:
+            self._digest_cache = roots, frozenset(digest for shard in shards for digest in digests_of(shard))
+        return sum(digest in self._digest_cache[1] for digest in chunks)
 
-    def chunks(self, own: Sequence[OwnShard], *, tensors: bool = False) -> dict[tuple[bytes, int], ChunkPlace]:
+    def chunks(self, own: Sequence[LocalShard], *, tensors: bool = False) -> dict[tuple[bytes, int], ChunkLocation]:
         """Map (digest, length) to the location of each chunk of these shards, or of their tensors only.
 
         Raises `FormatError`, `OSError`.
         """
-        found: dict[tuple[bytes, int], ChunkPlace] = {}
+        found: dict[tuple[bytes, int], ChunkLocation] = {}
         for one in own:
             shard = one.shard
             layout = self._slots.layout_of(shard.rank, one.slot, shard.tree_digest)
             for number, chunk in enumerate(layout.chunks(shard.small_length)):
-                if tensors and not layout.header_chunks <= number < layout.small_first_chunk:
+                if tensors and not layout.header_chunks <= number < layout.aux_first_chunk:
                     continue
                 digest = shard.digests[DIGEST_BYTES * number : DIGEST_BYTES * (number + 1)]
-                found[digest, chunk.length] = ChunkPlace(shard.rank, one.slot, chunk.offset)
+                found[digest, chunk.length] = ChunkLocation(shard.rank, one.slot, chunk.offset)
         return found
 
-    def sample(self, own: Sequence[OwnShard]) -> list[bytes]:
+    def sample(self, own: Sequence[LocalShard]) -> list[bytes]:
         """Return an evenly spaced sample of the digests of the largest tensor chunks in these shards.
 
         Other nodes use it to estimate how much of the data they already hold. Blocks. Raises `FormatError`, `OSError`.
@@ -194,28 +198,28 @@ class KeptCopies:
         chunks = list(self.chunks(own, tensors=True))
         largest = max((length for _, length in chunks), default=0)
         large = [digest for digest, length in chunks if 2 * length >= largest]
-        return large[:: -(-len(large) // SAMPLED) or 1]
+        return large[:: -(-len(large) // SAMPLE_CHUNKS) or 1]
 
     # ------------------------------------------------------------------ sending
 
-    def lend(self, copy: Copy) -> None:
+    def add_reader(self, copy: StoredReplica) -> None:
         """Record that the replica's file is being read."""
-        self._lent[copy.shard.rank, copy.place] += 1
+        self._readers[copy.shard.rank, copy.buffer] += 1
 
-    def returned(self, copy: Copy) -> None:
+    def remove_reader(self, copy: StoredReplica) -> None:
         """Record that a read has ended."""
-        self._lent[copy.shard.rank, copy.place] -= 1
+        self._readers[copy.shard.rank, copy.buffer] -= 1
 
-    def parts(self, copy: Copy, fd: int, known: Mapping[tuple[bytes, int], ChunkPlace]) -> list[Part]:
+    def parts(self, copy: StoredReplica, fd: int, known: Mapping[tuple[bytes, int], ChunkLocation]) -> list[FileRange]:
         """Return the byte ranges, in the replica's file `fd` and in local slots, that make up its serialized shard.
 
         Raises `Degraded` if a chunk is no longer available.
         """
-        kept = {number for first, end in copy.kept for number in range(first, end)}
-        parts: list[Part] = []
+        kept = {number for first, end in copy.stored_runs for number in range(first, end)}
+        parts: list[FileRange] = []
         for number, (offset, length) in enumerate(zip(accumulate(copy.lengths, initial=0), copy.lengths, strict=False)):
             if number in kept:
-                part = Part(fd, offset, length)
+                part = FileRange(fd, offset, length)
             else:
                 location = known.get((copy.shard.digests[DIGEST_BYTES * number : DIGEST_BYTES * (number + 1)], length))
                 if location is None:
@@ -223,7 +227,9 @@ class KeptCopies:
                         f"the replica of rank {copy.shard.rank}, step {copy.shard.step}, depends on slots that no "
                         "longer exist."
                     )
-                part = Part(self._slots.get(location.rank, location.slot).fd, IMAGE_OFFSET + location.offset, length)
+                part = FileRange(
+                    self._slots.get(location.rank, location.slot).fd, IMAGE_OFFSET + location.offset, length
+                )
             last = parts[-1] if parts else None
             if last is not None and last.fd == part.fd and last.offset + last.length == part.offset:
                 parts[-1] = replace(last, length=last.length + length)

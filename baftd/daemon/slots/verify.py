@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING
 
 import xxhash
 
-from baftd.checkpoint.model.metadata import ShardFacts
+from baftd.checkpoint.model.metadata import ShardMetadata
 from baftd.checkpoint.model.slot_state import SlotState
-from baftd.checkpoint.serialization.header import ParsedImage, header_length, parse_image_header
-from baftd.checkpoint.serialization.shard import DIGEST_BYTES, ImageMap, Placement, root_digest
+from baftd.checkpoint.serialization.header import ShardHeader, header_length, parse_shard_header
+from baftd.checkpoint.serialization.shard import DIGEST_BYTES, ShardMap, TensorPlacement, root_digest
 from baftd.errors import Degraded, FormatError, VerificationFailed
 from baftd.memory.header import NO_DIGEST, SlotHeader
 
@@ -25,40 +25,40 @@ if TYPE_CHECKING:
     from baftd.memory.slot_file import SlotFile
 
 __all__ = [
-    "NO_PLACE",
-    "Seen",
-    "facts_of",
+    "NO_INSTANCE_ID",
+    "VerifiedSlot",
+    "check_fetched_shard",
     "read_image_header",
     "read_sealed",
-    "replicas_of",
-    "shard_of_fetch",
+    "replica_digests",
+    "shard_metadata",
     "verify_slot",
 ]
 
-NO_PLACE = "0" * 32
+NO_INSTANCE_ID = "0" * 32
 """The node instance ID of a source that is not in any node's memory."""
 
 
 @dataclass(frozen=True)
-class Seen:
+class VerifiedSlot:
     """A slot whose header, shard header and data agree."""
 
     header: SlotHeader
-    image: ParsedImage
-    facts: ShardFacts
+    image: ShardHeader
+    metadata: ShardMetadata
 
 
-def read_image_header(slot: SlotFile) -> ParsedImage:
+def read_image_header(slot: SlotFile) -> ShardHeader:
     """Parse the header of the serialized shard in a slot. Raises `FormatError`."""
     length = header_length(slot.pread(0, 8))
     if length > slot.capacity:
         raise FormatError(f"{slot.path}: the shard header claims {length} bytes, but the slot has {slot.capacity}.")
-    return parse_image_header(slot.pread(0, length))
+    return parse_shard_header(slot.pread(0, length))
 
 
 def read_sealed(
     slot: SlotFile, states: Collection[SlotState] = (SlotState.SEALED, SlotState.VERIFIED)
-) -> tuple[SlotHeader, ParsedImage]:
+) -> tuple[SlotHeader, ShardHeader]:
     """Return the slot header and the shard header, after checking that they agree and the slot is in one of `states`.
 
     Raises `FormatError` with the slot's path and the mismatch.
@@ -75,7 +75,7 @@ def read_sealed(
         "token": (header.token, image.token),
         "step": (header.step, image.step),
         "updates": (header.updates, image.updates),
-        "small_length": (header.small_length, image.small_length),
+        "small_length": (header.small_length, image.aux_length),
         "image_length": (header.image_length, image.length),
         "tree_digest": (header.tree_digest, image.tree_digest),
     }
@@ -95,7 +95,7 @@ def verify_slot(
     digests: bytes = b"",
     cancel: threading.Event | None = None,
     pace: Callable[[int], object] | None = None,
-) -> Seen:
+) -> VerifiedSlot:
     """Check that the contents of a sealed slot match its header.
 
     If `digests` is given (16 bytes per chunk, computed by the copy engine while the data was in cache), it is checked
@@ -123,12 +123,12 @@ def verify_slot(
         )
     if header.root_digest == NO_DIGEST and header.state is SlotState.VERIFIED:
         raise VerificationFailed(f"{slot.path}: the slot is marked as verified but has no digest.")
-    return Seen(header, image, facts_of(header, image, root, digests))
+    return VerifiedSlot(header, image, shard_metadata(header, image, root, digests))
 
 
-def facts_of(header: SlotHeader, image: ImageMap, root: bytes, digests: bytes) -> ShardFacts:
+def shard_metadata(header: SlotHeader, image: ShardMap, root: bytes, digests: bytes) -> ShardMetadata:
     """Build the shard metadata that the state machines use."""
-    return ShardFacts(
+    return ShardMetadata(
         token=header.token,
         rank=header.rank,
         world=header.world,
@@ -139,7 +139,7 @@ def facts_of(header: SlotHeader, image: ImageMap, root: bytes, digests: bytes) -
         image_length=header.image_length,
         small_length=header.small_length,
         digests=digests,
-        replicas=replicas_of(image, header.tree_digest, digests),
+        replicas=replica_digests(image, header.tree_digest, digests),
         plan=image.plan,
     )
 
@@ -153,13 +153,13 @@ class ReplicaGroup:
     """(start, end) byte offsets of each entry's digests within the chunk digests."""
 
 
-def replica_groups(placements: tuple[Placement, ...]) -> tuple[ReplicaGroup, ...]:
+def replica_groups(placements: tuple[TensorPlacement, ...]) -> tuple[ReplicaGroup, ...]:
     """Split the stable ranges of a layout into two groups: full tensors and tensor shards.
 
     Two ranks with the same key hold the same ranges, so their digests must agree before the step commits. Full tensors
     form their own group because ranks often replicate those while sharding others, as sharded optimizers do.
     """
-    groups: dict[bool, list[Placement]] = {True: [], False: []}
+    groups: dict[bool, list[TensorPlacement]] = {True: [], False: []}
     for placement in placements:
         entry = placement.entry
         if entry.kind != "stable" or entry.global_shape is None or entry.ranges is None:
@@ -181,15 +181,15 @@ def replica_groups(placements: tuple[Placement, ...]) -> tuple[ReplicaGroup, ...
     return tuple(found)
 
 
-_KEPT_LAYOUTS = 256
+_MAX_CACHED_LAYOUTS = 256
 _groups: dict[bytes, tuple[ReplicaGroup, ...]] = {}
 
 
-def replicas_of(image: ImageMap, tree: bytes, digests: bytes) -> tuple[tuple[bytes, bytes], ...]:
+def replica_digests(image: ShardMap, tree: bytes, digests: bytes) -> tuple[tuple[bytes, bytes], ...]:
     """Return (key, digest) for each group of stable ranges. `tree` is the digest of the layout."""
     groups = _groups.get(tree)
     if groups is None:  # cached: computing the groups would dominate the cost of a seal
-        if len(_groups) >= _KEPT_LAYOUTS:
+        if len(_groups) >= _MAX_CACHED_LAYOUTS:
             _groups.clear()
         groups = _groups[tree] = replica_groups(image.placements)
     return tuple(
@@ -198,24 +198,24 @@ def replicas_of(image: ImageMap, tree: bytes, digests: bytes) -> tuple[tuple[byt
     )
 
 
-def shard_of_fetch(slot: SlotFile, claimed: ShardFacts, digests: bytes) -> tuple[ParsedImage, ShardFacts]:
+def check_fetched_shard(slot: SlotFile, expected: ShardMetadata, digests: bytes) -> tuple[ShardHeader, ShardMetadata]:
     """Return the header and metadata of a newly fetched shard. `digests` were verified during the transfer.
 
     Raises `FormatError` or `VerificationFailed` if it is not the `expected` shard.
     """
     image = read_image_header(slot)
     actual = (image.token, image.rank, image.step, image.length, image.tree_digest)
-    wanted = (claimed.token, claimed.rank, claimed.step, claimed.image_length, claimed.tree_digest)
+    wanted = (expected.token, expected.rank, expected.step, expected.image_length, expected.tree_digest)
     if actual != wanted:
         raise FormatError(
             f"fetched the wrong shard: expected (token, rank, step, bytes) {wanted[:4]}, got {actual[:4]}."
         )
     root = root_digest(digests, image.length)
-    if root != claimed.root_digest:
+    if root != expected.root_digest:
         raise VerificationFailed(
-            f"digest mismatch in the fetched shard: expected {claimed.root_digest.hex()}, got {root.hex()}."
+            f"digest mismatch in the fetched shard: expected {expected.root_digest.hex()}, got {root.hex()}."
         )
-    shard = ShardFacts(
+    shard = ShardMetadata(
         token=image.token,
         rank=image.rank,
         world=image.world,
@@ -224,9 +224,9 @@ def shard_of_fetch(slot: SlotFile, claimed: ShardFacts, digests: bytes) -> tuple
         tree_digest=image.tree_digest,
         root_digest=root,
         image_length=image.length,
-        small_length=image.small_length,
+        small_length=image.aux_length,
         digests=digests,
-        replicas=replicas_of(image, image.tree_digest, digests),
+        replicas=replica_digests(image, image.tree_digest, digests),
         plan=image.plan,
     )
     return image, shard

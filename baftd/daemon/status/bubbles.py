@@ -9,42 +9,42 @@ from __future__ import annotations
 import statistics
 from collections.abc import Mapping, Sequence
 
-from baftd.checkpoint.model.metadata import Cadence
-from baftd.daemon.job.local_job import JobOnNode
-from baftd.daemon.scheduling.planner import Told
+from baftd.checkpoint.model.metadata import SnapshotCadence
+from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.scheduling.planner import AttemptTimings
 from baftd.errors import BaftError
 from baftd.pipeline.foretell import times_of
 from baftd.pipeline.operations import GapKind, Schedule, StageTimes, Times
 from baftd.pipeline.simulate import simulate
 from baftd.wire.messages import BubbleRow, BubblesReply, BubblesRequest, PacingStatus, RankPacing
 
-__all__ = ["bubbles", "pacing_status"]
+__all__ = ["bubble_report", "pacing_status"]
 
 COLLECTIVE = GapKind.COLLECTIVE.value
-PIPELINE = frozenset(kind.value for kind in GapKind if kind is not GapKind.DATA)
+PREDICTED_KINDS = frozenset(kind.value for kind in GapKind if kind is not GapKind.DATA)
 """The kinds of bubbles that the schedule model predicts."""
-WITHOUT_PLAN = "unplanned"
+UNPLANNED = "unplanned"
 """The copy strategy of a rank that has no copy plan yet and uses its adapter's default."""
-SMALL = 0.005
+MIN_BUBBLE_FRACTION = 0.005
 """Bubble kinds below this fraction of a step, both predicted and measured, are left out of the model error."""
 
 
-def pacing_status(job: JobOnNode, told: Told | None = None) -> PacingStatus | None:
+def pacing_status(job: LocalJob, timings: AttemptTimings | None = None) -> PacingStatus | None:
     """Return the planner's decision for a job and its reason, or None before any rank has reported timings.
 
     `timings` selects the attempt; the default is the running one.
     """
-    failures = job.pacing.failures
-    if told is None and job.pacing.ranks:
-        told = job.pacing.told
-    decision = told.governor.decision if told is not None else None
-    if told is None or decision is None or told.newest < 0:
+    failures = job.planner.failures
+    if timings is None and job.planner.ranks:
+        timings = job.planner.attempt_timings
+    decision = timings.governor.decision if timings is not None else None
+    if timings is None or decision is None or timings.latest_step < 0:
         return None
-    view = told.view
-    published = view.cadence if view is not None else Cadence(0, decision.interval, decision.probe)
-    cadence = published.at(told.newest + 1)
+    view = timings.view
+    published = view.cadence if view is not None else SnapshotCadence(0, decision.interval, decision.probe)
+    cadence = published.at(timings.latest_step + 1)
     by = view.cadence_by if view is not None else None
-    measured = told.governor.estimate
+    measured = timings.governor.estimate
     decided_here = by is None or by.node == job.context.node
     next_interval, from_step = published.every, published.from_step
     if decision.interval > published.every:
@@ -69,15 +69,15 @@ def pacing_status(job: JobOnNode, told: Told | None = None) -> PacingStatus | No
         probe=cadence.probe,
         failures=failures.count,
         young_daly=failures.young_daly(),
-        ranks=[_rank(told, rank) for rank in told.setups],
+        ranks=[_rank_status(timings, rank) for rank in timings.setups],
     )
 
 
-def _rank(told: Told, rank: int) -> RankPacing:
-    summary = told.governor.summary(rank)
+def _rank_status(timings: AttemptTimings, rank: int) -> RankPacing:
+    summary = timings.governor.summary(rank)
     return RankPacing(
         rank=rank,
-        rung=summary.rung or WITHOUT_PLAN,
+        rung=summary.rung or UNPLANNED,
         bytes=summary.bytes,
         window_seconds=summary.window_seconds,
         in_windows=summary.in_windows,
@@ -90,27 +90,33 @@ def _rank(told: Told, rank: int) -> RankPacing:
     )
 
 
-async def bubbles(job: JobOnNode, told: Told, message: BubblesRequest) -> BubblesReply:
+async def bubble_report(job: LocalJob, timings: AttemptTimings, message: BubblesRequest) -> BubblesReply:
     """Return the predicted and measured bubbles of this node's ranks, for the attempt of `timings`."""
     reply = BubblesReply(
-        id=message.id, job=job.name, epoch=told.epoch, steps=0, schedule="", rows=[], pacing=pacing_status(job, told)
+        id=message.id,
+        job=job.name,
+        epoch=timings.epoch,
+        steps=0,
+        schedule="",
+        rows=[],
+        pacing=pacing_status(job, timings),
     )
-    setups = told.setups
-    profiles = {rank: told.governor.profile(rank) for rank in setups}
+    setups = timings.setups
+    profiles = {rank: timings.governor.profile(rank) for rank in setups}
     reply.steps = min((profile.steps for profile in profiles.values()), default=0)
     schedules = {rank: setup.schedule for rank, setup in setups.items() if setup.schedule is not None}
-    reply.schedule = ", ".join(dict.fromkeys(_said(schedule) for schedule in schedules.values()))
+    reply.schedule = ", ".join(dict.fromkeys(_format_schedule(schedule) for schedule in schedules.values()))
     measured = {rank: profile.gaps() for rank, profile in profiles.items()}
     stages: dict[int, StageTimes] = {}
     for profile in profiles.values():
         stages.update(profile.stage_times())
     barrier = any(gaps[COLLECTIVE].seconds > 0 for gaps in measured.values() if COLLECTIVE in gaps)
-    step = told.governor.decision.step_seconds if told.governor.decision is not None else 0.0
+    step = timings.governor.decision.step_seconds if timings.governor.decision is not None else 0.0
     predicted: dict[int, Mapping[str, float]] = {}
     for schedule in dict.fromkeys(schedules.values()):
         pipeline_ranks = {rank: setups[rank].place for rank in schedules if schedules[rank] == schedule}
         try:
-            idle_times = await job.context.workers.urgent(_foretell, schedule, stages, barrier, step)
+            idle_times = await job.context.workers.urgent(_predict_idle_time, schedule, stages, barrier, step)
         except BaftError as error:
             job.log.info("not_foretold", why=str(error))
             continue
@@ -121,12 +127,12 @@ async def bubbles(job: JobOnNode, told: Told, message: BubblesRequest) -> Bubble
     for rank, gaps in measured.items():
         own = schedules[rank].own(setups[rank].place) if rank in schedules else ()
         model = predicted.get(rank)
-        for kind in _kinds(gaps, model or {}):
+        for kind in _ordered_kinds(gaps, model or {}):
             found = gaps.get(kind)
             seconds, predicted_seconds = found.seconds if found is not None else 0.0, None
-            if model is not None and kind in PIPELINE:
+            if model is not None and kind in PREDICTED_KINDS:
                 predicted_seconds = model.get(kind, 0.0)
-                if seconds > 0 and max(seconds, predicted_seconds) > SMALL * step:
+                if seconds > 0 and max(seconds, predicted_seconds) > MIN_BUBBLE_FRACTION * step:
                     errors.append(abs(predicted_seconds - seconds) / seconds)
             reply.rows.append(
                 BubbleRow(
@@ -143,19 +149,19 @@ async def bubbles(job: JobOnNode, told: Told, message: BubblesRequest) -> Bubble
     return reply
 
 
-def _kinds(measured: Mapping[str, object], predicted: Mapping[str, float]) -> list[str]:
+def _ordered_kinds(measured: Mapping[str, object], predicted: Mapping[str, float]) -> list[str]:
     """Return the bubble kinds in their order within a step, followed by unknown kinds."""
     order = [kind.value for kind in GapKind]
     found = {*measured, *predicted}
     return [kind for kind in order if kind in found] + sorted(found - set(order))
 
 
-def _said(schedule: Schedule) -> str:
+def _format_schedule(schedule: Schedule) -> str:
     text = f"{schedule.name}: {schedule.ranks} ranks, {schedule.micro} micro-batches"
     return text if schedule.stages == schedule.ranks else f"{text}, {schedule.stages} stages"
 
 
-def _foretell(
+def _predict_idle_time(
     schedule: Schedule, stages: Mapping[int, StageTimes], barrier: bool, step: float
 ) -> Sequence[Mapping[str, float]]:
     """Return the idle seconds by kind for each pipeline rank, or nothing if a stage's times are unknown."""

@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from baftd.checkpoint.recovery.planner import name_ranks
+from baftd.checkpoint.recovery.planner import format_ranks
 from baftd.daemon.durable.writer import DurableWriter
-from baftd.daemon.job.local_job import JobOnNode
+from baftd.daemon.job.local_job import LocalJob
 from baftd.wire.messages.training import Problem
 
 __all__ = ["job_problems"]
@@ -18,17 +18,17 @@ DURABLE_GRACE = 60.0
 """Seconds after which a single failed durable write is reported, unless a later write has succeeded."""
 
 
-def job_problems(job: JobOnNode, durable: DurableWriter | None) -> list[Problem]:
+def job_problems(job: LocalJob, durable: DurableWriter | None) -> list[Problem]:
     """Return the current problems of `job`. This runs on every heartbeat, so it must not do I/O."""
     problems = [*_commit_problems(job), *_durable_problems(job, durable)]
     if divergence := job.divergence.problem:
         problems.append(Problem("diverged", divergence, fatal=False))
-    if reason := job.training.unrestorable(job.token):
+    if reason := job.stats.unrestorable(job.token):
         problems.append(Problem("unrestorable", f"the last run found nothing to restore: {reason}", fatal=False))
     return [Problem(problem.kind, problem.message[:4000], problem.fatal) for problem in problems]
 
 
-def _commit_problems(job: JobOnNode) -> Iterator[Problem]:
+def _commit_problems(job: LocalJob) -> Iterator[Problem]:
     """Yield the stall that ranks of the current attempt have reported, unless a commit has ended it."""
     view = job.view
     committed = view.committed.step if view is not None and view.committed is not None else 0
@@ -39,18 +39,18 @@ def _commit_problems(job: JobOnNode) -> Iterator[Problem]:
     }
     if stalls:
         rank = min(stalls)
-        others = f" (reported by {name_ranks(sorted(stalls))})" if len(stalls) > 1 else ""
+        others = f" (reported by {format_ranks(sorted(stalls))})" if len(stalls) > 1 else ""
         yield Problem("no_commit", f"rank {rank}: {stalls[rank].message}{others}")
 
 
-def _durable_problems(job: JobOnNode, durable: DurableWriter | None) -> Iterator[Problem]:
+def _durable_problems(job: LocalJob, durable: DurableWriter | None) -> Iterator[Problem]:
     """Yield a problem if durable writes of the current attempt are fenced, keep failing or hang."""
     view = job.view
     if durable is None or view is None or view.token is None:
         return
     failures = [
         failure
-        for failure in job.training.durable_failures
+        for failure in job.stats.durable_failures
         if failure.checkpoint.epoch == view.token.epoch and (view.durable is None or failure.checkpoint > view.durable)
     ]
     if failures:

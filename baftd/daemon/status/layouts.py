@@ -7,39 +7,39 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from baftd.checkpoint.model.metadata import Record, token_from
-from baftd.checkpoint.recovery.planner import name_ranks
+from baftd.checkpoint.model.metadata import Record, token_from_record
+from baftd.checkpoint.recovery.planner import format_ranks
 from baftd.checkpoint.serialization.shard import TensorEntry
-from baftd.daemon.job.local_job import JobOnNode
-from baftd.daemon.runtime.context import Context
+from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.runtime.context import DaemonContext
 from baftd.errors import BaftError, UsageError
 from baftd.wire.messages import LayoutReply, LayoutRequest, RankLayout
 
 __all__ = ["describe_layout"]
 
 
-async def describe_layout(context: Context, jobs: Mapping[str, JobOnNode], message: LayoutRequest) -> LayoutReply:
+async def describe_layout(context: DaemonContext, jobs: Mapping[str, LocalJob], message: LayoutRequest) -> LayoutReply:
     """Answer a `LayoutRequest`. Raises `UsageError` if no rank of the job has registered on this node.
 
     The reply describes the newest attempt that has registered ranks, which after a crash is the crashed one.
     """
     job = jobs.get(message.job)
-    records = _declared(job) if job is not None else {}
+    records = _latest_registrations(job) if job is not None else {}
     if job is None or not records:
         raise UsageError(
             f"no rank of job {message.job} has registered its tensors on node {context.node}.",
             hint="Ranks register at their first step boundary; `baftd status` shows the running jobs.",
         )
     first = next(iter(records.values()))
-    epoch, world = token_from(first["token"]).epoch, int(first["world"])
-    interval, stall_seconds = context.settings.interval, _held(job, epoch)
+    epoch, world = token_from_record(first["token"]).epoch, int(first["world"])
+    interval, stall_seconds = context.settings.interval, _stall_seconds(job, epoch)
     reply = LayoutReply(
         id=message.id,
         job=job.name,
         epoch=epoch,
         world=world,
         layout=b"",
-        ranks=[_rank(context, record, stall_seconds.get(rank, 0.0)) for rank, record in sorted(records.items())],
+        ranks=[_rank_layout(context, record, stall_seconds.get(rank, 0.0)) for rank, record in sorted(records.items())],
         missing=[rank for rank in range(world) if rank not in records],
         slots=context.slots,
         durable=context.tier is not None,
@@ -48,17 +48,17 @@ async def describe_layout(context: Context, jobs: Mapping[str, JobOnNode], messa
         overhead_budget=context.settings.overhead_budget,
     )
     if reply.missing:
-        reply.problem = f"{name_ranks(reply.missing)} of {world} have not registered their tensors yet."
-        if context.coordinator.several_nodes:
+        reply.problem = f"{format_ranks(reply.missing)} of {world} have not registered their tensors yet."
+        if context.coordinator.is_multi_node:
             reply.problem = (
-                f"the daemon of node {context.node} knows only its own ranks, not {name_ranks(reply.missing)} of "
+                f"the daemon of node {context.node} knows only its own ranks, not {format_ranks(reply.missing)} of "
                 f"{world}. Plan a multi-node job from parameters (--preset, --layers) or a file (--layout)."
             )
         return reply
-    tensors, unknown = await context.workers.urgent(_tensors, job, records)
+    tensors, unknown = await context.workers.urgent(_registered_tensors, job, records)
     if unknown:
         reply.problem = (
-            f"the daemon was restarted after {name_ranks(unknown)} registered their tensors: the layout is available "
+            f"the daemon was restarted after {format_ranks(unknown)} registered their tensors: the layout is available "
             "again after the next snapshot."
         )
         return reply
@@ -70,33 +70,33 @@ async def describe_layout(context: Context, jobs: Mapping[str, JobOnNode], messa
 
 
 def _encode(tensors: Mapping[int, list[TensorEntry]], reply: LayoutReply) -> bytes:
-    from baftd.checkpoint.sharding.layout import Layout, RankPlace  # imports NumPy, which most daemons never need
+    from baftd.checkpoint.sharding.layout import Layout, RankPosition  # imports NumPy, which most daemons never need
 
     # Drop axes that only some ranks have, such as experts on one stage: they do not locate the other ranks.
     axes = set.intersection(*(set(r.coordinates) for r in reply.ranks))
     places = [
-        RankPlace(r.rank, tuple(r.stages), {axis: at for axis, at in r.coordinates.items() if axis in axes}, r.node)
+        RankPosition(r.rank, tuple(r.stages), {axis: at for axis, at in r.coordinates.items() if axis in axes}, r.node)
         for r in reply.ranks
     ]
     return Layout.of_entries(tensors, places, world=reply.world).encode()
 
 
-def _declared(job: JobOnNode) -> dict[int, Record]:
+def _latest_registrations(job: LocalJob) -> dict[int, Record]:
     """Return the layout records of the newest attempt that has any."""
-    tokens = {rank: token_from(record["token"]) for rank, record in job.layouts.items()}
+    tokens = {rank: token_from_record(record["token"]) for rank, record in job.layouts.items()}
     newest = max(tokens.values(), key=lambda token: token.epoch, default=None)
     return {rank: job.layouts[rank] for rank, token in tokens.items() if token == newest}
 
 
-def _held(job: JobOnNode, epoch: int) -> dict[int, float]:
+def _stall_seconds(job: LocalJob, epoch: int) -> dict[int, float]:
     """Return each rank's stall time per snapshot, as measured in `epoch`."""
-    timings = job.pacing.told
+    timings = job.planner.attempt_timings
     if timings is None or timings.epoch != epoch:
         return {}
     return {rank: timings.governor.profile(rank).held for rank in timings.setups}
 
 
-def _rank(context: Context, record: Record, held: float) -> RankLayout:
+def _rank_layout(context: DaemonContext, record: Record, stall_seconds: float) -> RankLayout:
     return RankLayout(
         rank=int(record["rank"]),
         node=context.node,
@@ -105,11 +105,11 @@ def _rank(context: Context, record: Record, held: float) -> RankLayout:
         slots=len(record["slots"]),
         stages=[int(stage) for stage in record.get("stages", ())],
         coordinates={str(axis): int(index) for axis, index in record.get("axes", {}).items()},
-        held_seconds=held,
+        held_seconds=stall_seconds,
     )
 
 
-def _tensors(job: JobOnNode, records: Mapping[int, Record]) -> tuple[dict[int, list[TensorEntry]], list[int]]:
+def _registered_tensors(job: LocalJob, records: Mapping[int, Record]) -> tuple[dict[int, list[TensorEntry]], list[int]]:
     """Return each rank's registered tensors, and the ranks for which they are unknown. Blocks to read headers."""
     tensors: dict[int, list[TensorEntry]] = {}
     unknown: list[int] = []
@@ -118,5 +118,5 @@ def _tensors(job: JobOnNode, records: Mapping[int, Record]) -> tuple[dict[int, l
         if found is None:
             unknown.append(rank)
         else:
-            tensors[rank] = list(found.declared)
+            tensors[rank] = list(found.registered)
     return tensors, unknown

@@ -6,63 +6,63 @@ import asyncio
 import os
 from collections.abc import Sequence
 
-from baftd.checkpoint.health.node_loss import cost_of_a_node
-from baftd.checkpoint.model.membership import NodeFacts, NodeLease
+from baftd.checkpoint.health.node_loss import node_loss_cost
+from baftd.checkpoint.model.membership import NodeInfo, NodeLease
 from baftd.checkpoint.model.metadata import JobView
-from baftd.checkpoint.recovery.planner import what_remains
-from baftd.daemon.job.local_job import JobOnNode
+from baftd.checkpoint.recovery.planner import recovery_points
+from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.recovery.restore import Restorer
 from baftd.daemon.runtime.clients import Client
-from baftd.daemon.runtime.context import Context
+from baftd.daemon.runtime.context import DaemonContext
 from baftd.errors import BaftError, NoRoom
 from baftd.memory import preflight
 from baftd.settings import Settings
 from baftd.settings.addresses import parse_address
-from baftd.wire.messages.nodes import Room, RoomRequest
+from baftd.wire.messages.nodes import CapacityReply, CapacityRequest
 from baftd.wire.messages.operator import IncompleteStatus, NodeLossStatus
 
-__all__ = ["free_memory", "incomplete", "look_around", "node_loss", "what_is_left"]
+__all__ = ["free_memory", "incomplete_status", "node_loss_status", "probe_nodes", "recoverable_state"]
 
-LOOK_WITHIN = 5.0
+PROBE_TIMEOUT = 5.0
 """Seconds for another node to answer."""
 
 
-async def what_is_left(
-    context: Context, restorer: Restorer, job: JobOnNode, nodes: Sequence[NodeLease]
+async def recoverable_state(
+    context: DaemonContext, restorer: Restorer, job: LocalJob, nodes: Sequence[NodeLease]
 ) -> NodeLossStatus | None:
     """Ask all live nodes what is recoverable of a job that has lost ranks or has not replicated a step yet.
 
     Return None if the job is training normally, or if the answer cannot be determined now.
     """
-    view, head = job.view, job.core.history.head
-    if view is None or head is None or view.finished or not context.coordinator.several_nodes:
+    view, head = job.view, job.machine.history.head
+    if view is None or head is None or view.finished or not context.coordinator.is_multi_node:
         return None
     just_restored = (
-        view.restored is not None and not view.copied_now
+        view.restored is not None and not view.is_replicated_by_current_attempt
     )  # it may need no replicas, if every node has all shards
     if all(lease.alive for lease in nodes) and not _lacks_ranks(job) and not just_restored:
         return None
     try:
-        survey = await restorer.look(job.name, shards=False, hold=False, quick=True)
+        survey = await restorer.survey(job.name, shards=False, hold=False, quick=True)
         live_ranks = {one.rank for holdings in survey.holdings.values() for one in holdings.living}
         ranks_lost = len(live_ranks) < head.world
         if not ranks_lost and not just_restored:
             return None
-        survey = await restorer.look(job.name, hold=False, quick=True)
+        survey = await restorer.survey(job.name, hold=False, quick=True)
         history = await context.coordinator.history(job.name)
-        remains = await context.workers.urgent(what_remains, history, survey.inventories)
+        remains = await context.workers.urgent(recovery_points, history, survey.inventories)
     except BaftError as error:
         job.log.info("remains_not_known", why=error.message)
         return None
     step = remains.safe.step if remains.safe is not None else 0
-    reached = max(survey.reached, job.reached) if ranks_lost else _reached(job, view, ())
-    if survey.absent or not reached:
+    reached = max(survey.highest_step, job.highest_step) if ranks_lost else _current_step(job, view, ())
+    if survey.unreachable or not reached:
         return None  # unresponsive nodes may hold everything that seems to be missing
     return NodeLossStatus(
         steps=max(0, reached - step),
         step=step,
         tier=remains.tier,
-        seconds=max(0, reached - step) * job.pace.median_step,
+        seconds=max(0, reached - step) * job.progress.median_step,
         copies=context.settings.redundancy != "none",
         parity=context.settings.redundancy == "parity",
         gone=ranks_lost,
@@ -70,41 +70,41 @@ async def what_is_left(
     )
 
 
-def _lacks_ranks(job: JobOnNode) -> bool:
+def _lacks_ranks(job: LocalJob) -> bool:
     """Return True if the newest attempt is known to have lost ranks, or has none on this node."""
     local = [client for client in job.clients.of_job(job.name) if client.token == job.token]
     all_training = bool(local) and all(client.alive and client.state == "training" for client in local)
-    return not all_training or job.token in (job.lost_in, job.withdrawn_in)
+    return not all_training or job.token in (job.rank_lost_in, job.withdrawn_in)
 
 
-def node_loss(context: Context, job: JobOnNode, nodes: Sequence[NodeLease]) -> NodeLossStatus | None:
+def node_loss_status(context: DaemonContext, job: LocalJob, nodes: Sequence[NodeLease]) -> NodeLossStatus | None:
     """Return the cost of losing a node if the job trains here and on other nodes, else None."""
-    view, head = job.view, job.core.history.head
+    view, head = job.view, job.machine.history.head
     local = [client for client in job.clients.of_job(job.name) if client.token == job.token]
-    if view is None or head is None or not context.coordinator.several_nodes:
+    if view is None or head is None or not context.coordinator.is_multi_node:
         return None
     if len(local) >= head.world or _lacks_ranks(job):
         return None
     now = context.clock()
-    job.copy_watch.look(view, now)
+    job.copy_watch.observe(view, now)
     replicates = context.settings.redundancy != "none"
-    stores = {lease.facts.store for lease in nodes if lease.alive}
-    cost = cost_of_a_node(
+    stores = {lease.info.store for lease in nodes if lease.alive}
+    cost = node_loss_cost(
         view,
         job.copy_watch,
-        reached=_reached(job, view, local),
+        reached=_current_step(job, view, local),
         now=now,
         copies=replicates,
         durable=len(stores) < 2,  # with separate stores, the lost node's disk holds part of every durable checkpoint
     )
-    waited, why, stalled = cost.waited, cost.why, incomplete(job)
+    waited, why, stalled = cost.waited, cost.why, incomplete_status(job)
     if replicates and not why and stalled is not None:
         waited, why = stalled.seconds, "no step is complete"
     return NodeLossStatus(
         steps=cost.steps,
         step=cost.step,
         tier=cost.tier,
-        seconds=cost.steps * job.pace.median_step,
+        seconds=cost.steps * job.progress.median_step,
         copies=replicates,
         parity=context.settings.redundancy == "parity",
         waited=waited,
@@ -113,19 +113,19 @@ def node_loss(context: Context, job: JobOnNode, nodes: Sequence[NodeLease]) -> N
     )
 
 
-def _reached(job: JobOnNode, view: JobView, here: Sequence[Client]) -> int:
+def _current_step(job: LocalJob, view: JobView, local: Sequence[Client]) -> int:
     """Return the newest step that the current attempt has trained or resumed from.
 
     Later steps of earlier attempts are already lost and do not count.
     """
-    known = [view.committed, view.line[0].parent] if view.line else [view.committed]
+    known = [view.committed, view.lineage[0].parent] if view.lineage else [view.committed]
     steps = [checkpoint.step for checkpoint in known if checkpoint is not None]
-    return max(0, job.pacing.newest + 1, *steps, *(client.step for client in here))
+    return max(0, job.planner.latest_step + 1, *steps, *(client.step for client in local))
 
 
-def incomplete(job: JobOnNode) -> IncompleteStatus | None:
+def incomplete_status(job: LocalJob) -> IncompleteStatus | None:
     """Return the current attempt's run of incomplete steps and its cause, or None if there is none."""
-    found = job.incomplete.look(job.token.epoch) if job.token is not None else None
+    found = job.incomplete.current(job.token.epoch) if job.token is not None else None
     return IncompleteStatus(found.steps, found.seconds, found.why[:4000], found.late) if found is not None else None
 
 
@@ -137,23 +137,23 @@ def free_memory(settings: Settings) -> int:
         return 0
 
 
-async def look_around(context: Context, nodes: Sequence[NodeLease]) -> dict[str, tuple[int | None, str]]:
+async def probe_nodes(context: DaemonContext, nodes: Sequence[NodeLease]) -> dict[str, tuple[int | None, str]]:
     """Return, for each other live node, its free bytes for replicas and any problem in reaching it."""
-    others = [lease.facts for lease in nodes if lease.alive and lease.facts.name != context.node]
-    found = await asyncio.gather(*(_look(context, one) for one in others))
+    others = [lease.info for lease in nodes if lease.alive and lease.info.name != context.node]
+    found = await asyncio.gather(*(_probe_node(context, one) for one in others))
     return dict(zip((one.name for one in others), found, strict=True))
 
 
-async def _look(context: Context, node: NodeFacts) -> tuple[int | None, str]:
+async def _probe_node(context: DaemonContext, node: NodeInfo) -> tuple[int | None, str]:
     """Query a node's free memory, and test the connection to its bulk transfer port."""
     try:
-        answer = await context.ask(node.name, RoomRequest(node=context.node), timeout=LOOK_WITHIN)
+        answer = await context.ask(node.name, CapacityRequest(node=context.node), timeout=PROBE_TIMEOUT)
     except BaftError as error:
         return None, error.message
-    free = answer.free if isinstance(answer, Room) else None
+    free = answer.free if isinstance(answer, CapacityReply) else None
     try:
         host, port = parse_address(node.bulk)
-        _, writer = await asyncio.wait_for(asyncio.open_connection(host, port), LOOK_WITHIN)
+        _, writer = await asyncio.wait_for(asyncio.open_connection(host, port), PROBE_TIMEOUT)
         writer.close()
     except (OSError, ValueError, asyncio.TimeoutError) as error:
         why = os.strerror(error.errno) if isinstance(error, OSError) and error.errno else "no response"

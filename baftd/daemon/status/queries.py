@@ -10,28 +10,28 @@ from collections.abc import Mapping, Sequence
 from baftd import __version__
 from baftd.checkpoint.model.history import BadSource, History
 from baftd.checkpoint.model.ids import CheckpointId
-from baftd.checkpoint.model.membership import NodeLease, disagreement
-from baftd.checkpoint.model.metadata import Inventory, JobView
+from baftd.checkpoint.model.membership import NodeLease, describe_settings_mismatch
+from baftd.checkpoint.model.metadata import JobView, ShardInventory
 from baftd.checkpoint.node.slots import Slot
-from baftd.checkpoint.recovery.parity_sources import with_parity
-from baftd.daemon.durable.inventory import own_store
+from baftd.checkpoint.recovery.parity_sources import resolve_parity
+from baftd.daemon.durable.inventory import private_store_id
 from baftd.daemon.durable.writer import DurableWriter
-from baftd.daemon.job.local_job import JobOnNode
+from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.recovery.restore import Restorer
-from baftd.daemon.replication.replicator import Protector
+from baftd.daemon.replication.replicator import Replicator
 from baftd.daemon.runtime.clients import Client, ClientTable
-from baftd.daemon.runtime.context import Context
-from baftd.daemon.status.bubbles import bubbles, pacing_status
+from baftd.daemon.runtime.context import DaemonContext
+from baftd.daemon.status.bubbles import bubble_report, pacing_status
 from baftd.daemon.status.health import job_problems
 from baftd.daemon.status.layouts import describe_layout
-from baftd.daemon.status.locations import KnownCheckpoint
-from baftd.daemon.status.node_loss import incomplete, look_around, node_loss, what_is_left
-from baftd.daemon.status.verify_replicas import check_copies
+from baftd.daemon.status.locations import CheckpointLocations
+from baftd.daemon.status.node_loss import incomplete_status, node_loss_status, probe_nodes, recoverable_state
+from baftd.daemon.status.verify_replicas import verify_replicas
 from baftd.display import join_limited
 from baftd.errors import BaftError, Degraded, Unreachable, UsageError
 from baftd.memory.processes import lock_holder
 from baftd.settings import SETTINGS
-from baftd.storage.base.interface import DurableCheckpoint, VerifyLine
+from baftd.storage.base.interface import DurableCheckpoint, VerifyResult
 from baftd.storage.base.tags import PIN
 from baftd.wire.messages import (
     BubblesReply,
@@ -56,10 +56,10 @@ from baftd.wire.messages import (
 )
 from baftd.wire.server import Peer
 
-__all__ = ["Inspector", "own_memory"]
+__all__ = ["QueryHandler", "private_rss_bytes"]
 
 
-def own_memory() -> int:
+def private_rss_bytes() -> int:
     """Return the resident bytes of this process, excluding the slots' shared pages."""
     sizes: dict[str, int] = {}
     with open("/proc/self/status", encoding="ascii") as file:
@@ -70,26 +70,26 @@ def own_memory() -> int:
     return sizes.get("VmRSS", 0) - sizes.get("RssShmem", 0)
 
 
-def _current_clients(job: JobOnNode) -> dict[int, Client]:
+def _current_clients(job: LocalJob) -> dict[int, Client]:
     """Return the trainer that represents each rank. A waiting or failed attempt never hides one that is training."""
 
     def priority(client: Client) -> tuple[bool, bool]:
         active = client.alive and client.state not in ("left", "finished")
-        return active, job.token is not None and client.incarnation == job.token.incarnation
+        return active, job.token is not None and client.attempt_id == job.token.incarnation
 
-    clients = [client for client in job.clients.of_job(job.name) if not client.refused]
+    clients = [client for client in job.clients.of_job(job.name) if not client.resume_failed]
     return {client.rank: client for client in sorted(clients, key=priority)}
 
 
-class Inspector:
+class QueryHandler:
     """Answers queries. Reads the durable tier in worker threads."""
 
     def __init__(
         self,
-        context: Context,
+        context: DaemonContext,
         clients: ClientTable,
-        jobs: Mapping[str, JobOnNode],
-        protectors: Mapping[str, Protector],
+        jobs: Mapping[str, LocalJob],
+        replicators: Mapping[str, Replicator],
         durable: DurableWriter | None,
         restorer: Restorer,
         started: float,
@@ -97,7 +97,7 @@ class Inspector:
         self._context = context
         self._clients = clients
         self._jobs = jobs
-        self._protectors = protectors
+        self._replicators = replicators
         self._durable = durable
         self._restorer = restorer
         self._started = started
@@ -111,7 +111,7 @@ class Inspector:
         if client is None or job is None or client.token is None or client.token != job.token:
             return pong
         client.stall = ping.stall
-        aborted = job.training.aborted
+        aborted = job.stats.aborted
         if aborted is not None and aborted[0].epoch == client.token.epoch:
             pong.aborted = (aborted[0].step, aborted[1][:4000])
         try:
@@ -121,7 +121,7 @@ class Inspector:
             job.log.exception("health_check_failed")
         return pong
 
-    async def answer(
+    async def handle(
         self,
         peer: Peer,
         message: StatusRequest | ListRequest | LayoutRequest | BubblesRequest | TraceRequest | VerifyRequest,
@@ -132,7 +132,7 @@ class Inspector:
         elif isinstance(message, ListRequest):
             durable_errors: list[str] = []
             unreachable: dict[str, None] = {}
-            names = await self._names(message.job, durable_errors)
+            names = await self._job_names(message.job, durable_errors)
             rows = [row for name in names for row in await self._rows(name, durable_errors, unreachable)]
             problem = durable_errors[0][:4000] if durable_errors else ""
             reply = ListReply(
@@ -142,11 +142,11 @@ class Inspector:
         elif isinstance(message, LayoutRequest):
             self._context.server.send(peer, await describe_layout(self._context, self._jobs, message))
         elif isinstance(message, BubblesRequest | TraceRequest):
-            self._context.server.send(peer, await self._told(message))
+            self._context.server.send(peer, await self._timings_reply(message))
         else:
             self._context.server.send(peer, await self._verify(peer, message))
 
-    async def _told(self, message: BubblesRequest | TraceRequest) -> BubblesReply | TraceReply:
+    async def _timings_reply(self, message: BubblesRequest | TraceRequest) -> BubblesReply | TraceReply:
         """Answer a query about the step timings that ranks have reported."""
         job = self._jobs.get(message.job)
         if job is None:
@@ -154,7 +154,7 @@ class Inspector:
                 f"job {message.job} has no ranks and no snapshots on node {self._context.node}.",
                 hint="Timings are discarded when a job finishes. `baftd status` shows the jobs on this node.",
             )
-        timings = job.pacing.told
+        timings = job.planner.attempt_timings
         if timings is None:
             raise UsageError(
                 f"no rank of job {message.job} has registered on node {self._context.node} since this daemon "
@@ -162,10 +162,10 @@ class Inspector:
                 hint="Ranks register at their first step boundary; `baftd status` shows the running jobs.",
             )
         if isinstance(message, BubblesRequest):
-            return await bubbles(job, timings, message)
+            return await bubble_report(job, timings, message)
         return timings.traces.reply(message, self._context.node, timings.epoch, job.spans)
 
-    async def known(self, away: list[str] | None = None) -> set[str]:
+    async def known_jobs(self, durable_errors: list[str] | None = None) -> set[str]:
         """Return the jobs that have state in memory, in the coordinator or in the durable tier.
 
         An error in reading the tier is logged and appended to `durable_errors`.
@@ -174,17 +174,17 @@ class Inspector:
         tier = self._context.tier
         if tier is not None:
             try:
-                names.update(await self._context.workers.asking(lambda: list(tier.jobs())))
+                names.update(await self._context.workers.query_storage(lambda: list(tier.jobs())))
             except (BaftError, OSError) as error:
                 self._context.log.warning("durable_unreadable", why=str(error))
-                if away is not None:
-                    away.append(str(error))
+                if durable_errors is not None:
+                    durable_errors.append(str(error))
         return names
 
-    async def _names(self, only: str | None, away: list[str]) -> list[str]:
+    async def _job_names(self, only: str | None, durable_errors: list[str]) -> list[str]:
         if only is not None:
             return [only]
-        return sorted(await self.known(away))
+        return sorted(await self.known_jobs(durable_errors))
 
     # ------------------------------------------------------------------ status
 
@@ -193,13 +193,13 @@ class Inspector:
         counters = context.counters.as_dict()
         counters["bad_messages"] = sum(context.server.counters.refused.values())
         counters["foreign_peers"] = context.server.counters.refused.get("uid", 0)
-        has_cluster = context.coordinator.several_nodes and context.coordinator.health().reachable
+        has_cluster = context.coordinator.is_multi_node and context.coordinator.health().reachable
         nodes = await self._nodes() if has_cluster else ()
-        probes = await look_around(context, nodes) if message.look else {}
+        probes = await probe_nodes(context, nodes) if message.look else {}
         shown = [job for name, job in sorted(self._jobs.items()) if message.job in (None, name)]
         wants_survey = message.remains or message.look
         recoverable = {
-            job.name: await what_is_left(context, self._restorer, job, nodes) for job in shown if wants_survey
+            job.name: await recoverable_state(context, self._restorer, job, nodes) for job in shown if wants_survey
         }
         # read last: the queries above may be the first to find the coordinator unreachable
         health = context.coordinator.health()
@@ -212,40 +212,40 @@ class Inspector:
             coordinator=context.coordinator.name,
             shm_dir=str(settings.shm_dir),
             durable_dir=settings.durable_place,
-            rss_bytes=own_memory(),
+            rss_bytes=private_rss_bytes(),
             counters=counters,
-            jobs=[self._job(job, nodes, recoverable.get(job.name)) for job in shown],
+            jobs=[self._job_status(job, nodes, recoverable.get(job.name)) for job in shown],
             nodes=[
                 NodeStatus(
-                    name=lease.facts.name,
+                    name=lease.info.name,
                     alive=lease.alive and not lease.stopped,
                     silent=lease.silent,
                     stopped=lease.stopped,
-                    domain=lease.facts.domain,
-                    version=lease.facts.version,
-                    free=probes.get(lease.facts.name, (None, ""))[0],
-                    problem=probes.get(lease.facts.name, (None, ""))[1][:4000],
+                    domain=lease.info.domain,
+                    version=lease.info.version,
+                    free=probes.get(lease.info.name, (None, ""))[0],
+                    problem=probes.get(lease.info.name, (None, ""))[1][:4000],
                 )
                 for lease in nodes
             ],
             coordinator_away=None if health.reachable else health.away,
             coordinator_why=health.why[:4000],
             waiting=health.waiting,
-            disagreement=disagreement(context.node, nodes)[:4000],
-            elsewhere=await self._elsewhere(message.job) if nodes and message.remains else {},
+            disagreement=describe_settings_mismatch(context.node, nodes)[:4000],
+            elsewhere=await self._remote_jobs(message.job) if nodes and message.remains else {},
             settings={name: settings.shown(name)[:4000] for name in SETTINGS} if message.look else {},
-            ending=self._durable.ending(self._jobs.values())[:4000] if self._durable is not None else "",
+            ending=self._durable.format_pending(self._jobs.values())[:4000] if self._durable is not None else "",
         )
 
-    async def _elsewhere(self, only: str | None) -> dict[str, list[str]]:
+    async def _remote_jobs(self, only: str | None) -> dict[str, list[str]]:
         """Return the nodes of each job that trains on other nodes only."""
 
         async def nodes_of(name: str) -> list[str]:
             view = await self._context.coordinator.view(name)
             if view.token is None or view.finished:
                 return []
-            found = await self._restorer.look(name, shards=False, hold=False, quick=True)
-            return sorted(set(found.living.values()))
+            found = await self._restorer.survey(name, shards=False, hold=False, quick=True)
+            return sorted(set(found.live_trainers.values()))
 
         try:
             names = [only] if only is not None else sorted(await self._context.coordinator.jobs())
@@ -261,34 +261,34 @@ class Inspector:
         except Unreachable:  # it has just become unreachable, which the next status reports
             return ()
 
-    def _job(self, job: JobOnNode, nodes: Sequence[NodeLease], left: NodeLossStatus | None) -> JobStatus:
+    def _job_status(self, job: LocalJob, nodes: Sequence[NodeLease], recoverable: NodeLossStatus | None) -> JobStatus:
         """Build the status of one job. `recoverable` is the result of `recoverable_state`."""
         view = job.view
-        head = view.line[0] if view is not None and view.line else None
+        head = view.lineage[0] if view is not None and view.lineage else None
         committed: dict[str, int] = {}
-        world, reached = head.world if head else 0, job.reached
+        world, reached = head.world if head else 0, job.highest_step
         restored = None
-        if view is not None and not job.training.unrestorable(job.token):
+        if view is not None and not job.stats.unrestorable(job.token):
             in_memory, restored = view.committed, view.restored
-            saved_by = job.core.history.find(restored.epoch) if restored is not None else None
-            failed = job.training.failed_start
+            saved_by = job.machine.history.find(restored.epoch) if restored is not None else None
+            failed = job.stats.failed_attempt
             if failed and failed[0] == job.token and in_memory is None and restored and saved_by:
                 # The attempt opened an epoch and then failed to load, so the job is as the previous run left it.
                 world = saved_by.world
-                if (previous := job.pacing.told) is not None:
-                    reached = max(reached, previous.newest + 1)
-                if all(job.core.holding(rank, restored) is not None for rank in range(world)):
+                if (previous := job.planner.attempt_timings) is not None:
+                    reached = max(reached, previous.latest_step + 1)
+                if all(job.machine.find_slot(rank, restored) is not None for rank in range(world)):
                     in_memory = restored
             for tier, newest in (("memory", in_memory), ("peer", view.peer), ("durable", view.durable)):
-                if newest is not None and (left is None or newest.step <= left.goes_on):
+                if newest is not None and (recoverable is None or newest.step <= recoverable.goes_on):
                     committed[tier] = newest.step
-        stall_ms = job.training.held_ms
+        stall_ms = job.stats.stall_ms
         clients = _current_clients(job)
-        ranks = sorted({*clients, *(rank for rank, table in job.core.tables.items() if table.slots)})
+        ranks = sorted({*clients, *(rank for rank, table in job.machine.tables.items() if table.slots)})
         statuses: list[ClientStatus] = []
         for rank in ranks:
             client = clients.get(rank)
-            slots = job.core.describe(rank)
+            slots = job.machine.describe(rank)
             if client is None:  # the slots predate this daemon; a live trainer reconnects within seconds
                 pid = lock_holder(job.arena.lock_path(rank)) or 0
                 statuses.append(ClientStatus(rank=rank, pid=pid, state="joining" if pid else "dead", slots=slots))
@@ -296,86 +296,88 @@ class Inspector:
                 statuses.append(
                     ClientStatus(rank=rank, pid=client.pid, state=client.state, step=client.step, slots=slots)
                 )
-        replicator = self._protectors.get(job.name)
-        lost = {lease.facts.name for lease in nodes if not lease.alive}
-        holders = [node for node in replicator.keepers if node not in lost] if replicator is not None else []
+        replicator = self._replicators.get(job.name)
+        lost = {lease.info.name for lease in nodes if not lease.alive}
+        holders = [node for node in replicator.holders if node not in lost] if replicator is not None else []
         parity = self._context.settings.redundancy == "parity"
-        if parity and replicator is not None and len(holders) < len(replicator.keepers):
+        if parity and replicator is not None and len(holders) < len(replicator.holders):
             holders = []  # the remaining parity cannot reconstruct anything
         return JobStatus(
             job=job.name,
-            epoch=job.core.history.epoch,
+            epoch=job.machine.history.epoch,
             world=world,
             highest_step=reached,
             committed=committed,
             clients=statuses,
             counters=job.counters.as_dict(),
-            last_skip=job.training.last_skip,
+            last_skip=job.stats.last_skip,
             durable_failure=self._durable.problem(job.name)[:4000] if self._durable is not None else "",
             held_ms_median=statistics.median(stall_ms) if stall_ms else 0.0,
             slot_bytes=job.files.usage(),
             restored=restored.step if restored is not None else None,
             pacing=pacing_status(job),
-            node_loss=left or node_loss(self._context, job, nodes),
-            incomplete=incomplete(job),
+            node_loss=recoverable or node_loss_status(self._context, job, nodes),
+            incomplete=incomplete_status(job),
             copies_on=holders,
             parity=parity,
             copies_problem=replicator.problem[:4000] if replicator is not None else "",
-            copies_kept=sorted({copy.shard.rank for copy in job.copies}),
-            copies_bytes=job.copies.nbytes,
+            copies_kept=sorted({copy.shard.rank for copy in job.replicas}),
+            copies_bytes=job.replicas.nbytes,
             problems=[problem.message for problem in job_problems(job, self._durable)],
         )
 
     # ------------------------------------------------------------------ list
 
-    async def _find(
-        self, name: str, away: list[str], absent: dict[str, None]
-    ) -> tuple[dict[CheckpointId, KnownCheckpoint], History, JobView]:
+    async def _locate(
+        self, name: str, durable_errors: list[str], unreachable: dict[str, None]
+    ) -> tuple[dict[CheckpointId, CheckpointLocations], History, JobView]:
         """Return a job's checkpoint locations, history and current view.
 
         If the durable tier is unreadable, the error is appended to `durable_errors` and the tier is skipped from then
         on. Nodes that cannot be queried are added to `unreachable`.
         """
-        found: dict[CheckpointId, KnownCheckpoint] = {}
-        inventories = await self._memory(name, absent)
+        found: dict[CheckpointId, CheckpointLocations] = {}
+        inventories = await self._memory_inventories(name, unreachable)
         tier = self._context.tier
         durable: Sequence[DurableCheckpoint] = ()
-        if tier is not None and not away:
+        if tier is not None and not durable_errors:
             try:
-                durable = await self._context.workers.asking(lambda: list(tier.list(name)))
+                durable = await self._context.workers.query_storage(lambda: list(tier.list(name)))
             except (BaftError, OSError) as error:
-                away.append(str(error))
-                inventories = await self._memory(name, absent)  # refresh: the job kept training during the timeout
-        for inventory in with_parity(inventories):
+                durable_errors.append(str(error))
+                inventories = await self._memory_inventories(
+                    name, unreachable
+                )  # refresh: the job kept training during the timeout
+        for inventory in resolve_parity(inventories):
             for held in inventory.shards:
                 if held.source.tier != "durable":
-                    found.setdefault(held.shard.checkpoint, KnownCheckpoint()).add(held)
+                    found.setdefault(held.shard.checkpoint, CheckpointLocations()).add(held)
         for checkpoint in durable:
-            found.setdefault(checkpoint.checkpoint, KnownCheckpoint()).durable = checkpoint
+            found.setdefault(checkpoint.checkpoint, CheckpointLocations()).durable = checkpoint
         coordinator = self._context.coordinator
         return found, await coordinator.history(name), await coordinator.view(name)
 
-    async def _memory(self, name: str, absent: dict[str, None]) -> Sequence[Inventory]:
+    async def _memory_inventories(self, name: str, unreachable: dict[str, None]) -> Sequence[ShardInventory]:
         """Return all nodes' in-memory inventories of a job. See `_locate`."""
-        if self._context.coordinator.several_nodes:
+        if self._context.coordinator.is_multi_node:
             try:
-                survey = await self._restorer.look(name, hold=False)
-                absent.update(dict.fromkeys(await self._restorer.out_of_reach(survey)))
+                survey = await self._restorer.survey(name, hold=False)
+                unreachable.update(dict.fromkeys(await self._restorer.unreachable_nodes(survey)))
                 return survey.inventories
             except Unreachable as error:  # fall back to this node's inventory
                 self._context.log.warning("nodes_not_known", why=str(error))
         job = self._jobs.get(name)
         return [job.inventory()] if job is not None else []
 
-    async def _rows(self, name: str, away: list[str], absent: dict[str, None]) -> list[CheckpointRow]:
-        found, history, view = await self._find(name, away, absent)
+    async def _rows(self, name: str, durable_errors: list[str], unreachable: dict[str, None]) -> list[CheckpointRow]:
+        found, history, view = await self._locate(name, durable_errors, unreachable)
         rows = [self._row(name, checkpoint, locations, history, view) for checkpoint, locations in found.items()]
         tier = self._context.tier
-        if tier is not None and not away:
+        if tier is not None and not durable_errors:
             try:
-                pins = [tag for tag in await self._context.workers.asking(tier.tags, name) if tag.kind == PIN]
+                pins = [tag for tag in await self._context.workers.query_storage(tier.tags, name) if tag.kind == PIN]
             except (BaftError, OSError) as error:
-                away.append(str(error))
+                durable_errors.append(str(error))
             else:
                 for checkpoint, row in zip(found, rows, strict=True):
                     own = [pin for pin in pins if pin.checkpoint == checkpoint]
@@ -383,15 +385,15 @@ class Inspector:
         return sorted(rows, key=lambda row: (row.epoch, row.step), reverse=True)
 
     def _row(
-        self, name: str, checkpoint: CheckpointId, what: KnownCheckpoint, history: History, view: JobView
+        self, name: str, checkpoint: CheckpointId, locations: CheckpointLocations, history: History, view: JobView
     ) -> CheckpointRow:
         epoch = history.find(checkpoint.epoch)
-        durable = what.durable
-        facts = next(iter(what.shards.values()), None)
+        durable = locations.durable
+        facts = next(iter(locations.shards.values()), None)
         world = epoch.world if epoch else (facts.world if facts else durable.world if durable else 0)
         bad = [source for source in history.bad_sources if source.checkpoint == checkpoint]
         damaged = {source.tier for source in bad}
-        tiers = what.tiers(world, history)
+        tiers = locations.tiers(world, history)
         if durable is not None and durable.state == "complete" and "durable" not in damaged:
             tiers.append("durable")
         state, reason = "committed", ""
@@ -406,8 +408,8 @@ class Inspector:
             reason = "; ".join(f"rank {source.rank} ({source.tier}): {source.reason}" for source in bad)
         elif not tiers:
             state = "incomplete"
-            reason = durable.reason if durable is not None else f"{len(what.shards)} of {world} shards are known"
-            if checkpoint.epoch == history.epoch and checkpoint.step in view.dead:
+            reason = durable.reason if durable is not None else f"{len(locations.shards)} of {world} shards are known"
+            if checkpoint.epoch == history.epoch and checkpoint.step in view.aborted:
                 state, reason = "dead", "a rank has no snapshot of it"
         elif divergence := history.divergence(checkpoint):
             state, reason = "diverged", str(divergence)
@@ -417,14 +419,14 @@ class Inspector:
             step=checkpoint.step,
             updates=facts.updates if facts else durable.updates if durable else 0,
             tiers=tiers,
-            parts=max(len(what.shards), len(durable.parts) if durable else 0),
+            parts=max(len(locations.shards), len(durable.parts) if durable else 0),
             world=world,
-            bytes=sum(shard.image_length for shard in what.shards.values()) or (durable.nbytes if durable else 0),
+            bytes=sum(shard.image_length for shard in locations.shards.values()) or (durable.nbytes if durable else 0),
             state=state,
             pinned=checkpoint in (view.restored, view.durable),
             path=durable.path if durable is not None else "",
             reason=reason[:4000],
-            places=what.places(),
+            places=locations.grouped_locations(),
         )
 
     # ------------------------------------------------------------------ verify
@@ -432,7 +434,7 @@ class Inspector:
     async def _verify(self, peer: Peer, message: VerifyRequest) -> VerifyReply:
         durable_errors: list[str] = []
         unreachable: dict[str, None] = {}
-        found, history, view = await self._find(message.job, durable_errors, unreachable)
+        found, history, view = await self._locate(message.job, durable_errors, unreachable)
         chosen = sorted(
             checkpoint
             for checkpoint in found
@@ -452,7 +454,7 @@ class Inspector:
         elsewhere: set[str] = set()
         for checkpoint in chosen:
             local_ranks = {
-                rank for rank in found[checkpoint].memory if self._own(message.job, rank, checkpoint) is not None
+                rank for rank in found[checkpoint].memory if self._local_slot(message.job, rank, checkpoint) is not None
             }
             nodes = found[checkpoint].nodes(without=local_ranks) - {self._context.node}
             elsewhere.update(f"the memory of {node}" for node in nodes)
@@ -461,7 +463,7 @@ class Inspector:
         for number, checkpoint in enumerate(chosen):
             progress = Progress(id=message.id, what=str(checkpoint), done=number, total=len(chosen))
             self._context.server.send(peer, progress)
-            for ok, line in await self._verify_one(message.job, checkpoint, found[checkpoint], durable_errors):
+            for ok, line in await self._verify_checkpoint(message.job, checkpoint, found[checkpoint], durable_errors):
                 good = good and ok
                 lines.append(line)
         return VerifyReply(
@@ -474,19 +476,19 @@ class Inspector:
             absent=join_limited(list(unreachable))[:4000],
         )
 
-    def _own(self, name: str, rank: int, checkpoint: CheckpointId) -> Slot | None:
+    def _local_slot(self, name: str, rank: int, checkpoint: CheckpointId) -> Slot | None:
         job = self._jobs.get(name)
-        return job.core.holding(rank, checkpoint) if job is not None else None
+        return job.machine.find_slot(rank, checkpoint) if job is not None else None
 
-    async def _verify_one(
-        self, name: str, checkpoint: CheckpointId, what: KnownCheckpoint, away: list[str]
+    async def _verify_checkpoint(
+        self, name: str, checkpoint: CheckpointId, locations: CheckpointLocations, durable_errors: list[str]
     ) -> list[tuple[bool, str]]:
         """Return (is intact, report line) for each shard on this node. See `_locate` for `durable_errors`."""
         workers, job = self._context.workers, self._jobs.get(name)
         lines: list[tuple[bool, str]] = []
         bad: list[BadSource] = []
-        for rank in sorted(what.memory):
-            slot = self._own(name, rank, checkpoint)
+        for rank in sorted(locations.memory):
+            slot = self._local_slot(name, rank, checkpoint)
             if job is None or slot is None or slot.shard is None:
                 continue
             shard = slot.shard  # the inventories that nodes exchange have no chunk digests
@@ -507,21 +509,21 @@ class Inspector:
             if problem:
                 bad.append(BadSource(checkpoint, rank, "memory", self._context.node, problem))
         if job is not None:
-            lines += await check_copies(self._context, job, checkpoint, what)
-        durable: Sequence[VerifyLine] = ()
-        if not away:
+            lines += await verify_replicas(self._context, job, checkpoint, locations)
+        durable: Sequence[VerifyResult] = ()
+        if not durable_errors:
             try:
-                durable = await self._verify_durable(name, checkpoint, what.durable)
+                durable = await self._verify_durable(name, checkpoint, locations.durable)
             except Degraded as error:
                 if workers.cancel.is_set():
                     raise
-                away.append(str(error))  # still verify the checkpoints in memory
-        source_node = self._context.node if durable and await own_store(self._context) else ""
+                durable_errors.append(str(error))  # still verify the checkpoints in memory
+        source_node = self._context.node if durable and await private_store_id(self._context) else ""
         for line in durable:
             lines.append((line.ok, f"{'ok   ' if line.ok else 'BAD  '} {checkpoint} durable {line.text}"))
             if not line.ok and line.rank is not None:
                 bad.append(BadSource(checkpoint, line.rank, "durable", source_node, line.text))
-        for rank, node in what.durable.elsewhere if what.durable is not None else ():
+        for rank, node in locations.durable.elsewhere if locations.durable is not None else ():
             text = f"rank {rank}: not read: it is stored on node {node}; run `baftd verify` there"
             lines.append((True, f"away  {checkpoint} durable {text}"))
         token = (await self._context.coordinator.view(name)).token
@@ -529,12 +531,12 @@ class Inspector:
             if token is not None:
                 await self._context.coordinator.source_failed(name, token, source)
             if job is not None and source.tier == "memory":
-                job.apply(job.core.damaged(source.rank, checkpoint, source.reason))
+                job.apply(job.machine.damaged(source.rank, checkpoint, source.reason))
         return lines
 
     async def _verify_durable(
         self, name: str, checkpoint: CheckpointId, known: DurableCheckpoint | None
-    ) -> Sequence[VerifyLine]:
+    ) -> Sequence[VerifyResult]:
         """Verify a durable checkpoint. Return nothing if it is still being written or was removed meanwhile."""
         tier, workers = self._context.tier, self._context.workers
         if tier is None or known is None or known.state == "incomplete":
@@ -542,5 +544,5 @@ class Inspector:
         found = await workers.urgent(lambda: list(tier.verify(name, checkpoint, cancel=workers.cancel)))
         if all(line.ok for line in found):
             return found
-        now = await workers.asking(tier.describe, name, checkpoint)
+        now = await workers.query_storage(tier.describe, name, checkpoint)
         return found if now is not None and now.state != "incomplete" else ()

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from baftd.checkpoint.model.ids import Token
+from baftd.checkpoint.model.ids import FencingToken
 from baftd.errors import Fenced, FormatError
-from baftd.storage.base.manifests import FencePost
+from baftd.storage.base.manifests import FenceRecord
 from baftd.storage.base.paths import checkpoint_of, fence_epoch
 from baftd.storage.base.relocated import JobNameMismatch
 
-__all__ = ["check_holder", "is_open", "read_post"]
+__all__ = ["check_epoch_owner", "decode_fence", "is_epoch_open"]
 
 
-def is_open(job: str, token: Token, names: Iterable[str], where: str) -> bool:
+def is_epoch_open(job: str, token: FencingToken, names: Iterable[str], where: str) -> bool:
     """Return whether `names`, a job directory's listing, contains the fence file of `token`'s epoch.
 
     Raises `Fenced` if it contains a fence file or checkpoint of a newer epoch.
@@ -31,7 +31,7 @@ def is_open(job: str, token: Token, names: Iterable[str], where: str) -> bool:
     return token.epoch in epochs
 
 
-def check_holder(job: str, token: Token, holder: str, where: str) -> None:
+def check_epoch_owner(job: str, token: FencingToken, holder: str, where: str) -> None:
     """Raise `Fenced` unless `holder`, the ID of the attempt that owns the epoch, matches `token`."""
     if holder != token.incarnation:
         raise Fenced(
@@ -40,11 +40,11 @@ def check_holder(job: str, token: Token, holder: str, where: str) -> None:
         )
 
 
-def read_post(job: str, epoch: int, data: bytes, path: str) -> Token:
+def decode_fence(job: str, epoch: int, data: bytes, path: str) -> FencingToken:
     """Return the token stored in a fence file. Raise `FormatError` if the file is damaged."""
-    record = FencePost.decode(data, path)
+    record = FenceRecord.decode(data, path)
     if record.job != job:
         raise JobNameMismatch.of(path, record.job)
     if record.epoch != epoch:
         raise FormatError(f"{path} is damaged: expected epoch {epoch}, got epoch {record.epoch} of job {record.job}.")
-    return Token(record.epoch, record.incarnation)
+    return FencingToken(record.epoch, record.incarnation)

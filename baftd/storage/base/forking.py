@@ -6,11 +6,11 @@ import os
 import tempfile
 from pathlib import Path
 
-from baftd.checkpoint.model.ids import CheckpointId, Token
-from baftd.checkpoint.serialization.header import header_length, parse_image_header, plan_image
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken
+from baftd.checkpoint.serialization.header import header_length, parse_shard_header, plan_shard
 from baftd.checkpoint.serialization.shard import CHUNK, DIGEST_BYTES, MAX_BYTES, PAGE, digest
 from baftd.storage.base.interface import Cancel, FileSink, ShardRecord, ShardWrite, Tier
-from baftd.storage.base.os_errors import explained
+from baftd.storage.base.os_errors import translating_os_errors
 
 __all__ = ["copy_shard"]
 
@@ -22,7 +22,7 @@ def copy_shard(
     rank: int,
     *,
     new_job: str,
-    token: Token,
+    token: FencingToken,
     scratch_dir: str | Path,
     saved_as: str = "",
     cancel: Cancel | None = None,
@@ -36,18 +36,18 @@ def copy_shard(
         saved_as: As in `Tier.fetch`.
     """
     with (
-        explained(f"staging the shard of rank {rank}", str(scratch_dir)),
+        translating_os_errors(f"staging the shard of rank {rank}", str(scratch_dir)),
         tempfile.TemporaryFile(dir=scratch_dir) as file,
     ):
         fd = file.fileno()
         # Leave one page in front: a longer job name can grow the page-aligned header by that much.
         fetched = tier.fetch(job, checkpoint, rank, FileSink(fd, PAGE, MAX_BYTES), saved_as=saved_as, cancel=cancel)
-        old = parse_image_header(os.pread(fd, header_length(os.pread(fd, 8, PAGE)), PAGE))
-        new = plan_image(
-            old.entries, old.small_length, job=new_job, rank=rank, world=old.world, plan=old.plan, held=old.held
+        old = parse_shard_header(os.pread(fd, header_length(os.pread(fd, 8, PAGE)), PAGE))
+        new = plan_shard(
+            old.entries, old.aux_length, job=new_job, rank=rank, world=old.world, plan=old.plan, held=old.held
         )
         header = new.render_header(
-            token, step=old.step, updates=old.updates, small_length=old.small_length, saved_at=old.saved_at
+            token, step=old.step, updates=old.updates, aux_length=old.aux_length, saved_at=old.saved_at
         )
         offset = PAGE + old.data_offset - new.data_offset
         FileSink(fd, offset, len(header)).write(0, memoryview(header))
@@ -59,8 +59,8 @@ def copy_shard(
             world=old.world,
             fd=fd,
             offset=offset,
-            length=new.image_length(old.small_length),
-            chunks=new.chunks(old.small_length),
+            length=new.total_length(old.aux_length),
+            chunks=new.chunks(old.aux_length),
             digests=header_digests + fetched.digests[DIGEST_BYTES * old.header_chunks :],
             token=token,
             tree_digest=new.tree_digest,

@@ -16,7 +16,7 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from typing import Any, Literal, Protocol
 
-from baftd.checkpoint.model.ids import CheckpointId, Token
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.errors import FormatError, NoRoom, UsageError
 from baftd.storage.base.tags import Tag
 
@@ -27,14 +27,14 @@ __all__ = [
     "DurableCheckpoint",
     "FetchedShard",
     "FileSink",
-    "LentShard",
     "Limiter",
+    "OpenShard",
     "ShardRecord",
     "ShardWrite",
     "Sink",
-    "Sweep",
+    "SweepResult",
     "Tier",
-    "VerifyLine",
+    "VerifyResult",
 ]
 
 ChunkTable = Sequence[tuple[int, int]]
@@ -72,7 +72,7 @@ class ShardWrite:
     chunks: ChunkTable
     digests: bytes
     """16 bytes per chunk."""
-    token: Token
+    token: FencingToken
     """Fencing token of the attempt that took the snapshot."""
     tree_digest: bytes
     updates: int
@@ -154,7 +154,7 @@ class DurableCheckpoint:
     path: str
     reason: str = ""
     """What is missing or damaged, if the checkpoint is not complete."""
-    token: Token | None = None
+    token: FencingToken | None = None
     parent: CheckpointId | None = None
     """The checkpoint that this epoch resumed from. None for the job's first epoch, or if unknown."""
     updates: int = 0
@@ -175,7 +175,7 @@ class DurableCheckpoint:
 
 
 @dataclass(frozen=True)
-class VerifyLine:
+class VerifyResult:
     """One result of `Tier.verify`, for a shard or, if `rank` is None, for the checkpoint as a whole."""
 
     ok: bool
@@ -199,7 +199,7 @@ class FetchedShard:
 
 
 @dataclass(frozen=True)
-class LentShard:
+class OpenShard:
     """An open shard file. The reader is responsible for verifying it."""
 
     record: ShardRecord
@@ -211,7 +211,7 @@ class LentShard:
 
 
 @dataclass(frozen=True)
-class Sweep:
+class SweepResult:
     """What a sweep removed, or would remove: one line per file, and the total size."""
 
     lines: tuple[str, ...] = ()
@@ -224,7 +224,7 @@ class Sink(Protocol):
     """The destination of a fetched shard. Several threads write disjoint ranges concurrently, in any order."""
 
     @property
-    def room(self) -> int:
+    def capacity(self) -> int:
         """Maximum number of bytes that the sink accepts."""
         ...
 
@@ -236,11 +236,11 @@ class Sink(Protocol):
 class FileSink:
     """A sink that writes to a region of an open file, such as a slot."""
 
-    def __init__(self, fd: int, offset: int, room: int) -> None:
+    def __init__(self, fd: int, offset: int, capacity: int) -> None:
         """Write the shard at `offset` of `fd`, with room for `capacity` bytes. The caller keeps ownership of `fd`."""
         self._fd = fd
         self._offset = offset
-        self.room = room
+        self.capacity = capacity
 
     def write(self, offset: int, data: memoryview) -> None:
         """Write all of `data`. File system errors such as ENOSPC propagate as `OSError`."""
@@ -257,17 +257,17 @@ class BufferSink:
         if memory.readonly or memory.format not in ("B", "<B") or not memory.contiguous:
             raise UsageError("the fetch destination must be a writable, contiguous buffer of unsigned bytes")
         self._memory = memory
-        self.room = len(memory)
+        self.capacity = len(memory)
 
     @classmethod
-    def at(cls, address: int, room: int) -> BufferSink:
+    def from_address(cls, address: int, capacity: int) -> BufferSink:
         """Wrap the memory at `address`. The caller must keep it mapped until the fetch returns."""
-        return cls(memoryview((ctypes.c_ubyte * room).from_address(address)).cast("B"))
+        return cls(memoryview((ctypes.c_ubyte * capacity).from_address(address)).cast("B"))
 
     def write(self, offset: int, data: memoryview) -> None:
         """Copy `data`, without the GIL (assigning to a memoryview would hold it for the whole block)."""
-        if offset < 0 or offset + len(data) > self.room:
-            raise NoRoom(f"{len(data)} bytes at {offset} do not fit into {self.room} bytes of memory")
+        if offset < 0 or offset + len(data) > self.capacity:
+            raise NoRoom(f"{len(data)} bytes at {offset} do not fit into {self.capacity} bytes of memory")
         target = (ctypes.c_ubyte * len(data)).from_buffer(self._memory, offset)
         source = data if not data.readonly else bytearray(data)
         ctypes.memmove(target, (ctypes.c_ubyte * len(data)).from_buffer(source), len(data))
@@ -283,14 +283,14 @@ class Tier(Protocol):
         """
         ...
 
-    def open_epoch(self, job: str, token: Token) -> None:
+    def open_epoch(self, job: str, token: FencingToken) -> None:
         """Durably fence all older tokens of `job`, so that they can no longer publish files.
 
         Raises `Fenced` if a newer epoch exists, or if another attempt owns this epoch.
         """
         ...
 
-    def newest_token(self, job: str) -> Token | None:
+    def newest_token(self, job: str) -> FencingToken | None:
         """Return the token of the newest epoch, or None if no epoch was opened."""
         ...
 
@@ -298,7 +298,7 @@ class Tier(Protocol):
         self,
         shard: ShardWrite,
         *,
-        by: Token | None = None,
+        by: FencingToken | None = None,
         limiter: Limiter | None = None,
         cancel: Cancel | None = None,
         deadline: float | None = None,
@@ -330,11 +330,11 @@ class Tier(Protocol):
         records: Sequence[ShardRecord],
         *,
         plan_digest: bytes,
-        token: Token,
+        token: FencingToken,
         updates: int,
         world: int,
         parent: CheckpointId | None = None,
-        by: Token | None = None,
+        by: FencingToken | None = None,
     ) -> DurableCheckpoint:
         """Finalize a checkpoint by writing its manifest. Idempotent.
 
@@ -368,7 +368,7 @@ class Tier(Protocol):
         limiter: Limiter | None = None,
         cancel: Cancel | None = None,
         progress: Callable[[int], None] | None = None,
-    ) -> Sequence[VerifyLine]:
+    ) -> Sequence[VerifyResult]:
         """Read every shard and check its digests. Damage is reported in the results and not raised.
 
         Raises `VerificationFailed` if another job saved the checkpoint.
@@ -396,14 +396,14 @@ class Tier(Protocol):
         """
         ...
 
-    def lend(self, job: str, checkpoint: CheckpointId, rank: int) -> AbstractContextManager[LentShard]:
+    def open_shard(self, job: str, checkpoint: CheckpointId, rank: int) -> AbstractContextManager[OpenShard]:
         """Open a shard of a complete checkpoint to serve it to another node, which verifies the data.
 
         Raises `VerificationFailed` if the shard is not stored here.
         """
         ...
 
-    def delete(self, job: str, checkpoint: CheckpointId, *, token: Token | None = None) -> int:
+    def delete(self, job: str, checkpoint: CheckpointId, *, token: FencingToken | None = None) -> int:
         """Delete a checkpoint and its tags. An interruption never leaves a manifest that refers to missing data.
 
         With a `token` (retention), a pinned checkpoint is kept and `TryAgain` is raised. This holds for a concurrent
@@ -439,7 +439,7 @@ class Tier(Protocol):
         """Remove a tag if it exists."""
         ...
 
-    def sweep(self, job: str, *, dry_run: bool = False) -> Sweep:
+    def sweep(self, job: str, *, dry_run: bool = False) -> SweepResult:
         """Remove files left by dead writers on any node and by interrupted deletions.
 
         The daemon calls this before it lists checkpoints. Afterwards, everything that `list` shows survives a power

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from baftd.checkpoint.model.ids import CheckpointId, Token
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.serialization.framing import HEADER_BYTES, MAX_RECORD
 from baftd.display import join_limited
 from baftd.errors import FormatError, UsageError, VerificationFailed
@@ -57,7 +57,7 @@ def describe_committed(
         found,
         state="damaged" if problems else "complete",
         reason=join_limited(problems, 3, "; "),
-        token=Token(manifest.epoch, manifest.incarnation),
+        token=FencingToken(manifest.epoch, manifest.incarnation),
         parent=CheckpointId(*manifest.parent) if manifest.parent else None,
         updates=manifest.updates,
         world=manifest.world,
@@ -86,7 +86,7 @@ def describe_uncommitted(
 
 
 def check_stored_shard(
-    record: ShardRecord, manifest: ShardManifest, stored: ShardRecord, token: Token, world: int, refusal: str
+    record: ShardRecord, manifest: ShardManifest, stored: ShardRecord, token: FencingToken, world: int, refusal: str
 ) -> None:
     """Check before a commit that the stored shard was saved under `token` and matches the reported `record`.
 

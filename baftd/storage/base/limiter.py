@@ -32,13 +32,13 @@ class TokenBucket:
         self._clock = clock
         self._lock = threading.Lock()
         self._level = burst
-        self._at = clock()
+        self._updated_at = clock()
 
     def __call__(self, nbytes: int) -> float:
         """Reserve `nbytes` and return the number of seconds to wait before writing them."""
         with self._lock:
             now = self._clock()
-            self._level = min(self._burst, self._level + max(0.0, now - self._at) * self._rate)
-            self._at = now
+            self._level = min(self._burst, self._level + max(0.0, now - self._updated_at) * self._rate)
+            self._updated_at = now
             self._level -= nbytes
             return max(0.0, -self._level / self._rate)

@@ -14,7 +14,7 @@ import msgspec
 import xxhash
 from msgspec import Meta, Struct
 
-from baftd.checkpoint.model.ids import CheckpointId, Token
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.serialization.framing import encode_record, read_manifest
 from baftd.checkpoint.serialization.shard import CHUNK, root_digest
 from baftd.errors import FormatError, UsageError, VerificationFailed
@@ -24,10 +24,10 @@ from baftd.storage.base.tags import Tag
 
 __all__ = [
     "CheckpointManifest",
-    "FencePost",
-    "PartOfCheckpoint",
+    "FenceRecord",
+    "ShardEntry",
     "ShardManifest",
-    "StoreCard",
+    "StoreIdRecord",
     "check_chunks",
     "decode_tag",
     "encode_tag",
@@ -50,7 +50,7 @@ Text = Annotated[str, Meta(max_length=4096)]
 T = TypeVar("T", bound=Struct)
 
 
-class FencePost(Struct, frozen=True, kw_only=True):
+class FenceRecord(Struct, frozen=True, kw_only=True):
     """The contents of an `EPOCH-<n>` file, which records the attempt that owns the epoch."""
 
     job: Text
@@ -59,29 +59,29 @@ class FencePost(Struct, frozen=True, kw_only=True):
 
     def encode(self) -> bytes:
         """Serialize the record."""
-        return encode_record(_fields(self, "baftd.epoch"))
+        return encode_record(_to_record(self, "baftd.epoch"))
 
     @classmethod
-    def decode(cls, data: bytes, where: str) -> FencePost:
+    def decode(cls, data: bytes, where: str) -> FenceRecord:
         """Parse the record. Raise `FormatError`, naming `where`, if it is invalid."""
         (record,) = read_manifest(data, where)
-        return _typed(record, "baftd.epoch", cls, where)
+        return _from_record(record, "baftd.epoch", cls, where)
 
 
-class StoreCard(Struct, frozen=True, kw_only=True):
+class StoreIdRecord(Struct, frozen=True, kw_only=True):
     """The contents of the ID file at the root of a durable directory, which tells nodes whether they share it."""
 
     store: Incarnation
 
     def encode(self) -> bytes:
         """Serialize the record."""
-        return encode_record(_fields(self, "baftd.store"))
+        return encode_record(_to_record(self, "baftd.store"))
 
     @classmethod
-    def decode(cls, data: bytes, where: str) -> StoreCard:
+    def decode(cls, data: bytes, where: str) -> StoreIdRecord:
         """Parse the record. Raise `FormatError`, naming `where`, if it is invalid."""
         (record,) = read_manifest(data, where)
-        return _typed(record, "baftd.store", cls, where)
+        return _from_record(record, "baftd.store", cls, where)
 
 
 class ShardManifest(Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -141,9 +141,9 @@ class ShardManifest(Struct, frozen=True, kw_only=True, omit_defaults=True):
         return CheckpointId(self.epoch, self.step)
 
     @property
-    def token(self) -> Token:
+    def token(self) -> FencingToken:
         """The fencing token of the attempt that took the snapshot."""
-        return Token(self.epoch, self.incarnation)
+        return FencingToken(self.epoch, self.incarnation)
 
     @property
     def parent_checkpoint(self) -> CheckpointId | None:
@@ -161,13 +161,13 @@ class ShardManifest(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     def encode(self) -> bytes:
         """Serialize the manifest."""
-        return encode_record(_fields(self, "baftd.shard"))
+        return encode_record(_to_record(self, "baftd.shard"))
 
     @classmethod
     def decode(cls, data: bytes, where: str) -> ShardManifest:
         """Parse the manifest. Raise `FormatError`, naming `where`, if it is invalid or inconsistent."""
         (record,) = read_manifest(data, where)
-        found = _typed(record, "baftd.shard", cls, where)
+        found = _from_record(record, "baftd.shard", cls, where)
         if len(found.lengths) % 4:
             raise FormatError(f"{where} is damaged: its chunk table has {len(found.lengths)} bytes.")
         try:
@@ -180,7 +180,7 @@ class ShardManifest(Struct, frozen=True, kw_only=True, omit_defaults=True):
             raise FormatError(f"{where} is damaged: rank {found.rank} is out of range for world size {found.world}.")
         return found
 
-    def written_on(self, node: str) -> ShardManifest:
+    def with_node(self, node: str) -> ShardManifest:
         """Return a copy with `node` replaced. After a restart, another node may write the same shard again."""
         return msgspec.structs.replace(self, node=node)
 
@@ -198,7 +198,7 @@ class ShardManifest(Struct, frozen=True, kw_only=True, omit_defaults=True):
         )
 
 
-class PartOfCheckpoint(Struct, frozen=True, kw_only=True, omit_defaults=True):
+class ShardEntry(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """One shard's entry in a checkpoint manifest. Its file names are derived from the rank."""
 
     rank: Rank
@@ -227,7 +227,7 @@ class CheckpointManifest(Struct, frozen=True, kw_only=True):
     """Total size of the shard files."""
     committed_by: Text
     """The node that wrote the manifest."""
-    parts: list[PartOfCheckpoint] = []
+    parts: list[ShardEntry] = []
     """One entry per rank, in rank order."""
 
     @classmethod
@@ -238,7 +238,7 @@ class CheckpointManifest(Struct, frozen=True, kw_only=True):
         records: Sequence[ShardRecord],
         *,
         plan_digest: bytes,
-        token: Token,
+        token: FencingToken,
         updates: int,
         world: int,
         parent: CheckpointId | None,
@@ -268,7 +268,7 @@ class CheckpointManifest(Struct, frozen=True, kw_only=True):
             nbytes=sum(record.nbytes for record in ordered),
             committed_by=node,
             parts=[
-                PartOfCheckpoint(
+                ShardEntry(
                     rank=record.rank,
                     node=record.node,
                     nbytes=record.nbytes,
@@ -289,7 +289,7 @@ class CheckpointManifest(Struct, frozen=True, kw_only=True):
 
     def encode(self) -> bytes:
         """Serialize the manifest as a header record followed by records of up to 4,096 shard entries."""
-        head = _fields(self, "baftd.checkpoint")
+        head = _to_record(self, "baftd.checkpoint")
         parts = head.pop("parts")
         head["part_count"] = len(parts)
         batches = [encode_record(parts[at : at + _BATCH]) for at in range(0, len(parts), _BATCH)]
@@ -304,7 +304,7 @@ class CheckpointManifest(Struct, frozen=True, kw_only=True):
         parts = [part for batch in batches for part in batch]
         if not isinstance(head, dict) or head.get("part_count") != len(parts):
             raise FormatError(f"{where} is damaged: the number of shard entries does not match its header.")
-        found = _typed({**head, "parts": parts}, "baftd.checkpoint", cls, where)
+        found = _from_record({**head, "parts": parts}, "baftd.checkpoint", cls, where)
         if [part.rank for part in found.parts] != list(range(found.world)):
             raise FormatError(f"{where} is damaged: expected one shard entry for each of ranks 0 to {found.world - 1}.")
         if sum(part.nbytes for part in found.parts) != found.nbytes:
@@ -325,13 +325,13 @@ def encode_tag(tag: Tag) -> bytes:
     """Return the contents of a tag's file."""
     epoch, step = tag.checkpoint.epoch, tag.checkpoint.step
     record = _TagRecord(tag.kind, tag.name, epoch, step, float(tag.created), tag.detail[:4096])
-    return encode_record(_fields(record, "baftd.tag"))
+    return encode_record(_to_record(record, "baftd.tag"))
 
 
 def decode_tag(data: bytes, where: str) -> Tag:
     """Parse the contents of a tag's file. Raise `FormatError` naming `where` if they are invalid."""
     (fields,) = read_manifest(data, where)
-    record = _typed(fields, "baftd.tag", _TagRecord, where)
+    record = _from_record(fields, "baftd.tag", _TagRecord, where)
     return Tag(record.kind, record.name, CheckpointId(record.epoch, record.step), record.created, record.detail)
 
 
@@ -358,12 +358,12 @@ def pack_lengths(table: ChunkTable) -> bytes:
     return struct.pack(f"<{len(table)}I", *(size for _, size in table))
 
 
-def _fields(value: Struct, kind: str) -> dict[str, Any]:
+def _to_record(value: Struct, kind: str) -> dict[str, Any]:
     plain: dict[str, Any] = msgspec.to_builtins(value, builtin_types=(bytes,))
     return {"format": kind, "version": VERSION, **plain}
 
 
-def _typed(record: Any, kind: str, target: type[T], where: str) -> T:
+def _from_record(record: Any, kind: str, target: type[T], where: str) -> T:
     if not isinstance(record, dict) or record.get("format") != kind:
         raise FormatError(f"{where} is not a {kind} file.")
     if record.get("version") != VERSION:

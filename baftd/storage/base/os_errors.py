@@ -8,7 +8,7 @@ from contextlib import contextmanager
 
 from baftd.errors import BaftError, Degraded, NoRoom
 
-__all__ = ["explained", "translate"]
+__all__ = ["translate_os_error", "translating_os_errors"]
 
 _HINTS = {
     errno.EROFS: "The file system is read-only: mount it writable or {another}.",
@@ -42,7 +42,7 @@ _EXPORT = {
 }
 
 
-def translate(
+def translate_os_error(
     error: OSError, what: str, path: str, *, need: int = 0, free: int | None = None, export: bool = False
 ) -> BaftError:
     """Convert an `OSError` to `NoRoom` or `Degraded`.
@@ -68,9 +68,9 @@ def translate(
 
 
 @contextmanager
-def explained(what: str, path: str, *, export: bool = False) -> Iterator[None]:
+def translating_os_errors(what: str, path: str, *, export: bool = False) -> Iterator[None]:
     """Translate any `OSError` raised in the block. The arguments are those of `translate_os_error`."""
     try:
         yield
     except OSError as error:
-        raise translate(error, what, path, export=export) from error
+        raise translate_os_error(error, what, path, export=export) from error

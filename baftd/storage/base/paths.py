@@ -30,19 +30,19 @@ __all__ = [
     "CHECKPOINT_MANIFEST",
     "DELETING",
     "READING",
-    "Writer",
+    "WriterIdentity",
     "checkpoint_of",
     "fence_epoch",
     "fence_name",
     "is_temporary",
     "is_trash",
-    "meant_for",
+    "latest_writer_epoch",
     "rank_of_manifest",
     "shard_manifest_name",
     "shard_name",
+    "temporary_target",
     "trash_target",
-    "writing_epoch",
-    "writing_name",
+    "writer_marker_name",
 ]
 
 CHECKPOINT_MANIFEST = "MANIFEST"
@@ -87,12 +87,12 @@ def fence_epoch(name: str) -> int | None:
     return int(match[1]) if match else None
 
 
-def writing_name(epoch: int) -> str:
+def writer_marker_name(epoch: int) -> str:
     """Return the name of the marker that a later epoch puts in a checkpoint to protect its writes from a sweep."""
     return f"BY-{epoch}"
 
 
-def writing_epoch(checkpoint: CheckpointId, names: Iterable[str]) -> int:
+def latest_writer_epoch(checkpoint: CheckpointId, names: Iterable[str]) -> int:
     """Return the newest epoch that has written to the checkpoint, given its directory listing."""
     return max([checkpoint.epoch, *(int(found[1]) for found in map(_WRITING.fullmatch, names) if found)])
 
@@ -108,7 +108,7 @@ def is_temporary(name: str) -> bool:
     return name.startswith(".tmp~")
 
 
-def meant_for(name: str) -> str:
+def temporary_target(name: str) -> str:
     """Return the final name of a temporary file, or "" for any other name."""
     match = _TEMPORARY.fullmatch(name)
     return match[6] if match else ""
@@ -136,12 +136,12 @@ def boot_id() -> str:
         return file.read().strip()
 
 
-def _machine() -> str:
+def _machine_id() -> str:
     return xxhash.xxh32_hexdigest(f"{boot_id()} {os.readlink('/proc/self/ns/pid')}".encode())
 
 
 @dataclass(frozen=True)
-class Writer:
+class WriterIdentity:
     """The identity of a writing process, used to create temporary names and to attribute existing ones.
 
     Attributes:
@@ -155,11 +155,11 @@ class Writer:
     process: tuple[int, int] | None = None
 
     @classmethod
-    def of_node(cls, node: str, alive: Callable[[int, int], bool] | None = None) -> Writer:
+    def for_node(cls, node: str, alive: Callable[[int, int], bool] | None = None) -> WriterIdentity:
         """Return the identity of the current process on `node`."""
         readable = re.sub(r"[^A-Za-z0-9._-]", "_", node)[:48] or "node"
         owner = f"{readable}-{xxhash.xxh32_hexdigest(node.encode())}"
-        return cls(owner, _machine(), alive or _runs)
+        return cls(owner, _machine_id(), alive or _is_running)
 
     def temporary(self, final: str) -> str:
         """Return a unique temporary name for a file that will be renamed to `final`."""
@@ -181,16 +181,16 @@ class Writer:
             return True  # cannot be checked from this node
         return machine == self.machine and self.alive(pid, start)
 
-    def is_ours(self, name: str) -> bool:
+    def is_from_this_node(self, name: str) -> bool:
         """Return whether any process on this node created the temporary name."""
         match = _TEMPORARY.fullmatch(name)
         return match is not None and match[1] == self.owner
 
-    def whose(self, name: str) -> str:
+    def describe_owner(self, name: str) -> str:
         """Describe the creator of a temporary name, for messages."""
         match = _TEMPORARY.fullmatch(name)
         return f"process {match[3]} of node {match[1].rpartition('-')[0]}" if match else "an unknown process"
 
 
-def _runs(pid: int, start: int) -> bool:
+def _is_running(pid: int, start: int) -> bool:
     return start_time(pid) == start

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from baftd.checkpoint.serialization.header import parse_image_header
+from baftd.checkpoint.serialization.header import parse_shard_header
 from baftd.errors import FormatError
-from baftd.storage.base.interface import DurableCheckpoint, ShardRecord, VerifyLine
+from baftd.storage.base.interface import DurableCheckpoint, ShardRecord, VerifyResult
 from baftd.storage.base.manifests import ShardManifest
 from baftd.storage.base.relocated import check_verifiable
 
-__all__ = ["outcome", "tensors_hit", "verify_checkpoint"]
+__all__ = ["format_affected_tensors", "shard_result", "verify_checkpoint"]
 
 _Progress = Callable[[int], None]
 
@@ -18,21 +18,21 @@ _Progress = Callable[[int], None]
 def verify_checkpoint(
     found: DurableCheckpoint | None,
     path: str,
-    verify_shard: Callable[[ShardRecord, _Progress | None], VerifyLine],
+    verify_shard: Callable[[ShardRecord, _Progress | None], VerifyResult],
     *,
     ranks: Sequence[int] | None,
     progress: _Progress | None,
-) -> list[VerifyLine]:
+) -> list[VerifyResult]:
     """Run `verify_shard` on the shards of the checkpoint at `path`, optionally only on those of `ranks`.
 
     `progress` receives the number of bytes read across all shards.
     """
     if found is None:
-        return [VerifyLine(False, f"{path}: no such checkpoint.")]
+        return [VerifyResult(False, f"{path}: no such checkpoint.")]
     check_verifiable(found)
     lines = []
     if found.state != "complete":
-        lines.append(VerifyLine(False, f"{found.path} is {found.state}: {found.reason}"))
+        lines.append(VerifyResult(False, f"{found.path} is {found.state}: {found.reason}"))
     done = 0
     for record in found.parts:
         if ranks is not None and record.rank not in ranks:
@@ -43,30 +43,30 @@ def verify_checkpoint(
     return lines
 
 
-def outcome(
+def shard_result(
     what: str, rank: int, nbytes: int, bad: Sequence[int], describe: Callable[[int], str], tensors: str
-) -> VerifyLine:
+) -> VerifyResult:
     """Build the verification result for one shard.
 
     `bad` lists the damaged chunks, `describe` formats one of them, and `tensors` names the affected tensors.
     """
     if not bad:
-        return VerifyLine(True, f"{what}: {nbytes} bytes verified", rank, nbytes=nbytes)
+        return VerifyResult(True, f"{what}: {nbytes} bytes verified", rank, nbytes=nbytes)
     more = f" and {len(bad) - 1} more chunks" if len(bad) > 1 else ""
-    return VerifyLine(False, f"{describe(bad[0])}{more}; {tensors}", rank, chunk=bad[0], nbytes=nbytes)
+    return VerifyResult(False, f"{describe(bad[0])}{more}; {tensors}", rank, chunk=bad[0], nbytes=nbytes)
 
 
-def tensors_hit(header: Callable[[], bytes], manifest: ShardManifest, bad: Sequence[int]) -> str:
+def format_affected_tensors(header: Callable[[], bytes], manifest: ShardManifest, bad: Sequence[int]) -> str:
     """List the tensors that overlap the damaged chunks. `header` reads the shard's header."""
     if not bad:
         return ""
     try:
-        image = parse_image_header(header())
+        image = parse_shard_header(header())
     except FormatError as error:
         return f"its header cannot be read either ({error.message})"
     chunks = manifest.chunks()
     spans = [(place.offset, place.offset + place.nbytes, place.stored_name) for place in image.placements]
-    spans += [(0, image.data_offset, "the header"), (image.small_offset, image.length, "the auxiliary state")]
+    spans += [(0, image.data_offset, "the header"), (image.aux_offset, image.length, "the auxiliary state")]
     affected = [
         name
         for start, end, name in sorted(spans)

@@ -9,36 +9,42 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 
-from baftd.checkpoint.model.ids import CheckpointId, Token, step_directory
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken, step_directory
 from baftd.errors import BaftError, Fenced, FormatError, UsageError, VerificationFailed
 from baftd.storage.base.interface import ShardRecord
 from baftd.storage.base.inventory import check_same_commit, check_stored_shard
 from baftd.storage.base.manifests import CheckpointManifest, ShardManifest
-from baftd.storage.base.os_errors import translate
-from baftd.storage.base.paths import CHECKPOINT_MANIFEST, DELETING, Writer, shard_manifest_name, writing_name
+from baftd.storage.base.os_errors import translate_os_error
+from baftd.storage.base.paths import (
+    CHECKPOINT_MANIFEST,
+    DELETING,
+    WriterIdentity,
+    shard_manifest_name,
+    writer_marker_name,
+)
 from baftd.storage.filesystem.fence import Fence
 from baftd.storage.filesystem.inventory import Inventory
-from baftd.storage.filesystem.leases import Presence, Reading
+from baftd.storage.filesystem.leases import LeaseChecker, ReadLease
 from baftd.storage.io.atomic_file import write_small
 from baftd.storage.io.file_ops import FileOps
-from baftd.storage.io.mkdir import make_directory, make_job
+from baftd.storage.io.mkdir import make_directory, make_job_directory
 
-__all__ = ["LATE", "Place", "Writing"]
+__all__ = ["VISIBILITY_TIMEOUT", "CheckpointDir", "WriteTransaction"]
 
-LATE = 60.0
+VISIBILITY_TIMEOUT = 60.0
 """Seconds to wait for another node's files to become visible. NFS clients cache metadata for this long."""
-_GIVES_WAY = 10.0
+_DELETION_BACKOFF_TIMEOUT = 10.0
 """Seconds that a reader waits for a concurrent deletion to notice it and restore the manifest."""
-_PAUSE = 0.02
+_POLL_INTERVAL = 0.02
 """Seconds between checks for a file to appear."""
 
 
 @dataclass(frozen=True)
-class Place:
+class CheckpointDir:
     """The directory of one checkpoint under `root`."""
 
     ops: FileOps
-    writer: Writer
+    writer: WriterIdentity
     root: str
     job: str
     checkpoint: CheckpointId
@@ -66,46 +72,46 @@ class Place:
         return Inventory(self.ops, self.writer, self.saved_as or self.job, self.checkpoint, self.path)
 
     @contextmanager
-    def reading(self, clock: Callable[[], float]) -> Iterator[tuple[CheckpointManifest, Reading]]:
+    def reading(self, clock: Callable[[], float]) -> Iterator[tuple[CheckpointManifest, ReadLease]]:
         """Take a read lease and yield the checkpoint manifest with it.
 
         No node deletes the checkpoint while the lease is renewed. Raises `VerificationFailed` if the manifest is
         missing, and `FormatError` if it is damaged.
         """
-        deadline = clock() + _GIVES_WAY
-        with Reading(self.ops, self.writer, self.path, clock) as reading:
+        deadline = clock() + _DELETION_BACKOFF_TIMEOUT
+        with ReadLease(self.ops, self.writer, self.path, clock) as reading:
             while True:
                 try:
                     manifest = self.inventory.checkpoint_manifest()
                     break
                 except FileNotFoundError as error:
-                    if clock() >= deadline or not self._may_be_kept():
+                    if clock() >= deadline or not self._may_manifest_reappear():
                         text = f"{self.path} is incomplete: it has no {CHECKPOINT_MANIFEST}."
                         raise VerificationFailed(text) from error
-                time.sleep(_PAUSE)
+                time.sleep(_POLL_INTERVAL)
             yield manifest, reading
 
-    def _may_be_kept(self) -> bool:
+    def _may_manifest_reappear(self) -> bool:
         """Return whether a concurrent deletion may still notice the read lease and restore the manifest."""
         try:
             names = self.ops.listdir(self.path)
         except FileNotFoundError:
             return False
-        deleter = Presence(self.ops, self.writer, self.job_path).somebody(self.path, names, DELETING)
+        deleter = LeaseChecker(self.ops, self.writer, self.job_path).find_holder(self.path, names, DELETING)
         return bool(deleter) or CHECKPOINT_MANIFEST in names
 
     @contextmanager
-    def writing(self, token: Token, what: str, path: str, need: int) -> Iterator[Writing]:
+    def writing(self, token: FencingToken, what: str, path: str, need: int) -> Iterator[WriteTransaction]:
         """Yield a write transaction under `token`, and translate file system errors.
 
         If the directory was deleted under a stale writer, raise `Fenced` instead. `need` is the number of bytes to
         report if the file system is full.
         """
-        writing = Writing(self, token)
+        writing = WriteTransaction(self, token)
         try:
             yield writing
         except BaftError as error:
-            error.message = " ".join([error.message, *writing.left])
+            error.message = " ".join([error.message, *writing.cleanup_errors])
             raise
         except OSError as error:
             try:
@@ -117,38 +123,38 @@ class Place:
             except Fenced as fenced:
                 raise fenced from error
             where = f"{what} of {self.checkpoint} of job {self.job}"
-            explanation = translate(error, where, path, need=need, free=free)
-            explanation.message = " ".join([explanation.message, *writing.left])
+            explanation = translate_os_error(error, where, path, need=need, free=free)
+            explanation.message = " ".join([explanation.message, *writing.cleanup_errors])
             raise explanation from error
 
 
 @dataclass
-class Writing:
+class WriteTransaction:
     """One write to a checkpoint directory under a fencing token."""
 
-    place: Place
-    token: Token
-    left: list[str] = field(default_factory=list)
+    directory: CheckpointDir
+    token: FencingToken
+    cleanup_errors: list[str] = field(default_factory=list)
     """A message for each temporary file that could not be removed."""
 
-    def enter(self) -> None:
+    def begin(self) -> None:
         """Create the directory durably. Raise `Fenced` if the token has been superseded."""
-        ops, directory = self.place.ops, self.place
-        make_job(ops, directory.root, directory.job)
+        ops, directory = self.directory.ops, self.directory
+        make_job_directory(ops, directory.root, directory.job)
         directory.fence.open(self.token)
         make_directory(ops, directory.path)
         if self.token.epoch > directory.checkpoint.epoch:  # keep a sweep from treating the files as stale
-            ops.close(ops.open(f"{directory.path}/{writing_name(self.token.epoch)}", os.O_WRONLY | os.O_CREAT))
+            ops.close(ops.open(f"{directory.path}/{writer_marker_name(self.token.epoch)}", os.O_WRONLY | os.O_CREAT))
         ops.fsync_directory(directory.job_path)
 
-    def existing(self, manifest: ShardManifest) -> ShardRecord | None:
+    def find_existing(self, manifest: ShardManifest) -> ShardRecord | None:
         """Return the record of an identical stored shard. Otherwise remove any other manifest of this rank."""
-        ops, directory = self.place.ops, self.place
+        ops, directory = self.directory.ops, self.directory
         names = ops.listdir(directory.path)
         if shard_manifest_name(manifest.rank) in names:
             try:
                 found, record = directory.inventory.shard(manifest.rank)
-                same = found.written_on(manifest.node) == manifest
+                same = found.with_node(manifest.node) == manifest
             except (FormatError, FileNotFoundError):
                 same = False
             if same:
@@ -167,65 +173,67 @@ class Writing:
             ops.fsync_directory(directory.path)
         return None
 
-    def check_part(
-        self, record: ShardRecord, token: Token, world: int, late: Callable[[ShardRecord], bool]
+    def check_shard(
+        self, record: ShardRecord, token: FencingToken, world: int, may_appear: Callable[[ShardRecord], bool]
     ) -> ShardRecord:
         """Return the stored shard for `record`, polling for it while `may_appear` returns True.
 
         Raises `VerificationFailed` if the shard is missing, differs from `record`, or was not saved under `token`.
         """
-        refusal = f"{self.place.path} cannot be committed"
+        refusal = f"{self.directory.path} cannot be committed"
         while True:
             try:
-                manifest, stored = self.place.inventory.shard(record.rank, record.manifest_digest)
+                manifest, stored = self.directory.inventory.shard(record.rank, record.manifest_digest)
                 break
             except FormatError as error:
-                if not late(record):
+                if not may_appear(record):
                     raise VerificationFailed(f"{refusal}: rank {record.rank}: {error.message}") from error
             except FileNotFoundError as error:
-                if not late(record):
+                if not may_appear(record):
                     raise VerificationFailed(
                         f"{refusal}: rank {record.rank}: {error.filename} is missing.",
                         hint="All nodes of a job need the same durable_dir, on a file system that they share.",
                     ) from error
-            time.sleep(_PAUSE)
+            time.sleep(_POLL_INTERVAL)
             with contextlib.suppress(FileNotFoundError):  # the directory may not be visible yet either
-                self.place.ops.listdir(self.place.path)  # makes an NFS client revalidate its directory cache
+                self.directory.ops.listdir(self.directory.path)  # makes an NFS client revalidate its directory cache
         check_stored_shard(record, manifest, stored, token, world, refusal)
         return replace(stored, store=record.store)
 
     def is_committed(self, manifest: CheckpointManifest) -> bool:
         """Return whether `manifest` is already stored. Raise `UsageError` if a different one is."""
         try:
-            found = self.place.inventory.checkpoint_manifest()
+            found = self.directory.inventory.checkpoint_manifest()
         except (FileNotFoundError, FormatError):
             return False  # replace a damaged manifest: all shards were just checked
-        check_same_commit(found, manifest, self.place.path)
+        check_same_commit(found, manifest, self.directory.path)
         return True
 
     @contextmanager
     def temporary(self, final: str) -> Iterator[str]:
         """Yield a temporary path for the file `final`, and remove the file on error."""
-        path = f"{self.place.path}/{self.place.writer.temporary(final)}"
+        path = f"{self.directory.path}/{self.directory.writer.temporary(final)}"
         try:
             yield path
         except BaseException:
             try:
-                self.place.ops.unlink(path)
+                self.directory.ops.unlink(path)
             except FileNotFoundError:
                 pass  # never created, or already renamed
             except OSError as cleanup_error:
-                self.left.append(f"{path} could not be removed ({cleanup_error.strerror}): `baftd gc` will remove it.")
+                self.cleanup_errors.append(
+                    f"{path} could not be removed ({cleanup_error.strerror}): `baftd gc` will remove it."
+                )
             raise
 
-    def name(self, temporary: str, final: str) -> None:
+    def finalize(self, temporary: str, final: str) -> None:
         """Durably rename a synced file, unless the token has been superseded."""
-        self.place.fence.check(self.token)
-        self.place.ops.rename(temporary, final)
-        self.place.ops.fsync_directory(self.place.path)
+        self.directory.fence.check(self.token)
+        self.directory.ops.rename(temporary, final)
+        self.directory.ops.fsync_directory(self.directory.path)
 
     def publish(self, name: str, data: bytes) -> None:
         """Write a small file atomically."""
         with self.temporary(name) as temporary:
-            write_small(self.place.ops, temporary, data)
-            self.name(temporary, f"{self.place.path}/{name}")
+            write_small(self.directory.ops, temporary, data)
+            self.finalize(temporary, f"{self.directory.path}/{name}")

@@ -24,34 +24,34 @@ from dataclasses import dataclass
 
 from baftd.checkpoint.model.ids import CheckpointId, step_directory
 from baftd.errors import TryAgain
-from baftd.storage.base.interface import Sweep
+from baftd.storage.base.interface import SweepResult
 from baftd.storage.base.paths import (
     CHECKPOINT_MANIFEST,
     DELETING,
     READING,
-    Writer,
+    WriterIdentity,
     checkpoint_of,
     fence_epoch,
     is_temporary,
     is_trash,
-    meant_for,
+    latest_writer_epoch,
+    temporary_target,
     trash_target,
-    writing_epoch,
 )
 from baftd.storage.base.tags import PIN, check_not_pinned, is_tag_file, tags_of
-from baftd.storage.filesystem.leases import Presence
+from baftd.storage.filesystem.leases import LeaseChecker
 from baftd.storage.filesystem.tag_files import TagFiles
 from baftd.storage.io.file_ops import FileOps
 
-__all__ = ["Removal"]
+__all__ = ["CheckpointDeleter"]
 
 
 @dataclass(frozen=True)
-class Removal:
+class CheckpointDeleter:
     """Deletes checkpoints and stale files in the job directory `path`. File system errors propagate as `OSError`."""
 
     ops: FileOps
-    writer: Writer
+    writer: WriterIdentity
     path: str
 
     @property
@@ -73,12 +73,12 @@ class Removal:
             return 0
         except NotADirectoryError:
             names = []  # also delete a regular file with this name
-        leases = Presence(self.ops, self.writer, self.path)
-        if leases.somebody(directory, names, DELETING):
+        leases = LeaseChecker(self.ops, self.writer, self.path)
+        if leases.find_holder(directory, names, DELETING):
             return 0
 
         def check_unused(names: list[str]) -> None:
-            self._refuse_readers(leases, directory, names)
+            self._check_no_readers(leases, directory, names)
             if keep_pinned:
                 check_not_pinned(self._tags.read(), checkpoint)
 
@@ -92,7 +92,7 @@ class Removal:
         except FileNotFoundError:
             return 0  # another node was faster
         self.ops.fsync_directory(self.path)
-        freed = self._empty(trash)
+        freed = self._remove_trash(trash)
         self.ops.fsync_directory(self.path)
         return freed
 
@@ -141,12 +141,12 @@ class Removal:
         self.ops.fsync_directory(directory)
         return True
 
-    def _refuse_readers(self, presence: Presence, directory: str, names: list[str]) -> None:
-        reader = presence.somebody(directory, names, READING)
+    def _check_no_readers(self, presence: LeaseChecker, directory: str, names: list[str]) -> None:
+        reader = presence.find_holder(directory, names, READING)
         if reader:
             raise TryAgain(f"{directory} is not deleted because {reader} is reading it.")
 
-    def settle(self) -> None:
+    def sync_directories(self) -> None:
         """Sync all checkpoint directories. A crashed process may have left entries that a power loss would undo."""
         for name in self.ops.listdir(self.path):
             if checkpoint_of(name) is not None:
@@ -154,7 +154,7 @@ class Removal:
                     self.ops.fsync_directory(f"{self.path}/{name}")
         self.ops.fsync_directory(self.path)
 
-    def sweep(self, *, dry_run: bool) -> Sweep:
+    def sweep(self, *, dry_run: bool) -> SweepResult:
         """Finish interrupted deletions and remove the temporary files of dead writers on any node."""
         lines: list[str] = []
         problems: list[str] = []
@@ -168,7 +168,7 @@ class Removal:
                     continue
                 size = self._size(path)
                 if not dry_run:
-                    size = self._empty(path) if kind == "trash" else self._unlink(path)
+                    size = self._remove_trash(path) if kind == "trash" else self._unlink(path)
             except FileNotFoundError:
                 continue  # another node was faster
             except OSError as error:
@@ -179,10 +179,10 @@ class Removal:
             lines.append(f"{path}: {size} bytes, {why}")
         if lines and not dry_run:
             self.ops.fsync_directory(self.path)
-        return Sweep(tuple(lines), total, tuple(problems))
+        return SweepResult(tuple(lines), total, tuple(problems))
 
     def _leftovers(self) -> Iterator[tuple[str, str]]:
-        leases = Presence(self.ops, self.writer, self.path)
+        leases = LeaseChecker(self.ops, self.writer, self.path)
         names = sorted(self.ops.listdir(self.path))
         newest = max((epoch for epoch in map(fence_epoch, names) if epoch is not None), default=0)
         for name in names:
@@ -195,17 +195,17 @@ class Removal:
             elif checkpoint is not None:
                 with contextlib.suppress(FileNotFoundError, NotADirectoryError):  # deleted meanwhile, or not ours
                     entries = sorted(self.ops.listdir(path))
-                    fenced = writing_epoch(checkpoint, entries) < newest
+                    fenced = latest_writer_epoch(checkpoint, entries) < newest
                     for entry in entries:
                         entry_path = f"{path}/{entry}"
                         if is_temporary(entry) and leases.is_dead(entry_path, fenced=fenced):
-                            pinned = meant_for(entry) == DELETING and self._is_pinned(checkpoint)
+                            pinned = temporary_target(entry) == DELETING and self._is_pinned(checkpoint)
                             yield "pinned" if pinned else "temporary", entry_path
 
     def _is_pinned(self, checkpoint: CheckpointId) -> bool:
         return any(tag.kind == PIN and tag.checkpoint == checkpoint for tag in self._tags.read())
 
-    def _empty(self, directory: str) -> int:
+    def _remove_trash(self, directory: str) -> int:
         """Remove a trash directory with its contents and return the bytes freed."""
         try:
             names = self.ops.listdir(directory)

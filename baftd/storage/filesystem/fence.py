@@ -15,18 +15,18 @@ import contextlib
 import time
 from dataclasses import dataclass
 
-from baftd.checkpoint.model.ids import Token
+from baftd.checkpoint.model.ids import FencingToken
 from baftd.errors import FormatError
-from baftd.storage.base.fencing import check_holder, is_open, read_post
-from baftd.storage.base.manifests import FencePost
-from baftd.storage.base.paths import Writer, fence_epoch, fence_name
+from baftd.storage.base.fencing import check_epoch_owner, decode_fence, is_epoch_open
+from baftd.storage.base.manifests import FenceRecord
+from baftd.storage.base.paths import WriterIdentity, fence_epoch, fence_name
 from baftd.storage.io.atomic_file import claim_small, read_small
 from baftd.storage.io.file_ops import FileOps
 
 __all__ = ["Fence"]
 
-_LOOKS = 20
-_PAUSE = 0.05
+_READ_ATTEMPTS = 20
+_RETRY_INTERVAL = 0.05
 """Seconds between reads of the fence file. Without hard links, another node may still be writing it."""
 
 
@@ -35,26 +35,26 @@ class Fence:
     """The fence in the job directory `path`. File system errors propagate as `OSError`."""
 
     ops: FileOps
-    writer: Writer
+    writer: WriterIdentity
     job: str
     path: str
 
-    def newest(self) -> Token | None:
+    def newest(self) -> FencingToken | None:
         """Return the newest token, or None if no epoch was opened. Raise `FormatError` if its file is damaged."""
         epochs = [epoch for epoch in map(fence_epoch, self._names()) if epoch is not None]
         return self._read(max(epochs)) if epochs else None
 
-    def check(self, token: Token) -> bool:
+    def check(self, token: FencingToken) -> bool:
         """Return True if `token` is current and False if its epoch is not open yet. Raise `Fenced` if superseded."""
-        if not is_open(self.job, token, self._names(), self.path):
+        if not is_epoch_open(self.job, token, self._names(), self.path):
             return False
-        check_holder(self.job, token, self._holder(token.epoch), self.path)
+        check_epoch_owner(self.job, token, self._owner(token.epoch), self.path)
         return True
 
-    def open(self, token: Token) -> None:
+    def open(self, token: FencingToken) -> None:
         """Durably make `token` the current one. Idempotent. Raise `Fenced` like `check`."""
         if not self.check(token):
-            self._make(token)
+            self._claim(token)
             self.check(token)
         self.ops.fsync_directory(self.path)
         for name in self._names():
@@ -62,28 +62,28 @@ class Fence:
             if epoch is not None and epoch < token.epoch:
                 self._remove(f"{self.path}/{name}")
 
-    def _make(self, token: Token) -> None:
-        data = FencePost(job=self.job, epoch=token.epoch, incarnation=token.incarnation).encode()
+    def _claim(self, token: FencingToken) -> None:
+        data = FenceRecord(job=self.job, epoch=token.epoch, incarnation=token.incarnation).encode()
         claim_small(self.ops, self.writer, self.path, fence_name(token.epoch), data)
 
-    def _holder(self, epoch: int) -> str:
+    def _owner(self, epoch: int) -> str:
         """Return the ID of the attempt that owns the epoch, or a description of why it is unknown."""
         reason = ""
-        for _ in range(_LOOKS):
+        for _ in range(_READ_ATTEMPTS):
             try:
                 return self._read(epoch).incarnation
             except FormatError as error:
                 reason = error.message
-            time.sleep(_PAUSE)
+            time.sleep(_RETRY_INTERVAL)
         return f"an unknown attempt ({reason})"
 
     def _remove(self, path: str) -> None:
         with contextlib.suppress(FileNotFoundError):  # never created, or removed by another node
             self.ops.unlink(path)
 
-    def _read(self, epoch: int) -> Token:
+    def _read(self, epoch: int) -> FencingToken:
         path = f"{self.path}/{fence_name(epoch)}"
-        return read_post(self.job, epoch, read_small(self.ops, path, 1 << 16), path)
+        return decode_fence(self.job, epoch, read_small(self.ops, path, 1 << 16), path)
 
     def _names(self) -> list[str]:
         return self.ops.listdir(self.path)

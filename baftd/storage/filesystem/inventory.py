@@ -21,14 +21,14 @@ from baftd.storage.base.inventory import (
 from baftd.storage.base.manifests import CheckpointManifest, ShardManifest, manifest_digest
 from baftd.storage.base.paths import (
     CHECKPOINT_MANIFEST,
-    Writer,
+    WriterIdentity,
     is_temporary,
     rank_of_manifest,
     shard_manifest_name,
     shard_name,
 )
 from baftd.storage.base.relocated import JobNameMismatch
-from baftd.storage.filesystem.store_id import read_store
+from baftd.storage.filesystem.store_id import read_store_id
 from baftd.storage.io.atomic_file import read_small
 from baftd.storage.io.file_ops import FileOps
 
@@ -40,7 +40,7 @@ class Inventory:
     """Reads the directory `path` of one checkpoint."""
 
     ops: FileOps
-    writer: Writer
+    writer: WriterIdentity
     job: str
     checkpoint: CheckpointId
     path: str
@@ -98,7 +98,7 @@ class Inventory:
             raise FormatError(f"{shard} has {status.st_size} bytes instead of {manifest.nbytes}.")
         return manifest, manifest.record(shard, digest)
 
-    def part(self, committed: CheckpointManifest, rank: int) -> tuple[ShardManifest, ShardRecord]:
+    def committed_shard(self, committed: CheckpointManifest, rank: int) -> tuple[ShardManifest, ShardRecord]:
         """Return the manifest and record of a shard of a complete checkpoint.
 
         Raises `VerificationFailed` if the shard is missing or on another node, and `UsageError` if `rank` is out of
@@ -109,7 +109,7 @@ class Inventory:
         try:
             return self.shard(rank, committed.parts[rank].manifest_digest)
         except FileNotFoundError as error:
-            node = self.elsewhere(committed).get(rank)
+            node = self.remote_shards(committed).get(rank)
             where = "is missing" if node is None else f"is stored on node {node}"
             raise VerificationFailed(f"rank {rank}: {error.filename} {where}.") from error
 
@@ -119,7 +119,7 @@ class Inventory:
         records = []
         problems = []
         elsewhere = []
-        others = self.elsewhere(manifest)
+        others = self.remote_shards(manifest)
         for part in manifest.parts:
             if part.rank in others and shard_manifest_name(part.rank) not in names:
                 elsewhere.append((part.rank, part.node))
@@ -134,14 +134,14 @@ class Inventory:
                 records.append(replace(record, store=part.store))
         return replace(describe_committed(found, manifest, records, problems), elsewhere=tuple(elsewhere))
 
-    def elsewhere(self, manifest: CheckpointManifest) -> dict[int, str]:
+    def remote_shards(self, manifest: CheckpointManifest) -> dict[int, str]:
         """Map each rank whose shard was written to another node's directory to that node.
 
         The shard may have been copied here since.
         """
         if not any(part.store for part in manifest.parts):
             return {}
-        own = read_store(self.ops, os.path.dirname(os.path.dirname(self.path)))
+        own = read_store_id(self.ops, os.path.dirname(os.path.dirname(self.path)))
         return {part.rank: part.node for part in manifest.parts if part.store not in ("", own)}
 
     def _incomplete(self, found: DurableCheckpoint, names: Iterable[str]) -> DurableCheckpoint:

@@ -16,21 +16,21 @@ import os
 from collections.abc import Callable, Iterable
 from types import TracebackType
 
-from baftd.storage.base.paths import READING, Writer, is_temporary, meant_for
+from baftd.storage.base.paths import READING, WriterIdentity, is_temporary, temporary_target
 from baftd.storage.io.file_ops import FileOps
 
-__all__ = ["QUIET", "RENEW", "Presence", "Reading"]
+__all__ = ["LEASE_TIMEOUT", "RENEW_INTERVAL", "LeaseChecker", "ReadLease"]
 
-QUIET = 1800.0
+LEASE_TIMEOUT = 1800.0
 """Seconds until an unmodified file expires. A durable write modifies its file at least once a minute."""
-RENEW = 60.0
+RENEW_INTERVAL = 60.0
 """Seconds between renewals of a read lease."""
 
 
-class Presence:
+class LeaseChecker:
     """Checks whether temporary files in the writable `directory` and its subdirectories have a live owner."""
 
-    def __init__(self, ops: FileOps, writer: Writer, directory: str) -> None:
+    def __init__(self, ops: FileOps, writer: WriterIdentity, directory: str) -> None:
         self._ops = ops
         self._writer = writer
         self._directory = directory
@@ -43,25 +43,25 @@ class Presence:
         them.
         """
         name = os.path.basename(path)
-        final = meant_for(name)
-        if not final or (self._writer.is_ours(name) and self._writer.is_live(name)):
+        final = temporary_target(name)
+        if not final or (self._writer.is_from_this_node(name) and self._writer.is_live(name)):
             return False
-        if self._writer.is_ours(name) or (fenced and final != READING):
+        if self._writer.is_from_this_node(name) or (fenced and final != READING):
             return True
         try:
             changed = self._ops.stat(path).st_mtime
         except FileNotFoundError:
             return False  # renamed, or removed by another node
-        return self._time() - changed > QUIET
+        return self._file_system_time() - changed > LEASE_TIMEOUT
 
-    def somebody(self, directory: str, names: Iterable[str], purpose: str) -> str:
+    def find_holder(self, directory: str, names: Iterable[str], purpose: str) -> str:
         """Describe the live owner of a temporary file for `purpose` among `names`, or return "" if there is none."""
         for name in names:
-            if is_temporary(name) and meant_for(name) == purpose and not self.is_dead(f"{directory}/{name}"):
-                return self._writer.whose(name)
+            if is_temporary(name) and temporary_target(name) == purpose and not self.is_dead(f"{directory}/{name}"):
+                return self._writer.describe_owner(name)
         return ""
 
-    def _time(self) -> float:
+    def _file_system_time(self) -> float:
         """Return the file system's current time, measured once and cached."""
         if self._now is None:
             path = f"{self._directory}/{self._writer.temporary('clock')}"
@@ -73,21 +73,21 @@ class Presence:
         return self._now
 
 
-class Reading:
+class ReadLease:
     """A context manager that keeps all nodes from deleting the checkpoint in `directory`. Call `renew` periodically.
 
     If the directory is read-only or full, reading proceeds without a lease. All data is verified, so a concurrent
     deletion is detected.
     """
 
-    def __init__(self, ops: FileOps, writer: Writer, directory: str, clock: Callable[[], float]) -> None:
+    def __init__(self, ops: FileOps, writer: WriterIdentity, directory: str, clock: Callable[[], float]) -> None:
         """Prepare the lease. `clock` returns monotonic seconds."""
         self._ops = ops
         self._path = f"{directory}/{writer.temporary(READING)}"
         self._clock = clock
         self._renewed = clock()
 
-    def __enter__(self) -> Reading:
+    def __enter__(self) -> ReadLease:
         with contextlib.suppress(OSError):  # best effort; the read itself reports a missing directory
             self._ops.close(self._ops.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_EXCL))
         return self
@@ -101,7 +101,7 @@ class Reading:
     def renew(self) -> None:
         """Renew the lease if it is due. Cheap, and safe to call from any thread."""
         now = self._clock()
-        if now - self._renewed >= RENEW:
+        if now - self._renewed >= RENEW_INTERVAL:
             self._renewed = now
             with contextlib.suppress(OSError):  # best effort
                 self._ops.touch(self._path)

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from baftd.errors import FormatError
 from baftd.storage.base.manifests import decode_tag, encode_tag
-from baftd.storage.base.paths import Writer
+from baftd.storage.base.paths import WriterIdentity
 from baftd.storage.base.tags import MAX_TAG_BYTES, Tag, collect_tags, tag_file_name
 from baftd.storage.io.atomic_file import read_small, write_small
 from baftd.storage.io.file_ops import FileOps
@@ -20,7 +20,7 @@ class TagFiles:
     """The tag files in the job directory `path`. Methods raise the file system's `OSError`s."""
 
     ops: FileOps
-    writer: Writer
+    writer: WriterIdentity
     path: str
 
     def read(self) -> list[Tag]:

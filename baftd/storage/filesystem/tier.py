@@ -15,36 +15,36 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from baftd.checkpoint.model.ids import CheckpointId, Token, check_job_name
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken, check_job_name
 from baftd.errors import Degraded, JobNameError, NoRoom, UsageError
 from baftd.storage.base.interface import (
     Cancel,
     DurableCheckpoint,
     FetchedShard,
-    LentShard,
     Limiter,
+    OpenShard,
     ShardRecord,
     ShardWrite,
     Sink,
-    Sweep,
-    VerifyLine,
+    SweepResult,
+    VerifyResult,
 )
 from baftd.storage.base.manifests import CheckpointManifest, ShardManifest, manifest_digest
-from baftd.storage.base.os_errors import explained
-from baftd.storage.base.paths import CHECKPOINT_MANIFEST, Writer, checkpoint_of, shard_manifest_name, shard_name
+from baftd.storage.base.os_errors import translating_os_errors
+from baftd.storage.base.paths import CHECKPOINT_MANIFEST, WriterIdentity, checkpoint_of, shard_manifest_name, shard_name
 from baftd.storage.base.relocated import check_not_relocated
 from baftd.storage.base.tags import Tag
 from baftd.storage.base.verify import verify_checkpoint
-from baftd.storage.filesystem.checkpoint_dir import LATE, Place
-from baftd.storage.filesystem.delete import Removal
+from baftd.storage.filesystem.checkpoint_dir import VISIBILITY_TIMEOUT, CheckpointDir
+from baftd.storage.filesystem.delete import CheckpointDeleter
 from baftd.storage.filesystem.fence import Fence
-from baftd.storage.filesystem.store_id import STORE_CARD, read_store, store_identity
+from baftd.storage.filesystem.store_id import STORE_ID_FILE, read_store_id, store_identity
 from baftd.storage.filesystem.tag_files import TagFiles
 from baftd.storage.filesystem.verify import verify_shard
 from baftd.storage.io.file_ops import FileOps, OsFiles
-from baftd.storage.io.mkdir import make_job
+from baftd.storage.io.mkdir import make_job_directory
 from baftd.storage.io.reader import BulkReader
-from baftd.storage.io.writer import BLOCK, PAGE, THREADS, Bounds, BulkWriter
+from baftd.storage.io.writer import BLOCK, PAGE, THREADS, BulkWriter, TransferControl
 
 __all__ = ["DirectoryTier"]
 
@@ -73,7 +73,7 @@ class DirectoryTier:
         alive: Callable[[int, int], bool] | None = None,
         block: int = BLOCK,
         threads: int = THREADS,
-        late: float = LATE,
+        visibility_timeout: float = VISIBILITY_TIMEOUT,
         cluster: bool = False,
     ) -> None:
         if block <= 0 or block % PAGE:
@@ -83,10 +83,10 @@ class DirectoryTier:
         self._ops: FileOps = file_ops if file_ops is not None else OsFiles()
         self._readback = readback
         self._clock = clock
-        self._writer = Writer.of_node(node, alive)
+        self._writer = WriterIdentity.for_node(node, alive)
         self._block = block
         self._threads = threads
-        self._late = late
+        self._visibility_timeout = visibility_timeout
         self._cluster = cluster
         self._store = ""
 
@@ -97,10 +97,10 @@ class DirectoryTier:
         if not self._store:
             self._store = store_identity(self.root, node=self.node, file_ops=self._ops)
             return self._store
-        with explained("checking that the durable directory is mounted", self.root):
-            if read_store(self._ops, self.root) != self._store:
+        with translating_os_errors("checking that the durable directory is mounted", self.root):
+            if read_store_id(self._ops, self.root) != self._store:
                 raise Degraded(
-                    f"{self.root} has changed since the daemon started: it is not mounted, or its {STORE_CARD} was "
+                    f"{self.root} has changed since the daemon started: it is not mounted, or its {STORE_ID_FILE} was "
                     "removed.",
                     hint="Mount it again, or restart the daemon if the directory was replaced on purpose.",
                 )
@@ -108,16 +108,16 @@ class DirectoryTier:
 
     # ------------------------------------------------------------------------------------------ tokens
 
-    def open_epoch(self, job: str, token: Token) -> None:
+    def open_epoch(self, job: str, token: FencingToken) -> None:
         """See `Tier.open_epoch`."""
         self.identity()
-        with explained(f"opening epoch {token.epoch} of job {job}", self._job_path(job)):
-            make_job(self._ops, self.root, check_job_name(job))
+        with translating_os_errors(f"opening epoch {token.epoch} of job {job}", self._job_path(job)):
+            make_job_directory(self._ops, self.root, check_job_name(job))
             self._fence(job).open(token)
 
-    def newest_token(self, job: str) -> Token | None:
+    def newest_token(self, job: str) -> FencingToken | None:
         """See `Tier.newest_token`. Raises `FormatError` if the fence file is damaged."""
-        with explained(f"reading the newest epoch of job {job}", self._job_path(job)):
+        with translating_os_errors(f"reading the newest epoch of job {job}", self._job_path(job)):
             try:
                 return self._fence(job).newest()
             except FileNotFoundError:
@@ -129,26 +129,26 @@ class DirectoryTier:
         self,
         shard: ShardWrite,
         *,
-        by: Token | None = None,
+        by: FencingToken | None = None,
         limiter: Limiter | None = None,
         cancel: Cancel | None = None,
         deadline: float | None = None,
         progress: Callable[[int], None] | None = None,
     ) -> ShardRecord:
         """See `Tier.write_shard`."""
-        directory = self._place(shard.job, shard.checkpoint)
+        directory = self._checkpoint_dir(shard.job, shard.checkpoint)
         if shard.offset % PAGE:
             raise UsageError(f"the shard starts at offset {shard.offset} of its file, not at a multiple of {PAGE}")
         manifest = ShardManifest.from_write(shard, self.node)
         encoded = manifest.encode()
         store = self.identity()
-        bounds = Bounds(self._clock, limiter, cancel, deadline, progress)
+        bounds = TransferControl(self._clock, limiter, cancel, deadline, progress)
         rank = shard.rank
         path = f"{directory.path}/{shard_name(rank)}"
         label = f"rank {rank}: {path}"
         with directory.writing(by or shard.token, f"writing the shard of rank {rank}", path, shard.length) as writing:
-            writing.enter()
-            existing = writing.existing(manifest)
+            writing.begin()
+            existing = writing.find_existing(manifest)
             if existing is not None:
                 return replace(existing, store=store)
             with writing.temporary(shard_name(rank)) as temporary:
@@ -169,11 +169,11 @@ class DirectoryTier:
                     self._ops.fsync(fd)
                     if self._readback:
                         BulkReader(
-                            self._ops, shard.chunks, shard.digests, Bounds(self._clock), f"{label} read back"
+                            self._ops, shard.chunks, shard.digests, TransferControl(self._clock), f"{label} read back"
                         ).read_open(fd)
                 finally:
                     self._ops.close(fd)
-                writing.name(temporary, path)
+                writing.finalize(temporary, path)
             writing.publish(shard_manifest_name(rank), encoded)
         return replace(manifest.record(path, manifest_digest(encoded)), store=store)
 
@@ -184,14 +184,14 @@ class DirectoryTier:
         records: Sequence[ShardRecord],
         *,
         plan_digest: bytes,
-        token: Token,
+        token: FencingToken,
         updates: int,
         world: int,
         parent: CheckpointId | None = None,
-        by: Token | None = None,
+        by: FencingToken | None = None,
     ) -> DurableCheckpoint:
         """See `Tier.commit`."""
-        directory = self._place(job, checkpoint)
+        directory = self._checkpoint_dir(job, checkpoint)
         manifest = CheckpointManifest.from_records(
             job,
             checkpoint,
@@ -209,10 +209,10 @@ class DirectoryTier:
         spans_stores = len({record.store for record in records}) > 1
         with directory.writing(by or token, "committing", f"{directory.path}/{CHECKPOINT_MANIFEST}", 0) as writing:
             directory.fence.check(by or token)
-            deadline = self._clock() + self._late
+            deadline = self._clock() + self._visibility_timeout
             local = [record for record in ordered if not spans_stores or record.store == store]
-            may_appear = partial(self._may_come, until=deadline)
-            stored = [writing.check_part(record, token, world, may_appear) for record in local]
+            may_appear = partial(self._may_appear, until=deadline)
+            stored = [writing.check_shard(record, token, world, may_appear) for record in local]
             committed = writing.is_committed(manifest)
             # The shards' writer may have died before it synced the directory.
             self._ops.fsync_directory(directory.path)
@@ -238,7 +238,7 @@ class DirectoryTier:
     def jobs(self) -> Sequence[str]:
         """See `Tier.jobs`."""
         self.identity()
-        with explained("listing jobs", self.root):
+        with translating_os_errors("listing jobs", self.root):
             try:
                 names = self._ops.listdir(self.root)
             except FileNotFoundError:
@@ -249,19 +249,19 @@ class DirectoryTier:
         """See `Tier.list`."""
         self.identity()
         path = self._job_path(job)
-        with explained(f"listing the checkpoints of job {job}", path):
+        with translating_os_errors(f"listing the checkpoints of job {job}", path):
             try:
                 names = self._ops.listdir(path)
             except FileNotFoundError:
                 return []
             checkpoints = sorted((c for c in map(checkpoint_of, names) if c is not None), reverse=True)
-            found = [self._place(job, checkpoint).inventory.describe() for checkpoint in checkpoints]
+            found = [self._checkpoint_dir(job, checkpoint).inventory.describe() for checkpoint in checkpoints]
         return [one for one in found if one is not None]
 
     def describe(self, job: str, checkpoint: CheckpointId, *, saved_as: str = "") -> DurableCheckpoint | None:
         """See `Tier.describe`."""
-        directory = self._place(job, checkpoint, saved_as)
-        with explained(f"reading {checkpoint} of job {job}", directory.path):
+        directory = self._checkpoint_dir(job, checkpoint, saved_as)
+        with translating_os_errors(f"reading {checkpoint} of job {job}", directory.path):
             return directory.inventory.describe()
 
     def verify(
@@ -273,14 +273,14 @@ class DirectoryTier:
         limiter: Limiter | None = None,
         cancel: Cancel | None = None,
         progress: Callable[[int], None] | None = None,
-    ) -> Sequence[VerifyLine]:
+    ) -> Sequence[VerifyResult]:
         """See `Tier.verify`. `progress` receives the bytes read across all shards."""
-        directory = self._place(job, checkpoint)
-        with explained(f"verifying {checkpoint} of job {job}", directory.path):
+        directory = self._checkpoint_dir(job, checkpoint)
+        with translating_os_errors(f"verifying {checkpoint} of job {job}", directory.path):
             found = directory.inventory.describe()
 
-        def verify_one(record: ShardRecord, on_progress: Callable[[int], None] | None) -> VerifyLine:
-            bounds = Bounds(self._clock, limiter, cancel, None, on_progress)
+        def verify_one(record: ShardRecord, on_progress: Callable[[int], None] | None) -> VerifyResult:
+            bounds = TransferControl(self._clock, limiter, cancel, None, on_progress)
             return verify_shard(self._ops, directory.inventory, record, bounds, self._threads)
 
         return verify_checkpoint(found, directory.path, verify_one, ranks=ranks, progress=progress)
@@ -298,16 +298,16 @@ class DirectoryTier:
         progress: Callable[[int], None] | None = None,
     ) -> FetchedShard:
         """See `Tier.fetch`."""
-        directory = self._place(job, checkpoint, saved_as)
+        directory = self._checkpoint_dir(job, checkpoint, saved_as)
         shard = f"{directory.path}/{shard_name(rank)}"
         with (
-            explained(f"reading the shard of rank {rank}", shard),
+            translating_os_errors(f"reading the shard of rank {rank}", shard),
             directory.reading(self._clock) as (committed, lease),
         ):
-            manifest, record = directory.inventory.part(committed, rank)
-            if manifest.nbytes > sink.room:
+            manifest, record = directory.inventory.committed_shard(committed, rank)
+            if manifest.nbytes > sink.capacity:
                 raise NoRoom(
-                    f"rank {rank}: {shard} has {manifest.nbytes} bytes, but the destination holds only {sink.room}."
+                    f"rank {rank}: {shard} has {manifest.nbytes} bytes, but the destination holds only {sink.capacity}."
                 )
             table = manifest.chunks()
 
@@ -316,22 +316,22 @@ class DirectoryTier:
                 if progress is not None:
                     progress(done)
 
-            bounds = Bounds(self._clock, None, cancel, deadline, on_progress)
+            bounds = TransferControl(self._clock, None, cancel, deadline, on_progress)
             label = f"rank {rank}: {shard}"
             BulkReader(self._ops, table, manifest.digests, bounds, label, sink, threads=self._threads).read(shard)
         return FetchedShard(record, manifest.updates, manifest.world, tuple(table), manifest.digests)
 
     @contextmanager
-    def lend(self, job: str, checkpoint: CheckpointId, rank: int) -> Iterator[LentShard]:
+    def open_shard(self, job: str, checkpoint: CheckpointId, rank: int) -> Iterator[OpenShard]:
         """See `Tier.open_shard`. The open file stays readable even if the checkpoint is deleted."""
-        directory = self._place(job, checkpoint)
+        directory = self._checkpoint_dir(job, checkpoint)
         shard = f"{directory.path}/{shard_name(rank)}"
-        with explained(f"reading the shard of rank {rank}", shard):
+        with translating_os_errors(f"reading the shard of rank {rank}", shard):
             with directory.reading(self._clock) as (committed, _):
-                manifest, record = directory.inventory.part(committed, rank)
+                manifest, record = directory.inventory.committed_shard(committed, rank)
                 fd = self._ops.open(shard, os.O_RDONLY)
             try:
-                yield LentShard(record, fd, tuple(length for _, length in manifest.chunks()), manifest.digests)
+                yield OpenShard(record, fd, tuple(length for _, length in manifest.chunks()), manifest.digests)
             finally:
                 self._ops.close(fd)
 
@@ -341,7 +341,7 @@ class DirectoryTier:
         """See `Tier.tags`."""
         self.identity()
         path = self._job_path(job)
-        with explained(f"reading the tags of job {job}", path):
+        with translating_os_errors(f"reading the tags of job {job}", path):
             try:
                 return TagFiles(self._ops, self._writer, path).read()
             except FileNotFoundError:
@@ -351,28 +351,28 @@ class DirectoryTier:
         """See `Tier.put_tag`."""
         self.identity()
         path = self._job_path(job)
-        with explained(f"writing {tag.kind} tag {tag.name} of job {job}", path):
-            make_job(self._ops, self.root, job)
+        with translating_os_errors(f"writing {tag.kind} tag {tag.name} of job {job}", path):
+            make_job_directory(self._ops, self.root, job)
             TagFiles(self._ops, self._writer, path).put(tag)
 
     def delete_tag(self, job: str, kind: str, name: str) -> None:
         """See `Tier.delete_tag`."""
         self.identity()
         path = self._job_path(job)
-        with explained(f"deleting {kind} tag {name} of job {job}", path):
+        with translating_os_errors(f"deleting {kind} tag {name} of job {job}", path):
             TagFiles(self._ops, self._writer, path).delete(kind, name)
 
     # ------------------------------------------------------------------------------------------ removing
 
-    def delete(self, job: str, checkpoint: CheckpointId, *, token: Token | None = None) -> int:
+    def delete(self, job: str, checkpoint: CheckpointId, *, token: FencingToken | None = None) -> int:
         """See `Tier.delete`."""
-        directory = self._place(job, checkpoint)
-        with explained(f"deleting {checkpoint} of job {job}", directory.path):
+        directory = self._checkpoint_dir(job, checkpoint)
+        with translating_os_errors(f"deleting {checkpoint} of job {job}", directory.path):
             try:
                 if token is not None:
                     directory.fence.check(token)
                     check_not_relocated(directory.inventory.describe())
-                deleter = Removal(self._ops, self._writer, directory.job_path)
+                deleter = CheckpointDeleter(self._ops, self._writer, directory.job_path)
                 return deleter.delete(checkpoint, keep_pinned=token is not None)
             except FileNotFoundError:
                 return 0
@@ -381,25 +381,25 @@ class DirectoryTier:
         """See `Tier.delete_job`."""
         self.identity()
         path = self._job_path(job)
-        with explained(f"deleting job {job}", path):
-            Removal(self._ops, self._writer, path).delete_job()
+        with translating_os_errors(f"deleting job {job}", path):
+            CheckpointDeleter(self._ops, self._writer, path).delete_job()
 
-    def sweep(self, job: str, *, dry_run: bool = False) -> Sweep:
+    def sweep(self, job: str, *, dry_run: bool = False) -> SweepResult:
         """See `Tier.sweep`."""
         path = self._job_path(job)
-        with explained(f"sweeping job {job}", path):
+        with translating_os_errors(f"sweeping job {job}", path):
             try:
-                deleter = Removal(self._ops, self._writer, path)
+                deleter = CheckpointDeleter(self._ops, self._writer, path)
                 if not dry_run:
-                    deleter.settle()
+                    deleter.sync_directories()
                     self._ops.fsync_directory(self.root)
                 return deleter.sweep(dry_run=dry_run)
             except FileNotFoundError:
-                return Sweep()
+                return SweepResult()
 
     # ------------------------------------------------------------------------------------------ helpers
 
-    def _may_come(self, record: ShardRecord, until: float) -> bool:
+    def _may_appear(self, record: ShardRecord, until: float) -> bool:
         """Return whether a missing shard may still become visible."""
         return record.node != self.node and self._clock() < until
 
@@ -416,8 +416,8 @@ class DirectoryTier:
             return True  # `list` reports the error for this job without hiding the others
         return any(checkpoint_of(inner) is not None or inner.startswith("EPOCH-") for inner in names)
 
-    def _place(self, job: str, checkpoint: CheckpointId, saved_as: str = "") -> Place:
-        return Place(self._ops, self._writer, self.root, check_job_name(job), checkpoint, saved_as)
+    def _checkpoint_dir(self, job: str, checkpoint: CheckpointId, saved_as: str = "") -> CheckpointDir:
+        return CheckpointDir(self._ops, self._writer, self.root, check_job_name(job), checkpoint, saved_as)
 
     def _fence(self, job: str) -> Fence:
         return Fence(self._ops, self._writer, job, self._job_path(job))

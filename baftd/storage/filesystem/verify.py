@@ -6,18 +6,20 @@ import os
 
 from baftd.checkpoint.serialization.header import header_length
 from baftd.errors import BaftError, Degraded, FormatError
-from baftd.storage.base.interface import ShardRecord, VerifyLine
+from baftd.storage.base.interface import ShardRecord, VerifyResult
 from baftd.storage.base.paths import shard_name
-from baftd.storage.base.verify import outcome, tensors_hit
+from baftd.storage.base.verify import format_affected_tensors, shard_result
 from baftd.storage.filesystem.inventory import Inventory
 from baftd.storage.io.file_ops import FileOps
 from baftd.storage.io.reader import BulkReader
-from baftd.storage.io.writer import Bounds
+from baftd.storage.io.writer import TransferControl
 
 __all__ = ["verify_shard"]
 
 
-def verify_shard(ops: FileOps, inventory: Inventory, record: ShardRecord, bounds: Bounds, threads: int) -> VerifyLine:
+def verify_shard(
+    ops: FileOps, inventory: Inventory, record: ShardRecord, bounds: TransferControl, threads: int
+) -> VerifyResult:
     """Verify one shard. Damage and read errors are returned in the result, and cancellation raises `Degraded`."""
     path = f"{inventory.path}/{shard_name(record.rank)}"
     what = f"rank {record.rank}: {path}"
@@ -27,14 +29,14 @@ def verify_shard(ops: FileOps, inventory: Inventory, record: ShardRecord, bounds
             ops, manifest.chunks(), manifest.digests, bounds, what, stop_at_first=False, threads=threads
         )
         bad = reader.read(path)
-        tensors = tensors_hit(lambda: _header(ops, path), manifest, bad)
+        tensors = format_affected_tensors(lambda: _header(ops, path), manifest, bad)
     except Degraded:
         raise
     except BaftError as error:
-        return VerifyLine(False, f"{what}: {error.message}", record.rank, nbytes=record.nbytes)
+        return VerifyResult(False, f"{what}: {error.message}", record.rank, nbytes=record.nbytes)
     except OSError as error:
-        return VerifyLine(False, f"{what}: {error.strerror}", record.rank, nbytes=record.nbytes)
-    return outcome(what, record.rank, manifest.nbytes, bad, reader.describe, tensors)
+        return VerifyResult(False, f"{what}: {error.strerror}", record.rank, nbytes=record.nbytes)
+    return shard_result(what, record.rank, manifest.nbytes, bad, reader.describe, tensors)
 
 
 def _header(ops: FileOps, path: str) -> bytes:

@@ -9,12 +9,12 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 
 from baftd.errors import BaftError, UsageError
-from baftd.storage.base.paths import Writer, is_temporary
+from baftd.storage.base.paths import WriterIdentity, is_temporary
 from baftd.storage.io.file_ops import FileOps
 
-__all__ = ["NewDirectory", "NewFile", "free_target", "new_directory"]
+__all__ = ["NewDirectory", "NewFile", "new_directory", "resolve_target"]
 
-_STARTED = 16 << 20
+_WRITEBACK_BYTES = 16 << 20
 """Number of pending bytes at which writeback is started."""
 
 
@@ -24,22 +24,22 @@ class NewFile:
     def __init__(self, ops: FileOps, fd: int) -> None:
         self._ops = ops
         self._fd = fd
-        self._at = 0
-        self._started = 0
+        self._offset = 0
+        self._writeback_offset = 0
 
     def write(self, data: memoryview) -> None:
         """Append all of `data`."""
         done = 0
         while done < len(data):
-            done += self._ops.pwrite(self._fd, data[done:], self._at + done)
-        self._at += done
-        if self._at - self._started >= _STARTED:
+            done += self._ops.pwrite(self._fd, data[done:], self._offset + done)
+        self._offset += done
+        if self._offset - self._writeback_offset >= _WRITEBACK_BYTES:
             self.finish()
 
     def finish(self) -> None:
         """Start writeback of the data appended since the last call."""
-        self._ops.start_writeback(self._fd, self._started, self._at - self._started)
-        self._started = self._at
+        self._ops.start_writeback(self._fd, self._writeback_offset, self._offset - self._writeback_offset)
+        self._writeback_offset = self._offset
 
 
 @dataclass
@@ -48,15 +48,15 @@ class NewDirectory:
 
     ops: FileOps
     path: str
-    _inner: list[str] = field(default_factory=list)
+    _subdirectories: list[str] = field(default_factory=list)
 
     @contextmanager
     def file(self, name: str, nbytes: int) -> Iterator[NewFile]:
         """Create a file and sync it on exit. `name` may include one directory level, which is created."""
         inner, slash, _ = name.partition("/")
-        if slash and inner not in self._inner:
+        if slash and inner not in self._subdirectories:
             self.ops.mkdir(f"{self.path}/{inner}")
-            self._inner.append(inner)
+            self._subdirectories.append(inner)
         fd = self.ops.open(f"{self.path}/{name}", os.O_WRONLY | os.O_CREAT | os.O_EXCL)
         try:
             self.ops.preallocate(fd, nbytes)
@@ -69,17 +69,17 @@ class NewDirectory:
 
     def sync(self) -> None:
         """Sync the directory and its subdirectories."""
-        for inner in self._inner:
+        for inner in self._subdirectories:
             self.ops.fsync_directory(f"{self.path}/{inner}")
         self.ops.fsync_directory(self.path)
 
 
-def free_target(ops: FileOps, named: str) -> str:
+def resolve_target(ops: FileOps, path: str) -> str:
     """Return the path for `new_directory`, which must not exist or be an empty directory.
 
     A symlink to an empty directory is followed and kept. Raises `UsageError` if anything else is at the path.
     """
-    target = _resolve(named)
+    target = _resolve(path)
     _check_target(ops, target)
     return target
 
@@ -92,9 +92,14 @@ def new_directory(ops: FileOps, target: str) -> Iterator[NewDirectory]:
     """
     parent, name = os.path.split(target)
     os.makedirs(parent, exist_ok=True)
-    writer = Writer.of_node(os.uname().nodename)
+    writer = WriterIdentity.for_node(os.uname().nodename)
     for entry in ops.listdir(parent):
-        if is_temporary(entry) and entry.endswith(f"~{name}") and writer.is_ours(entry) and not writer.is_live(entry):
+        if (
+            is_temporary(entry)
+            and entry.endswith(f"~{name}")
+            and writer.is_from_this_node(entry)
+            and not writer.is_live(entry)
+        ):
             _remove_directory(ops, f"{parent}/{entry}")
     directory = NewDirectory(ops, f"{parent}/{writer.temporary(name)}")
     ops.mkdir(directory.path)
@@ -114,24 +119,26 @@ def new_directory(ops: FileOps, target: str) -> Iterator[NewDirectory]:
         raise
 
 
-def _resolve(named: str) -> str:
+def _resolve(path: str) -> str:
     """Return the path that the export replaces. A symlink is resolved, since the final rename would replace it."""
-    ancestor = os.path.dirname(named)
+    ancestor = os.path.dirname(path)
     while not os.path.lexists(ancestor):
         ancestor = os.path.dirname(ancestor)
     if not os.path.isdir(ancestor):
         raise UsageError(
-            f"{named} cannot be created because {ancestor} is {_kind(ancestor)}.",
+            f"{path} cannot be created because {ancestor} is {_describe_non_directory(ancestor)}.",
             hint="Choose another directory, or remove that file.",
         )
-    if not os.path.islink(named):
-        return named
-    if not os.path.isdir(named):
-        raise UsageError(f"{named} is {_kind(named)}.", hint="Create that directory, or choose another one.")
-    return os.path.realpath(named)
+    if not os.path.islink(path):
+        return path
+    if not os.path.isdir(path):
+        raise UsageError(
+            f"{path} is {_describe_non_directory(path)}.", hint="Create that directory, or choose another one."
+        )
+    return os.path.realpath(path)
 
 
-def _kind(path: str) -> str:
+def _describe_non_directory(path: str) -> str:
     """Describe what is at `path`, which is not a directory."""
     if not os.path.islink(path):
         return "a file"

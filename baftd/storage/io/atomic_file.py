@@ -7,7 +7,7 @@ import errno
 import os
 
 from baftd.errors import FormatError
-from baftd.storage.base.paths import Writer
+from baftd.storage.base.paths import WriterIdentity
 from baftd.storage.io.file_ops import FileOps
 
 __all__ = ["claim_small", "read_small", "write_small"]
@@ -15,7 +15,7 @@ __all__ = ["claim_small", "read_small", "write_small"]
 _NO_LINKS = frozenset({errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS, errno.EMLINK, errno.EINVAL})
 
 
-def claim_small(ops: FileOps, writer: Writer, directory: str, name: str, data: bytes) -> None:
+def claim_small(ops: FileOps, writer: WriterIdentity, directory: str, name: str, data: bytes) -> None:
     """Create a file unless it exists. Only one node succeeds, so read the file afterwards to learn which.
 
     With hard links, the file appears atomically. Without them, it is created exclusively and then written, so it is

@@ -13,7 +13,7 @@ import os
 from collections.abc import Callable
 from typing import Protocol, cast
 
-__all__ = ["DIRECT", "FileOps", "OsFiles", "telling"]
+__all__ = ["DIRECT", "FileOps", "OsFiles", "with_heartbeat"]
 
 DIRECT = getattr(os, "O_DIRECT", 0)
 
@@ -110,18 +110,18 @@ class FileOps(Protocol):
         ...
 
 
-def telling(ops: FileOps, answered: Callable[[], None]) -> FileOps:
+def with_heartbeat(ops: FileOps, on_response: Callable[[], None]) -> FileOps:
     """Wrap `ops` to call `on_response` after each operation, in the same thread.
 
     This lets the caller distinguish a slow file system from a hung one.
     """
-    return cast("FileOps", _Telling(ops, answered))
+    return cast("FileOps", _HeartbeatFileOps(ops, on_response))
 
 
-class _Telling:
-    def __init__(self, ops: FileOps, answered: Callable[[], None]) -> None:
+class _HeartbeatFileOps:
+    def __init__(self, ops: FileOps, on_response: Callable[[], None]) -> None:
         self._ops = ops
-        self._answered = answered
+        self._on_response = on_response
 
     def __getattr__(self, name: str) -> Callable[..., object]:
         operation = getattr(self._ops, name)
@@ -130,7 +130,7 @@ class _Telling:
             try:
                 return operation(*args, **kwargs)
             finally:
-                self._answered()
+                self._on_response()
 
         return call
 

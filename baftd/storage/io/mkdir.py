@@ -7,7 +7,7 @@ import os
 
 from baftd.storage.io.file_ops import FileOps
 
-__all__ = ["make_directory", "make_job", "make_root"]
+__all__ = ["make_directory", "make_job_directory", "make_root"]
 
 
 def make_root(ops: FileOps, root: str) -> None:
@@ -25,7 +25,7 @@ def make_root(ops: FileOps, root: str) -> None:
         make_directory(ops, path)
 
 
-def make_job(ops: FileOps, root: str, job: str) -> None:
+def make_job_directory(ops: FileOps, root: str, job: str) -> None:
     """Durably create the directory of `job` and its ancestors."""
     make_root(ops, root)
     try:

@@ -19,16 +19,18 @@ import xxhash
 from baftd.errors import VerificationFailed
 from baftd.storage.base.interface import ChunkTable, Sink
 from baftd.storage.io.file_ops import DIRECT, FileOps
-from baftd.storage.io.writer import PAGE, Bounds, run_niced
+from baftd.storage.io.writer import PAGE, TransferControl, run_niced
 
-__all__ = ["RUN", "BulkReader", "damaged", "describe_damage", "runs_of"]
+__all__ = ["MAX_RUN_BYTES", "BulkReader", "chunk_runs", "describe_damage", "find_damaged_chunks"]
 
-RUN = 8 << 20
+MAX_RUN_BYTES = 8 << 20
 """Maximum size of one read. No chunk is larger."""
 THREADS = 2
 
 
-def damaged(table: ChunkTable, digests: bytes, first: int, last: int, start: int, data: memoryview) -> Iterator[int]:
+def find_damaged_chunks(
+    table: ChunkTable, digests: bytes, first: int, last: int, start: int, data: memoryview
+) -> Iterator[int]:
     """Yield the indices from `first` to `last` whose chunks do not match their digests.
 
     `data` starts at byte `start` of the shard.
@@ -53,8 +55,8 @@ class BulkReader:
     ops: FileOps
     table: ChunkTable
     digests: bytes
-    bounds: Bounds
-    what: str
+    bounds: TransferControl
+    label: str
     sink: Sink | None = None
     stop_at_first: bool = True
     """Raise at the first damaged chunk instead of collecting them all. If False, the sink may receive bad data."""
@@ -90,13 +92,13 @@ class BulkReader:
         self._size = self.ops.size(fd)
         if not self._direct:
             self.ops.finish_writeback(fd, 0, self._size)  # drop cached pages, so that reads hit the device
-        runs = runs_of(self.table)
+        runs = chunk_runs(self.table)
         run_niced(max(1, min(self.threads, len(runs))), lambda stop: self._work(fd, runs, stop))
         return sorted(self._bad)
 
     def describe(self, number: int) -> str:
         """Format a message about a damaged chunk."""
-        return describe_damage(self.what, self.table, number)
+        return describe_damage(self.label, self.table, number)
 
     def _work(self, fd: int, runs: list[tuple[int, int]], stop: threading.Event) -> None:
         buffer_size = max((self._extent(first, last)[1] for first, last in runs), default=0)
@@ -109,11 +111,11 @@ class BulkReader:
                 break
             first, last = runs[number]
             start, size = self._extent(first, last)
-            self.bounds.admit(size, f"reading {self.what}")
+            self.bounds.admit(size, f"reading {self.label}")
             misalignment = start % PAGE
-            got = self._fill(fd, buffer[: _up(misalignment + size)], start - misalignment)
+            got = self._fill(fd, buffer[: _round_up_to_page(misalignment + size)], start - misalignment)
             view = buffer[misalignment : misalignment + max(0, min(got - misalignment, size))]
-            self._take(first, last, start, view)
+            self._verify_and_deliver(first, last, start, view)
             with self._lock:
                 self._read += size
                 read = self._read
@@ -150,8 +152,8 @@ class BulkReader:
             self.ops.finish_writeback(fd, offset, len(buffer))
         return done
 
-    def _take(self, first: int, last: int, start: int, view: memoryview) -> None:
-        for number in damaged(self.table, self.digests, first, last, start, view):
+    def _verify_and_deliver(self, first: int, last: int, start: int, view: memoryview) -> None:
+        for number in find_damaged_chunks(self.table, self.digests, first, last, start, view):
             if self.stop_at_first:
                 raise VerificationFailed(f"{self.describe(number)}.")
             with self._lock:
@@ -160,12 +162,12 @@ class BulkReader:
             self.sink.write(start, view)
 
 
-def runs_of(table: ChunkTable) -> list[tuple[int, int]]:
+def chunk_runs(table: ChunkTable) -> list[tuple[int, int]]:
     """Group chunks into runs of at most `MAX_RUN_BYTES`, and return each run's first and last index."""
     runs: list[tuple[int, int]] = []
     first = 0
     for number, (offset, size) in enumerate(table):
-        if offset + size - table[first][0] > RUN and number > first:
+        if offset + size - table[first][0] > MAX_RUN_BYTES and number > first:
             runs.append((first, number - 1))
             first = number
     if table:
@@ -173,5 +175,5 @@ def runs_of(table: ChunkTable) -> list[tuple[int, int]]:
     return runs
 
 
-def _up(length: int) -> int:
+def _round_up_to_page(length: int) -> int:
     return -(-length // PAGE) * PAGE

@@ -29,20 +29,20 @@ from baftd.errors import BaftError, Degraded, VerificationFailed
 from baftd.storage.base.interface import Cancel, ChunkTable, Limiter
 from baftd.storage.io.file_ops import DIRECT, FileOps
 
-__all__ = ["BLOCK", "PAGE", "Bounds", "BulkWriter", "run_niced"]
+__all__ = ["BLOCK", "PAGE", "BulkWriter", "TransferControl", "run_niced"]
 
 PAGE = 4096
 """Alignment of buffers, offsets and lengths for direct I/O. Independent of the host's page size."""
 BLOCK = 16 << 20
 """Bytes mapped and written at once."""
-PIECE = 256 << 10
+HASH_BUFFER_BYTES = 256 << 10
 """Bytes read and hashed at once."""
 THREADS = 2
 NICE = 10
 
 
 @dataclass(frozen=True)
-class Bounds:
+class TransferControl:
     """Rate limit, cancellation, deadline and progress callback of a transfer. `deadline` is in `clock` seconds."""
 
     clock: Callable[[], float]
@@ -86,14 +86,14 @@ class BulkWriter:
     length: int
     table: ChunkTable
     digests: bytes
-    bounds: Bounds
-    what: str
+    bounds: TransferControl
+    label: str
     block: int = BLOCK
     threads: int = THREADS
     _lock: threading.Lock = field(default_factory=threading.Lock)
     _next: int = 0
     _written: int = 0
-    _missing: dict[int, int] = field(default_factory=dict)
+    _pending_blocks: dict[int, int] = field(default_factory=dict)
     _direct: bool = False
 
     def write(self, path: str) -> int:
@@ -104,11 +104,11 @@ class BulkWriter:
         """
         offsets = [offset for offset, _ in self.table]
         for number, (offset, size) in enumerate(self.table):
-            self._missing[number] = (offset + size - 1) // self.block - offset // self.block + 1
+            self._pending_blocks[number] = (offset + size - 1) // self.block - offset // self.block + 1
         fd = self.ops.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL)
         try:
-            self._direct = self._go_direct(fd)
-            self.ops.preallocate(fd, _up(self.length))
+            self._direct = self._enable_direct_io(fd)
+            self.ops.preallocate(fd, _round_up_to_page(self.length))
             blocks = -(-self.length // self.block)
             run_niced(min(self.threads, blocks), lambda stop: self._work(fd, offsets, stop))
             self.ops.truncate(fd, self.length)
@@ -117,7 +117,7 @@ class BulkWriter:
             raise
         return fd
 
-    def _go_direct(self, fd: int) -> bool:
+    def _enable_direct_io(self, fd: int) -> bool:
         if not DIRECT:
             return False
         try:
@@ -130,7 +130,7 @@ class BulkWriter:
 
     def _work(self, fd: int, offsets: list[int], stop: threading.Event) -> None:
         previous_block: tuple[int, int] | None = None
-        hash_buffer = memoryview(bytearray(min(PIECE, self.length)))
+        hash_buffer = memoryview(bytearray(min(HASH_BUFFER_BYTES, self.length)))
         while not stop.is_set():
             with self._lock:
                 start = self._next
@@ -138,14 +138,14 @@ class BulkWriter:
             if start >= self.length:
                 break
             size = min(self.block, self.length - start)
-            self.bounds.admit(size, f"writing {self.what}")
-            self._put(fd, start, size)
+            self.bounds.admit(size, f"writing {self.label}")
+            self._write_block(fd, start, size)
             if not self._direct:
                 self.ops.start_writeback(fd, start, size)
                 if previous_block is not None:
                     self.ops.finish_writeback(fd, *previous_block)
                 previous_block = (start, size)
-            self._digest(offsets, start, size, hash_buffer)
+            self._verify_written_chunks(offsets, start, size, hash_buffer)
             with self._lock:
                 self._written += size
                 written = self._written
@@ -157,7 +157,7 @@ class BulkWriter:
 
         Only the kernel may dereference the result. It is unmapped when its last reference is dropped.
         """
-        self._check_whole()
+        self._check_not_truncated()
         offset = self.source_offset + start
         padding = offset % mmap.ALLOCATIONGRANULARITY  # the host's pages may be larger than PAGE
         window = mmap.mmap(
@@ -169,10 +169,10 @@ class BulkWriter:
         )
         return memoryview(window)[padding:]
 
-    def _check_whole(self) -> None:
+    def _check_not_truncated(self) -> None:
         if os.fstat(self.source_fd).st_size < self.source_offset + self.length:
             raise VerificationFailed(
-                f"{self.what}: the slot was truncated to less than the shard's {self.length} bytes."
+                f"{self.label}: the slot was truncated to less than the shard's {self.length} bytes."
             )
 
     def _read(self, buffer: memoryview, start: int) -> None:
@@ -181,23 +181,23 @@ class BulkWriter:
         while done < len(buffer):
             got = os.preadv(self.source_fd, [buffer[done:]], self.source_offset + start + done)
             if got == 0:
-                raise VerificationFailed(f"{self.what}: the slot was truncated while it was being read.")
+                raise VerificationFailed(f"{self.label}: the slot was truncated while it was being read.")
             done += got
 
-    def _put(self, fd: int, start: int, size: int) -> None:
+    def _write_block(self, fd: int, start: int, size: int) -> None:
         aligned = size - size % PAGE
         try:
             if aligned:
-                self._put_all(fd, self._map(start, aligned), start)
+                self._write_all(fd, self._map(start, aligned), start)
             if aligned < size:  # last block only: copy the shard's tail to a separate page
                 page = memoryview(mmap.mmap(-1, PAGE))
                 self._read(page[: size - aligned], start + aligned)
-                self._put_all(fd, page, start + aligned)
+                self._write_all(fd, page, start + aligned)
         except OSError:
-            self._check_whole()  # a truncated mapping causes EFAULT or an empty write
+            self._check_not_truncated()  # a truncated mapping causes EFAULT or an empty write
             raise
 
-    def _put_all(self, fd: int, data: memoryview, offset: int) -> None:
+    def _write_all(self, fd: int, data: memoryview, offset: int) -> None:
         done = 0
         while done < len(data):
             direct = self._direct  # another thread may fall back to buffered I/O during this write
@@ -216,7 +216,7 @@ class BulkWriter:
                 raise OSError(errno.EIO, "the file system accepted no bytes")
             done += wrote
 
-    def _digest(self, offsets: list[int], start: int, size: int, piece: memoryview) -> None:
+    def _verify_written_chunks(self, offsets: list[int], start: int, size: int, piece: memoryview) -> None:
         """Verify the chunks that this block completed. Chunks that span blocks wait until all are written."""
         end = start + size
         number = bisect.bisect_right(offsets, start) - 1
@@ -225,13 +225,13 @@ class BulkWriter:
             last = offset >= start and offset + length <= end
             if not last:
                 with self._lock:
-                    self._missing[number] -= 1
-                    last = self._missing[number] == 0
+                    self._pending_blocks[number] -= 1
+                    last = self._pending_blocks[number] == 0
             if last:
-                self._compare(number, piece)
+                self._verify_chunk(number, piece)
             number += 1
 
-    def _compare(self, number: int, piece: memoryview) -> None:
+    def _verify_chunk(self, number: int, piece: memoryview) -> None:
         offset, size = self.table[number]
         found = xxhash.xxh3_128()
         for at in range(0, size, len(piece)):
@@ -240,7 +240,7 @@ class BulkWriter:
             found.update(part)
         if found.digest() != self.digests[16 * number : 16 * number + 16]:
             raise VerificationFailed(
-                f"{self.what}: chunk {number} of {len(self.table)} (bytes {offset} to {offset + size} of the shard) "
+                f"{self.label}: chunk {number} of {len(self.table)} (bytes {offset} to {offset + size} of the shard) "
                 "does not match its digest; the slot has changed since it was sealed. The shard was not written."
             )
 
@@ -273,5 +273,5 @@ def run_niced(threads: int, work: Callable[[threading.Event], None]) -> None:
         raise next((error for error in errors if isinstance(error, BaftError)), errors[0])
 
 
-def _up(length: int) -> int:
+def _round_up_to_page(length: int) -> int:
     return -(-length // PAGE) * PAGE

@@ -18,36 +18,36 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from baftd.errors import BaftError, Degraded, FormatError, UsageError
 from baftd.storage.io.writer import run_niced
 from baftd.storage.objectstore.credentials import CredentialProvider, find_keys, find_region
-from baftd.storage.objectstore.errors import is_answer, is_missing, is_silence, translate
+from baftd.storage.objectstore.errors import is_missing, is_server_response, is_timeout, translate_store_error
 
 if TYPE_CHECKING:
     from obstore.store import ObjectStore
 
-__all__ = ["PATIENCE", "Found", "ObjectStoreAt", "run_until"]
+__all__ = ["REQUEST_TIMEOUT", "ObjectInfo", "ObjectStoreClient", "run_abortable"]
 
 T = TypeVar("T")
 
-PATIENCE = 10.0
+REQUEST_TIMEOUT = 10.0
 """Seconds allowed for a small request including its retries, or for each 1,000 objects of a listing."""
-PROBE = 2.0
+PROBE_TIMEOUT = 2.0
 """Seconds allowed for probing a store that was unresponsive."""
 _ATTEMPTS = 3
 """Number of attempts of a small request that fit in the timeout."""
-_AT_ONCE = 16
+_MAX_CONCURRENT_READS = 16
 """Maximum number of small objects read concurrently."""
-_LOOK = 0.1
+_POLL_INTERVAL = 0.1
 """Seconds between abort checks."""
 
 
 @dataclass(frozen=True)
-class Found:
+class ObjectInfo:
     """An object in a listing."""
 
     nbytes: int
     e_tag: str
 
 
-def run_until(work: Callable[[], Coroutine[Any, Any, T]], give_up: Callable[[], BaftError | None]) -> T:
+def run_abortable(work: Callable[[], Coroutine[Any, Any, T]], abort_reason: Callable[[], BaftError | None]) -> T:
     """Run `work()` on an event loop in this thread, polling `abort_reason`.
 
     If that returns an error, cancel the work and raise the error.
@@ -56,8 +56,8 @@ def run_until(work: Callable[[], Coroutine[Any, Any, T]], give_up: Callable[[], 
     async def watch() -> T:
         task = asyncio.ensure_future(work())
         while not task.done():
-            await asyncio.wait({task}, timeout=_LOOK)
-            why = None if task.done() else give_up()
+            await asyncio.wait({task}, timeout=_POLL_INTERVAL)
+            why = None if task.done() else abort_reason()
             if why is not None:
                 task.cancel()
                 await asyncio.wait({task}, timeout=1.0)
@@ -68,27 +68,29 @@ def run_until(work: Callable[[], Coroutine[Any, Any, T]], give_up: Callable[[], 
 
 
 @dataclass
-class _Line:
+class _ConnectionState:
     """Reachability state, shared by all copies of a client."""
 
-    trial: float
+    probe_timeout: float
     """Timeout in seconds of the probe that must succeed before the next request, or 0 if no probe is needed."""
 
 
 @dataclass
-class _Heard:
+class _LastResponse:
     """The time of the store's latest response."""
 
     at: float = 0.0
 
 
-class ObjectStoreAt:
+class ObjectStoreClient:
     """A thread-safe client for the objects under `url`, addressed by relative name.
 
     Calls raise `FileNotFoundError` for a missing object, and `Degraded` or `NoRoom` for other failures.
     """
 
-    def __init__(self, url: str, *, endpoint: str = "", clock: Callable[[], float], patience: float = PATIENCE) -> None:
+    def __init__(
+        self, url: str, *, endpoint: str = "", clock: Callable[[], float], timeout: float = REQUEST_TIMEOUT
+    ) -> None:
         """Create the client.
 
         Args:
@@ -100,63 +102,69 @@ class ObjectStoreAt:
             UsageError: obstore is not installed, or its version is unsafe.
         """
         self.url = url
-        self.what = "reading"
+        self.operation = "reading"
         self._clock = clock
-        self._patience = patience
-        self._line = _Line(min(patience, PATIENCE / _ATTEMPTS))
-        self._store = _connect(url, endpoint, seconds=patience / _ATTEMPTS)
+        self._timeout = timeout
+        self._connection = _ConnectionState(min(timeout, REQUEST_TIMEOUT / _ATTEMPTS))
+        self._store = _connect(url, endpoint, seconds=timeout / _ATTEMPTS)
         self.bulk = _connect(url, endpoint, seconds=600.0)
         """The store for large transfers, whose callers enforce their own timeouts."""
 
-    def doing(self, what: str) -> ObjectStoreAt:
+    def for_operation(self, operation: str) -> ObjectStoreClient:
         """Return a copy whose errors name the operation, such as "writing the shard of rank 3"."""
         client = copy(self)
-        client.what = what
+        client.operation = operation
         return client
 
-    def within(self, work: Callable[[], Coroutine[Any, Any, T]], name: str, heard: _Heard | None = None) -> T:
+    def request(
+        self, work: Callable[[], Coroutine[Any, Any, T]], name: str, last_response: _LastResponse | None = None
+    ) -> T:
         """Run small requests with a timeout and translate their errors.
 
         `work` can update `last_response` to extend the timeout while the store keeps responding. A store that has not
         responded yet, or was unresponsive, is probed first, so that an unreachable store fails fast.
         """
         where = f"{self.url}/{name}".rstrip("/")
-        if self._line.trial:
-            self._within(self._ask, where, self._line.trial)
-            self._line.trial = 0.0
-        return self._within(work, where, self._patience, heard)
+        if self._connection.probe_timeout:
+            self._run_with_timeout(self._probe, where, self._connection.probe_timeout)
+            self._connection.probe_timeout = 0.0
+        return self._run_with_timeout(work, where, self._timeout, last_response)
 
-    async def _ask(self) -> None:
+    async def _probe(self) -> None:
         """Send a HEAD request. Any response, even an error, shows that the store is reachable."""
         import obstore
 
         try:
             await obstore.head_async(self._store, "probe")
         except Exception as error:  # obstore's exceptions have no common base class
-            if not is_answer(error):
+            if not is_server_response(error):
                 raise
 
-    def _within(
-        self, work: Callable[[], Coroutine[Any, Any, T]], where: str, seconds: float, heard: _Heard | None = None
+    def _run_with_timeout(
+        self,
+        work: Callable[[], Coroutine[Any, Any, T]],
+        where: str,
+        seconds: float,
+        last_response: _LastResponse | None = None,
     ) -> T:
-        last = heard or _Heard()
+        last = last_response or _LastResponse()
         last.at = self._clock()
         hint = "Run `baftd doctor` to test the store."
         if self.url.startswith("s3://") and find_keys() is None:
             hint = "No credentials were found in the environment: the lookup of an instance role may have failed."
         timeout_error = Degraded(
-            f"{self.what} failed: {where}: the store has not responded for {seconds:.2g} s.", hint=hint
+            f"{self.operation} failed: {where}: the store has not responded for {seconds:.2g} s.", hint=hint
         )
         try:
-            return run_until(work, lambda: timeout_error if self._clock() - last.at >= seconds else None)
+            return run_abortable(work, lambda: timeout_error if self._clock() - last.at >= seconds else None)
         except BaftError:
-            self._line.trial = min(PROBE, self._patience)
+            self._connection.probe_timeout = min(PROBE_TIMEOUT, self._timeout)
             raise
         except Exception as error:  # obstore's exceptions have no common base class
             if is_missing(error):
                 raise FileNotFoundError(2, "is missing", where) from None
-            translated = translate(error, self.what, where)
-            self._line.trial = min(PROBE, self._patience) if is_silence(error) else 0.0
+            translated = translate_store_error(error, self.operation, where)
+            self._connection.probe_timeout = min(PROBE_TIMEOUT, self._timeout) if is_timeout(error) else 0.0
             raise translated from error
 
     # ------------------------------------------------------------------------------------------ reading
@@ -172,33 +180,33 @@ class ObjectStoreAt:
                 [one["path"].rpartition("/")[2] for one in found["objects"]],
             )
 
-        return self.within(work, prefix)
+        return self.request(work, prefix)
 
-    def below(self, prefix: str) -> dict[str, Found]:
+    def list_objects(self, prefix: str) -> dict[str, ObjectInfo]:
         """Return all objects under `prefix`, which ends with "/", by relative name."""
         import obstore
 
-        last_response = _Heard()
+        last_response = _LastResponse()
 
-        async def work() -> dict[str, Found]:
+        async def work() -> dict[str, ObjectInfo]:
             found = {}
             async for batch in obstore.list(self._store, prefix, chunk_size=1000):
                 last_response.at = self._clock()
                 for one in batch:
-                    found[one["path"].removeprefix(prefix)] = Found(one["size"], one["e_tag"] or "")
+                    found[one["path"].removeprefix(prefix)] = ObjectInfo(one["size"], one["e_tag"] or "")
             return found
 
-        return self.within(work, prefix, last_response)
+        return self.request(work, prefix, last_response)
 
-    def size(self, name: str) -> Found:
+    def head(self, name: str) -> ObjectInfo:
         """Return the size and ETag of an object."""
         import obstore
 
-        async def work() -> Found:
+        async def work() -> ObjectInfo:
             one = await obstore.head_async(self._store, name)
-            return Found(one["size"], one["e_tag"] or "")
+            return ObjectInfo(one["size"], one["e_tag"] or "")
 
-        return self.within(work, name)
+        return self.request(work, name)
 
     def read(self, name: str, limit: int) -> bytes:
         """Read a small object. Raise `FormatError` if it exceeds `limit` bytes."""
@@ -225,23 +233,23 @@ class ObjectStoreAt:
                     raise
 
         async def work(batch: Sequence[str]) -> list[bytes | FileNotFoundError | FormatError]:
-            turn = asyncio.Semaphore(_AT_ONCE)
+            turn = asyncio.Semaphore(_MAX_CONCURRENT_READS)
             return await asyncio.gather(*(one(name, turn) for name in batch))
 
         result: dict[str, bytes | FileNotFoundError | FormatError] = {}
-        for at in range(0, len(names), 8 * _AT_ONCE):
-            batch = names[at : at + 8 * _AT_ONCE]
-            result.update(zip(batch, self.within(partial(work, batch), batch[0]), strict=True))
+        for at in range(0, len(names), 8 * _MAX_CONCURRENT_READS):
+            batch = names[at : at + 8 * _MAX_CONCURRENT_READS]
+            result.update(zip(batch, self.request(partial(work, batch), batch[0]), strict=True))
         return result
 
-    def part(self, name: str, start: int, length: int) -> bytes:
+    def read_range(self, name: str, start: int, length: int) -> bytes:
         """Read `length` bytes of an object from `start`, or fewer if the object ends first."""
         import obstore
 
         async def work() -> bytes:
             return bytes(await obstore.get_range_async(self._store, name, start=start, length=length))
 
-        return self.within(work, name)
+        return self.request(work, name)
 
     # ------------------------------------------------------------------------------------------ writing
 
@@ -252,7 +260,7 @@ class ObjectStoreAt:
         async def work() -> None:
             await obstore.put_async(self._store, name, data, use_multipart=False)
 
-        self.within(work, name)
+        self.request(work, name)
 
     def create(self, name: str, data: bytes) -> bool:
         """Create a small object, or return False if it exists.
@@ -270,7 +278,7 @@ class ObjectStoreAt:
                 return False
             return True
 
-        return self.within(work, name)
+        return self.request(work, name)
 
     def remove(self, names: Iterable[str]) -> None:
         """Delete objects, ignoring missing ones."""
@@ -295,11 +303,11 @@ class ObjectStoreAt:
 
         for at in range(0, len(wanted), 1000):
             batch = wanted[at : at + 1000]
-            self.within(partial(work, batch), batch[0])
+            self.request(partial(work, batch), batch[0])
 
 
 @cache
-def _start_library() -> None:
+def _start_obstore_threads() -> None:
     """Start obstore's threads at low priority, so that their encryption and hashing yield to training.
 
     The threads inherit the priority of the thread that first uses obstore.
@@ -334,7 +342,7 @@ def _connect(url: str, endpoint: str, *, seconds: float) -> ObjectStore:
             f"durable_url is {url}, but the object store library is not installed.",
             hint="Run `pip install '.[object]'` in the baftd checkout.",
         ) from error
-    _start_library()
+    _start_obstore_threads()
     scheme, _, path = url.partition("://")
     if scheme == "file":
         return LocalStore(path, mkdir=True)
@@ -361,5 +369,5 @@ def _connect(url: str, endpoint: str, *, seconds: float) -> ObjectStore:
     try:
         return kinds[scheme](bucket, prefix=prefix or None, **options)
     except Exception as error:  # obstore's exceptions have no common base class
-        translated = translate(error, "using the store", url)
+        translated = translate_store_error(error, "using the store", url)
         raise UsageError(translated.message, hint=translated.hint) from error

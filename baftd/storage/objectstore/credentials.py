@@ -19,11 +19,11 @@ from baftd.text import decode_lossy
 if TYPE_CHECKING:
     from obstore.store import S3Credential
 
-__all__ = ["CredentialProvider", "Keys", "find_keys", "find_region"]
+__all__ = ["AccessKeys", "CredentialProvider", "find_keys", "find_region"]
 
 
 @dataclass(frozen=True)
-class Keys:
+class AccessKeys:
     """An AWS access key. The repr omits the secrets."""
 
     id: str
@@ -35,7 +35,7 @@ class Keys:
 class CredentialProvider:
     """Supply obstore with the current S3 keys, so that a rotated credentials file needs no daemon restart."""
 
-    def __init__(self, keys: Keys) -> None:
+    def __init__(self, keys: AccessKeys) -> None:
         self._keys = keys
 
     def __call__(self) -> S3Credential:
@@ -50,18 +50,18 @@ class CredentialProvider:
         }
 
 
-def find_keys(environ: Mapping[str, str] = os.environ) -> Keys | None:
+def find_keys(environ: Mapping[str, str] = os.environ) -> AccessKeys | None:
     """Return the configured keys, or None if there are none or a role should be assumed."""
     if environ.get("AWS_ACCESS_KEY_ID") and environ.get("AWS_SECRET_ACCESS_KEY"):
         token = environ.get("AWS_SESSION_TOKEN", "")
-        return Keys(environ["AWS_ACCESS_KEY_ID"], environ["AWS_SECRET_ACCESS_KEY"], token)
+        return AccessKeys(environ["AWS_ACCESS_KEY_ID"], environ["AWS_SECRET_ACCESS_KEY"], token)
     if environ.get("AWS_WEB_IDENTITY_TOKEN_FILE"):
         return None
     profile = environ.get("AWS_PROFILE") or "default"
     found = _section(environ, "AWS_SHARED_CREDENTIALS_FILE", "credentials", profile)
     if not found.get("aws_access_key_id") or not found.get("aws_secret_access_key"):
         return None  # the first request reports the missing credentials
-    return Keys(found["aws_access_key_id"], found["aws_secret_access_key"], found.get("aws_session_token", ""))
+    return AccessKeys(found["aws_access_key_id"], found["aws_secret_access_key"], found.get("aws_session_token", ""))
 
 
 def find_region(environ: Mapping[str, str] = os.environ) -> str:

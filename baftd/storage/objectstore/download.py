@@ -7,15 +7,15 @@ from dataclasses import dataclass, field
 
 from baftd.errors import VerificationFailed
 from baftd.storage.base.interface import ChunkTable, Sink
-from baftd.storage.io.reader import damaged, describe_damage, runs_of
-from baftd.storage.io.writer import Bounds
-from baftd.storage.objectstore.client import ObjectStoreAt, run_until
-from baftd.storage.objectstore.errors import is_invalid_range, is_missing, translate
-from baftd.storage.objectstore.upload import STALL, Patience
+from baftd.storage.io.reader import chunk_runs, describe_damage, find_damaged_chunks
+from baftd.storage.io.writer import TransferControl
+from baftd.storage.objectstore.client import ObjectStoreClient, run_abortable
+from baftd.storage.objectstore.errors import is_invalid_range, is_missing, translate_store_error
+from baftd.storage.objectstore.upload import STALL_TIMEOUT, TransferWatchdog
 
 __all__ = ["Download"]
 
-AT_ONCE = 8
+MAX_CONCURRENT_RANGES = 8
 """Maximum number of range requests in flight, each for at most 8 MiB."""
 
 
@@ -26,14 +26,14 @@ class Download:
     With `stop_at_first`, the first damaged chunk raises an error. Otherwise all damaged chunks are collected.
     """
 
-    store: ObjectStoreAt
+    store: ObjectStoreClient
     table: ChunkTable
     digests: bytes
-    bounds: Bounds
-    what: str
+    bounds: TransferControl
+    label: str
     sink: Sink | None = None
     stop_at_first: bool = True
-    stall: float = STALL
+    stall_timeout: float = STALL_TIMEOUT
     _done: int = 0
     _bad: list[int] = field(default_factory=list)
 
@@ -43,23 +43,23 @@ class Download:
         Raises `VerificationFailed` for damage, or if the object is deleted during the read, and `Degraded`. Errors from
         the sink propagate.
         """
-        watchdog = Patience(f"reading {self.what}", self.bounds, self.stall)
-        runs = iter(runs_of(self.table))
+        watchdog = TransferWatchdog(f"reading {self.label}", self.bounds, self.stall_timeout)
+        runs = iter(chunk_runs(self.table))
 
         async def worker() -> None:
             for first, last in runs:  # all workers share this iterator
                 start = self.table[first][0]
                 length = sum(self.table[last]) - start
-                self.bounds.admit(length, f"reading {self.what}")
-                data = await self._range(name, start, length)
-                watchdog.alive()
-                self._take(first, last, start, data)
+                self.bounds.admit(length, f"reading {self.label}")
+                data = await self._read_range(name, start, length)
+                watchdog.record_progress()
+                self._verify_and_deliver(first, last, start, data)
                 self._done += length
                 if self.bounds.progress is not None:
                     self.bounds.progress(self._done)
 
         async def work() -> None:
-            tasks = [asyncio.ensure_future(worker()) for _ in range(AT_ONCE)]
+            tasks = [asyncio.ensure_future(worker()) for _ in range(MAX_CONCURRENT_RANGES)]
             try:
                 await asyncio.gather(*tasks)
             finally:
@@ -67,10 +67,10 @@ class Download:
                     task.cancel()
                 await asyncio.gather(*tasks, return_exceptions=True)
 
-        run_until(work, watchdog.give_up)
+        run_abortable(work, watchdog.abort_reason)
         return sorted(self._bad)
 
-    async def _range(self, name: str, start: int, length: int) -> memoryview:
+    async def _read_range(self, name: str, start: int, length: int) -> memoryview:
         import obstore
 
         try:
@@ -79,17 +79,17 @@ class Download:
             raise
         except Exception as error:  # obstore's exceptions have no common base class
             if is_missing(error):
-                raise VerificationFailed(f"{self.what} was deleted while it was being read.") from error
+                raise VerificationFailed(f"{self.label} was deleted while it was being read.") from error
             if is_invalid_range(error):
                 return memoryview(b"")  # the object is truncated, so these chunks count as damaged
-            raise translate(error, self.store.what, f"{self.store.url}/{name}") from error
+            raise translate_store_error(error, self.store.operation, f"{self.store.url}/{name}") from error
 
     def describe(self, number: int) -> str:
         """Format a message about a damaged chunk."""
-        return describe_damage(self.what, self.table, number)
+        return describe_damage(self.label, self.table, number)
 
-    def _take(self, first: int, last: int, start: int, data: memoryview) -> None:
-        for number in damaged(self.table, self.digests, first, last, start, data):
+    def _verify_and_deliver(self, first: int, last: int, start: int, data: memoryview) -> None:
+        for number in find_damaged_chunks(self.table, self.digests, first, last, start, data):
             if self.stop_at_first:
                 raise VerificationFailed(f"{self.describe(number)}.")
             self._bad.append(number)

@@ -9,7 +9,7 @@ import re
 
 from baftd.errors import BaftError, Degraded, NoRoom
 
-__all__ = ["is_answer", "is_invalid_range", "is_missing", "is_silence", "translate"]
+__all__ = ["is_invalid_range", "is_missing", "is_server_response", "is_timeout", "translate_store_error"]
 
 _CODE = re.compile(r"<Code>([^<]{1,100})</Code>")
 _STATUS = re.compile(r"status code: ([0-9]{3} [A-Za-z ]{1,40})")
@@ -19,9 +19,9 @@ _NO_KEYS = re.compile(
     r"169\.254\.|/latest/api/token|metadata\.google|MissingAccount|missing.{0,20}credential|InstanceCredential", re.I
 )
 
-_REFUSALS = ("PermissionDeniedError", "UnauthenticatedError")
+_AUTH_ERRORS = ("PermissionDeniedError", "UnauthenticatedError")
 
-_KEYS = {
+_CREDENTIAL_HINTS = {
     "s3": "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or run it where the instance has a role",
     "gs": "GOOGLE_APPLICATION_CREDENTIALS, or run it where the instance has a service account",
     "az": "AZURE_STORAGE_ACCOUNT_NAME and AZURE_STORAGE_ACCOUNT_KEY, or run it where the instance has an identity",
@@ -38,22 +38,22 @@ def is_invalid_range(error: Exception) -> bool:
     return re.search(r"<Code>InvalidRange</Code>|status code: 416\b", str(error)) is not None
 
 
-def is_silence(error: Exception) -> bool:
+def is_timeout(error: Exception) -> bool:
     """Return whether the request timed out."""
     return re.search(r"kind: Timeout|operation timed out|TimedOut", str(error)) is not None
 
 
-def is_answer(error: Exception) -> bool:
+def is_server_response(error: Exception) -> bool:
     """Return whether the error is a response from the store."""
     return (
         isinstance(error, FileNotFoundError | PermissionError)
-        or type(error).__name__ in _REFUSALS
+        or type(error).__name__ in _AUTH_ERRORS
         or _CODE.search(str(error)) is not None
         or _STATUS.search(str(error)) is not None
     )
 
 
-def translate(error: Exception, what: str, url: str) -> BaftError:
+def translate_store_error(error: Exception, what: str, url: str) -> BaftError:
     """Convert an obstore error from the operation `what` on the object or prefix `url`."""
     text = str(error).partition("Debug source")[0]
     kind = type(error).__name__
@@ -64,19 +64,19 @@ def translate(error: Exception, what: str, url: str) -> BaftError:
     if _FULL.search(text):
         return NoRoom(f"{failed}: the store is full.", hint="Free space there, or lower durable_keep.")
     if _NO_KEYS.search(text):
-        hint = f"Give the daemon's environment {_KEYS[scheme]}." if scheme in _KEYS else ""
+        hint = f"Give the daemon's environment {_CREDENTIAL_HINTS[scheme]}." if scheme in _CREDENTIAL_HINTS else ""
         return Degraded(f"{failed}: no credentials were found for the store.", hint=hint)
     code, status = _CODE.search(text), _STATUS.search(text)
     response = code[1] if code else status[1].strip() if status else ""
     if response in ("ExpiredToken", "TokenRefreshRequired"):
         hint = "Renew it in the AWS credentials file. If it came from the environment, restart the daemon."
         return Degraded(f"{failed}: the session token has expired ({response}).", hint=hint)
-    if kind in _REFUSALS or isinstance(error, PermissionError):
+    if kind in _AUTH_ERRORS or isinstance(error, PermissionError):
         hint = "The credentials need permission to list, read, write and delete under the prefix."
         return Degraded(f"{failed}: the store denied access{f' ({response})' if response else ''}.", hint=hint)
     if response:
         return Degraded(f"{failed}: the store returned {response}.", hint="Run `baftd doctor` to test the store.")
-    if is_silence(error):
+    if is_timeout(error):
         return Degraded(f"{failed}: the store is not responding.", hint="Run `baftd doctor` to test the store.")
     if "error sending request" in text or "onnect" in text:
         return Degraded(f"{failed}: the store cannot be reached.", hint="Check the network and durable_endpoint.")

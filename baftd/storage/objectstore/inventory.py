@@ -19,7 +19,7 @@ from baftd.storage.base.inventory import (
     describe_committed,
     describe_uncommitted,
 )
-from baftd.storage.base.manifests import CheckpointManifest, PartOfCheckpoint, ShardManifest, manifest_digest
+from baftd.storage.base.manifests import CheckpointManifest, ShardEntry, ShardManifest, manifest_digest
 from baftd.storage.base.paths import (
     CHECKPOINT_MANIFEST,
     DELETING,
@@ -29,11 +29,11 @@ from baftd.storage.base.paths import (
     shard_name,
 )
 from baftd.storage.base.relocated import JobNameMismatch
-from baftd.storage.objectstore.client import Found, ObjectStoreAt
+from baftd.storage.objectstore.client import ObjectInfo, ObjectStoreClient
 
 __all__ = ["ObjectInventory"]
 
-Objects = Mapping[str, Found]
+Objects = Mapping[str, ObjectInfo]
 """The objects of one checkpoint, by relative name."""
 
 
@@ -41,33 +41,33 @@ Objects = Mapping[str, Found]
 class ObjectInventory:
     """Reads the checkpoints of `job` under the store's prefix."""
 
-    store: ObjectStoreAt
+    store: ObjectStoreClient
     job: str
     saved_as: str = ""
     """The job name to expect in manifests, if it differs from `job`."""
 
-    def place(self, checkpoint: CheckpointId) -> str:
+    def prefix(self, checkpoint: CheckpointId) -> str:
         """Return the checkpoint's prefix, relative to the store's prefix."""
         return f"{self.job}/{step_directory(checkpoint)}"
 
     def objects(self) -> dict[CheckpointId, Objects]:
         """Return the objects of every checkpoint, newest checkpoint first."""
-        found: dict[CheckpointId, dict[str, Found]] = {}
-        for name, one in self.store.below(f"{self.job}/").items():
+        found: dict[CheckpointId, dict[str, ObjectInfo]] = {}
+        for name, one in self.store.list_objects(f"{self.job}/").items():
             directory, _, inner = name.partition("/")
             checkpoint = checkpoint_of(directory)
             if checkpoint is not None and inner:
                 found.setdefault(checkpoint, {})[inner] = one
         return {checkpoint: found[checkpoint] for checkpoint in sorted(found, reverse=True)}
 
-    def of(self, checkpoint: CheckpointId) -> Objects:
+    def list_checkpoint(self, checkpoint: CheckpointId) -> Objects:
         """Return the objects of one checkpoint, which are empty if it does not exist."""
-        return self.store.below(f"{self.place(checkpoint)}/")
+        return self.store.list_objects(f"{self.prefix(checkpoint)}/")
 
     def describe(self, found: Mapping[CheckpointId, Objects]) -> list[DurableCheckpoint]:
         """Describe checkpoints, given their objects."""
         manifests = {
-            checkpoint: f"{self.place(checkpoint)}/{CHECKPOINT_MANIFEST}"
+            checkpoint: f"{self.prefix(checkpoint)}/{CHECKPOINT_MANIFEST}"
             for checkpoint, objects in found.items()
             if CHECKPOINT_MANIFEST in objects
         }
@@ -78,7 +78,7 @@ class ObjectInventory:
                 job=self.job,
                 checkpoint=checkpoint,
                 state="incomplete",
-                path=f"{self.store.url}/{self.place(checkpoint)}",
+                path=f"{self.store.url}/{self.prefix(checkpoint)}",
                 nbytes=sum(one.nbytes for one in objects.values()),
                 deleting=any(name.startswith(DELETING) for name in objects),
             )
@@ -95,14 +95,14 @@ class ObjectInventory:
 
     def committed(self, checkpoint: CheckpointId) -> CheckpointManifest:
         """Read `MANIFEST`. Raise `FileNotFoundError` if it is missing, and `FormatError` if it is damaged."""
-        name = f"{self.place(checkpoint)}/{CHECKPOINT_MANIFEST}"
+        name = f"{self.prefix(checkpoint)}/{CHECKPOINT_MANIFEST}"
         return self._decode(checkpoint, self.store.read(name, CHECKPOINT_LIMIT))
 
     def shards(
         self, checkpoint: CheckpointId, ranks: Iterable[int], objects: Objects
     ) -> dict[int, tuple[ShardManifest, ShardRecord] | FormatError | FileNotFoundError]:
         """Return the manifest and record of each rank's shard, or the error that makes the shard unusable."""
-        prefix = self.place(checkpoint)
+        prefix = self.prefix(checkpoint)
         names = {rank: f"{prefix}/{shard_manifest_name(rank)}" for rank in ranks}
         read = self.store.read_all(list(names.values()), MANIFEST_LIMIT)
         found: dict[int, tuple[ShardManifest, ShardRecord] | FormatError | FileNotFoundError] = {}
@@ -117,15 +117,15 @@ class ObjectInventory:
                 found[rank] = error
         return found
 
-    def part(self, committed: CheckpointManifest, rank: int) -> tuple[ShardManifest, ShardRecord]:
+    def committed_shard(self, committed: CheckpointManifest, rank: int) -> tuple[ShardManifest, ShardRecord]:
         """Return the manifest and record of a committed shard. Raise `VerificationFailed` or `UsageError`."""
-        prefix = self.place(committed.checkpoint)
+        prefix = self.prefix(committed.checkpoint)
         if rank >= committed.world:
             where = f"{self.store.url}/{prefix}"
             raise UsageError(f"{where} has shards of {committed.world} ranks, so rank {rank} is out of range")
         name = f"{prefix}/{shard_name(rank)}"
         try:
-            found = self.shards(committed.checkpoint, [rank], {shard_name(rank): self.store.size(name)})[rank]
+            found = self.shards(committed.checkpoint, [rank], {shard_name(rank): self.store.head(name)})[rank]
         except FileNotFoundError as error:
             found = error
         if isinstance(found, FileNotFoundError):
@@ -140,13 +140,13 @@ class ObjectInventory:
     def _decode(self, checkpoint: CheckpointId, data: bytes | Exception) -> CheckpointManifest:
         if isinstance(data, Exception):
             raise data
-        path = f"{self.store.url}/{self.place(checkpoint)}/{CHECKPOINT_MANIFEST}"
+        path = f"{self.store.url}/{self.prefix(checkpoint)}/{CHECKPOINT_MANIFEST}"
         return decode_checkpoint_manifest(data, path, self.saved_as or self.job, checkpoint)
 
     def _shard(
         self, checkpoint: CheckpointId, rank: int, data: bytes, objects: Objects
     ) -> tuple[ShardManifest, ShardRecord]:
-        prefix = f"{self.store.url}/{self.place(checkpoint)}"
+        prefix = f"{self.store.url}/{self.prefix(checkpoint)}"
         path, shard = f"{prefix}/{shard_manifest_name(rank)}", f"{prefix}/{shard_name(rank)}"
         manifest = decode_shard_manifest(data, path, self.saved_as or self.job, checkpoint, rank)
         _check_size(shard, objects.get(shard_name(rank)), manifest.nbytes)
@@ -181,14 +181,14 @@ class ObjectInventory:
         return describe_uncommitted(row, shards, problems)
 
 
-def _check_size(path: str, found: Found | None, nbytes: int) -> None:
+def _check_size(path: str, found: ObjectInfo | None, nbytes: int) -> None:
     if found is None:
         raise FileNotFoundError(2, "is missing", path)
     if found.nbytes != nbytes:
         raise FormatError(f"{path} has {found.nbytes} bytes instead of {nbytes}.")
 
 
-def _record(part: PartOfCheckpoint, path: str) -> ShardRecord:
+def _record(part: ShardEntry, path: str) -> ShardRecord:
     return ShardRecord(
         rank=part.rank,
         node=part.node,

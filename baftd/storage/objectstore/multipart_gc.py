@@ -18,16 +18,16 @@ from dataclasses import dataclass
 from urllib.parse import quote, urlsplit
 from xml.etree import ElementTree
 
-from baftd.storage.objectstore.credentials import Keys, find_keys, find_region
+from baftd.storage.objectstore.credentials import AccessKeys, find_keys, find_region
 
-__all__ = ["LeftUpload", "S3Uploads", "sign"]
+__all__ = ["PendingUpload", "S3Uploads", "sign"]
 
 _TIMEOUT = 5.0
 _EMPTY = hashlib.sha256(b"").hexdigest()
 
 
 @dataclass(frozen=True)
-class LeftUpload:
+class PendingUpload:
     """A multipart upload that was started but neither completed nor aborted."""
 
     name: str
@@ -38,41 +38,41 @@ class LeftUpload:
 class S3Uploads:
     """The pending multipart uploads under an s3:// `url`. Failed requests raise `OSError`."""
 
-    def __init__(self, url: str, endpoint: str, keys: Keys, clock: Callable[[], float] = time.time) -> None:
+    def __init__(self, url: str, endpoint: str, keys: AccessKeys, clock: Callable[[], float] = time.time) -> None:
         """Create the client. `clock` returns Unix time, for signatures."""
         bucket, _, prefix = url.removeprefix("s3://").partition("/")
         self._region = find_region()
         server = endpoint or os.environ.get("AWS_ENDPOINT_URL_S3") or os.environ.get("AWS_ENDPOINT_URL") or ""
-        self._place = f"{server or f'https://s3.{self._region}.amazonaws.com'}/{bucket}"
+        self._bucket_url = f"{server or f'https://s3.{self._region}.amazonaws.com'}/{bucket}"
         self._prefix = f"{prefix}/" if prefix else ""
         self._keys = keys
         self._clock = clock
 
     @classmethod
-    def of(cls, url: str, endpoint: str) -> S3Uploads | None:
+    def for_url(cls, url: str, endpoint: str) -> S3Uploads | None:
         """Return a client for `url`, or None if it is not S3 or no static keys are configured."""
         keys = find_keys() if url.startswith("s3://") else None
         return cls(url, endpoint, keys) if keys is not None else None
 
-    def below(self, name: str) -> list[LeftUpload]:
+    def list_pending(self, name: str) -> list[PendingUpload]:
         """Return up to 1,000 pending uploads whose object names start with `name`."""
         found = []
-        for upload in ElementTree.fromstring(self._ask("GET", "", {"uploads": "", "prefix": self._prefix + name})):
+        for upload in ElementTree.fromstring(self._request("GET", "", {"uploads": "", "prefix": self._prefix + name})):
             values = {item.tag.rpartition("}")[2]: item.text or "" for item in upload}
             if {"Key", "UploadId"} <= set(values):
-                found.append(LeftUpload(values["Key"].removeprefix(self._prefix), values["UploadId"]))
+                found.append(PendingUpload(values["Key"].removeprefix(self._prefix), values["UploadId"]))
         return found
 
-    def end(self, upload: LeftUpload) -> None:
+    def abort(self, upload: PendingUpload) -> None:
         """Abort an upload and delete its parts. An upload that no longer exists is ignored."""
         try:
-            self._ask("DELETE", f"/{self._prefix}{upload.name}", {"uploadId": upload.id})
+            self._request("DELETE", f"/{self._prefix}{upload.name}", {"uploadId": upload.id})
         except urllib.error.HTTPError as error:
             if error.code != 404:
                 raise
 
-    def _ask(self, method: str, path: str, query: Mapping[str, str]) -> bytes:
-        address = f"{self._place}{quote(path)}?{_query(query)}"
+    def _request(self, method: str, path: str, query: Mapping[str, str]) -> bytes:
+        address = f"{self._bucket_url}{quote(path)}?{_query(query)}"
         timestamp = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(self._clock()))
         request = urllib.request.Request(address, method=method)
         self._keys = find_keys() or self._keys  # the credentials file may have been rotated
@@ -83,20 +83,20 @@ class S3Uploads:
         return found
 
 
-def sign(method: str, address: str, moment: str, region: str, keys: Keys) -> dict[str, str]:
+def sign(method: str, address: str, timestamp: str, region: str, keys: AccessKeys) -> dict[str, str]:
     """Return the signed headers of an S3 request without a body.
 
     `timestamp` looks like 20261218T170000Z. The query in `address` must be sorted and quoted as by `_query`.
     """
     parts = urlsplit(address)
-    headers = {"host": parts.netloc, "x-amz-content-sha256": _EMPTY, "x-amz-date": moment}
+    headers = {"host": parts.netloc, "x-amz-content-sha256": _EMPTY, "x-amz-date": timestamp}
     if keys.token:
         headers["x-amz-security-token"] = keys.token
     names = ";".join(sorted(headers))
     lines = "".join(f"{name}:{headers[name]}\n" for name in sorted(headers))
     canonical_request = "\n".join([method, parts.path, parts.query, lines, names, _EMPTY])
-    scope = f"{moment[:8]}/{region}/s3/aws4_request"
-    text = f"AWS4-HMAC-SHA256\n{moment}\n{scope}\n{hashlib.sha256(canonical_request.encode()).hexdigest()}"
+    scope = f"{timestamp[:8]}/{region}/s3/aws4_request"
+    text = f"AWS4-HMAC-SHA256\n{timestamp}\n{scope}\n{hashlib.sha256(canonical_request.encode()).hexdigest()}"
     key = f"AWS4{keys.secret}".encode()
     for word in scope.split("/"):
         key = hmac.digest(key, word.encode(), "sha256")

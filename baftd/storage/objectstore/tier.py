@@ -23,20 +23,20 @@ from dataclasses import replace
 
 import xxhash
 
-from baftd.checkpoint.model.ids import CheckpointId, Token, check_job_name
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken, check_job_name
 from baftd.checkpoint.serialization.header import header_length
 from baftd.errors import BaftError, Degraded, FormatError, JobNameError, NoRoom, UsageError, VerificationFailed
 from baftd.storage.base.interface import (
     Cancel,
     DurableCheckpoint,
     FetchedShard,
-    LentShard,
     Limiter,
+    OpenShard,
     ShardRecord,
     ShardWrite,
     Sink,
-    Sweep,
-    VerifyLine,
+    SweepResult,
+    VerifyResult,
 )
 from baftd.storage.base.inventory import check_same_commit, check_stored_shard
 from baftd.storage.base.manifests import (
@@ -51,10 +51,10 @@ from baftd.storage.base.paths import (
     DELETING,
     checkpoint_of,
     fence_epoch,
+    latest_writer_epoch,
     shard_manifest_name,
     shard_name,
-    writing_epoch,
-    writing_name,
+    writer_marker_name,
 )
 from baftd.storage.base.relocated import JobNameMismatch, check_not_relocated
 from baftd.storage.base.tags import (
@@ -66,14 +66,14 @@ from baftd.storage.base.tags import (
     tag_file_name,
     tags_of,
 )
-from baftd.storage.base.verify import outcome, tensors_hit, verify_checkpoint
-from baftd.storage.io.writer import Bounds
-from baftd.storage.objectstore.client import PATIENCE, ObjectStoreAt
+from baftd.storage.base.verify import format_affected_tensors, shard_result, verify_checkpoint
+from baftd.storage.io.writer import TransferControl
+from baftd.storage.objectstore.client import REQUEST_TIMEOUT, ObjectStoreClient
 from baftd.storage.objectstore.download import Download
 from baftd.storage.objectstore.fence import ObjectFence
 from baftd.storage.objectstore.inventory import ObjectInventory, Objects
 from baftd.storage.objectstore.multipart_gc import S3Uploads
-from baftd.storage.objectstore.upload import STALL, Upload
+from baftd.storage.objectstore.upload import STALL_TIMEOUT, Upload
 
 __all__ = ["ObjectTier"]
 
@@ -104,12 +104,12 @@ class ObjectTier:
         """Create the tier. Raise `UsageError` if obstore is not installed or cannot use `url`."""
         self.url = url
         self.node = node
-        self._store = ObjectStoreAt(url, endpoint=endpoint, clock=clock, patience=min(PATIENCE, timeout))
-        self._uploads = S3Uploads.of(url, endpoint)
+        self._store = ObjectStoreClient(url, endpoint=endpoint, clock=clock, timeout=min(REQUEST_TIMEOUT, timeout))
+        self._uploads = S3Uploads.for_url(url, endpoint)
         self._readback = readback
         self._clock = clock
         self._timeout = timeout
-        self._stall = min(STALL, timeout)
+        self._stall_timeout = min(STALL_TIMEOUT, timeout)
         self._cluster = cluster
 
     def identity(self) -> str:
@@ -118,11 +118,11 @@ class ObjectTier:
 
     # ------------------------------------------------------------------------------------------ tokens
 
-    def open_epoch(self, job: str, token: Token) -> None:
+    def open_epoch(self, job: str, token: FencingToken) -> None:
         """See `Tier.open_epoch`."""
         self._fence(job, f"opening epoch {token.epoch}").open(token)
 
-    def newest_token(self, job: str) -> Token | None:
+    def newest_token(self, job: str) -> FencingToken | None:
         """See `Tier.newest_token`. Raises `FormatError` if the fence object is damaged."""
         try:
             return self._fence(job, "reading the newest epoch").newest()
@@ -135,7 +135,7 @@ class ObjectTier:
         self,
         shard: ShardWrite,
         *,
-        by: Token | None = None,
+        by: FencingToken | None = None,
         limiter: Limiter | None = None,
         cancel: Cancel | None = None,
         deadline: float | None = None,
@@ -147,15 +147,15 @@ class ObjectTier:
         store = inventory.store
         manifest = ShardManifest.from_write(shard, self.node)
         timeout_at = self._clock() + self._timeout
-        bounds = Bounds(
+        bounds = TransferControl(
             self._clock, limiter, cancel, timeout_at if deadline is None else min(timeout_at, deadline), progress
         )
         fence, writer = ObjectFence(store, job), by or shard.token
         fence.open(writer)
-        prefix = inventory.place(checkpoint)
+        prefix = inventory.prefix(checkpoint)
         if writer.epoch > checkpoint.epoch:  # keep a sweep from treating the objects as stale
-            store.put(f"{prefix}/{writing_name(writer.epoch)}", b"")
-        existing = self._existing(inventory, manifest)
+            store.put(f"{prefix}/{writer_marker_name(writer.epoch)}", b"")
+        existing = self._find_existing(inventory, manifest)
         if existing is not None:
             return replace(existing, store=self.identity())
         name = f"{prefix}/{shard_name(rank)}"
@@ -170,12 +170,12 @@ class ObjectTier:
             bounds,
             label,
             lambda: fence.check(writer),
-            self._stall,
+            self._stall_timeout,
         )
         e_tag = upload.run(name)
         encoded = manifest.encode()
-        with _taken_back(store, name):
-            found = store.size(name)
+        with _deleted_on_error(store, name):
+            found = store.head(name)
             if found.nbytes != length or (e_tag and found.e_tag and found.e_tag != e_tag):
                 raise VerificationFailed(
                     f"{label}: the stored object differs from the upload: expected {length} bytes (ETag {e_tag}), got "
@@ -184,23 +184,28 @@ class ObjectTier:
             if self._readback:
                 readback_control = replace(bounds, limiter=None, progress=None)
                 Download(
-                    store, shard.chunks, shard.digests, readback_control, f"{label} read back", stall=self._stall
+                    store,
+                    shard.chunks,
+                    shard.digests,
+                    readback_control,
+                    f"{label} read back",
+                    stall_timeout=self._stall_timeout,
                 ).run(name)
             fence.check(writer)
             store.put(f"{prefix}/{shard_manifest_name(rank)}", encoded)
         record = manifest.record(f"{self.url}/{name}", manifest_digest(encoded))
         return replace(record, store=self.identity())
 
-    def _existing(self, inventory: ObjectInventory, manifest: ShardManifest) -> ShardRecord | None:
+    def _find_existing(self, inventory: ObjectInventory, manifest: ShardManifest) -> ShardRecord | None:
         """Return the record of an identical stored shard. Otherwise remove any other manifest of this rank."""
         checkpoint, rank = manifest.checkpoint, manifest.rank
-        objects = inventory.of(checkpoint)
+        objects = inventory.list_checkpoint(checkpoint)
         name = shard_manifest_name(rank)
         if name in objects:
             found = inventory.shards(checkpoint, [rank], objects)[rank]
-            if isinstance(found, tuple) and found[0].written_on(manifest.node) == manifest:
+            if isinstance(found, tuple) and found[0].with_node(manifest.node) == manifest:
                 return found[1]
-        prefix = inventory.place(checkpoint)
+        prefix = inventory.prefix(checkpoint)
         if CHECKPOINT_MANIFEST in objects:
             raise UsageError(
                 f"{self.url}/{prefix} is committed and cannot accept another shard of rank {rank}.",
@@ -217,15 +222,15 @@ class ObjectTier:
         records: Sequence[ShardRecord],
         *,
         plan_digest: bytes,
-        token: Token,
+        token: FencingToken,
         updates: int,
         world: int,
         parent: CheckpointId | None = None,
-        by: Token | None = None,
+        by: FencingToken | None = None,
     ) -> DurableCheckpoint:
         """See `Tier.commit`. All shards must be in this store."""
         inventory = self._inventory(job, f"committing {checkpoint}")
-        prefix = inventory.place(checkpoint)
+        prefix = inventory.prefix(checkpoint)
         refusal = f"{self.url}/{prefix} cannot be committed"
         manifest = CheckpointManifest.from_records(
             job,
@@ -248,7 +253,7 @@ class ObjectTier:
             )
         fence = ObjectFence(inventory.store, job)
         fence.check(by or token)
-        stored = self._check_parts(inventory, checkpoint, ordered, token, world, refusal)
+        stored = self._check_shards(inventory, checkpoint, ordered, token, world, refusal)
         fence.check(by or token)
         name = f"{prefix}/{CHECKPOINT_MANIFEST}"
         if not inventory.store.create(name, manifest.encode()) and not self._is_committed(inventory, manifest):
@@ -267,17 +272,17 @@ class ObjectTier:
             parts=tuple(stored),
         )
 
-    def _check_parts(
+    def _check_shards(
         self,
         inventory: ObjectInventory,
         checkpoint: CheckpointId,
         records: Sequence[ShardRecord],
-        token: Token,
+        token: FencingToken,
         world: int,
         refusal: str,
     ) -> list[ShardRecord]:
         """Return the stored shards for `records`. Raise `VerificationFailed` if one is missing or differs."""
-        found = inventory.shards(checkpoint, range(world), inventory.of(checkpoint))
+        found = inventory.shards(checkpoint, range(world), inventory.list_checkpoint(checkpoint))
         stored = []
         for record in records:
             result = found[record.rank]
@@ -301,14 +306,14 @@ class ObjectTier:
             return False
         except FileNotFoundError as error:
             raise VerificationFailed(f"{error.filename} was deleted during the commit.") from error
-        check_same_commit(found, manifest, f"{self.url}/{inventory.place(manifest.checkpoint)}")
+        check_same_commit(found, manifest, f"{self.url}/{inventory.prefix(manifest.checkpoint)}")
         return True
 
     # ------------------------------------------------------------------------------------------ reading
 
     def jobs(self) -> Sequence[str]:
         """See `Tier.jobs`."""
-        names, _ = self._store.doing("listing jobs").children("")
+        names, _ = self._store.for_operation("listing jobs").children("")
         return sorted(name for name in names if self._is_job(name))
 
     def list(self, job: str) -> Sequence[DurableCheckpoint]:
@@ -319,7 +324,7 @@ class ObjectTier:
     def describe(self, job: str, checkpoint: CheckpointId, *, saved_as: str = "") -> DurableCheckpoint | None:
         """See `Tier.describe`."""
         inventory = self._inventory(job, f"reading {checkpoint}", saved_as)
-        objects = inventory.of(checkpoint)
+        objects = inventory.list_checkpoint(checkpoint)
         return inventory.describe({checkpoint: objects})[0] if objects else None
 
     def verify(
@@ -331,24 +336,26 @@ class ObjectTier:
         limiter: Limiter | None = None,
         cancel: Cancel | None = None,
         progress: Callable[[int], None] | None = None,
-    ) -> Sequence[VerifyLine]:
+    ) -> Sequence[VerifyResult]:
         """See `Tier.verify`. `progress` receives the bytes read across all shards."""
         inventory = self._inventory(job, f"verifying {checkpoint}")
 
-        def verify_one(record: ShardRecord, on_progress: Callable[[int], None] | None) -> VerifyLine:
-            return self._verify(inventory, checkpoint, record, Bounds(self._clock, limiter, cancel, None, on_progress))
+        def verify_one(record: ShardRecord, on_progress: Callable[[int], None] | None) -> VerifyResult:
+            return self._verify(
+                inventory, checkpoint, record, TransferControl(self._clock, limiter, cancel, None, on_progress)
+            )
 
-        path = f"{self.url}/{inventory.place(checkpoint)}"
+        path = f"{self.url}/{inventory.prefix(checkpoint)}"
         return verify_checkpoint(self.describe(job, checkpoint), path, verify_one, ranks=ranks, progress=progress)
 
     def _verify(
-        self, inventory: ObjectInventory, checkpoint: CheckpointId, record: ShardRecord, bounds: Bounds
-    ) -> VerifyLine:
+        self, inventory: ObjectInventory, checkpoint: CheckpointId, record: ShardRecord, bounds: TransferControl
+    ) -> VerifyResult:
         """Verify one shard. Damage is returned in the result; cancellation or an outage raises `Degraded`."""
-        name = f"{inventory.place(checkpoint)}/{shard_name(record.rank)}"
+        name = f"{inventory.prefix(checkpoint)}/{shard_name(record.rank)}"
         label = f"rank {record.rank}: {self.url}/{name}"
         try:
-            objects = {shard_name(record.rank): inventory.store.size(name)}
+            objects = {shard_name(record.rank): inventory.store.head(name)}
             found = inventory.shards(checkpoint, [record.rank], objects)[record.rank]
             if isinstance(found, Exception):
                 raise found
@@ -362,23 +369,23 @@ class ObjectTier:
                 bounds,
                 label,
                 stop_at_first=False,
-                stall=self._stall,
+                stall_timeout=self._stall_timeout,
             )
             bad = download.run(name)
-            tensors = tensors_hit(lambda: self._header(name), manifest, bad)
+            tensors = format_affected_tensors(lambda: self._header(name), manifest, bad)
         except Degraded:
             raise
         except BaftError as error:
-            return VerifyLine(False, f"{label}: {error.message}", record.rank, nbytes=record.nbytes)
+            return VerifyResult(False, f"{label}: {error.message}", record.rank, nbytes=record.nbytes)
         except FileNotFoundError as error:
-            return VerifyLine(False, f"{label}: {error.filename} is missing.", record.rank, nbytes=record.nbytes)
-        return outcome(label, record.rank, manifest.nbytes, bad, download.describe, tensors)
+            return VerifyResult(False, f"{label}: {error.filename} is missing.", record.rank, nbytes=record.nbytes)
+        return shard_result(label, record.rank, manifest.nbytes, bad, download.describe, tensors)
 
     def _header(self, name: str) -> bytes:
-        first = self._store.part(name, 0, 8)
+        first = self._store.read_range(name, 0, 8)
         if len(first) != 8:
             raise FormatError(f"{self.url}/{name} is truncated inside its header")
-        return self._store.part(name, 0, header_length(first))
+        return self._store.read_range(name, 0, header_length(first))
 
     def fetch(
         self,
@@ -394,24 +401,26 @@ class ObjectTier:
     ) -> FetchedShard:
         """See `Tier.fetch`."""
         inventory = self._inventory(job, f"reading the shard of rank {rank} of {checkpoint}", saved_as)
-        prefix = inventory.place(checkpoint)
+        prefix = inventory.prefix(checkpoint)
         try:
             committed = inventory.committed(checkpoint)
         except FileNotFoundError as error:
             text = f"{self.url}/{prefix} is incomplete: it has no {CHECKPOINT_MANIFEST}."
             raise VerificationFailed(text) from error
-        manifest, record = inventory.part(committed, rank)
+        manifest, record = inventory.committed_shard(committed, rank)
         name = f"{prefix}/{shard_name(rank)}"
         label = f"rank {rank}: {self.url}/{name}"
-        if manifest.nbytes > sink.room:
-            raise NoRoom(f"{label} has {manifest.nbytes} bytes, but the destination holds only {sink.room}.")
+        if manifest.nbytes > sink.capacity:
+            raise NoRoom(f"{label} has {manifest.nbytes} bytes, but the destination holds only {sink.capacity}.")
         table = manifest.chunks()
-        bounds = Bounds(self._clock, None, cancel, deadline, progress)
-        Download(inventory.store, table, manifest.digests, bounds, label, sink, stall=self._stall).run(name)
+        bounds = TransferControl(self._clock, None, cancel, deadline, progress)
+        Download(inventory.store, table, manifest.digests, bounds, label, sink, stall_timeout=self._stall_timeout).run(
+            name
+        )
         return FetchedShard(record, manifest.updates, manifest.world, tuple(table), manifest.digests)
 
     @contextmanager
-    def lend(self, job: str, checkpoint: CheckpointId, rank: int) -> Iterator[LentShard]:
+    def open_shard(self, job: str, checkpoint: CheckpointId, rank: int) -> Iterator[OpenShard]:
         """Raise `VerificationFailed`: every node reads from the object store directly."""
         raise VerificationFailed(
             f"rank {rank}: {checkpoint} of job {job} is stored in {self.url}, and this node does not serve shards "
@@ -449,14 +458,14 @@ class ObjectTier:
 
     # ------------------------------------------------------------------------------------------ removing
 
-    def delete(self, job: str, checkpoint: CheckpointId, *, token: Token | None = None) -> int:
+    def delete(self, job: str, checkpoint: CheckpointId, *, token: FencingToken | None = None) -> int:
         """See `Tier.delete`. Concurrent readers do not block the deletion; their reads fail."""
         inventory = self._inventory(job, f"deleting {checkpoint}")
         if token is not None:
             ObjectFence(inventory.store, job).check(token)
             check_not_relocated(self.describe(job, checkpoint))
             self._announce_deletion(inventory, checkpoint)
-        freed = _remove(inventory.store, inventory.place(checkpoint), inventory.of(checkpoint))
+        freed = _remove(inventory.store, inventory.prefix(checkpoint), inventory.list_checkpoint(checkpoint))
         for tag in tags_of(self.tags(job), checkpoint):
             self.delete_tag(job, tag.kind, tag.name)
         return freed
@@ -465,19 +474,19 @@ class ObjectTier:
         """See `Tier.delete_job`."""
         inventory = self._inventory(job, "deleting the checkpoints")
         for checkpoint, objects in reversed(inventory.objects().items()):
-            _remove(inventory.store, inventory.place(checkpoint), objects)
+            _remove(inventory.store, inventory.prefix(checkpoint), objects)
         _, names = inventory.store.children(f"{job}/")
         inventory.store.remove(f"{job}/{name}" for name in names if is_tag_file(name) or fence_epoch(name))
 
     def _announce_deletion(self, inventory: ObjectInventory, checkpoint: CheckpointId) -> None:
         """Write a deletion marker, then check for pins. Pinning does the reverse, so one side sees the other."""
-        marker = f"{inventory.place(checkpoint)}/{DELETING}-{secrets.token_hex(8)}"
+        marker = f"{inventory.prefix(checkpoint)}/{DELETING}-{secrets.token_hex(8)}"
         with suppress(NoRoom):  # A full store accepts no new pin either, and retention must be able to free space.
             inventory.store.put(marker, b"")
-        with _taken_back(inventory.store, marker):
+        with _deleted_on_error(inventory.store, marker):
             check_not_pinned(self.tags(inventory.job), checkpoint)
 
-    def sweep(self, job: str, *, dry_run: bool = False) -> Sweep:
+    def sweep(self, job: str, *, dry_run: bool = False) -> SweepResult:
         """See `Tier.sweep`. Keeps complete checkpoints and anything that the newest epoch may be writing."""
         inventory = self._inventory(job, "sweeping")
         _, names = inventory.store.children(f"{job}/")
@@ -485,12 +494,12 @@ class ObjectTier:
         lines: list[str] = []
         total = 0
         for checkpoint, listed in inventory.objects().items():
-            if not _is_left(checkpoint, listed, newest) or self._is_relocated(job):
+            if not _is_abandoned(checkpoint, listed, newest) or self._is_relocated(job):
                 continue
-            objects = inventory.of(checkpoint)  # an attempt that resumed from it may have started writing
-            if not _is_left(checkpoint, objects, newest):
+            objects = inventory.list_checkpoint(checkpoint)  # an attempt that resumed from it may have started writing
+            if not _is_abandoned(checkpoint, objects, newest):
                 continue
-            prefix = inventory.place(checkpoint)
+            prefix = inventory.prefix(checkpoint)
             if not dry_run:
                 _remove(inventory.store, prefix, objects)
             nbytes = sum(found.nbytes for found in objects.values())
@@ -498,34 +507,34 @@ class ObjectTier:
             total += nbytes
         problems = []
         try:
-            lines += self._end_uploads(inventory, newest, dry_run=dry_run)
+            lines += self._abort_stale_uploads(inventory, newest, dry_run=dry_run)
         except (OSError, ValueError, SyntaxError) as error:  # SyntaxError: the response is not XML
             problems.append(f"{self.url}/{job}: interrupted uploads cannot be removed: {type(error).__name__}.")
-        return Sweep(tuple(lines), total, tuple(problems))
+        return SweepResult(tuple(lines), total, tuple(problems))
 
-    def _end_uploads(self, inventory: ObjectInventory, newest: int, *, dry_run: bool) -> Sequence[str]:
+    def _abort_stale_uploads(self, inventory: ObjectInventory, newest: int, *, dry_run: bool) -> Sequence[str]:
         """Abort the uploads of superseded epochs, which can never be published. Return one line for each."""
         lines = []
         if self._uploads is None:
             return []
-        for upload in self._uploads.below(f"{inventory.job}/"):
+        for upload in self._uploads.list_pending(f"{inventory.job}/"):
             checkpoint = checkpoint_of(upload.name.split("/")[1])
             if checkpoint is None or checkpoint.epoch >= newest:
                 continue
-            if writing_epoch(checkpoint, inventory.of(checkpoint)) >= newest:
+            if latest_writer_epoch(checkpoint, inventory.list_checkpoint(checkpoint)) >= newest:
                 continue
             if not dry_run:
-                self._uploads.end(upload)
+                self._uploads.abort(upload)
             lines.append(f"{self.url}/{upload.name}: an interrupted upload")
         return lines
 
     # ------------------------------------------------------------------------------------------ helpers
 
     def _inventory(self, job: str, what: str, saved_as: str = "") -> ObjectInventory:
-        return ObjectInventory(self._store.doing(f"{what} of job {job}"), check_job_name(job), saved_as)
+        return ObjectInventory(self._store.for_operation(f"{what} of job {job}"), check_job_name(job), saved_as)
 
     def _fence(self, job: str, what: str) -> ObjectFence:
-        return ObjectFence(self._store.doing(f"{what} of job {job}"), check_job_name(job))
+        return ObjectFence(self._store.for_operation(f"{what} of job {job}"), check_job_name(job))
 
     def _is_relocated(self, job: str) -> bool:
         """Return whether the prefix was copied from another job. The copy may still be in progress."""
@@ -545,7 +554,7 @@ class ObjectTier:
 
 
 @contextmanager
-def _taken_back(store: ObjectStoreAt, name: str) -> Iterator[None]:
+def _deleted_on_error(store: ObjectStoreClient, name: str) -> Iterator[None]:
     """Delete the object `name` if the block raises."""
     try:
         yield
@@ -560,14 +569,14 @@ def _taken_back(store: ObjectStoreAt, name: str) -> Iterator[None]:
         raise
 
 
-def _is_left(checkpoint: CheckpointId, objects: Objects, newest: int) -> bool:
+def _is_abandoned(checkpoint: CheckpointId, objects: Objects, newest: int) -> bool:
     """Return whether `objects` form an incomplete checkpoint that no attempt can complete any more."""
-    return bool(objects) and CHECKPOINT_MANIFEST not in objects and writing_epoch(checkpoint, objects) < newest
+    return bool(objects) and CHECKPOINT_MANIFEST not in objects and latest_writer_epoch(checkpoint, objects) < newest
 
 
-def _remove(store: ObjectStoreAt, place: str, objects: Objects) -> int:
+def _remove(store: ObjectStoreClient, prefix: str, objects: Objects) -> int:
     """Delete a checkpoint and return the bytes freed. MANIFEST goes first, so it never refers to missing shards."""
     if CHECKPOINT_MANIFEST in objects:
-        store.remove([f"{place}/{CHECKPOINT_MANIFEST}"])
-    store.remove(f"{place}/{name}" for name in objects if name != CHECKPOINT_MANIFEST)
+        store.remove([f"{prefix}/{CHECKPOINT_MANIFEST}"])
+    store.remove(f"{prefix}/{name}" for name in objects if name != CHECKPOINT_MANIFEST)
     return sum(found.nbytes for found in objects.values())

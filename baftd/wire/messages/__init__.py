@@ -25,14 +25,14 @@ from baftd.wire.messages.answers import (
     Fence,
     Grant,
     NoGrant,
-    RankImage,
     RankLost,
+    RankShard,
     ResumePlan,
     ResumeProgress,
     Saved,
     Share,
-    SlotImage,
-    SlotPlace,
+    SlotInfo,
+    SlotShard,
     Welcome,
 )
 from baftd.wire.messages.common import (
@@ -71,7 +71,7 @@ from baftd.wire.messages.operator import (
     RestoreReply,
     RestoreRequest,
     RestoreSource,
-    ShardPlaces,
+    ShardLocations,
     StatusReply,
     StatusRequest,
     StopRequest,
@@ -87,7 +87,7 @@ from baftd.wire.messages.pipeline import (
     PacingStatus,
     RankPacing,
     RankStep,
-    ScheduleSaid,
+    ScheduleInfo,
     Timings,
     TraceReply,
     TraceRequest,
@@ -95,7 +95,6 @@ from baftd.wire.messages.pipeline import (
 from baftd.wire.messages.training import (
     Begin,
     Declare,
-    Ending,
     Entry,
     Finish,
     Hello,
@@ -107,7 +106,8 @@ from baftd.wire.messages.training import (
     Save,
     Seal,
     Skip,
-    Told,
+    TerminationNotice,
+    TerminationRequest,
 )
 
 __all__ = [
@@ -158,6 +158,7 @@ __all__ = [
     "RankLayout",
     "RankLost",
     "RankPacing",
+    "RankShard",
     "RankStep",
     "RemoveReply",
     "RemoveRequest",
@@ -174,16 +175,22 @@ __all__ = [
     "ResumeProgress",
     "Save",
     "Saved",
+    "ScheduleInfo",
     "ScheduleSaid",
     "Seal",
+    "ShardLocations",
     "ShardPlaces",
     "Share",
     "Skip",
     "SlotImage",
+    "SlotInfo",
     "SlotPlace",
+    "SlotShard",
     "StatusReply",
     "StatusRequest",
     "StopRequest",
+    "TerminationNotice",
+    "TerminationRequest",
     "Tier",
     "Timings",
     "Told",
@@ -200,7 +207,7 @@ __all__ = [
 ManagementRequest: TypeAlias = PinRequest | UnpinRequest | ForkRequest | RemoveRequest
 
 Request: TypeAlias = (
-    Hello | Resume | Restored | Declare | Begin | Seal | Skip | Save | Finish | Told | Ending | Leave | Ping | Pong
+    Hello | Resume | Restored | Declare | Begin | Seal | Skip | Save | Finish | TerminationNotice | TerminationRequest | Leave | Ping | Pong
     | Timings | StatusRequest | ListRequest | LayoutRequest | BubblesRequest | TraceRequest | VerifyRequest
     | RestoreRequest | GcRequest | StopRequest | ManagementRequest
 )  # fmt: skip
@@ -215,3 +222,13 @@ Reply: TypeAlias = (
 
 msgspec.msgpack.Decoder(Request)  # reject an undecodable union at import time
 msgspec.msgpack.Decoder(Reply)
+
+
+# Names from release 0.1.0, kept for compatibility.
+SlotImage = SlotShard
+RankImage = RankShard
+SlotPlace = SlotInfo
+ShardPlaces = ShardLocations
+ScheduleSaid = ScheduleInfo
+Told = TerminationNotice
+Ending = TerminationRequest

@@ -27,14 +27,14 @@ __all__ = [
     "Fence",
     "Grant",
     "NoGrant",
-    "RankImage",
     "RankLost",
+    "RankShard",
     "ResumePlan",
     "ResumeProgress",
     "Saved",
     "Share",
-    "SlotImage",
-    "SlotPlace",
+    "SlotInfo",
+    "SlotShard",
     "Welcome",
 ]
 
@@ -86,7 +86,7 @@ class RankLost(Message, tag="rank_lost"):
     """The rank that died."""
 
 
-class SlotImage(Struct, frozen=True):
+class SlotShard(Struct, frozen=True):
     """Location of a verified serialized shard: a local slot file that is held for the restore."""
 
     path: Text
@@ -99,11 +99,11 @@ class SlotImage(Struct, frozen=True):
     """16 bytes per chunk in storage order, to identify a corrupt tensor. If empty, only the root digest is checked."""
 
 
-class RankImage(Struct, frozen=True):
+class RankShard(Struct, frozen=True):
     """The shard that one rank saved."""
 
     rank: Rank
-    image: SlotImage
+    image: SlotShard
 
 
 class ResumePlan(Message, tag="resume_plan"):
@@ -115,7 +115,7 @@ class ResumePlan(Message, tag="resume_plan"):
     updates: Count = 0
     epoch: Count = 0
     """Epoch in which `step` was saved, or 0 for a fresh start."""
-    source: SlotImage | None = None
+    source: SlotShard | None = None
     tier: Tier | None = None
     passed_over: list[Text] = []
     """For each newer checkpoint that was skipped, a sentence that explains why."""
@@ -125,7 +125,7 @@ class ResumePlan(Message, tag="resume_plan"):
     """Time from request to reply, including the rendezvous, planning, fetching and verification."""
     world: Count = 0
     """Number of ranks that saved `step`, or 0 for a fresh start."""
-    shards: list[RankImage] = []
+    shards: list[RankShard] = []
     """The shards of all saving ranks in rank order, including ranks beyond the new world size. Set only with
     `Resume.reshard` or `divided`. When resharding to another world size, `source` is None.
     """
@@ -135,7 +135,7 @@ class ResumePlan(Message, tag="resume_plan"):
     """
 
 
-class SlotPlace(Struct, frozen=True):
+class SlotInfo(Struct, frozen=True):
     """A slot file of this rank."""
 
     slot: Count
@@ -178,7 +178,7 @@ class Declared(Message, tag="declared"):
     token: WireToken
     plan_generation: Count
     control_path: Text
-    slots: list[SlotPlace]
+    slots: list[SlotInfo]
     small_room: Count
     grants: list[Grant]
     cadence: Cadence

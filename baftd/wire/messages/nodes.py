@@ -31,41 +31,41 @@ from baftd.wire.messages.management import PinReply
 
 __all__ = [
     "BadShard",
-    "Bring",
-    "BringReply",
+    "CapacityReply",
+    "CapacityRequest",
     "CatalogEntry",
     "CatalogRequest",
     "CommitFork",
     "CopyShard",
     "DeleteDurable",
     "DropMemory",
-    "Encode",
+    "EncodeParityRequest",
     "FetchOffer",
     "FetchRequest",
+    "FinalizeRequest",
     "ForwardedPin",
-    "Holdings",
-    "HoldingsRequest",
-    "Keep",
-    "KeeperReply",
-    "KeeperRequest",
-    "Kept",
-    "Living",
+    "InventoryReply",
+    "InventoryRequest",
+    "LiveTrainer",
+    "LoadShardsReply",
+    "LoadShardsRequest",
     "ManagementStep",
-    "NameCheckpoint",
     "NodeCatalog",
     "NodeMessage",
     "NodeReply",
     "NodeRequest",
     "PersistCheckpoint",
-    "Portion",
     "RankDied",
-    "RankHere",
-    "Rebuild",
-    "Room",
-    "RoomRequest",
+    "RankPresence",
+    "RebuildOffer",
+    "RebuildRequest",
+    "RendezvousReply",
+    "RendezvousRequest",
+    "ReplicaProbeReply",
+    "ReplicaProbeRequest",
+    "ReplicateReply",
+    "ReplicateRequest",
     "ShardCopied",
-    "StartNews",
-    "StartPhase",
     "UpdateTags",
     "WireTag",
 ]
@@ -83,7 +83,7 @@ class NodeMessage(Message, kw_only=True):
 # ---------------------------------------------------------------- rendezvous
 
 
-class RankHere(Struct, frozen=True, kw_only=True):
+class RankPresence(Struct, frozen=True, kw_only=True):
     """The rendezvous state of one rank, as its node's daemon sees it. See `baftd.daemon.job.rendezvous`."""
 
     rank: Rank
@@ -94,7 +94,7 @@ class RankHere(Struct, frozen=True, kw_only=True):
     reshard: bool = False
 
 
-class StartNews(NodeMessage, tag="start_news"):
+class RendezvousRequest(NodeMessage, tag="start_news"):
     """Report all of this node's ranks in an attempt to the job's rendezvous leader.
 
     It is resent on every change and after every reply, until the attempt is training or has failed. Answer:
@@ -104,7 +104,7 @@ class StartNews(NodeMessage, tag="start_news"):
     job: Job
     incarnation: Incarnation
     world: World
-    ranks: list[RankHere] = []
+    ranks: list[RankPresence] = []
     failed: ErrorReply | None = None
     """The error that stops this node's ranks, which fails the attempt."""
     lost: bool = False
@@ -115,7 +115,7 @@ class StartNews(NodeMessage, tag="start_news"):
     """Whether a leader, possibly an earlier one, reported that all ranks had arrived. None from older daemons."""
 
 
-class StartPhase(Message, tag="start_phase"):
+class RendezvousReply(Message, tag="start_phase"):
     """Reply to `RendezvousRequest`, with the phase of the attempt. See `baftd.daemon.job.rendezvous`."""
 
     phase: Literal["waiting", "ready", "trains", "failed"]
@@ -140,7 +140,7 @@ class RankDied(NodeMessage, tag="rank_died"):
 # ---------------------------------------------------------------- inventory and restore
 
 
-class HoldingsRequest(NodeMessage, tag="holdings_request"):
+class InventoryRequest(NodeMessage, tag="holdings_request"):
     """Ask which shards and trainers of a job a node has. Reply: `InventoryReply`."""
 
     job: Job
@@ -158,19 +158,19 @@ class HoldingsRequest(NodeMessage, tag="holdings_request"):
     """Report these ranks' shards of the checkpoint that the epoch starts from, although no process has loaded them."""
 
 
-class Living(Struct, frozen=True, kw_only=True):
+class LiveTrainer(Struct, frozen=True, kw_only=True):
     """A live trainer process."""
 
     rank: Rank
     pid: Count
 
 
-class Holdings(Message, tag="holdings"):
+class InventoryReply(Message, tag="holdings"):
     """Reply to `InventoryRequest`."""
 
     inventories: list[bytes] = []
     """`Inventory` records, encoded as MessagePack."""
-    living: list[Living] = []
+    living: list[LiveTrainer] = []
     """Live trainers of the running attempt."""
     broken: bool = False
     """A trainer of the running attempt on this node has died, finished or left."""
@@ -184,7 +184,7 @@ class Holdings(Message, tag="holdings"):
     """Why the job must not start: its durable directory was renamed or copied from another job."""
 
 
-class Bring(NodeMessage, tag="bring"):
+class LoadShardsRequest(NodeMessage, tag="bring"):
     """Load the shards of a restore plan into the receiver's slots and verify them. Reply: `LoadShardsReply`.
 
     `plan` is the plan's MessagePack record, with the sources that the receiver needs.
@@ -208,7 +208,7 @@ class BadShard(Struct, frozen=True, kw_only=True):
     """The shard is not known to be corrupt; its node is unreachable."""
 
 
-class BringReply(Message, tag="bring_reply"):
+class LoadShardsReply(Message, tag="bring_reply"):
     """Reply to `LoadShardsRequest`. All shards were loaded if `bad` is empty."""
 
     bad: list[BadShard] = []
@@ -217,7 +217,7 @@ class BringReply(Message, tag="bring_reply"):
 # ---------------------------------------------------------------- replication and parity
 
 
-class KeeperRequest(NodeMessage, tag="keeper_request"):
+class ReplicaProbeRequest(NodeMessage, tag="keeper_request"):
     """Ask whether a node takes part in an attempt and could hold replicas. Reply: `ReplicaProbeReply`."""
 
     job: Job
@@ -227,7 +227,7 @@ class KeeperRequest(NodeMessage, tag="keeper_request"):
     """Digests of a sample of large chunks from the sender's shards at `step`."""
 
 
-class KeeperReply(Message, tag="keeper_reply"):
+class ReplicaProbeReply(Message, tag="keeper_reply"):
     """Reply to `ReplicaProbeRequest`."""
 
     takes_part: bool = False
@@ -235,7 +235,7 @@ class KeeperReply(Message, tag="keeper_reply"):
     """Number of the sampled chunks that the node's own slots contain at the same step."""
 
 
-class Keep(NodeMessage, tag="keep"):
+class ReplicateRequest(NodeMessage, tag="keep"):
     """Fetch replicas of the sender's shards and keep them until a newer step is replicated.
 
     The reply, `ReplicateReply`, is delayed for a while. The request is repeated until the replicas are complete.
@@ -255,7 +255,7 @@ class Keep(NodeMessage, tag="keep"):
     """The last replicated checkpoint, which must not be evicted: (epoch, step, epoch of the replicating attempt)."""
 
 
-class Encode(NodeMessage, tag="encode"):
+class EncodeParityRequest(NodeMessage, tag="encode"):
     """Compute and keep parity for the shards of the sender and of all other members of its parity group.
 
     Every member sends this to all members, including itself, and encoding starts once all have named the same group.
@@ -272,7 +272,7 @@ class Encode(NodeMessage, tag="encode"):
     """As in `ReplicateRequest`."""
 
 
-class Rebuild(NodeMessage, tag="rebuild"):
+class RebuildRequest(NodeMessage, tag="rebuild"):
     """Rebuild as much of a lost shard as the receiver's parity allows, starting at `chunk`.
 
     The reply is `ReplicateReply` while the work is in progress, and the request is repeated until it is a
@@ -297,7 +297,7 @@ class Rebuild(NodeMessage, tag="rebuild"):
     """As in `FetchRequest`."""
 
 
-class Kept(Message, tag="kept"):
+class ReplicateReply(Message, tag="kept"):
     """Progress of a `ReplicateRequest`, an `EncodeParityRequest` or an unfinished `RebuildRequest`."""
 
     complete: bool = False
@@ -309,11 +309,11 @@ class Kept(Message, tag="kept"):
     why: Text = ""
 
 
-class RoomRequest(NodeMessage, tag="room_request"):
+class CapacityRequest(NodeMessage, tag="room_request"):
     """Ask how much memory a node has available for replicas. Reply: `CapacityReply`."""
 
 
-class Room(Message, tag="room"):
+class CapacityReply(Message, tag="room"):
     """Reply to `CapacityRequest`."""
 
     free: Count
@@ -323,7 +323,7 @@ class Room(Message, tag="room"):
 # ---------------------------------------------------------------- durable directories
 
 
-class NameCheckpoint(NodeMessage, tag="name_checkpoint"):
+class FinalizeRequest(NodeMessage, tag="name_checkpoint"):
     """Finalize a checkpoint in the receiver's durable directory, which the sender does not share. Reply: `Ack`.
 
     It is sent once all shards are durable, if some of them are in that directory.
@@ -380,7 +380,7 @@ class FetchOffer(Message, tag="fetch_offer"):
     """The sender's TLS certificate. Empty for an unencrypted transfer."""
 
 
-class Portion(Message, tag="portion"):
+class RebuildOffer(Message, tag="portion"):
     """Reply to `RebuildRequest`: a run of consecutive rebuilt chunks, held like those of a `FetchOffer`."""
 
     address: Text
@@ -494,7 +494,7 @@ class CommitFork(NodeMessage, tag="commit_fork"):
     """Write the manifest of a forked checkpoint to the node's store. Reply: `Ack`."""
 
     job: Job
-    manifest: NameCheckpoint
+    manifest: FinalizeRequest
 
 
 class DropMemory(NodeMessage, tag="drop_memory"):
@@ -520,24 +520,24 @@ ManagementStep: TypeAlias = (
 )
 
 NodeRequest: TypeAlias = (
-    StartNews
+    RendezvousRequest
     | RankDied
-    | HoldingsRequest
-    | Bring
-    | NameCheckpoint
+    | InventoryRequest
+    | LoadShardsRequest
+    | FinalizeRequest
     | FetchRequest
-    | KeeperRequest
-    | Keep
-    | Encode
-    | Rebuild
-    | RoomRequest
+    | ReplicaProbeRequest
+    | ReplicateRequest
+    | EncodeParityRequest
+    | RebuildRequest
+    | CapacityRequest
     | ForwardedPin
     | ManagementStep
 )
 """Requests that a daemon accepts from other daemons."""
 
 NodeReply: TypeAlias = (
-    Ack | ErrorReply | StartPhase | Holdings | BringReply | FetchOffer | KeeperReply | Kept | Portion | Room
+    Ack | ErrorReply | RendezvousReply | InventoryReply | LoadShardsReply | FetchOffer | ReplicaProbeReply | ReplicateReply | RebuildOffer | CapacityReply
     | NodeCatalog | ShardCopied | PinReply
 )  # fmt: skip
 """Replies to those requests."""

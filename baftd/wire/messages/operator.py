@@ -26,7 +26,7 @@ __all__ = [
     "RestoreReply",
     "RestoreRequest",
     "RestoreSource",
-    "ShardPlaces",
+    "ShardLocations",
     "StatusReply",
     "StatusRequest",
     "StopRequest",
@@ -236,7 +236,7 @@ class StatusReply(Message, tag="status_reply"):
     """During shutdown, the steps that must become durable before the daemon exits."""
 
 
-class ShardPlaces(Struct):
+class ShardLocations(Struct):
     """The nodes that hold the in-memory shards of a group of ranks."""
 
     ranks: list[Rank]
@@ -262,7 +262,7 @@ class CheckpointRow(Struct):
     pinned: bool = False
     path: Text = ""
     reason: Text = ""
-    places: list[ShardPlaces] = []
+    places: list[ShardLocations] = []
     """In-memory locations, with one entry per group of ranks on the same nodes."""
     pins: list[Text] = []
     """Labels of the user's pins on this checkpoint. An unlabeled pin is named `step-<step>.e<epoch>`."""

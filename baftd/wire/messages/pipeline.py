@@ -18,14 +18,14 @@ __all__ = [
     "PacingStatus",
     "RankPacing",
     "RankStep",
-    "ScheduleSaid",
+    "ScheduleInfo",
     "Timings",
     "TraceReply",
     "TraceRequest",
 ]
 
 
-class ScheduleSaid(Struct, frozen=True, kw_only=True):
+class ScheduleInfo(Struct, frozen=True, kw_only=True):
     """The pipeline schedule of a rank, as reported by its framework."""
 
     name: Text = ""

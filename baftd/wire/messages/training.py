@@ -7,12 +7,11 @@ from typing import Annotated, Literal
 from msgspec import Meta, Struct
 
 from baftd.wire.messages.common import Count, Incarnation, Job, Message, Name, Rank, Text, WireToken, World
-from baftd.wire.messages.pipeline import ScheduleSaid
+from baftd.wire.messages.pipeline import ScheduleInfo
 
 __all__ = [
     "Begin",
     "Declare",
-    "Ending",
     "Entry",
     "Finish",
     "Hello",
@@ -26,7 +25,8 @@ __all__ = [
     "Seal",
     "Skip",
     "Stall",
-    "Told",
+    "TerminationNotice",
+    "TerminationRequest",
 ]
 
 
@@ -109,7 +109,7 @@ class Declare(Message, tag="declare"):
     """Coordinate of the rank on each named mesh axis (dp, tp, pp, ...)."""
     uncut: list[Count] = []
     """Indices of entries that cannot be split for deduplication, because they are in accelerator memory."""
-    schedule: ScheduleSaid | None = None
+    schedule: ScheduleInfo | None = None
     """The pipeline schedule that this rank runs. None if there is no pipeline or the adapter does not recognize it."""
 
 
@@ -181,7 +181,7 @@ class Finish(Message, tag="finish"):
     step: Count
 
 
-class Told(Message, tag="told"):
+class TerminationNotice(Message, tag="told"):
     """The trainer received SIGTERM and is sealing its snapshot. One-way.
 
     A daemon that is also terminating stays up until the `TerminationRequest` that follows.
@@ -191,7 +191,7 @@ class Told(Message, tag="told"):
     rank: Rank
 
 
-class Ending(Message, tag="ending"):
+class TerminationRequest(Message, tag="ending"):
     """The trainer is terminating, and `step` is its newest sealed snapshot.
 
     The daemon replies once it has accepted that snapshot. If the signal is the only reason that the job is ending and a

@@ -10,15 +10,15 @@ from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from statistics import median
 
-__all__ = ["PIECE", "Gaps", "Remainder"]
+__all__ = ["PIECE", "GapEstimator", "RemainingBytes"]
 
 PIECE = 1 << 20
 """Tensors are split at multiples of this many bytes, to avoid tiny copies."""
-REMEMBERED = 5
+GAP_HISTORY = 5
 """Number of measurements kept per gap. Their median is used."""
 
 
-class Remainder:
+class RemainingBytes:
     """The bytes of an ordered list of tensors that have not been copied yet."""
 
     def __init__(self, sizes: Sequence[int], piece: int) -> None:
@@ -46,17 +46,17 @@ class Remainder:
                 budget -= end - begin
 
 
-class Gaps:
+class GapEstimator:
     """The lengths of a step's idle gaps as measured on the device, indexed by their position in the step."""
 
     def __init__(self) -> None:
         self._lengths: dict[int, deque[float]] = {}
 
-    def learn(self, seen: Iterable[tuple[int, float]]) -> None:
+    def record(self, seen: Iterable[tuple[int, float]]) -> None:
         """Record the (index, length) of each gap since the last call. Lengths may use any consistent unit."""
         newest = -1
         for number, length in seen:
-            self._lengths.setdefault(number, deque(maxlen=REMEMBERED)).append(length)
+            self._lengths.setdefault(number, deque(maxlen=GAP_HISTORY)).append(length)
             newest = max(newest, number)
         if newest >= 0:  # forget gaps that the latest step no longer had
             self._lengths = {number: known for number, known in self._lengths.items() if number <= newest}

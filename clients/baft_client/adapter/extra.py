@@ -60,7 +60,7 @@ class ExtraState:
         """Names of all values."""
         return set(self._values)
 
-    def load(self, saved: Mapping[str, Any], *, partly: bool = False) -> None:
+    def load(self, saved: Mapping[str, Any], *, allow_missing: bool = False) -> None:
         """Load the saved state into every object.
 
         Args:
@@ -71,7 +71,7 @@ class ExtraState:
             ModelMismatch: The attached names differ from the saved ones.
         """
         attached = self.names
-        if set(saved) - attached or (attached - set(saved) and not partly):
+        if set(saved) - attached or (attached - set(saved) and not allow_missing):
             missing = [f"{name} was saved and is not attached" for name in sorted(set(saved) - attached)]
             added = [f"{name} is attached and was not saved" for name in sorted(attached - set(saved))]
             raise ModelMismatch(f"extra differs from the checkpoint's: {'; '.join(missing + added)}.")

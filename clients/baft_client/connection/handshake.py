@@ -9,38 +9,38 @@ from collections.abc import Callable
 from typing import Literal, TypeVar
 
 from baft_client.connection.io_thread import IoThread
-from baft_client.connection.state import Standing
+from baft_client.connection.state import SessionState
 from baft_client.engine.base import CopyEngine
 from baft_client.engine.factory import load_engine
 from baft_client.restore.checkpoint_reader import SavedShards
-from baft_client.restore.dedup_reader import WholeImage
-from baft_client.restore.shard_reader import RestoredImage
+from baft_client.restore.dedup_reader import DedupShardReader
+from baft_client.restore.shard_reader import ShardReader
 from baft_client.source import Resumed
 from baftd.errors import BaftError, Fenced, ProtocolError, Unreachable, UsageError
 from baftd.settings import Settings
 from baftd.telemetry import Logger, get_logger
 from baftd.wire.messages import Message, Progress, Restored, Resume, ResumePlan, ResumeProgress
 
-__all__ = ["Joining", "Teller", "ask"]
+__all__ = ["Handshake", "ProgressLogger", "request_reply"]
 
-ALONE_AFTER = 0.5
+FRESH_CONNECT_TIMEOUT = 0.5
 """Seconds that `resume(fresh=True)` waits for a daemon before it starts without one."""
-TELL_AFTER = 5.0
+WARN_AFTER = 5.0
 """Seconds after which a waiting process logs what it is waiting for."""
-FAILED_TIMEOUT = 5.0
+FAILURE_REPORT_TIMEOUT = 5.0
 """Seconds that a rank waits for the daemon to acknowledge a failed load."""
 
-_AnswerT = TypeVar("_AnswerT", bound=Message)
-_OpenT = TypeVar("_OpenT", RestoredImage, SavedShards)
+_ReplyT = TypeVar("_ReplyT", bound=Message)
+_ReaderT = TypeVar("_ReaderT", ShardReader, SavedShards)
 
 
-class Joining:
+class Handshake:
     """The part of a session that runs before the first step."""
 
     def __init__(
         self,
         settings: Settings,
-        standing: Standing,
+        state: SessionState,
         link: IoThread,
         *,
         prefer: Literal["auto", "native", "python"],
@@ -49,42 +49,42 @@ class Joining:
         """Initialize the handshake. `prefer` selects the engine that copies out of the slot."""
         self.plan: ResumePlan | None = None
         self._settings = settings
-        self._standing = standing
+        self._state = state
         self._link = link
         self._prefer = prefer
         self._clock = clock
-        self._open: RestoredImage | SavedShards | None = None
+        self._reader: ShardReader | SavedShards | None = None
         self._engine: CopyEngine | None = None
-        self._log = get_logger("client").bind(job=standing.identity.job, rank=standing.identity.rank)
+        self._log = get_logger("client").bind(job=state.identity.job, rank=state.identity.rank)
 
     def resume(self, *, fresh: bool, takeover: bool, reshard: bool, timeout: float | None) -> Resumed:
         """Request the resume plan and open its checkpoint. Implements `Session.resume`."""
         wait = self._settings.connect_timeout if timeout is None else timeout
-        identity = self._standing.identity
-        if not self._reach(ALONE_AFTER if fresh and timeout is None else wait):
-            error = self._standing.refusal or self._link.unreachable(f"no answer within {wait:g} s")
+        identity = self._state.identity
+        if not self._wait_for_daemon(FRESH_CONNECT_TIMEOUT if fresh and timeout is None else wait):
+            error = self._state.rejection or self._link.unreachable(f"no answer within {wait:g} s")
             if not fresh or not isinstance(error, Unreachable):
                 raise error
-            self._begin_alone()
+            self._start_without_daemon()
             return Resumed(step=0, updates=0, epoch=0, image=None)
         message = Resume(job=identity.job, rank=identity.rank, fresh=fresh, takeover=takeover, reshard=reshard)
-        plan = ask(self._link, message, self._patience(wait), ResumePlan, log=self._log)
-        self._standing.adopt(plan.token)
+        plan = request_reply(self._link, message, self._rendezvous_timeout(wait), ResumePlan, log=self._log)
+        self._state.set_token(plan.token)
         self.plan = plan
         for line in plan.passed_over:
             self._log.warning("passed_over" if plan.step else "starting_over", why=line)
-        image: RestoredImage | WholeImage | None = None
+        image: ShardReader | DedupShardReader | None = None
         shards: SavedShards | None = None
         if plan.shards:
-            self._open = opened = self._load(lambda engine: self._shards(plan, engine))
+            self._reader = opened = self._open_reader(lambda engine: self._open_shards(plan, engine))
             if plan.divided:
                 image = opened.image(identity.rank)
             else:
                 shards = opened
         elif plan.source is not None:
             source = plan.source
-            self._open = image = self._load(
-                lambda engine: RestoredImage(source, engine, job=identity.job, rank=identity.rank)
+            self._reader = image = self._open_reader(
+                lambda engine: ShardReader(source, engine, job=identity.job, rank=identity.rank)
             )
         self._log.info("resuming", step=plan.step, epoch=plan.token.epoch, tier=plan.tier, seconds=plan.seconds)
         return Resumed(
@@ -99,54 +99,54 @@ class Joining:
             durable=plan.durable,
         )
 
-    def _patience(self, wait: float) -> float:
+    def _rendezvous_timeout(self, wait: float) -> float:
         """Return how many seconds the rendezvous may go without a message from the daemon."""
         return max(wait, self._settings.restore_wait, self._settings.rendezvous_timeout)
 
-    def _reach(self, wait: float) -> bool:
+    def _wait_for_daemon(self, wait: float) -> bool:
         """Wait for a daemon and return whether one connected. Raises immediately if it rejects this process for
         good.
         """
         began = self._clock()
         deadline = began + wait
         warned = False
-        while not self._link.wait_up(min(0.1, max(0.0, deadline - self._clock()))):
-            if isinstance(self._standing.refusal, UsageError | ProtocolError | Fenced):
-                raise self._standing.refusal
+        while not self._link.wait_connected(min(0.1, max(0.0, deadline - self._clock()))):
+            if isinstance(self._state.rejection, UsageError | ProtocolError | Fenced):
+                raise self._state.rejection
             if self._clock() >= deadline:
                 return False
-            if not warned and self._clock() - began >= TELL_AFTER:
+            if not warned and self._clock() - began >= WARN_AFTER:
                 warned = True
                 phase = f"no daemon answers at {self._link.path} yet"
-                self._log.warning("waiting", phase=phase, waited=TELL_AFTER, deadline=wait)
+                self._log.warning("waiting", phase=phase, waited=WARN_AFTER, deadline=wait)
         return True
 
-    def _begin_alone(self) -> None:
+    def _start_without_daemon(self) -> None:
         note = "training starts without a daemon and joins one when it appears"
         self._log.warning("no_daemon", socket=str(self._link.path), note=note)
-        self._standing.alone = True
+        self._state.started_without_daemon = True
         self._announce("starting from step 0")
 
     def _announce(self, text: str) -> None:
         """Print the resume line on rank 0. It bypasses `logging`, whose default level hides informational records."""
-        identity = self._standing.identity
+        identity = self._state.identity
         if identity.rank == 0:
             try:
                 print(f"baftd: job {identity.job}: {text}", file=sys.stderr, flush=True)
             except (OSError, ValueError) as error:
                 self._log.warning("stderr_unwritable", line=text, why=str(error))
 
-    def _load(self, opened: Callable[[CopyEngine], _OpenT]) -> _OpenT:
+    def _open_reader(self, open_reader: Callable[[CopyEngine], _ReaderT]) -> _ReaderT:
         """Open the checkpoint. On failure, notify the other ranks through the daemon."""
         self._engine = load_engine(None, prefer=self._prefer)
         try:
-            return opened(self._engine)
+            return open_reader(self._engine)
         except BaseException as error:
             self.restored(ok=False, reason=f"{type(error).__name__}: {error}")
             raise
 
-    def _shards(self, plan: ResumePlan, engine: CopyEngine) -> SavedShards:
-        identity = self._standing.identity
+    def _open_shards(self, plan: ResumePlan, engine: CopyEngine) -> SavedShards:
+        identity = self._state.identity
         if plan.world != identity.world:
             self._log.info("another_world", saved_by=plan.world, starting=identity.world, step=plan.step)
         return SavedShards(plan.shards, engine, job=identity.job, world=plan.world, step=plan.step)
@@ -156,34 +156,34 @@ class Joining:
         if self.plan is None:
             raise UsageError("restored() must be called after resume().")
         summary = "starting from step 0"
-        if self._open is not None:
-            age = _format_age(self._open.saved_at, time.time())
+        if self._reader is not None:
+            age = _format_age(self._reader.saved_at, time.time())
             summary = f"resumed from step {self.plan.step} ({self.plan.tier} tier, {age})"
         self.close()
-        plan, rank = self.plan, self._standing.identity.rank
+        plan, rank = self.plan, self._state.identity.rank
         message = Restored(token=plan.token, rank=rank, step=plan.step, ok=ok, reason=reason[:4096])
         if ok:
-            timeout = self._patience(self._settings.connect_timeout)
-            self._link.request(message, timeout, on_progress=Teller(self._log))
+            timeout = self._rendezvous_timeout(self._settings.connect_timeout)
+            self._link.request(message, timeout, on_progress=ProgressLogger(self._log))
             self._announce(summary)
             return
         with contextlib.suppress(BaftError):  # the caller's own error is more specific
-            self._link.request(message, FAILED_TIMEOUT)
+            self._link.request(message, FAILURE_REPORT_TIMEOUT)
 
     def close(self) -> None:
         """Unmap the shards and join the engine thread. Safe to call twice."""
-        if self._open is not None:
-            self._open.close()
-            self._open = None
+        if self._reader is not None:
+            self._reader.close()
+            self._reader = None
         if self._engine is not None:
             self._engine.stop()
             self._engine = None
 
     def abandon_in_child(self) -> None:
         """Unmap the shards in a forked child, which has no engine thread to stop."""
-        if self._open is not None:
-            self._open.close()
-            self._open = None
+        if self._reader is not None:
+            self._reader.close()
+            self._reader = None
         self._engine = None
 
 
@@ -197,14 +197,14 @@ def _format_age(saved_at: int | None, now: float) -> str:
     return f"saved {int(seconds)} s ago"
 
 
-def ask(link: IoThread, message: Message, timeout: float, kind: type[_AnswerT], *, log: Logger) -> _AnswerT:
+def request_reply(link: IoThread, message: Message, timeout: float, kind: type[_ReplyT], *, log: Logger) -> _ReplyT:
     """Send a request, log its progress and return the reply, which must be of type `kind`.
 
     Raises:
         ProtocolError: The reply has another type.
         BaftError: See `IoThread.request`.
     """
-    reply = link.request(message, timeout, on_progress=Teller(log))
+    reply = link.request(message, timeout, on_progress=ProgressLogger(log))
     if not isinstance(reply, kind):
         raise ProtocolError(
             f"unexpected reply to {type(message).__name__} from the daemon: expected {kind.__name__}, got "
@@ -214,7 +214,7 @@ def ask(link: IoThread, message: Message, timeout: float, kind: type[_AnswerT], 
     return reply
 
 
-class Teller:
+class ProgressLogger:
     """Logs the daemon's progress reports. Warns once per phase about a long wait, so that a stuck start is
     explained.
     """
@@ -229,7 +229,7 @@ class Teller:
             self._log.info("waiting", phase=progress.what, done=progress.done, total=progress.total)
             return
         # Fetching needs no intervention and has no deadline, so it is never a warning.
-        should_warn = progress.deadline > 0 and progress.waited >= TELL_AFTER and progress.phase != self._warned
+        should_warn = progress.deadline > 0 and progress.waited >= WARN_AFTER and progress.phase != self._warned
         if should_warn:
             self._warned = progress.phase
         emit = self._log.warning if should_warn else self._log.info

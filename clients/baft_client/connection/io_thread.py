@@ -54,20 +54,20 @@ _read_holding_gil.argtypes = (ctypes.c_int, ctypes.c_char_p, ctypes.c_size_t)
 _read_holding_gil.restype = ctypes.c_ssize_t
 _ONE = (1).to_bytes(8, sys.byteorder)
 
-__all__ = ["Handler", "IoThread", "LinkState", "close_inherited_sockets"]
+__all__ = ["ConnectionHandler", "IoThread", "LinkState", "close_inherited_sockets"]
 
 PING_INTERVAL = 1.0
 """Seconds between heartbeats."""
 SILENCE_TIMEOUT = 5.0
 """Seconds without a message from the daemon after which the thread reconnects."""
-FIRST_PAUSE = 0.05
-LAST_PAUSE = 2.0
+MIN_BACKOFF = 0.05
+MAX_BACKOFF = 2.0
 """Bounds of the reconnect delay in seconds. The delay doubles after each attempt, with jitter."""
-MAX_OWED = 64
+MAX_UNACKED = 64
 """Maximum number of unacknowledged messages to keep. Beyond it, the oldest `Skip` is dropped."""
-MAX_TOLD = 8
+MAX_QUEUED = 8
 """Number of queued messages above which `send_best_effort` wakes the thread."""
-PATIENCE, MOST_PATIENCE = 0.01, 0.01
+BATCH_DELAY_FRACTION, MAX_BATCH_DELAY = 0.01, 0.01
 """One-way messages are buffered for this fraction of the step time, up to this many seconds."""
 
 
@@ -80,7 +80,7 @@ class LinkState(Enum):
     CLOSED = "closed"
 
 
-class Handler(ABC):
+class ConnectionHandler(ABC):
     """Callbacks for connection events. All methods run in the I/O thread and must not block."""
 
     @abstractmethod
@@ -88,23 +88,23 @@ class Handler(ABC):
         """Build the first message of a connection."""
 
     @abstractmethod
-    def welcomed(self, welcome: Welcome) -> None:
+    def on_connected(self, welcome: Welcome) -> None:
         """Handle a successful handshake. Unacknowledged messages and pending requests are resent afterward."""
 
     @abstractmethod
-    def turned_away(self, error: BaftError) -> None:
+    def on_rejected(self, error: BaftError) -> None:
         """Handle a handshake that the daemon rejected."""
 
     @abstractmethod
-    def received(self, reply: Reply) -> None:
+    def on_message(self, reply: Reply) -> None:
         """Handle a message that is not the reply to a request."""
 
     @abstractmethod
-    def went_away(self, why: str) -> None:
+    def on_disconnected(self, why: str) -> None:
         """Handle the loss of an established connection."""
 
     @abstractmethod
-    def failed(self, error: BaseException) -> None:
+    def on_error(self, error: BaseException) -> None:
         """Handle an unexpected exception in the I/O thread, which keeps running."""
 
     def make_ping(self) -> Ping:
@@ -129,7 +129,7 @@ class _Request:
         self.heard = 0
 
 
-class _Told:
+class _BestEffort:
     """A message that is sent at most once. `make` builds it in the I/O thread."""
 
     __slots__ = ("make",)
@@ -144,7 +144,7 @@ class IoThread:
     def __init__(
         self,
         socket_path: Path,
-        handler: Handler,
+        handler: ConnectionHandler,
         *,
         clock: Callable[[], float] = time.monotonic,
         jitter: Callable[[], float] | None = None,
@@ -179,28 +179,28 @@ class IoThread:
         self._signals = signals
         self._signalled = signalled
         self._log = get_logger("client")
-        self._inbox: deque[Message | _Request | _Told] = deque()
-        self._patience = 0.0
-        self._lying_until = 0.0
+        self._inbox: deque[Message | _Request | _BestEffort] = deque()
+        self._batch_delay = 0.0
+        self._flush_at = 0.0
         """When the buffered messages must be sent, or 0 if there are none."""
-        self._hurry = False
+        self._urgent = False
         """Whether a request is queued, so that the inbox must be sent without delay."""
         self._up = threading.Event()
         self._stop = False
         self._drop_link = False
         self._wake_fd = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
         self._next_id = 1
-        self._owed: deque[Message] = deque()
+        self._unacked: deque[Message] = deque()
         self._requests: dict[int, _Request] = {}
         self._hello_id = 0
         self._context: zmq.Context[zmq.Socket[bytes]] | None = None
         self._socket: zmq.Socket[bytes] | None = None
         self._monitor: zmq.Socket[bytes] | None = None
         self._poller = zmq.Poller()
-        self._heard_at = 0.0
+        self._received_at = 0.0
         self._pinged_at = 0.0
         self._retry_at = 0.0
-        self._pause = FIRST_PAUSE
+        self._backoff = MIN_BACKOFF
         self._thread = threading.Thread(target=self._run, name="baft-io", daemon=True)
 
     # ------------------------------------------------------------ for the training thread
@@ -209,28 +209,28 @@ class IoThread:
         """Start the thread, which connects in the background."""
         self._thread.start()
 
-    def period(self, seconds: float) -> None:
+    def set_step_time(self, seconds: float) -> None:
         """Set the step time. Posted messages are buffered for 1% of it.
 
         The staging barrier and the step boundary post several messages just before the next step begins. Encoding them
         at that moment would take the GIL, and on a small host a core, away from training.
         """
-        self._patience = min(MOST_PATIENCE, PATIENCE * seconds)
+        self._batch_delay = min(MAX_BATCH_DELAY, BATCH_DELAY_FRACTION * seconds)
 
     def post(self, message: Message) -> None:
         """Queue a one-way message. It is resent after each reconnect until `acknowledge` drops it."""
         self._inbox.append(message)
         self._wake()
 
-    def tell(self, make: Callable[[], Message], *, now: bool = False) -> None:
+    def send_best_effort(self, make: Callable[[], Message], *, now: bool = False) -> None:
         """Queue a message that is sent at most once, and dropped if the daemon is unreachable.
 
         Unless `now` is set, the message waits for the thread's next wakeup (a `post` or a heartbeat), so that the
         thread does not compete with training for the GIL. `make` is called in the I/O thread, and only if the message
         is sent.
         """
-        self._inbox.append(_Told(make))
-        if now or len(self._inbox) > MAX_TOLD:
+        self._inbox.append(_BestEffort(make))
+        if now or len(self._inbox) > MAX_QUEUED:
             self._wake()
 
     def request(
@@ -255,7 +255,7 @@ class IoThread:
         """
         request = _Request(message, on_progress)
         self._inbox.append(request)
-        self._hurry = True
+        self._urgent = True
         self._wake()
         heard, deadline = 0, self._clock() + timeout
         while not request.done.wait(min(0.5, max(0.0, deadline - self._clock()))):
@@ -279,7 +279,7 @@ class IoThread:
             hint="Start it with `baftd start`, or set BAFTD_RUN_DIR to its run directory.",
         )
 
-    def wait_up(self, timeout: float) -> bool:
+    def wait_connected(self, timeout: float) -> bool:
         """Wait up to `timeout` seconds for a connection and return whether there is one."""
         return self._up.wait(timeout)
 
@@ -316,13 +316,13 @@ class IoThread:
 
     def acknowledge(self, settled: Callable[[Message], bool]) -> None:
         """Stop resending the messages for which `settled` returns True."""
-        self._owed = deque(message for message in self._owed if not settled(message))
+        self._unacked = deque(message for message in self._unacked if not settled(message))
 
-    def ask(self, message: Message, then: Callable[[Reply | BaftError], None]) -> None:
+    def request_async(self, message: Message, then: Callable[[Reply | BaftError], None]) -> None:
         """Send a request from the I/O thread. `then` is called there with the reply or the error."""
-        request = _Call(message, then)
+        request = _CallbackRequest(message, then)
         self._inbox.append(request)
-        self._hurry = True
+        self._urgent = True
         self._wake()
 
     # ------------------------------------------------------------ the thread
@@ -338,10 +338,10 @@ class IoThread:
             self._poller.register(self._signals, zmq.POLLIN)
         while not self._stop:
             try:
-                self._turn()
+                self._poll_once()
             except Exception as error:  # noqa: BLE001 - never interrupt training; reconnect instead
                 self._disconnect(f"{type(error).__name__}: {error}")
-                self._handler.failed(error)
+                self._handler.on_error(error)
         self._drain_inbox()
         self._disconnect("closed", quietly=True, linger=0.2)
         self.state = LinkState.CLOSED
@@ -357,7 +357,7 @@ class IoThread:
         self._inbox.clear()
         return found
 
-    def _turn(self) -> None:
+    def _poll_once(self) -> None:
         if self._drop_link:
             self._drop_link = False
             self._disconnect("a new handshake was requested")
@@ -368,10 +368,10 @@ class IoThread:
             _read_holding_gil(self._wake_fd, ctypes.create_string_buffer(8), 8)
         if self._signals in events:
             self._signalled()
-        if not self._let_lie():
+        if not self._should_defer():
             self._drain_inbox()
         if self._monitor is not None and self._monitor in events:
-            self._watch()
+            self._handle_monitor_events()
         if self._socket is not None and self._socket in events:
             self._receive()
         self._heartbeat()
@@ -380,18 +380,18 @@ class IoThread:
         if self._socket is None:
             due = self._retry_at
         else:
-            due = min(self._pinged_at + self._ping_every, self._heard_at + self._silence)
-        if self._lying_until:
-            due = min(due, self._lying_until)
+            due = min(self._pinged_at + self._ping_every, self._received_at + self._silence)
+        if self._flush_at:
+            due = min(due, self._flush_at)
         return max(0, min(1000, int((due - self._clock()) * 1000) + 1))
 
-    def _let_lie(self) -> bool:
+    def _should_defer(self) -> bool:
         """Return whether sending the queued messages can wait."""
         now = self._clock()
-        if not self._inbox or self._hurry or not self._patience or now >= self._lying_until > 0:
-            self._lying_until, self._hurry = 0.0, False
+        if not self._inbox or self._urgent or not self._batch_delay or now >= self._flush_at > 0:
+            self._flush_at, self._urgent = 0.0, False
             return False
-        self._lying_until = self._lying_until or now + self._patience
+        self._flush_at = self._flush_at or now + self._batch_delay
         return True
 
     def _drain_inbox(self) -> None:
@@ -403,28 +403,28 @@ class IoThread:
                 self._requests[item.message.id] = item
                 if self.state is LinkState.UP:
                     self._send(item.message)
-            elif isinstance(item, _Told):
+            elif isinstance(item, _BestEffort):
                 if self.state is LinkState.UP:
-                    self._tell_now(item)
+                    self._send_best_effort_now(item)
             else:
-                self._owe(item)
+                self._track_unacked(item)
                 if self.state is LinkState.UP:
                     self._send(item)
 
-    def _tell_now(self, told: _Told) -> None:
+    def _send_best_effort_now(self, item: _BestEffort) -> None:
         try:
-            message = told.make()
+            message = item.make()
         except Exception as error:  # noqa: BLE001 - an optional message must not break the connection
-            self._handler.failed(error)
+            self._handler.on_error(error)
         else:
             self._send(message, or_drop=True)
 
-    def _owe(self, message: Message) -> None:
-        self._owed.append(message)
-        if len(self._owed) > MAX_OWED:
+    def _track_unacked(self, message: Message) -> None:
+        self._unacked.append(message)
+        if len(self._unacked) > MAX_UNACKED:
             # A long outage produces one Skip per step. They must not evict a Seal, whose step can still be committed.
-            oldest = next((owed for owed in self._owed if isinstance(owed, Skip)), self._owed[0])
-            self._owed.remove(oldest)
+            oldest = next((owed for owed in self._unacked if isinstance(owed, Skip)), self._unacked[0])
+            self._unacked.remove(oldest)
 
     def _connect(self) -> None:
         if not self.path.exists():
@@ -445,7 +445,7 @@ class IoThread:
         self._socket = link
         self._poller.register(link, zmq.POLLIN)
         self._poller.register(self._monitor, zmq.POLLIN)
-        self._heard_at = self._pinged_at = self._clock()
+        self._received_at = self._pinged_at = self._clock()
         self.state = LinkState.GREETING
         self.last_error = "it does not answer"
         hello = self._handler.make_hello()
@@ -467,15 +467,15 @@ class IoThread:
             self._socket = self._monitor = None
         self._retry_later(why)
         if was_up and not quietly:
-            self._handler.went_away(why)
+            self._handler.on_disconnected(why)
 
     def _retry_later(self, why: str) -> None:
         self.state = LinkState.AWAY
         self.last_error = why
-        self._retry_at = self._clock() + self._pause * (0.75 + 0.5 * self._jitter())
-        self._pause = min(LAST_PAUSE, 2 * self._pause)
+        self._retry_at = self._clock() + self._backoff * (0.75 + 0.5 * self._jitter())
+        self._backoff = min(MAX_BACKOFF, 2 * self._backoff)
 
-    def _watch(self) -> None:
+    def _handle_monitor_events(self) -> None:
         assert self._monitor is not None
         while self._monitor is not None and self._monitor.poll(0):
             event = recv_monitor_message(self._monitor)
@@ -491,40 +491,40 @@ class IoThread:
                 frames = self._socket.recv_multipart(zmq.NOBLOCK)
             except zmq.Again:
                 return
-            self._heard_at = self._clock()
+            self._received_at = self._clock()
             try:
                 reply = codec.decode_reply(frames)
             except ProtocolError as error:
                 self._disconnect(f"protocol mismatch: {error}", quietly=False)
-                self._handler.turned_away(error)
+                self._handler.on_rejected(error)
                 return
             self._dispatch(reply)
 
     def _dispatch(self, reply: Reply) -> None:
         if self.state is LinkState.GREETING:
-            self._greeted(reply)
+            self._handle_hello_reply(reply)
             return
         if isinstance(reply, Ping):
             self._send(Pong(id=reply.id))
             return
         request = self._requests.get(reply.id) if reply.id else None
         if request is not None:
-            self._answer(request, reply)
+            self._handle_reply(request, reply)
         elif isinstance(reply, ErrorReply) and reply.field == "hello":
             self._disconnect("it no longer has a session for this process")
         elif isinstance(reply, Pong):
             self._handler.on_pong(reply)
         else:
-            self._handler.received(reply)
+            self._handler.on_message(reply)
 
-    def _greeted(self, reply: Reply) -> None:
+    def _handle_hello_reply(self, reply: Reply) -> None:
         if reply.id != self._hello_id and not (isinstance(reply, ErrorReply) and reply.id == 0):
             return
         if isinstance(reply, Welcome):
             self.state = LinkState.UP
-            self._pause = FIRST_PAUSE
-            self._handler.welcomed(reply)
-            for message in tuple(self._owed):
+            self._backoff = MIN_BACKOFF
+            self._handler.on_connected(reply)
+            for message in tuple(self._unacked):
                 self._send(message)
             for request in tuple(self._requests.values()):
                 if request.done.is_set():
@@ -535,9 +535,9 @@ class IoThread:
         elif isinstance(reply, ErrorReply):
             error = codec.reply_error(reply)
             self._disconnect(error.message)
-            self._handler.turned_away(error)
+            self._handler.on_rejected(error)
 
-    def _answer(self, request: _Request, reply: Reply) -> None:
+    def _handle_reply(self, request: _Request, reply: Reply) -> None:
         request.heard += 1
         if isinstance(reply, Progress | ResumeProgress):
             if request.on_progress is not None:
@@ -549,14 +549,14 @@ class IoThread:
         else:
             request.reply = reply
         request.done.set()
-        if isinstance(request, _Call):
+        if isinstance(request, _CallbackRequest):
             request.then(request.error if request.error is not None else reply)
 
     def _heartbeat(self) -> None:
         if self._socket is None:
             return
         now = self._clock()
-        if now - self._heard_at >= self._silence:
+        if now - self._received_at >= self._silence:
             self._disconnect(f"no response for {self._silence:g} s")
         elif now - self._pinged_at >= self._ping_every:
             self._pinged_at = now
@@ -574,10 +574,10 @@ class IoThread:
             else:
                 self._disconnect("it is not reading messages")
         except BaftError as error:
-            self._handler.failed(error)
+            self._handler.on_error(error)
 
 
-class _Call(_Request):
+class _CallbackRequest(_Request):
     """A request whose reply is passed to a callback in the I/O thread."""
 
     __slots__ = ("then",)

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from baft_client.connection.health import StallDetector
-from baft_client.connection.io_thread import Handler, IoThread
+from baft_client.connection.io_thread import ConnectionHandler, IoThread
 from baftd import __version__
 from baftd.checkpoint.model import cadence as model
 from baftd.errors import BaftError, Fenced
@@ -46,7 +46,7 @@ from baftd.wire.messages import (
 )
 from baftd.wire.messages.training import Problem
 
-__all__ = ["Identity", "Standing"]
+__all__ = ["Identity", "SessionState"]
 
 
 @dataclass(frozen=True)
@@ -63,7 +63,7 @@ class Identity:
     strict: bool = False
 
 
-class Standing(Handler):
+class SessionState(ConnectionHandler):
     """Applies the daemon's messages to the session's state. `changed` guards it and is notified of every change."""
 
     def __init__(
@@ -81,11 +81,11 @@ class Standing(Handler):
         self.token: WireToken | None = None
         self.fenced: str = ""
         """Why this process was fenced and must not write, or an empty string."""
-        self.refusal: BaftError | None = None
+        self.rejection: BaftError | None = None
         """The error with which the daemon rejected the last handshake, if any."""
-        self.must_declare = False
+        self.must_register = False
         """Whether the layout must be registered again because the daemon does not have it."""
-        self.no_grant = ""
+        self.no_grant_reason = ""
         """The daemon's explanation of why no slot is granted."""
         self.plan: CopyPlan | None = None
         """The newest copy plan for the registered layout. It applies from the next step and survives outages."""
@@ -98,8 +98,8 @@ class Standing(Handler):
         self.refused = 0
         """Number of one-way messages that the daemon rejected."""
         self.outages = 0
-        self.went_up = 0
-        self.alone = False
+        self.connects = 0
+        self.started_without_daemon = False
         """Whether training started without a daemon (`fresh=True`) and should join one when it appears."""
         self.link: IoThread | None = None
         self.failures = 0
@@ -107,13 +107,13 @@ class Standing(Handler):
         self._on_lost = on_lost
         self._grants: OrderedDict[int, Grant] = OrderedDict()
         self._used: dict[int, int] = {}
-        self._cadence: model.Cadence | None = None
-        self._outdated: CopyPlan | None = None
+        self._cadence: model.SnapshotCadence | None = None
+        self._stale_plan: CopyPlan | None = None
         """The plan that was current when the latest layout registration began."""
-        self._planned = 0
+        self._plan_generation = 0
         """Generation of the newest plan for this connection and layout. A restarted daemon resets the count."""
-        self._reached = self._forced = self._open = 0
-        self.gone = -1
+        self._current_step = self._forced_step = self._retryable_step = 0
+        self.last_skipped_step = -1
         """The newest step that this rank has reported as skipped. It can no longer be saved."""
         self.late_cadences = 0
         """Number of times that a schedule arrived after this rank had passed a step that it includes."""
@@ -133,9 +133,9 @@ class Standing(Handler):
     def due(self, step: int) -> bool:
         """Return whether the snapshot schedule includes `step`, which may be a future step. True without a schedule."""
         with self.changed:
-            return self._cadence is None or self._cadence.due(step)
+            return self._cadence is None or self._cadence.is_due(step)
 
-    def every(self, step: int) -> int:
+    def interval_at(self, step: int) -> int:
         """Return the scheduled snapshot interval at `step`, in steps."""
         known = self._cadence
         return 1 if known is None else known.at(step).every
@@ -146,17 +146,17 @@ class Standing(Handler):
         known = self._cadence
         return (0, 0, 0) if known is None else (known.from_step, known.every, known.probe)
 
-    def takes(self, step: int, *, force: bool = False) -> bool:
+    def enter_step(self, step: int, *, force: bool = False) -> bool:
         """Record that the rank reached `step` and return whether to snapshot it. Unlike with `due`, the decision is
         final.
         """
         with self.changed:
-            missed = 0 if force and self._open == step else self._open
-            self._reached, self._open = step, 0
+            missed = 0 if force and self._retryable_step == step else self._retryable_step
+            self._current_step, self._retryable_step = step, 0
             if force:
-                self._forced = step
-            due = force or self._cadence is None or self._cadence.due(step)
-        self._say_missed(missed or None)
+                self._forced_step = step
+            due = force or self._cadence is None or self._cadence.is_due(step)
+        self._report_missed(missed or None)
         return due
 
     def take_grant(self, timeout: float = 0.0) -> Grant | None:
@@ -170,7 +170,7 @@ class Standing(Handler):
             self._used[slot] = grant.generation
             return grant
 
-    def pause(self, seconds: float) -> None:
+    def wait_for_change(self, seconds: float) -> None:
         """Wait up to `seconds` for any update from the daemon."""
         with self.changed:
             self.changed.wait(seconds)
@@ -180,37 +180,37 @@ class Standing(Handler):
         """Number of slots that may be filled."""
         return len(self._grants)
 
-    def declaring(self) -> None:
+    def begin_registration(self) -> None:
         """Mark the current copy plan as stale before a layout is registered.
 
         A plan for the new layout may arrive before the training thread has mapped the new slots, and must be kept.
         """
         with self.changed:
-            self._outdated, self._planned = self.plan, 0
+            self._stale_plan, self._plan_generation = self.plan, 0
 
-    def declared(self, reply: Declared) -> None:
+    def end_registration(self, reply: Declared) -> None:
         """Apply the reply to a layout registration. Older grants are discarded, because their slots are being
         replaced.
         """
         with self.changed:
             self._grants.clear()
             self._used.clear()
-            self.no_grant = ""
-            self.must_declare = False
-            if self.plan is self._outdated:
-                self.plan, self._planned = None, 0
-            self._outdated = None
+            self.no_grant_reason = ""
+            self.must_register = False
+            if self.plan is self._stale_plan:
+                self.plan, self._plan_generation = None, 0
+            self._stale_plan = None
             for grant in reply.grants:
                 self._grants[grant.slot] = grant
-            missed = self._take_cadence(reply.cadence)
+            missed = self._apply_cadence(reply.cadence)
             self.changed.notify_all()
-        self._say_missed(missed)
+        self._report_missed(missed)
 
-    def adopt(self, token: WireToken) -> None:
+    def set_token(self, token: WireToken) -> None:
         """Store the fencing token from the rendezvous."""
         with self.changed:
             self.token = token
-            self._reached = self._forced = self._open = 0
+            self._current_step = self._forced_step = self._retryable_step = 0
             self.changed.notify_all()
 
     def release(self) -> None:
@@ -255,13 +255,13 @@ class Standing(Handler):
             self.aborted = pong.aborted
             self.changed.notify_all()
 
-    def welcomed(self, welcome: Welcome) -> None:
+    def on_connected(self, welcome: Welcome) -> None:
         self._hold_lock(welcome.lock_path)
         with self.changed:
-            again = self.went_up > 0
-            self.went_up += 1
-            self.refusal = None
-            self._planned = 0
+            again = self.connects > 0
+            self.connects += 1
+            self.rejection = None
+            self._plan_generation = 0
             # The daemon issues new grants after a handshake and may have forgotten the old ones.
             self._grants.clear()
             self.changed.notify_all()
@@ -269,7 +269,7 @@ class Standing(Handler):
             self._log.info("daemon_back", node=welcome.node, daemon=welcome.daemon_version)
         if welcome.fenced:
             self._fence("a newer run of the job has taken over")
-        elif self.alone and self.token is None:
+        elif self.started_without_daemon and self.token is None:
             self._join_late()
 
     def _hold_lock(self, path: str) -> None:
@@ -295,30 +295,30 @@ class Standing(Handler):
             # The daemon can still detect this process's death through its pidfd and heartbeats.
             self._log.warning("no_record_lock", path=path, why=str(error))
 
-    def turned_away(self, error: BaftError) -> None:
+    def on_rejected(self, error: BaftError) -> None:
         with self.changed:
-            first = self.refusal is None or self.refusal.message != error.message
-            self.refusal = error
+            first = self.rejection is None or self.rejection.message != error.message
+            self.rejection = error
             self.changed.notify_all()
         if isinstance(error, Fenced):
             self._fence(error.message)
         elif first:
             self._log.warning("turned_away", why=str(error))
 
-    def went_away(self, why: str) -> None:
+    def on_disconnected(self, why: str) -> None:
         with self.changed:
             self.outages += 1
             self._grants.clear()
             self.changed.notify_all()
         self._log.warning("daemon_away", why=why, note="training continues without snapshots until it is back")
 
-    def failed(self, error: BaseException) -> None:
+    def on_error(self, error: BaseException) -> None:
         self.failures += 1
         self._log.error("io_thread_failed", why=f"{type(error).__name__}: {error}")
 
-    def received(self, reply: Reply) -> None:
+    def on_message(self, reply: Reply) -> None:
         if isinstance(reply, ErrorReply):
-            self._refused(reply)
+            self._handle_error_reply(reply)
             return
         token = getattr(reply, "token", None)
         if token is not None and token != self.token:
@@ -331,21 +331,21 @@ class Standing(Handler):
             if isinstance(reply, Grant):
                 if reply.generation > self._used.get(reply.slot, -1):
                     self._grants[reply.slot] = reply
-                    self.no_grant = ""
+                    self.no_grant_reason = ""
             elif isinstance(reply, NoGrant):
-                self.no_grant = reply.reason
+                self.no_grant_reason = reply.reason
             elif isinstance(reply, Cadence):
-                missed = self._take_cadence(reply)
+                missed = self._apply_cadence(reply)
             elif isinstance(reply, CopyPlan):
-                if reply.rank == self.identity.rank and reply.generation > self._planned:
-                    self.plan, self._planned = reply, reply.generation
+                if reply.rank == self.identity.rank and reply.generation > self._plan_generation:
+                    self.plan, self._plan_generation = reply, reply.generation
             elif isinstance(reply, Committed):
                 self.committed[reply.tier] = max(reply.step, self.committed.get(reply.tier, 0))
                 self.progress.record_commit(reply.step)
                 if reply.tier == "durable":
                     self._daemon_problems = [problem for problem in self._daemon_problems if problem.kind != "durable"]
             self.changed.notify_all()
-        self._say_missed(missed)
+        self._report_missed(missed)
         if isinstance(reply, Fence):
             self._fence(reply.reason)
         elif isinstance(reply, RankLost):
@@ -354,46 +354,49 @@ class Standing(Handler):
             step = reply.step
             self.link.acknowledge(lambda message: _step_of(message) <= step)
 
-    def _take_cadence(self, said: Cadence) -> int | None:
+    def _apply_cadence(self, message: Cadence) -> int | None:
         """Install a schedule. Return the newest step in it that this rank has already passed without a snapshot, if
         any.
         """
-        cadence = model.Cadence(
-            said.from_step, said.every, said.probe, tuple(model.Cadence(*earlier) for earlier in said.earlier)
+        cadence = model.SnapshotCadence(
+            message.from_step,
+            message.every,
+            message.probe,
+            tuple(model.SnapshotCadence(*earlier) for earlier in message.earlier),
         )
         previous, self._cadence = self._cadence, cadence
-        missed = None if previous is None else cadence.missed(previous, self._reached)
-        if missed is not None and missed == self._reached != self._forced:
-            self._open = missed  # the state is still intact, so `save` or `finish` can take it
+        missed = None if previous is None else cadence.missed(previous, self._current_step)
+        if missed is not None and missed == self._current_step != self._forced_step:
+            self._retryable_step = missed  # the state is still intact, so `save` or `finish` can take it
             assert previous is not None
-            missed = cadence.missed(previous, self._reached - 1)
-        return missed if missed != self._forced else None
+            missed = cadence.missed(previous, self._current_step - 1)
+        return missed if missed != self._forced_step else None
 
-    def close_open(self) -> None:
+    def abort_retryable_step(self) -> None:
         """Abort the step that was missed because of a late schedule, since the state is about to change."""
-        if self._open:
+        if self._retryable_step:
             with self.changed:
-                missed, self._open = self._open, 0
-            self._say_missed(missed or None)
+                missed, self._retryable_step = self._retryable_step, 0
+            self._report_missed(missed or None)
 
-    def _say_missed(self, step: int | None) -> None:
+    def _report_missed(self, step: int | None) -> None:
         """Report a missed step as skipped, so that the other ranks' snapshots of it do not stay pending."""
         if step is None or self.token is None or self.link is None or self.fenced:
             return
         self.late_cadences += 1
         why = f"cadence: the snapshot schedule that includes step {step} arrived too late"
         self._log.warning("cadence_heard_late", step=step, note="this step and earlier ones cannot be committed")
-        self.gone = max(self.gone, step)
+        self.last_skipped_step = max(self.last_skipped_step, step)
         self.link.post(Skip(token=self.token, rank=self.identity.rank, step=step, reason=why))
 
-    def _refused(self, reply: ErrorReply) -> None:
+    def _handle_error_reply(self, reply: ErrorReply) -> None:
         error = reply_error(reply)
         if isinstance(error, Fenced):
             self._fence(error.message)
             return
         with self.changed:
             if reply.field == "declare":
-                self.must_declare = True
+                self.must_register = True
                 self._grants.clear()
             else:
                 self.refused += 1
@@ -424,7 +427,7 @@ class Standing(Handler):
         def on_plan(reply: Reply | BaftError) -> None:
             if isinstance(reply, ResumePlan):
                 token = reply.token
-                link.ask(
+                link.request_async(
                     Restored(token=token, rank=identity.rank, step=0, ok=True, reason=""),
                     lambda answer: on_joined(answer, token),
                 )
@@ -433,12 +436,12 @@ class Standing(Handler):
 
         def on_joined(reply: Reply | BaftError, token: WireToken) -> None:
             if isinstance(reply, Ack):
-                self.adopt(token)
+                self.set_token(token)
                 self._log.info("joined", epoch=token.epoch)
             else:
                 self._log.warning("cannot_join", why=str(reply), note="training continues without snapshots")
 
-        link.ask(Resume(job=identity.job, rank=identity.rank, fresh=True), on_plan)
+        link.request_async(Resume(job=identity.job, rank=identity.rank, fresh=True), on_plan)
 
 
 def _step_of(message: Message) -> int:

@@ -36,13 +36,13 @@ from baftd.errors import UsageError
 
 __all__ = [
     "CHUNK",
+    "MAX_SPANS",
     "NO_LIMIT",
-    "SPANS",
-    "Anchor",
     "CopyEngine",
+    "DeviceGate",
+    "EngineGate",
     "EngineHooks",
     "EngineState",
-    "Gate",
     "Segment",
     "SegmentTable",
     "check_addresses",
@@ -53,7 +53,7 @@ __all__ = [
 
 NO_LIMIT = (1 << 64) - 1
 """Budget of an unlimited window."""
-SPANS = 1024
+MAX_SPANS = 1024
 """Maximum number of spans buffered for `spans()`. Further spans are dropped and counted."""
 
 
@@ -207,7 +207,7 @@ class CopyEngine(Protocol):
     def spans_lost(self) -> int:
         """Total number of spans dropped because the buffer was full."""
 
-    def digests_of(self) -> bytes:
+    def chunk_digests(self) -> bytes:
         """Return the 16-byte xxh3-128 digest of each chunk, in segment order. Raises `UsageError` until the copy is
         done.
         """
@@ -228,7 +228,7 @@ class CopyEngine(Protocol):
         """Cancel the copy and join the thread. Called automatically at interpreter exit."""
 
 
-class Gate(Protocol):
+class EngineGate(Protocol):
     """The part of `CopyEngine` that windows use. Safe to call from any thread, even if no copy is armed."""
 
     def open_window(self, budget: int, /) -> None:
@@ -238,7 +238,7 @@ class Gate(Protocol):
         """Stop within 256 KiB, or continue at `outside` bytes per second if that is nonzero."""
 
 
-class Anchor(Protocol):
+class DeviceGate(Protocol):
     """The part of `DeviceCopier` that windows use."""
 
     def anchor(self, ordinal: int, budget: int) -> None:

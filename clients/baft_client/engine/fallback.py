@@ -33,14 +33,14 @@ from baft_client.engine.base import (
     check_timed,
     pack_segments,
 )
-from baft_client.engine.fallback_gate import BLOCK, Grant, Grants, Spans
+from baft_client.engine.fallback_gate import BLOCK, BlockGrant, CopyGate, SpanLog
 from baftd.errors import UsageError
 from baftd.memory.control import ControlPage, Gate
 from baftd.pipeline.events import EventKind
 
 __all__ = ["PythonEngine", "PythonTable", "digest_chunks"]
 
-_FLUSHED = 1 << 20
+_FLUSH_BLOCK = 1 << 20
 """Block size in `flush`, in bytes."""
 _SAMPLES = 16
 
@@ -79,7 +79,7 @@ class PythonTable:
         """All chunks in copy order, as (segment, offset in the segment, length)."""
         self.users = 0
         self._samples: list[npt.NDArray[np.uint8]] | None = None
-        self._picks = [_pick(s.nbytes // s.itemsize) for s in segments]
+        self._picks = [_sample_indices(s.nbytes // s.itemsize) for s in segments]
 
     @property
     def chunks(self) -> int:
@@ -108,7 +108,7 @@ class PythonTable:
             yield elements[pick].tobytes()
 
 
-def _pick(elements: int) -> npt.NDArray[np.intp]:
+def _sample_indices(elements: int) -> npt.NDArray[np.intp]:
     """Return up to 16 evenly spaced element indices, including the first and last."""
     m = min(elements, _SAMPLES)
     if elements <= _SAMPLES:
@@ -116,7 +116,7 @@ def _pick(elements: int) -> npt.NDArray[np.intp]:
     return np.array([k * (elements - 1) // (_SAMPLES - 1) for k in range(_SAMPLES)], dtype=np.intp)
 
 
-def _python(table: SegmentTable) -> PythonTable:
+def _as_python_table(table: SegmentTable) -> PythonTable:
     if not isinstance(table, PythonTable):
         raise UsageError(
             f"the Python engine cannot use a {type(table).__name__}; build the table with its own prepare()."
@@ -139,10 +139,10 @@ class PythonEngine:
         self._control = control
         self._pid = os.getpid()
         self._changed = threading.Condition()
-        self._turn = threading.Lock()
+        self._block_lock = threading.Lock()
         self._flushing = self._quit = self._paused = self._held = self._copying = False
-        self._grants = Grants()
-        self._spans = Spans()
+        self._gate = CopyGate()
+        self._spans = SpanLog()
         self._not_before = self._pace = self._copies = 0
         self._changes = 0
         """Incremented on every state change, so that the thread does not miss a wakeup."""
@@ -157,7 +157,7 @@ class PythonEngine:
         )
         self._thread.start()
         _install_fork_handlers()
-        _living.add(self)
+        _engines.add(self)
 
     # ------------------------------------------------------------------ control
 
@@ -166,7 +166,7 @@ class PythonEngine:
         return self._quit or os.getpid() != self._pid
 
     @property
-    def _left(self) -> bool:
+    def _has_remaining(self) -> bool:
         return self._table is not None and self._chunk < self._table.chunks
 
     @property
@@ -176,7 +176,7 @@ class PythonEngine:
             return EngineState.ABSENT
         if self._table is None:
             return EngineState.IDLE
-        if not self._left:
+        if not self._has_remaining:
             return EngineState.DONE
         if self._paused:
             return EngineState.PAUSED
@@ -195,8 +195,8 @@ class PythonEngine:
 
     def start(self, destination: int, capacity: int, table: SegmentTable) -> None:
         """Arm a copy."""
-        python_table = _python(table)
-        if self._absent or self._left:
+        python_table = _as_python_table(table)
+        if self._absent or self._has_remaining:
             raise UsageError(
                 f"the copy engine ({self.state.name}) cannot start: it is stopped or has an unfinished copy."
             )
@@ -210,9 +210,9 @@ class PythonEngine:
             self._digests = []
             self._held = False
             self._copies += 1
-            self._grants.arm()
+            self._gate.arm()
             python_table.users += bool(python_table.chunks)
-            self._tell_total(0)
+            self._publish_total(0)
             if self._hooks.hold and self._control is not None:
                 self._publish(self.state)
                 self._control.set("copies", self._control.get("copies") + 1)
@@ -222,23 +222,23 @@ class PythonEngine:
         """Open the gate."""
         if not self._absent:
             with self._changed:
-                self._grants.mode = Gate.OPEN
+                self._gate.mode = Gate.OPEN
                 self._notify()
 
     def open_window(self, budget: int = NO_LIMIT) -> None:
         """Open a window."""
         if not self._absent:
             with self._changed:
-                self._grants.open_window(budget)
-                if budget and self._left:
+                self._gate.open_window(budget)
+                if budget and self._has_remaining:
                     self._notify()
 
     def close_window(self, outside: int = 0) -> None:
         """Close the window."""
         if not self._absent:
             with self._changed:
-                self._grants.close_window(outside)
-                if outside and self._left:
+                self._gate.close_window(outside)
+                if outside and self._has_remaining:
                     self._notify()
 
     def timed(self, windows: Sequence[tuple[int, int, int]]) -> None:
@@ -246,8 +246,8 @@ class PythonEngine:
         rows = check_timed(windows)
         if not self._absent:
             with self._changed:
-                if self._left:
-                    self._grants.set_timed(rows)
+                if self._has_remaining:
+                    self._gate.set_timed(rows)
                     self._notify()
 
     def flush(self, deadline: float) -> bool:
@@ -256,20 +256,20 @@ class PythonEngine:
             return False
         table, until = self._table, time.monotonic() + deadline
         with self._changed:
-            self._grants.rest()
+            self._gate.reset()
             self._flushing = True
         try:
-            while self._left and self._table is table:
+            while self._has_remaining and self._table is table:
                 left = until - time.monotonic()
                 if left <= 0:
                     return False
-                if self._paused or not self._step(fence=True):
+                if self._paused or not self._copy_block(fence=True):
                     with self._changed:
                         self._changed.wait(min(left, self._wait_time()))
             return self._table is table
         finally:
             with self._changed:
-                self._grants.rest()
+                self._gate.reset()
                 self._flushing = False
                 self._notify()
 
@@ -278,12 +278,12 @@ class PythonEngine:
         if self._absent:
             return
         with self._changed:
-            table, left = self._table, self._left
+            table, left = self._table, self._has_remaining
             self._table = None
-            self._tell_total(0)
-            self._grants.rest()
+            self._publish_total(0)
+            self._gate.reset()
             self._notify()
-        with self._turn:  # wait for the block in flight; no further block starts
+        with self._block_lock:  # wait for the block in flight; no further block starts
             if table is not None and left and table.users:
                 table.users -= 1
 
@@ -293,7 +293,7 @@ class PythonEngine:
 
     def copied(self) -> tuple[int, int, int]:
         """Return the bytes copied inside windows, outside windows, and in `flush`."""
-        inside, outside, fence = self._grants.copied.values()
+        inside, outside, fence = self._gate.copied.values()
         return inside, outside, fence
 
     def spans(self) -> bytes:
@@ -308,19 +308,19 @@ class PythonEngine:
         """Number of spans dropped because the buffer was full."""
         return self._spans.lost
 
-    def digests_of(self) -> bytes:
+    def chunk_digests(self) -> bytes:
         """Return the chunk digests of the finished copy."""
-        if self._table is None or self._left or self._absent:
+        if self._table is None or self._has_remaining or self._absent:
             raise UsageError("no digests: the copy is not done.")
         return b"".join(self._digests)
 
     def canary(self, table: SegmentTable) -> bytes:
         """Return an 8-byte fingerprint per segment."""
-        return b"".join(xxhash.xxh3_64_digest(sample) for sample in _python(table).samples())
+        return b"".join(xxhash.xxh3_64_digest(sample) for sample in _as_python_table(table).samples())
 
     def compare(self, table: SegmentTable, destination: int) -> tuple[int, int] | None:
         """Return the first (segment, byte offset) that differs, or None."""
-        python_table = _python(table)
+        python_table = _as_python_table(table)
         for index, begin, length in python_table.order:
             source, offset = int(python_table.rows[index, 0]), int(python_table.rows[index, 1])
             original = np.frombuffer(_memory(source + begin, length), dtype=np.uint8)
@@ -357,7 +357,7 @@ class PythonEngine:
 
     def _wait_time(self) -> float:
         """Return the seconds to sleep: until the rate limit or a timed window allows a block, or 1 ms for a hook."""
-        wake = self._grants.wake
+        wake = self._gate.wake
         return max(0.0, min((wake - time.monotonic_ns()) * 1e-9, 1.0)) if wake else 0.001
 
     def _publish(self, state: EngineState) -> None:
@@ -366,17 +366,17 @@ class PythonEngine:
             self._control.set("chunks_done", self._chunk)
             self._control.set("engine", state)
 
-    def _tell_total(self, nbytes: int) -> None:
+    def _publish_total(self, nbytes: int) -> None:
         """Publish whether the copy is complete, which the daemon needs to salvage the slot if this process dies."""
         if self._control is not None and not self._control.closed:
             self._control.set("bytes_copied", nbytes)
             self._control.set("bytes_total", nbytes)
             self._control.set("engine", EngineState.DONE if nbytes else EngineState.IDLE)
 
-    def _may_copy(self) -> bool:
-        return self._left and not self._paused and not self._quit and (self._flushing or not self._grants.idle)
+    def _can_copy(self) -> bool:
+        return self._has_remaining and not self._paused and not self._quit and (self._flushing or not self._gate.idle)
 
-    def _paced(self, grant: Grant, now: int) -> bool:
+    def _within_rate_limit(self, grant: BlockGrant, now: int) -> bool:
         """Return whether the rate limits allow the block to start. If not, set the gate's `wake` time."""
         pace = min((p for p in (self._hooks.throttle, grant.pace) if p), default=0)
         if not pace:
@@ -387,40 +387,40 @@ class PythonEngine:
             self._not_before = now
         self._pace, self._unpaced = pace, False
         if now < self._not_before:
-            self._grants.wake = min(self._grants.wake or self._not_before, self._not_before)
+            self._gate.wake = min(self._gate.wake or self._not_before, self._not_before)
             return False
         self._not_before = max(self._not_before, now - 10_000_000) + grant.nbytes * 10**9 // pace
         return True
 
-    def _next_block(self, table: PythonTable, now: int, *, fence: bool) -> Grant | None:
+    def _next_block(self, table: PythonTable, now: int, *, fence: bool) -> BlockGrant | None:
         """Return the next block of the current chunk that may be copied at `now`, or None."""
         want = table.order[self._chunk][2] - self._at
         if fence:
-            self._grants.wake = 0
-            limit = BLOCK if self._hooks.throttle else _FLUSHED
-            grant: Grant | None = Grant(EventKind.COPY_FENCE, -1, 0, min(want, limit), 0)
+            self._gate.wake = 0
+            limit = BLOCK if self._hooks.throttle else _FLUSH_BLOCK
+            grant: BlockGrant | None = BlockGrant(EventKind.COPY_FENCE, -1, 0, min(want, limit), 0)
         else:
-            grant = self._grants.look(now, min(want, BLOCK) if self._hooks.throttle else want)
-        return grant if grant is not None and self._paced(grant, now) else None
+            grant = self._gate.next_block(now, min(want, BLOCK) if self._hooks.throttle else want)
+        return grant if grant is not None and self._within_rate_limit(grant, now) else None
 
-    def _step(self, *, fence: bool) -> bool:
+    def _copy_block(self, *, fence: bool) -> bool:
         """Copy one block. Return False if the gate, budget, rate limit, test hook or a fork prevents that."""
-        with self._turn:
+        with self._block_lock:
             with self._changed:
                 table = self._table
-                if table is None or not self._may_copy():
+                if table is None or not self._can_copy():
                     return False
                 if self._hooks.hold and self._at == 0 and self._control is not None:
                     self._held = self._chunk >= self._control.get("hold_at")
                     if self._held:
-                        self._grants.wake = 0
+                        self._gate.wake = 0
                         self._publish(EngineState.HELD)
                         return False
                 now = time.monotonic_ns()
                 grant = self._next_block(table, now, fence=fence)
                 if grant is None:
                     return False
-                self._grants.spend(grant)
+                self._gate.spend(grant)
                 segment, begin, length = table.order[self._chunk]
                 source, offset = int(table.rows[segment, 0]), int(table.rows[segment, 1])
                 at, n, copy = self._at, grant.nbytes, self._copies
@@ -433,7 +433,7 @@ class PythonEngine:
             with self._changed:
                 self._copying = False
                 self._spans.add(grant, copy, now, time.monotonic_ns())
-                self._grants.copied[grant.kind] += n
+                self._gate.copied[grant.kind] += n
                 if self._table is not table:
                     return True  # canceled meanwhile
                 self._at += n
@@ -442,15 +442,15 @@ class PythonEngine:
                     self._digests.append(self._hash.digest())
                     self._at = 0
                     self._chunk += 1
-                    if not self._left:
+                    if not self._has_remaining:
                         table.users -= 1
-                        self._tell_total(table.total)
+                        self._publish_total(table.total)
                         self._notify()
                 self._publish(self.state)
             return True
 
 
-_living: weakref.WeakSet[PythonEngine] = weakref.WeakSet()
+_engines: weakref.WeakSet[PythonEngine] = weakref.WeakSet()
 
 
 def _run(reference: weakref.ref[PythonEngine], changed: threading.Condition) -> None:
@@ -461,11 +461,11 @@ def _run(reference: weakref.ref[PythonEngine], changed: threading.Condition) -> 
         if engine is None or engine._quit:
             return
         seen = engine._changes
-        copied = not engine._flushing and engine._step(fence=False)
+        copied = not engine._flushing and engine._copy_block(fence=False)
         with changed:
             sleep = None
             if not copied and seen == engine._changes:
-                if engine._flushing or not engine._may_copy() or not (engine._grants.wake or engine._held):
+                if engine._flushing or not engine._can_copy() or not (engine._gate.wake or engine._held):
                     sleep = 1.0  # any change that ends this state notifies the condition
                 else:
                     sleep = engine._wait_time()
@@ -475,16 +475,16 @@ def _run(reference: weakref.ref[PythonEngine], changed: threading.Condition) -> 
 
 
 def _pause_all() -> None:
-    for engine in list(_living):
+    for engine in list(_engines):
         engine._paused = True
-    for engine in list(_living):
+    for engine in list(_engines):
         # Wait for the block in flight, with a timeout so that a fork cannot hang.
-        if engine._turn.acquire(timeout=2.0):
-            engine._turn.release()
+        if engine._block_lock.acquire(timeout=2.0):
+            engine._block_lock.release()
 
 
-def _go_on() -> None:
-    for engine in list(_living):
+def _resume_all() -> None:
+    for engine in list(_engines):
         engine._paused = False
         with engine._changed:
             engine._notify()
@@ -497,4 +497,4 @@ def _install_fork_handlers() -> None:
     global _installed
     if not _installed:
         _installed = True
-        os.register_at_fork(before=_pause_all, after_in_parent=_go_on)
+        os.register_at_fork(before=_pause_all, after_in_parent=_resume_all)

@@ -12,25 +12,25 @@ from typing import NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from baft_client.engine.base import NO_LIMIT, SPANS
+from baft_client.engine.base import MAX_SPANS, NO_LIMIT
 from baftd.memory.control import Gate
 from baftd.pipeline.events import Event, EventKind, pack_event
 
-__all__ = ["BLOCK", "Grant", "Grants", "Spans"]
+__all__ = ["BLOCK", "BlockGrant", "CopyGate", "SpanLog"]
 
 BLOCK = 256 << 10
 """Bytes copied between checks of the window or rate limit."""
-_WHOLE = 1 << 20
+_OPEN_BLOCK = 1 << 20
 """Block size while the gate is fully open. It is larger because each check can wait 5 ms for the GIL."""
-_FINEST = 4096
+_MIN_BLOCK = 4096
 """Granularity of the last block within a budget."""
-_PAUSE = 5_000_000
+_MAX_SPAN_GAP = 5_000_000
 """Maximum gap between two blocks of one span, in ns."""
-_LONG = 20_000_000
+_MAX_PACED_SPAN = 20_000_000
 """Maximum length of a span of rate-limited copying, in ns."""
 
 
-class Grant(NamedTuple):
+class BlockGrant(NamedTuple):
     """Permission to copy one block."""
 
     kind: EventKind
@@ -43,7 +43,7 @@ class Grant(NamedTuple):
     """Rate limit in bytes per second. 0 means unlimited."""
 
 
-class Grants:
+class CopyGate:
     """Decides whether a block may be copied now, and which window it counts against."""
 
     def __init__(self) -> None:
@@ -81,7 +81,7 @@ class Grants:
         self._timed_at = self._timed_spent = 0
         self._lists += 1
 
-    def rest(self) -> None:
+    def reset(self) -> None:
         """Close the gate and clear the timed windows."""
         self._timed = None
         self.mode = Gate.CLOSED
@@ -91,25 +91,25 @@ class Grants:
         """Whether nothing may be copied until the gate changes."""
         return self.mode == Gate.CLOSED and self._timed is None
 
-    def look(self, now: int, want: int) -> Grant | None:
+    def next_block(self, now: int, want: int) -> BlockGrant | None:
         """Grant a block of up to `want` bytes at time `now`. If none is allowed, set `wake` and return None."""
         self.wake = 0
         if self.mode == Gate.WINDOW:
-            n = _cut(self._budget, self._spent, min(want, BLOCK))
+            n = _fit_to_budget(self._budget, self._spent, min(want, BLOCK))
             if n:
-                return Grant(EventKind.COPY_INSIDE, self._serial - self._first - 1, self._serial, n, 0)
-        timed = self._look_at_clock(now, min(want, BLOCK))
+                return BlockGrant(EventKind.COPY_INSIDE, self._serial - self._first - 1, self._serial, n, 0)
+        timed = self._next_timed_block(now, min(want, BLOCK))
         if timed is not None:
             return timed
         if self.mode == Gate.OPEN:
-            return Grant(EventKind.COPY_OUTSIDE, -1, 0, min(want, BLOCK if self.pace else _WHOLE), self.pace)
+            return BlockGrant(EventKind.COPY_OUTSIDE, -1, 0, min(want, BLOCK if self.pace else _OPEN_BLOCK), self.pace)
         # Frequent zero-budget windows must not starve the rate-limited copy between windows.
         between_windows = self.mode == Gate.OUTSIDE or (self.mode == Gate.WINDOW and not self._budget)
         if between_windows and self._outside:
-            return Grant(EventKind.COPY_OUTSIDE, -1, 0, min(want, BLOCK), self._outside)
+            return BlockGrant(EventKind.COPY_OUTSIDE, -1, 0, min(want, BLOCK), self._outside)
         return None
 
-    def _look_at_clock(self, now: int, want: int) -> Grant | None:
+    def _next_timed_block(self, now: int, want: int) -> BlockGrant | None:
         rows = self._timed
         if rows is None:
             return None
@@ -118,14 +118,14 @@ class Grants:
             if now < begin:
                 self.wake = begin
                 return None
-            n = _cut(budget, self._timed_spent, want) if now < end else 0
+            n = _fit_to_budget(budget, self._timed_spent, want) if now < end else 0
             if n:
-                return Grant(EventKind.COPY_INSIDE, -2 - self._timed_at, self._lists, n, 0)
+                return BlockGrant(EventKind.COPY_INSIDE, -2 - self._timed_at, self._lists, n, 0)
             self._timed_at += 1
             self._timed_spent = 0
         return None
 
-    def spend(self, grant: Grant) -> None:
+    def spend(self, grant: BlockGrant) -> None:
         """Count the block of `grant` against its window."""
         if grant.kind == EventKind.COPY_INSIDE:
             if grant.window < -1:
@@ -134,13 +134,13 @@ class Grants:
                 self._spent += grant.nbytes
 
 
-def _cut(budget: int, spent: int, want: int) -> int:
+def _fit_to_budget(budget: int, spent: int, want: int) -> int:
     """Return how many of `want` bytes fit in the rest of a budget."""
     left = max(0, budget - spent)
-    return want if budget == NO_LIMIT or want <= left else left // _FINEST * _FINEST
+    return want if budget == NO_LIMIT or want <= left else left // _MIN_BLOCK * _MIN_BLOCK
 
 
-class Spans:
+class SpanLog:
     """Records when blocks were copied, merging consecutive blocks of one window into a span."""
 
     def __init__(self) -> None:
@@ -148,18 +148,18 @@ class Spans:
         self._events: deque[Event] = deque()
         self._key = (0, 0)
 
-    def add(self, grant: Grant, copy: int, begin: int, end: int) -> None:
+    def add(self, grant: BlockGrant, copy: int, begin: int, end: int) -> None:
         """Record that a block of copy number `copy` was copied from `begin` to `end`."""
         key = (grant.serial, copy)
         last = self._events[-1] if self._events else None
         if (
             last is not None
             and (last.kind, last.micro, self._key) == (grant.kind, grant.window, key)
-            and begin - last.end <= _PAUSE
-            and not (grant.pace and end - last.begin > _LONG)
+            and begin - last.end <= _MAX_SPAN_GAP
+            and not (grant.pace and end - last.begin > _MAX_PACED_SPAN)
         ):
             self._events[-1] = last._replace(end=end, amount=last.amount + grant.nbytes)
-        elif len(self._events) < SPANS:
+        elif len(self._events) < MAX_SPANS:
             self._events.append(Event(grant.kind, -1, grant.window, begin, end, grant.nbytes))
             self._key = key
         else:

@@ -64,7 +64,7 @@ class NativeTable:
             raise UsageError(f"cannot change the sources of a segment table: {error}.") from error
 
 
-def _native(table: SegmentTable) -> _engine.Table:
+def _as_native_table(table: SegmentTable) -> _engine.Table:
     if not isinstance(table, NativeTable):
         raise UsageError(
             f"the native engine cannot use a {type(table).__name__}; build the table with its own prepare()."
@@ -100,7 +100,7 @@ class NativeEngine:
     def start(self, destination: int, capacity: int, table: SegmentTable) -> None:
         """Arm a copy."""
         try:
-            self.native.start(destination, capacity, _native(table))
+            self.native.start(destination, capacity, _as_native_table(table))
         except (RuntimeError, ValueError) as error:
             raise UsageError(f"the copy engine ({self.state.name}) cannot start: {error}.") from error
 
@@ -146,7 +146,7 @@ class NativeEngine:
         """Number of spans dropped because the buffer was full."""
         return self.native.spans_lost
 
-    def digests_of(self) -> bytes:
+    def chunk_digests(self) -> bytes:
         """Return the chunk digests of the finished copy."""
         try:
             return self.native.digests()
@@ -155,11 +155,11 @@ class NativeEngine:
 
     def canary(self, table: SegmentTable) -> bytes:
         """Return an 8-byte fingerprint per segment."""
-        return _engine.canary(_native(table))
+        return _engine.canary(_as_native_table(table))
 
     def compare(self, table: SegmentTable, destination: int) -> tuple[int, int] | None:
         """Return the first (segment, byte offset) that differs, or None."""
-        return _engine.compare(_native(table), destination)
+        return _engine.compare(_as_native_table(table), destination)
 
     def copy_digest(self, source: int, destination: int, nbytes: int, *, threads: int = 1) -> bytes:
         """Copy a range synchronously and return its chunk digests."""

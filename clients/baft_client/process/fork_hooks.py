@@ -14,10 +14,10 @@ from typing import Protocol
 
 from baft_client.process import sigterm
 
-__all__ = ["forget", "living", "register"]
+__all__ = ["active_sessions", "register", "unregister"]
 
 
-class Living(sigterm.Ends, Protocol):
+class ManagedSession(sigterm.Terminable, Protocol):
     """The session methods that the hooks call."""
 
     def abandon_in_child(self) -> None:
@@ -27,39 +27,39 @@ class Living(sigterm.Ends, Protocol):
         """End the session at process exit."""
 
 
-_living: weakref.WeakSet[Living] = weakref.WeakSet()
+_sessions: weakref.WeakSet[ManagedSession] = weakref.WeakSet()
 _hooked = False
 
 
-def living() -> list[Living]:
+def active_sessions() -> list[ManagedSession]:
     """Return the active sessions of this process."""
-    return list(_living)
+    return list(_sessions)
 
 
-def register(session: Living) -> None:
+def register(session: ManagedSession) -> None:
     """Apply the fork and exit hooks to `session` until it is unregistered."""
     global _hooked
-    _living.add(session)
+    _sessions.add(session)
     if not _hooked:
         _hooked = True
         os.register_at_fork(after_in_child=_in_child)
         atexit.register(_at_exit)
 
 
-def forget(session: Living) -> None:
+def unregister(session: ManagedSession) -> None:
     """Unregister a session whose threads have stopped."""
-    _living.discard(session)
-    if not _living:
+    _sessions.discard(session)
+    if not _sessions:
         sigterm.release()
 
 
 def _in_child() -> None:
-    sigterm.in_child()
-    for session in list(_living):
+    sigterm.reset_in_child()
+    for session in list(_sessions):
         session.abandon_in_child()
-    _living.clear()
+    _sessions.clear()
 
 
 def _at_exit() -> None:
-    for session in list(_living):
+    for session in list(_sessions):
         session.leave("the process is exiting")

@@ -11,7 +11,7 @@ from baft_client.process.launcher import INCARNATION_VARIABLE
 from baftd.checkpoint.model.ids import check_incarnation
 from baftd.errors import RankError, UsageError
 
-__all__ = ["GroupIdentity", "agree"]
+__all__ = ["GroupIdentity", "agree_on_identity"]
 
 
 class GroupIdentity(NamedTuple):
@@ -22,8 +22,8 @@ class GroupIdentity(NamedTuple):
     incarnation: str | None
 
 
-def agree(
-    mine: int, size: int, share: Callable[[bytes], bytes], *, rank: int | None, world: int | None
+def agree_on_identity(
+    group_rank: int, size: int, broadcast: Callable[[bytes], bytes], *, rank: int | None, world: int | None
 ) -> GroupIdentity:
     """Check the arguments of `attach()` against the process group and agree on a random 128-bit attempt ID.
 
@@ -38,15 +38,15 @@ def agree(
         RankError: `rank` or `world` disagrees with the process group.
         UsageError: The ranks were given different attempt IDs.
     """
-    for name, given, actual in (("rank", rank, mine), ("world", world, size)):
+    for name, given, actual in (("rank", rank, group_rank), ("world", world, size)):
         if given is not None and given != actual:
             raise RankError(f"attach({name}={given}) disagrees with the process group, which says {name} {actual}.")
     override = os.environ.get(INCARNATION_VARIABLE)
     own = check_incarnation(override) if override else secrets.token_hex(16)
-    agreed = share(bytes.fromhex(own)).hex()
+    agreed = broadcast(bytes.fromhex(own)).hex()
     if override and override != agreed:
         raise UsageError(
-            f"{INCARNATION_VARIABLE} differs between ranks: {override} on rank {mine}, {agreed} on rank 0.",
+            f"{INCARNATION_VARIABLE} differs between ranks: {override} on rank {group_rank}, {agreed} on rank 0.",
             hint="Set it to the same value on all ranks of a run, or unset it so that the process group generates one.",
         )
-    return GroupIdentity(mine, size, agreed)
+    return GroupIdentity(group_rank, size, agreed)

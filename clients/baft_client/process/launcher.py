@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from baftd.checkpoint.model.ids import MAX_WORLD, check_incarnation
 from baftd.errors import RankError
 
-__all__ = ["INCARNATION_VARIABLE", "LAUNCHERS", "RankInfo", "draw_incarnation", "find_incarnation", "find_rank"]
+__all__ = ["INCARNATION_VARIABLE", "LAUNCHERS", "RankInfo", "find_attempt_id", "find_rank", "new_attempt_id"]
 
 INCARNATION_VARIABLE = "BAFTD_INCARNATION"
 
@@ -77,12 +77,12 @@ def find_rank(
             missing, given = ("rank", f"world={world}") if rank is None else ("world", f"rank={rank}")
             raise RankError(f"attach() was given {given} but no {missing}.", hint=f"Give {missing}= as well.")
         return _checked(rank, world, "attach(rank=, world=)", launched=True)
-    found = [answer for launcher in LAUNCHERS if not launcher.outer and (answer := _ask(launcher, environ))]
+    found = [answer for launcher in LAUNCHERS if not launcher.outer and (answer := _read_launcher(launcher, environ))]
     inner = [launcher for launcher, _ in found if launcher.inner and launcher.inner in environ]
     if not inner:
         expects_peers = not found and bool(incarnation or environ.get(INCARNATION_VARIABLE))
         task = _slurm_task_variables(environ, expects_peers=expects_peers)
-        found += [answer for launcher in LAUNCHERS if launcher.outer and (answer := _ask(launcher, task))]
+        found += [answer for launcher in LAUNCHERS if launcher.outer and (answer := _read_launcher(launcher, task))]
     elif inner[0].name == "torchrun":  # mpirun and msrun start torchrun, never the other way round
         found = [(launcher, info) for launcher, info in found if launcher is inner[0]]
     if not found:
@@ -115,7 +115,7 @@ def _slurm_task_variables(environ: Mapping[str, str], *, expects_peers: bool) ->
     return slurm if is_task else {}
 
 
-def _ask(launcher: Launcher, environ: Mapping[str, str]) -> tuple[Launcher, RankInfo] | None:
+def _read_launcher(launcher: Launcher, environ: Mapping[str, str]) -> tuple[Launcher, RankInfo] | None:
     rank_name = next((name for name in launcher.rank if environ.get(name, "").strip()), None)
     world_name = next((name for name in launcher.world if environ.get(name, "").strip()), None)
     if launcher.name == "MindSpore":
@@ -161,12 +161,12 @@ def _checked(rank: int, world: int, source: str, *, launched: bool) -> RankInfo:
     return RankInfo(rank=rank, world=world, source=source, launched=launched)
 
 
-def draw_incarnation(random_bytes: Callable[[int], bytes] = secrets.token_bytes) -> str:
+def new_attempt_id(random_bytes: Callable[[int], bytes] = secrets.token_bytes) -> str:
     """Return a new attempt ID: 128 random bits in hexadecimal."""
     return random_bytes(16).hex()
 
 
-def find_incarnation(
+def find_attempt_id(
     environ: Mapping[str, str],
     world: int,
     *,
@@ -184,7 +184,7 @@ def find_incarnation(
     if given is not None:
         return check_incarnation(given)
     if world == 1:
-        return draw_incarnation(random_bytes)
+        return new_attempt_id(random_bytes)
     raise RankError(
         f"the {world} ranks need a shared attempt ID that identifies this run of the job, but none was provided.",
         hint=f"Set {INCARNATION_VARIABLE} to the output of `openssl rand -hex 16` on all ranks, with a new value for "

@@ -25,13 +25,21 @@ from typing import Protocol
 
 from baftd.telemetry import get_logger
 
-__all__ = ["Ends", "in_child", "listen", "pause_if_ending", "release", "wait_if_told", "woken"]
+__all__ = [
+    "Terminable",
+    "handle_wakeup",
+    "listen",
+    "pause_if_terminating",
+    "release",
+    "reset_in_child",
+    "wait_if_signaled",
+]
 
-STUBBORN = 1.0
+KILL_GRACE = 1.0
 """Seconds after which a process that survived SIGTERM continues. PID 1 in a container ignores the signal."""
 
 
-class Ends(Protocol):
+class Terminable(Protocol):
     """The session methods used on termination. They may be called from any thread and never raise."""
 
     @property
@@ -48,25 +56,25 @@ class Ends(Protocol):
         """Wait until the daemon has secured the sealed snapshot."""
 
 
-class _Process:
+class _SignalState:
     """The signal handling state of this process. Only the main thread may install or remove handlers."""
 
-    def __init__(self, sessions: Callable[[], Iterable[Ends]]) -> None:
+    def __init__(self, sessions: Callable[[], Iterable[Terminable]]) -> None:
         self.sessions = sessions
         self.read = self.write = -1
         self.done: threading.Event | None = None
         """Set when the thread that saves the newest step has finished. None if it was never started."""
-        self.ending = False
+        self.terminating = False
         """Whether the signal will terminate the process once the newest step is safe."""
-        self.over = threading.Event()
+        self.survived = threading.Event()
         """Set if the re-raised signal did not terminate the process."""
 
 
-_process: _Process | None = None
+_process: _SignalState | None = None
 _lock = threading.RLock()
 
 
-def listen(sessions: Callable[[], Iterable[Ends]]) -> int:
+def listen(sessions: Callable[[], Iterable[Terminable]]) -> int:
     """Start listening for SIGTERM.
 
     Returns:
@@ -76,7 +84,7 @@ def listen(sessions: Callable[[], Iterable[Ends]]) -> int:
     """
     global _process
     if _process is None:
-        _process = _Process(sessions)
+        _process = _SignalState(sessions)
     if threading.current_thread() is not threading.main_thread():
         return _process.read
     if _process.read < 0:
@@ -96,14 +104,14 @@ def listen(sessions: Callable[[], Iterable[Ends]]) -> int:
 def release() -> None:
     """Restore the original SIGTERM behavior after the last session has ended."""
     process = _process
-    if process is None or threading.current_thread() is not threading.main_thread() or process.ending:
+    if process is None or threading.current_thread() is not threading.main_thread() or process.terminating:
         return
     if signal.getsignal(signal.SIGTERM) is _handle:
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
     _close(process)
 
 
-def _close(process: _Process) -> None:
+def _close(process: _SignalState) -> None:
     if process.read < 0:
         return
     before = signal.set_wakeup_fd(-1)
@@ -114,7 +122,7 @@ def _close(process: _Process) -> None:
     process.read = process.write = -1
 
 
-def in_child() -> None:
+def reset_in_child() -> None:
     """Restore the default SIGTERM behavior in a forked child, and stop sharing the parent's wakeup descriptor."""
     global _process, _lock
     process, _process, _lock = _process, None, threading.RLock()
@@ -125,42 +133,42 @@ def in_child() -> None:
             _close(process)
 
 
-def woken() -> None:
+def handle_wakeup() -> None:
     """Read the wakeup descriptor and start the shutdown if SIGTERM arrived. Safe to call from any thread."""
     process = _process
     if process is None or process.read < 0:
         return
     with _lock, contextlib.suppress(OSError):  # another session's thread may have read it first
         if signal.SIGTERM in os.read(process.read, 4096):
-            _begin(process)
+            _start_shutdown(process)
 
 
 def _handle(number: int, frame: FrameType | None) -> None:
     """Handle SIGTERM in place of the default action."""
     if _process is not None:
-        _begin(_process)
+        _start_shutdown(_process)
 
 
-def _begin(process: _Process) -> None:
+def _start_shutdown(process: _SignalState) -> None:
     with _lock:
-        process.ending = process.ending or signal.getsignal(signal.SIGTERM) is _handle
+        process.terminating = process.terminating or signal.getsignal(signal.SIGTERM) is _handle
         if process.done is not None and not process.done.is_set():
             return  # a shutdown is already in progress
         done = threading.Event()
         # In the main thread, another signal's handler can raise at any call, as a data loader's does for each
-        # terminated worker. That could interrupt `Thread.start` and leave it unknown whether the thread is running.
+        # terminated worker. That could interrupt `ManagedThread.start` and leave it unknown whether the thread is running.
         process.done = done
         start_new_thread(_run, (process, done))
 
 
-def _run(process: _Process, done: threading.Event) -> None:
+def _run(process: _SignalState, done: threading.Event) -> None:
     try:
-        _end(process)
+        _save_and_terminate(process)
     finally:
         done.set()
 
 
-def _end(process: _Process) -> None:
+def _save_and_terminate(process: _SignalState) -> None:
     signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
     sessions = list(process.sessions())
     until = time.monotonic() + max((session.exit_wait for session in sessions), default=0.0)
@@ -170,25 +178,25 @@ def _end(process: _Process) -> None:
         session.hurry()
     for session in sessions:
         session.wait_safe(max(0.0, until - time.monotonic()))
-    if process.ending:
+    if process.terminating:
         # signal.signal works only in the main thread, which may be blocked forever.
         ctypes.CDLL(None).signal(int(signal.SIGTERM), None)
         os.kill(os.getpid(), signal.SIGTERM)
-        time.sleep(STUBBORN)
+        time.sleep(KILL_GRACE)
         get_logger("client").warning("not_ended", why="SIGTERM did not terminate this process", note="it continues")
-        process.ending = False
-        process.over.set()
+        process.terminating = False
+        process.survived.set()
 
 
-def wait_if_told(session: Ends) -> None:
+def wait_if_signaled(session: Terminable) -> None:
     """Wait for a shutdown in progress, for a process that exits from its own SIGTERM handler.
 
     If other signal handlers raise during the wait, the first such exception is re-raised afterward.
     """
-    until, raised = time.monotonic() + session.exit_wait + STUBBORN, None
+    until, raised = time.monotonic() + session.exit_wait + KILL_GRACE, None
     while (left := until - time.monotonic()) > 0:
         try:
-            woken()  # the I/O thread and the Python handler may not have seen the signal yet
+            handle_wakeup()  # the I/O thread and the Python handler may not have seen the signal yet
             with _lock:  # another thread may be starting the shutdown
                 done = _process.done if _process is not None else None
             if done is None or done.wait(left):
@@ -199,9 +207,9 @@ def wait_if_told(session: Ends) -> None:
         raise raised
 
 
-def pause_if_ending(session: Ends) -> None:
+def pause_if_terminating(session: Terminable) -> None:
     """Block the training thread if the process is terminating. Called just before and after the state changes."""
     process = _process
-    if process is not None and process.ending:
+    if process is not None and process.terminating:
         session.hurry()
-        process.over.wait(session.exit_wait + STUBBORN)
+        process.survived.wait(session.exit_wait + KILL_GRACE)

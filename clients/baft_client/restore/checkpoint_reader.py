@@ -23,22 +23,30 @@ import numpy as np
 import numpy.typing as npt
 
 from baft_client.engine.base import CopyEngine
-from baft_client.restore.dedup_reader import WholeImage
-from baft_client.restore.shard_reader import RestoredImage
-from baftd.checkpoint.planning.reshard import Fill, Geometry, Read, SavedSet, SavedTensor, Wanted, geometry
+from baft_client.restore.dedup_reader import DedupShardReader
+from baft_client.restore.shard_reader import ShardReader
+from baftd.checkpoint.planning.reshard import (
+    RangeRead,
+    ReadGeometry,
+    ReadPlan,
+    ReadRequest,
+    SavedSet,
+    SavedTensor,
+    read_geometry,
+)
 from baftd.checkpoint.serialization import state_tree
 from baftd.checkpoint.serialization.shard import TensorEntry
-from baftd.checkpoint.sharding.ranges import Box, said, volume
+from baftd.checkpoint.sharding.ranges import Box, format_box, volume
 from baftd.errors import FormatError, UsageError, VerificationFailed
-from baftd.wire.messages import RankImage
+from baftd.wire.messages import RankShard
 
-__all__ = ["SavedShards", "split_small"]
+__all__ = ["SavedShards", "split_aux_state"]
 
 
 class SavedShards:
     """The open shards of all ranks that saved one step. Not thread-safe."""
 
-    def __init__(self, shards: Sequence[RankImage], engine: CopyEngine, *, job: str, world: int, step: int) -> None:
+    def __init__(self, shards: Sequence[RankShard], engine: CopyEngine, *, job: str, world: int, step: int) -> None:
         """Map all slots and read their headers and auxiliary state.
 
         Args:
@@ -54,13 +62,13 @@ class SavedShards:
         """
         self.bytes_read = 0
         """Number of bytes copied out of the shards so far."""
-        self._images: dict[int, RestoredImage] = {}
+        self._images: dict[int, ShardReader] = {}
         missing = sorted(set(range(world)) - {shard.rank for shard in shards})
         if missing or len(shards) != world:
             raise FormatError(f"expected {world} shards for step {step}, got {len(shards)}; missing: {missing[:16]}.")
         try:
             for shard in sorted(shards, key=lambda shard: shard.rank):
-                image = RestoredImage(shard.image, engine, job=job, rank=shard.rank)
+                image = ShardReader(shard.image, engine, job=job, rank=shard.rank)
                 self._images[shard.rank] = image
                 if (image.world, image.step) != (world, step):
                     found = f"step {image.step} of {image.world} ranks"
@@ -93,13 +101,13 @@ class SavedShards:
         """Number of optimizer updates at that step."""
         return self._images[0].updates
 
-    def image(self, rank: int) -> RestoredImage | WholeImage:
+    def image(self, rank: int) -> ShardReader | DedupShardReader:
         """Return a reader for the full state that `rank` held. Raises `KeyError` for an unknown rank.
 
         If the checkpoint is deduplicated, the reader also uses the shards of other ranks.
         """
         image = self._images[rank]
-        return WholeImage(self, image, rank) if image.plan else image
+        return DedupShardReader(self, image, rank) if image.plan else image
 
     def entries(self, rank: int) -> Mapping[str, TensorEntry]:
         """Return the entries of one rank's shard, keyed by stored name."""
@@ -125,7 +133,7 @@ class SavedShards:
         decide the result.
         """
         first, second = self._images[a.rank], self._images[b.rank]
-        same_layout = _form(a.entry) == _form(b.entry)
+        same_layout = _storage_layout(a.entry) == _storage_layout(b.entry)
         if same_layout and first.digests(a.stored_name) == second.digests(b.stored_name):
             return True
         if box is None or (same_layout and volume(box) == prod(a.entry.shape)):
@@ -135,36 +143,36 @@ class SavedShards:
     def _view(self, tensor: SavedTensor, box: Box) -> npt.NDArray[np.void]:
         entry = tensor.entry
         shape = entry.shape if entry.global_shape is None else entry.global_shape
-        wanted = Wanted(entry.name, entry.dtype, shape, box, entry.nbytes // prod(entry.shape))
-        region = geometry(Read(tensor, box), wanted)
+        wanted = ReadRequest(entry.name, entry.dtype, shape, box, entry.nbytes // prod(entry.shape))
+        region = read_geometry(RangeRead(tensor, box), wanted)
         return self._images[tensor.rank].region(tensor.stored_name, region, wanted.itemsize)
 
     # ------------------------------------------------------------------------------------ reading
 
-    def read(self, fill: Fill, address: int) -> None:
+    def read(self, fill: ReadPlan, address: int) -> None:
         """Copy the requested box to the contiguous, row-major buffer of `fill.wanted.nbytes` bytes at `address`.
 
         Raises:
             VerificationFailed: A chunk does not match its digest. The message names the tensor, rank and range.
         """
-        if fill.wanted.nbytes:
-            shape = tuple(stop - start for start, stop in fill.wanted.box)
-            memory = memoryview((ctypes.c_char * fill.wanted.nbytes).from_address(address)).cast("B")
-            flat = np.frombuffer(memory, dtype=np.dtype((np.void, fill.wanted.itemsize)))
+        if fill.request.nbytes:
+            shape = tuple(stop - start for start, stop in fill.request.box)
+            memory = memoryview((ctypes.c_char * fill.request.nbytes).from_address(address)).cast("B")
+            flat = np.frombuffer(memory, dtype=np.dtype((np.void, fill.request.itemsize)))
             self.read_array(fill, flat.reshape(shape))
 
-    def read_array(self, fill: Fill, target: npt.NDArray[Any]) -> None:
+    def read_array(self, fill: ReadPlan, target: npt.NDArray[Any]) -> None:
         """Copy the requested box into an array with the same shape and item size. The array may have any strides.
 
         Raises:
             UsageError: The array has another shape or item size.
             VerificationFailed: A chunk does not match its digest.
         """
-        wanted = fill.wanted
+        wanted = fill.request
         shape = tuple(stop - start for start, stop in wanted.box)
         if target.shape != shape or target.itemsize != wanted.itemsize:
             raise UsageError(
-                f"{said(wanted.box)} of tensor {wanted.name!r} has shape {shape} with {wanted.itemsize}-byte "
+                f"{format_box(wanted.box)} of tensor {wanted.name!r} has shape {shape} with {wanted.itemsize}-byte "
                 f"elements, but the array has shape {target.shape} with {target.itemsize}-byte elements."
             )
         for read in fill.reads:
@@ -172,14 +180,14 @@ class SavedShards:
                 slice(start - low, stop - low) for (start, stop), (low, _) in zip(read.box, wanted.box, strict=True)
             ]
             index.append(...)  # yields a view instead of a scalar for a 0-dimensional array
-            self._copy(read, geometry(read, wanted), target[tuple(index)])
+            self._copy(read, read_geometry(read, wanted), target[tuple(index)])
 
-    def _copy(self, read: Read, region: Geometry, part: npt.NDArray[Any]) -> None:
+    def _copy(self, read: RangeRead, region: ReadGeometry, part: npt.NDArray[Any]) -> None:
         source = read.source
         try:
             self._images[source.rank].copy_region(source.stored_name, region, part)
         except VerificationFailed as error:
-            where = f"{said(read.box)} of tensor {source.entry.name!r}, saved by rank {source.rank}"
+            where = f"{format_box(read.box)} of tensor {source.entry.name!r}, saved by rank {source.rank}"
             raise VerificationFailed(f"{where}: {error.message}", hint=error.hint) from error
         self.bytes_read += part.nbytes
 
@@ -199,12 +207,12 @@ class SavedShards:
         self.close()
 
 
-def _form(entry: TensorEntry) -> tuple[object, ...]:
+def _storage_layout(entry: TensorEntry) -> tuple[object, ...]:
     """Return the fields that must match for equal bytes to imply equal tensors."""
     return entry.dtype, entry.shape, entry.strides, entry.global_shape, entry.ranges
 
 
-def split_small(trees: Mapping[int, Mapping[str, object]]) -> tuple[dict[str, object], tuple[str, ...]]:
+def split_aux_state(trees: Mapping[int, Mapping[str, object]]) -> tuple[dict[str, object], tuple[str, ...]]:
     """Return the items that are identical on all ranks, and the sorted names of the remaining items.
 
     State that differs between ranks, such as RNG state or a data position, cannot be assigned to a rank of another

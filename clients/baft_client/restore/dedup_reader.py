@@ -16,13 +16,13 @@ from typing import Any, Protocol
 import numpy as np
 import numpy.typing as npt
 
-from baft_client.restore.shard_reader import RestoredImage
-from baftd.checkpoint.planning.reshard import Fill, SavedSet, SavedTensor, Wanted, plan_reads
+from baft_client.restore.shard_reader import ShardReader
+from baftd.checkpoint.planning.reshard import ReadPlan, ReadRequest, SavedSet, SavedTensor, plan_reads
 from baftd.checkpoint.serialization.shard import TensorEntry, check_entries
 from baftd.checkpoint.sharding.ranges import Box
 from baftd.errors import ModelMismatch
 
-__all__ = ["ShardSet", "WholeImage"]
+__all__ = ["DedupShardReader", "ShardSet"]
 
 
 class ShardSet(Protocol):
@@ -38,18 +38,18 @@ class ShardSet(Protocol):
     def same_bytes(self, a: SavedTensor, b: SavedTensor, box: Box | None = None) -> bool:
         """Return whether two saved tensors are equal within `box`, or entirely if `box` is None."""
 
-    def read_array(self, fill: Fill, target: npt.NDArray[Any]) -> None:
+    def read_array(self, fill: ReadPlan, target: npt.NDArray[Any]) -> None:
         """Copy the range that `fill` describes into `target`."""
 
 
-class WholeImage:
+class DedupShardReader:
     """Reads a rank's full state from a deduplicated checkpoint.
 
     Tensors have the stored names that they would have without deduplication. The reader is valid until its `ShardSet`
     is closed.
     """
 
-    def __init__(self, shards: ShardSet, own: RestoredImage, rank: int) -> None:
+    def __init__(self, shards: ShardSet, own: ShardReader, rank: int) -> None:
         """Initialize the reader. `own` is the shard of `rank` within `shards`."""
         self._shards = shards
         self._own = own
@@ -122,7 +122,7 @@ class WholeImage:
             self._own.copy_into(stored, address, nbytes)
         elif nbytes:
             itemsize = nbytes // prod(entry.shape)
-            wanted = Wanted.of(entry.name, entry.dtype, entry.global_shape or entry.shape, entry.ranges, itemsize)
+            wanted = ReadRequest.of(entry.name, entry.dtype, entry.global_shape or entry.shape, entry.ranges, itemsize)
             (fill,) = plan_reads(self._saved, wanted, rank=self._rank)
             memory = memoryview((ctypes.c_char * nbytes).from_address(address)).cast("B")
             strides = None if entry.strides is None else [stride * itemsize for stride in entry.strides]

@@ -16,31 +16,31 @@ import numpy as np
 import numpy.typing as npt
 
 from baft_client.engine.base import CopyEngine
-from baftd.checkpoint.planning.reshard import Geometry
+from baftd.checkpoint.planning.reshard import ReadGeometry
 from baftd.checkpoint.serialization import state_tree
-from baftd.checkpoint.serialization.header import ParsedImage, header_length, parse_image_header
-from baftd.checkpoint.serialization.shard import CHUNK, DIGEST_BYTES, Placement, TensorEntry, root_digest
+from baftd.checkpoint.serialization.header import ShardHeader, header_length, parse_shard_header
+from baftd.checkpoint.serialization.shard import CHUNK, DIGEST_BYTES, TensorEntry, TensorPlacement, root_digest
 from baftd.errors import FormatError, ModelMismatch, UsageError, VerificationFailed
 from baftd.memory.slot_file import IMAGE_OFFSET, SlotFile
-from baftd.wire.messages import SlotImage
+from baftd.wire.messages import SlotShard
 
-__all__ = ["RestoredImage"]
+__all__ = ["ShardReader"]
 
-SPARSE = 8
+MAX_VERIFY_RATIO = 8
 """Maximum number of bytes to hash for each byte that is copied."""
 
 _UNITS = {1: "u1", 2: "u2", 4: "u4", 8: "u8", 16: "c16"}
 """The NumPy type used to copy elements of each size."""
 
 
-class RestoredImage:
+class ShardReader:
     """Reads and verifies one rank's shard. Not thread-safe.
 
     Tensors are addressed by stored name: `entry.name`, or `name@start:stop,...` if several ranges of one tensor were
     saved. `stored_names` lists them.
     """
 
-    def __init__(self, source: SlotImage, engine: CopyEngine, *, job: str, rank: int, threads: int = 0) -> None:
+    def __init__(self, source: SlotShard, engine: CopyEngine, *, job: str, rank: int, threads: int = 0) -> None:
         """Map the slot and read its header.
 
         Args:
@@ -56,7 +56,7 @@ class RestoredImage:
         """
         self._engine = engine
         self._threads = threads or min(4, len(os.sched_getaffinity(0)))
-        self._root = source.digest
+        self._root_digest = source.digest
         self._slot = SlotFile.open_ro(source.path)
         try:
             self._open(source, job, rank)
@@ -64,7 +64,7 @@ class RestoredImage:
             self._slot.close()
             raise
 
-    def _open(self, source: SlotImage, job: str, rank: int) -> None:
+    def _open(self, source: SlotShard, job: str, rank: int) -> None:
         slot = self._slot
         if source.offset != IMAGE_OFFSET or source.length > slot.capacity:
             raise FormatError(
@@ -74,7 +74,7 @@ class RestoredImage:
         if data_offset > source.length:
             raise FormatError(f"the shard in {slot.path} is truncated inside its header.")
         header = slot.pread(0, data_offset)
-        self.parsed: ParsedImage = parse_image_header(header)
+        self.parsed: ShardHeader = parse_shard_header(header)
         if self.parsed.length != source.length:
             raise FormatError(
                 f"the shard in {slot.path} has {self.parsed.length} bytes, but the daemon reported {source.length}."
@@ -84,20 +84,22 @@ class RestoredImage:
                 f"slot {slot.path} holds rank {self.parsed.rank} of job {self.parsed.job}, not rank {rank} of {job}."
             )
         chunks = self.parsed.all_chunks()
-        self._known = source.chunk_digests
-        if self._known and len(self._known) != DIGEST_BYTES * len(chunks):
-            raise FormatError(f"got {len(self._known)} bytes of digests for the {len(chunks)} chunks of {slot.path}.")
-        if self._known and root_digest(self._known, source.length) != self._root:
+        self._expected_digests = source.chunk_digests
+        if self._expected_digests and len(self._expected_digests) != DIGEST_BYTES * len(chunks):
+            raise FormatError(
+                f"got {len(self._expected_digests)} bytes of digests for the {len(chunks)} chunks of {slot.path}."
+            )
+        if self._expected_digests and root_digest(self._expected_digests, source.length) != self._root_digest:
             raise VerificationFailed(f"the chunk digests of {slot.path} do not match its root digest.")
-        self._seen = self.parsed.digest_table(self.parsed.small_length)
-        self._done = np.zeros(len(chunks), dtype=bool)
+        self._actual_digests = self.parsed.digest_table(self.parsed.aux_length)
+        self._verified = np.zeros(len(chunks), dtype=bool)
         self._by_name = {placement.stored_name: placement for placement in self.parsed.placements}
         self._address = slot.address
         for pad in self.parsed.pads:
-            self._settle("padding", pad.first_chunk, slot.pread(pad.offset, pad.nbytes), pad.nbytes)
-        self._settle("the header", 0, header, len(header))
-        small = slot.pread(self.parsed.small_offset, self.parsed.small_length)
-        self._settle("the auxiliary state", self.parsed.small_first_chunk, small, len(small))
+            self._verify_bytes("padding", pad.first_chunk, slot.pread(pad.offset, pad.nbytes), pad.nbytes)
+        self._verify_bytes("the header", 0, header, len(header))
+        small = slot.pread(self.parsed.aux_offset, self.parsed.aux_length)
+        self._verify_bytes("the auxiliary state", self.parsed.aux_first_chunk, small, len(small))
         self._small_bytes = small
 
     @property
@@ -133,7 +135,7 @@ class RestoredImage:
     @property
     def held(self) -> tuple[TensorEntry, ...]:
         """Entries of all tensors that the rank registered, including those that other ranks saved."""
-        return self.parsed.declared
+        return self.parsed.registered
 
     @property
     def world(self) -> int:
@@ -178,7 +180,7 @@ class RestoredImage:
         self.copy_into(name, int(out.ctypes.data), placement.nbytes)
         return out
 
-    def copy_region(self, name: str, region: Geometry, target: npt.NDArray[Any]) -> None:
+    def copy_region(self, name: str, region: ReadGeometry, target: npt.NDArray[Any]) -> None:
         """Copy a region of a tensor, verifying each chunk that it touches once.
 
         Verification is skipped if less than an eighth of those chunks is requested, or if the daemon sent no chunk
@@ -199,20 +201,20 @@ class RestoredImage:
             raise UsageError(f"a region of shape {region.shape} of tensor {name!r} does not fit shape {target.shape}.")
         if not target.size:
             return
-        run = target.nbytes if _contiguous(region, target.itemsize) and target.flags.c_contiguous else 0
+        run = target.nbytes if _is_contiguous(region, target.itemsize) and target.flags.c_contiguous else 0
         if run >= CHUNK:
             self._copy_run(placement, region.source_offset, int(target.ctypes.data), run)
             return
         spans = list(_spans(region, target.itemsize))
         touched = [(start // CHUNK, -(-stop // CHUNK)) for start, stop in spans]
         touched_bytes = sum(min(last * CHUNK, placement.nbytes) - first * CHUNK for first, last in touched)
-        if touched_bytes <= SPARSE * target.nbytes:
+        if touched_bytes <= MAX_VERIFY_RATIO * target.nbytes:
             for first, last in touched:
                 self._verify(placement, first, last)
         source = self.region(name, region, target.itemsize)
         np.copyto(_as_units(target), _as_units(source), casting="no")
 
-    def region(self, name: str, region: Geometry, itemsize: int) -> npt.NDArray[np.void]:
+    def region(self, name: str, region: ReadGeometry, itemsize: int) -> npt.NDArray[np.void]:
         """Return an unverified view of a region in the slot. The view is invalid once the reader is closed."""
         placement = self._placement(name)
         self._check_open()
@@ -231,12 +233,12 @@ class RestoredImage:
         """Return the tensor's 16-byte chunk digests, computing them if the daemon sent none."""
         placement = self._placement(name)
         start = DIGEST_BYTES * placement.first_chunk
-        if self._known:
-            return bytes(self._known[start : start + DIGEST_BYTES * placement.chunk_count])
+        if self._expected_digests:
+            return bytes(self._expected_digests[start : start + DIGEST_BYTES * placement.chunk_count])
         self._verify(placement, 0, placement.chunk_count)
-        return bytes(self._seen[start : start + DIGEST_BYTES * placement.chunk_count])
+        return bytes(self._actual_digests[start : start + DIGEST_BYTES * placement.chunk_count])
 
-    def _copy_run(self, placement: Placement, start: int, address: int, nbytes: int) -> None:
+    def _copy_run(self, placement: TensorPlacement, start: int, address: int, nbytes: int) -> None:
         """Copy a contiguous byte range of a tensor. Full chunks are hashed during the copy, by several threads."""
         stop = start + nbytes
         first, last = -(-start // CHUNK), stop // CHUNK if stop < placement.nbytes else placement.chunk_count
@@ -251,9 +253,9 @@ class RestoredImage:
             digests = self._engine.copy_digest(base + head, address + head - start, tail - head, threads=threads)
             self._record(f"tensor {placement.stored_name!r}", placement.first_chunk + first, digests)
 
-    def _verify(self, placement: Placement, first: int, last: int) -> None:
+    def _verify(self, placement: TensorPlacement, first: int, last: int) -> None:
         """Verify the chunks in [first, last) of a tensor that have not been verified yet."""
-        done = self._done[placement.first_chunk + first : placement.first_chunk + last]
+        done = self._verified[placement.first_chunk + first : placement.first_chunk + last]
         if done.all():
             return
         what = f"tensor {placement.stored_name!r}"
@@ -263,7 +265,7 @@ class RestoredImage:
             digests = self._engine.digest(self._address + placement.offset + at, end - at, threads=threads)
             self._record(what, placement.first_chunk + first + start, digests)
 
-    def _placement(self, name: str) -> Placement:
+    def _placement(self, name: str) -> TensorPlacement:
         placement = self._by_name.get(name)
         if placement is None:
             raise ModelMismatch(f"step {self.step} of rank {self.parsed.rank} holds no tensor {name!r}.")
@@ -278,28 +280,28 @@ class RestoredImage:
         self._check_open()
         for placement in self.parsed.placements:
             self._verify(placement, 0, placement.chunk_count)
-        if root_digest(self._seen, self.parsed.length) != self._root:
+        if root_digest(self._actual_digests, self.parsed.length) != self._root_digest:
             raise VerificationFailed(
                 f"step {self.step} in {self._slot.path} does not match its root digest.",
                 hint="The next run will skip this checkpoint.",
             )
 
-    def _settle(self, what: str, first_chunk: int, data: bytes, nbytes: int) -> None:
+    def _verify_bytes(self, what: str, first_chunk: int, data: bytes, nbytes: int) -> None:
         if nbytes:
             address = np.frombuffer(data, dtype=np.uint8)
             self._record(what, first_chunk, self._engine.digest(int(address.ctypes.data), nbytes))
 
     def _record(self, what: str, first_chunk: int, digests: bytes) -> None:
         start, stop = DIGEST_BYTES * first_chunk, DIGEST_BYTES * first_chunk + len(digests)
-        if self._known and digests != self._known[start:stop]:
+        if self._expected_digests and digests != self._expected_digests[start:stop]:
             raise VerificationFailed(
                 f"{what} of step {self.step} in {self._slot.path} does not match its digest.",
                 hint="The next run will skip this checkpoint.",
             )
-        self._seen[start:stop] = digests
-        self._done[first_chunk : first_chunk + len(digests) // DIGEST_BYTES] = True
+        self._actual_digests[start:stop] = digests
+        self._verified[first_chunk : first_chunk + len(digests) // DIGEST_BYTES] = True
 
-    def placement(self, name: str) -> Placement:
+    def placement(self, name: str) -> TensorPlacement:
         """Return the position of a tensor in the shard. Raises `KeyError` for an unknown name."""
         return self._by_name[name]
 
@@ -311,7 +313,7 @@ class RestoredImage:
         """Unmap the slot. Safe to call twice."""
         self._slot.close()
 
-    def __enter__(self) -> RestoredImage:
+    def __enter__(self) -> ShardReader:
         return self
 
     def __exit__(
@@ -320,7 +322,7 @@ class RestoredImage:
         self.close()
 
 
-def _contiguous(region: Geometry, itemsize: int) -> bool:
+def _is_contiguous(region: ReadGeometry, itemsize: int) -> bool:
     """Return whether a region is contiguous and row-major in the saved tensor."""
     expected = itemsize
     for count, stride in zip(reversed(region.shape), reversed(region.source_strides), strict=True):
@@ -330,7 +332,7 @@ def _contiguous(region: Geometry, itemsize: int) -> bool:
     return True
 
 
-def _spans(region: Geometry, itemsize: int) -> Iterator[tuple[int, int]]:
+def _spans(region: ReadGeometry, itemsize: int) -> Iterator[tuple[int, int]]:
     """Yield byte ranges that cover a region, leaving out every gap larger than a chunk."""
     far: list[range] = []
     near = itemsize

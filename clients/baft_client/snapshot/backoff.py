@@ -9,29 +9,29 @@ keep the daemon overloaded. This module does no I/O and reads no clock.
 
 from __future__ import annotations
 
-__all__ = ["LONGEST", "Meeting"]
+__all__ = ["MAX_INTERVAL", "SlotBackoff"]
 
-LONGEST = 1.0
+MAX_INTERVAL = 1.0
 """Maximum backoff interval in seconds. A longer wait for a slot has some other cause."""
-MISSES = 3
+MISSES_TO_BACK_OFF = 3
 """Number of missed slots without a commit after which the interval doubles."""
-CALM = 4
+COMMITS_TO_RECOVER = 4
 """Number of commits without a miss after which the interval halves."""
 
 
-class Meeting:
+class SlotBackoff:
     """The backoff state of one rank. Only steps in the job's snapshot schedule are counted."""
 
     def __init__(self, ranks: int) -> None:
         """Initialize for a job with `ranks` ranks. A single rank never backs off."""
-        self._alone = ranks == 1
+        self._single_rank = ranks == 1
         self.every = 1
         """Current interval in scheduled steps. Always a power of two."""
         self._missed = self._commits = self._committed = 0
         self._last: float | None = None
-        self._pace = 0.0
+        self._step_time = 0.0
 
-    def takes(self, number: int, committed: int, now: float) -> bool:
+    def should_snapshot(self, number: int, committed: int, now: float) -> bool:
         """Return whether to snapshot this step.
 
         Args:
@@ -41,18 +41,22 @@ class Meeting:
         """
         if self._last is not None:
             gap = now - self._last
-            self._pace = self._pace + (gap - self._pace) / 8 if self._pace else gap
+            self._step_time = self._step_time + (gap - self._step_time) / 8 if self._step_time else gap
         self._last = now
-        if self.every > 1 and self.every * self._pace > 2 * LONGEST:  # the schedule has become sparser
+        if self.every > 1 and self.every * self._step_time > 2 * MAX_INTERVAL:  # the schedule has become sparser
             self.every //= 2
         if committed != self._committed:
             self._committed, self._missed, self._commits = committed, 0, self._commits + 1
-            if self._commits >= CALM and self.every > 1:
+            if self._commits >= COMMITS_TO_RECOVER and self.every > 1:
                 self.every, self._commits = self.every // 2, 0
         return number % self.every == 0
 
-    def missed(self) -> None:
+    def record_miss(self) -> None:
         """Record that a snapshot was due but no slot was available."""
         self._commits, self._missed = 0, self._missed + 1
-        if self._missed >= MISSES and not self._alone and 2 * self.every * self._pace <= LONGEST:
+        if (
+            self._missed >= MISSES_TO_BACK_OFF
+            and not self._single_rank
+            and 2 * self.every * self._step_time <= MAX_INTERVAL
+        ):
             self.every, self._missed = 2 * self.every, 0

@@ -28,13 +28,13 @@ from baft_client.windows.tracker import Windows
 from baftd.telemetry import Logger
 
 if TYPE_CHECKING:
-    from baft_client.snapshot.controller import Snapshotting
-    from baft_client.snapshot.registration import Layout
-    from baft_client.windows.step_timings import Periods
+    from baft_client.snapshot.controller import SnapshotController
+    from baft_client.snapshot.registration import RegisteredLayout
+    from baft_client.windows.step_timings import StepTimings
 
 __all__ = ["ClockWindows"]
 
-USUAL = 9
+DELAY_HISTORY = 9
 """Number of steps used to estimate the typical delay from step boundary to launch."""
 
 
@@ -43,10 +43,10 @@ class ClockWindows:
 
     def __init__(
         self,
-        snapshots: Snapshotting,
-        layout: Layout,
+        snapshots: SnapshotController,
+        layout: RegisteredLayout,
         windows: Windows,
-        periods: Periods,
+        periods: StepTimings,
         *,
         log: Logger,
         now: Callable[[], int] = time.monotonic_ns,
@@ -62,12 +62,12 @@ class ClockWindows:
         self._now = now
         self._launched = False
         """Whether a launch is in progress whose gate has not fired yet."""
-        self._beside = False
+        self._copy_overlaps = False
         """Whether a copy is running concurrently with that launch."""
-        self._delays: deque[int] = deque(maxlen=USUAL)
-        self._learning = True
+        self._delays: deque[int] = deque(maxlen=DELAY_HISTORY)
+        self._first_launch = True
         """True until a launch ends without its gate firing. No warning is logged before that."""
-        self._said = False
+        self._warned = False
 
     def step_begin(self) -> bool:
         """Prepare for the launch of a step.
@@ -76,27 +76,27 @@ class ClockWindows:
             True if the copy continues during the launch, in the plan's windows. False if there is nothing to copy, or
             if the gate is untrusted and this call has finished the copy.
         """
-        delay = self._now() - self._periods.begun
+        delay = self._now() - self._periods.started_at
         self._delays.append(delay)
         self._launched = True
         snapshots = self._snapshots
         if snapshots.snapshot is None:
             return False
         if not self.believed:
-            if not self._said and not self._learning:
-                self._said = True
+            if not self._warned and not self._first_launch:
+                self._warned = True
                 note = "each snapshot is copied before the launch, while training waits"
                 self._log.warning("no_gate", why="no gate has fired before the optimizer update", note=note)
             updates = snapshots.snapshot.updates
             snapshots.guard(snapshots.snapshot.step, lambda: snapshots.seal(updates))
             return False
-        self._beside = True
+        self._copy_overlaps = True
         # The plan assumes the typical delay between boundary and launch. Shift it by this step's deviation.
-        start = self._periods.begun + delay - int(median(self._delays))
-        snapshots.guard(self._periods.step, lambda: self._set(start))
+        start = self._periods.started_at + delay - int(median(self._delays))
+        snapshots.guard(self._periods.step, lambda: self._schedule_windows(start))
         return snapshots.snapshot is not None
 
-    def _set(self, start: int) -> Outcome:
+    def _schedule_windows(self, start: int) -> Outcome:
         plan = self._snapshots.plan
         if plan is not None and plan.timed:
             spans = [(start + begin, start + end, budget) for begin, end, budget in plan.timed]
@@ -112,7 +112,7 @@ class ClockWindows:
         """
         if self._launched:
             self.believed = True
-        self._launched = self._beside = False
+        self._launched = self._copy_overlaps = False
         snapshots = self._snapshots
         return snapshots.guard(self._periods.step, lambda: snapshots.fence(updates))
 
@@ -121,7 +121,7 @@ class ClockWindows:
 
         The state is unchanged, and the gate stays trusted even though it did not fire.
         """
-        self._launched = self._beside = False
+        self._launched = self._copy_overlaps = False
 
     def distrust(self, why: str) -> None:
         """Stop trusting the gate until it fires in a later launch, and warn once.
@@ -129,8 +129,8 @@ class ClockWindows:
         Until then, snapshots are copied before the launch.
         """
         self.believed = False
-        if not self._said:
-            self._said = True
+        if not self._warned:
+            self._warned = True
             self._log.warning("no_gate", why=why, note="the next snapshot is copied before the launch")
 
     def missed(self) -> bool:
@@ -138,11 +138,11 @@ class ClockWindows:
 
         The session calls this at the staging barrier and the step boundary. A gate that did not fire becomes untrusted.
         """
-        overlapped, gate_missed = self._beside, self._launched
-        self._launched = self._beside = False
-        self._learning = self._learning and not gate_missed
+        overlapped, gate_missed = self._copy_overlaps, self._launched
+        self._launched = self._copy_overlaps = False
+        self._first_launch = self._first_launch and not gate_missed
         if not gate_missed:
             return False
         if self.believed:
-            self.believed = self._said = False
+            self.believed = self._warned = False
         return overlapped

@@ -11,30 +11,30 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 
-from baft_client.connection.handshake import ask
+from baft_client.connection.handshake import request_reply
 from baft_client.connection.io_thread import IoThread, LinkState
-from baft_client.connection.state import Identity, Standing
+from baft_client.connection.state import Identity, SessionState
 from baft_client.snapshot.audit import AuditPolicy
-from baft_client.snapshot.backoff import Meeting
-from baft_client.snapshot.registration import Layout
+from baft_client.snapshot.backoff import SlotBackoff
+from baft_client.snapshot.registration import RegisteredLayout
 from baft_client.snapshot.shard_writer import DeviceCopier, Snapshot, Torn
-from baft_client.snapshot.skips import MUTATION_HINT, Skips
-from baft_client.snapshot.stall_budget import Allowance
+from baft_client.snapshot.skips import MUTATION_HINT, SkipReporter
+from baft_client.snapshot.stall_budget import StallBudget
 from baft_client.source import Counters, Outcome, OutcomeKind, Source
-from baft_client.windows.step_timings import Periods
+from baft_client.windows.step_timings import StepTimings
 from baft_client.windows.tracker import NO_LIMIT, Windows
-from baftd.checkpoint.model.ids import Token
+from baftd.checkpoint.model.ids import FencingToken
 from baftd.checkpoint.serialization import state_tree
 from baftd.errors import BaftError, Degraded, Fenced, NoRoom, ProtocolError, TryAgain, Unreachable
 from baftd.settings import Settings
 from baftd.telemetry import get_logger
-from baftd.wire.messages import Begin, CopyPlan, Declared, Grant, ScheduleSaid, Seal, WireToken
+from baftd.wire.messages import Begin, CopyPlan, Declared, Grant, ScheduleInfo, Seal, WireToken
 
-__all__ = ["Described", "ScheduleSaid", "Snapshotting"]
+__all__ = ["RankDescription", "ScheduleInfo", "SnapshotController"]
 
 FLUSH_TIMEOUT = 60.0
 """Seconds that the staging barrier waits for the rest of a copy, plus one second per 200 MB."""
-DECLARE_AGAIN = 30.0
+REGISTER_RETRY_DELAY = 30.0
 """Seconds before a layout registration that the daemon rejected is retried."""
 FORCE_WAIT = 5.0
 """Seconds that a forced snapshot waits for other ranks to register, and then again for a slot."""
@@ -45,7 +45,7 @@ def _flush_timeout(nbytes: int) -> float:
 
 
 @dataclass(eq=False)
-class Described:
+class RankDescription:
     """Information about a rank that the adapter provides before the first step boundary."""
 
     device: DeviceCopier | None = None
@@ -54,73 +54,73 @@ class Described:
     """Pipeline stages that this rank holds."""
     coordinates: dict[str, int] = field(default_factory=dict)
     """Coordinate of the rank on each named mesh axis."""
-    schedule: ScheduleSaid | None = None
+    schedule: ScheduleInfo | None = None
     """The pipeline schedule that the rank runs."""
     updates: Callable[[], int] | None = None
     """Returns the number of optimizer updates so far. May be called from any thread."""
 
 
-class Snapshotting:
+class SnapshotController:
     """Manages the snapshot in progress. Only `hurry` may be called outside the training thread."""
 
     def __init__(
         self,
         identity: Identity,
         settings: Settings,
-        described: Described,
+        rank_info: RankDescription,
         *,
-        layout: Layout,
-        standing: Standing,
+        layout: RegisteredLayout,
+        state: SessionState,
         link: IoThread,
-        skips: Skips,
+        skips: SkipReporter,
         counters: Counters,
         windows: Windows,
-        periods: Periods,
+        timings: StepTimings,
         audit: int,
         clock: Callable[[], float],
     ) -> None:
         """Initialize the controller. `audit` configures the `AuditPolicy`, and `clock` returns monotonic seconds."""
         self.snapshot: Snapshot | None = None
         """The snapshot in progress."""
-        self.taken = -1
+        self.last_started = -1
         """Step of the newest snapshot that was started and not dropped."""
-        self._small = b""
+        self._aux_state = b""
         """The encoded auxiliary state of that snapshot."""
         self.last_sealed = 0
         self.plan: CopyPlan | None = None
         """The copy plan for this period, or None if none has been received."""
-        self.declare_again = 0.0
+        self.register_retry_at = 0.0
         """Earliest time at which a rejected registration may be retried."""
         self._identity = identity
         self._settings = settings
-        self._described = described
+        self._rank_info = rank_info
         self._layout = layout
-        self._standing = standing
+        self._state = state
         self._link = link
         self._skips = skips
         self._counters = counters
         self._windows = windows
-        self._periods = periods
+        self._timings = timings
         self._audit = AuditPolicy(audit, settings.overhead_budget)
         self._clock = clock
         self._grant: Grant | None = None
         """The grant taken for a snapshot that has not started yet."""
-        self._begun: Begin | None = None
+        self._begin_message: Begin | None = None
         """The `Begin` message of the current snapshot, until it is posted."""
         self._armed = False
         """Whether a snapshot was started in this period."""
-        self._declare_error: BaftError | None = None
-        self._early = True
+        self._register_error: BaftError | None = None
+        self._can_register_early = True
         """Whether to register the layout before the first snapshot is due."""
-        self._sources: tuple[str, ...] = ()
+        self._window_sources: tuple[str, ...] = ()
         """The window sources that were registered for this period."""
-        self._came = True
+        self._windows_seen = True
         """Whether windows opened in the previous period. Also True right after the sources change."""
-        self._allowance = Allowance()
-        self._meeting = Meeting(identity.world)
+        self._stall_budget = StallBudget()
+        self._backoff = SlotBackoff(identity.world)
         self._forced = False
         """Whether a caller needs the snapshot in progress, which exempts its barrier from the stall budget."""
-        self._turn = threading.RLock()
+        self._lock = threading.RLock()
         """Held while a snapshot is started, sealed or dropped."""
         self._log = get_logger("client").bind(job=identity.job, rank=identity.rank)
 
@@ -133,22 +133,22 @@ class Snapshotting:
             The budgets of the period's windows.
         """
         granted, sources = self._windows.end(), self._windows.sources
-        self._came, self._sources = bool(granted) or sources != self._sources, sources
-        if 0 <= self._periods.step != step:  # a forced snapshot of the same step continues the period
-            plan = self._standing.plan  # the plan for the next period
+        self._windows_seen, self._window_sources = bool(granted) or sources != self._window_sources, sources
+        if 0 <= self._timings.step != step:  # a forced snapshot of the same step continues the period
+            plan = self._state.plan  # the plan for the next period
             budget = 0.0 if plan is None else plan.budget
-            length = time.monotonic_ns() - self._periods.begun
-            self._allowance.passed(length, budget, apart=self._periods.apart)
-            self._link.period(length * 1e-9)
+            length = time.monotonic_ns() - self._timings.started_at
+            self._stall_budget.record_step(length, budget, atypical=self._timings.atypical)
+            self._link.set_step_time(length * 1e-9)
         if self._armed:
             copied = self._layout.copied()
-            self._periods.copied = None if copied is None else copied.numbered(self._windows.timed_from)
+            self._timings.copied = None if copied is None else copied.renumber_timed(self._windows.timed_from)
             self._armed = False
         return granted
 
     def open_period(self) -> None:
         """Start the next period with the newest copy plan."""
-        plan = self.plan = self._standing.plan
+        plan = self.plan = self._state.plan
         if plan is None:
             self._windows.begin((), NO_LIMIT, 0)
         else:
@@ -173,33 +173,33 @@ class Snapshotting:
             began: Start time of the step boundary, on the session's clock.
             force: Wait a few seconds for a slot.
         """
-        token, skip = self._standing.token, self._skips.skip
-        if token is None or (self._link.state is not LinkState.UP and self._standing.granted == 0):
+        token, skip = self._state.token, self._skips.skip
+        if token is None or (self._link.state is not LinkState.UP and self._state.granted == 0):
             return skip(step, "no_daemon", self._link.last_error, Unreachable, final=False)
         encoded = state_tree.encode(small)
-        if self._standing.must_declare or not self._layout.fits(sources, len(encoded)):
+        if self._state.must_register or not self._layout.fits(sources, len(encoded)):
             until = self._clock() + (FORCE_WAIT if force else 0.0)
-            while isinstance(problem := self._declare(token, sources, len(encoded)), TryAgain):
+            while isinstance(problem := self._register(token, sources, len(encoded)), TryAgain):
                 if self._clock() >= until:
                     return skip(step, "not_divided", problem.message, final=False)
-                self._standing.pause(0.05)
+                self._state.wait_for_change(0.05)
             if problem is not None:
                 kind = "no_daemon" if isinstance(problem, Unreachable) else problem.code
                 return skip(step, kind, str(problem), problem)
         writer = self._layout.writer
         assert writer is not None
-        sources, recheck = self._layout.saved(sources, recheck)
-        number, committed = step // self._standing.every(step), self._standing.committed.get("memory", 0)
-        if not force and not self._meeting.takes(number, committed, began):
+        sources, recheck = self._layout.select_saved(sources, recheck)
+        number, committed = step // self._state.interval_at(step), self._state.committed.get("memory", 0)
+        if not force and not self._backoff.should_snapshot(number, committed, began):
             why = (
-                f"slot grants are slower than steps; taking one snapshot every {self._meeting.every} steps until "
+                f"slot grants are slower than steps; taking one snapshot every {self._backoff.every} steps until "
                 "they catch up"
             )
-            return skip(step, "no_slot", why, Degraded, told=False)  # avoid overloading the daemon
-        grant = self._grant = self._standing.take_grant(FORCE_WAIT if force else 0.0)
+            return skip(step, "no_slot", why, Degraded, notify=False)  # avoid overloading the daemon
+        grant = self._grant = self._state.take_grant(FORCE_WAIT if force else 0.0)
         if grant is None:
-            self._meeting.missed()
-            why = self._standing.no_grant or "the daemon has granted no slot yet"
+            self._backoff.record_miss()
+            why = self._state.no_grant_reason or "the daemon has granted no slot yet"
             return skip(step, "no_slot", why, Degraded, final=False)
         if not writer.owns(grant.slot):
             return skip(
@@ -208,13 +208,13 @@ class Snapshotting:
                 f"slot {grant.slot} was granted but is not part of the registered layout",
                 ProtocolError,
             )
-        pace = self._pace()
+        pace = self._outside_rate()
         self._armed = True
-        with self._turn:
+        with self._lock:
             snapshot = self.snapshot = writer.begin(
                 grant.slot,
                 grant.generation,
-                Token(token.epoch, token.incarnation),
+                FencingToken(token.epoch, token.incarnation),
                 step=step,
                 updates=updates,
                 sources=sources,
@@ -228,46 +228,46 @@ class Snapshotting:
             )
             self._grant = None
             copied = not self._audit.blocking or writer.flush(_flush_timeout(writer.nbytes))
-            if self._standing.fenced:  # the I/O thread may have handled the fencing before the engine was armed
+            if self._state.fenced:  # the I/O thread may have handled the fencing before the engine was armed
                 self.drop()
-                return skip(step, "fenced", self._standing.fenced, Fenced)
+                return skip(step, "fenced", self._state.fenced, Fenced)
             if not copied:
                 raise Degraded(f"the blocking copy of step {step} timed out.")
             if pace is not None:
                 self._windows.arm(*writer.gates())
-            self.taken, self._small = step, encoded
+            self.last_started, self._aux_state = step, encoded
             self._forced = force
-            self._allowance.begun()
-            self._layout.page(step=step, updates=updates)
+            self._stall_budget.record_snapshot()
+            self._layout.publish(step=step, updates=updates)
             self._counters.began += 1
-            snapshot.held = self._clock() - began
-        self._begun = Begin(
+            snapshot.stall_seconds = self._clock() - began
+        self._begin_message = Begin(
             token=token, rank=self._identity.rank, step=step, slot=grant.slot, generation=grant.generation
         )
         return Outcome(OutcomeKind.BEGAN, step)
 
     @property
-    def undeclared(self) -> bool:
+    def needs_registration(self) -> bool:
         """Whether `register_early` should be called now."""
-        if not self._early or self._layout.writer is not None:
+        if not self._can_register_early or self._layout.writer is not None:
             return False
-        return self._standing.token is not None and self._link.state is LinkState.UP
+        return self._state.token is not None and self._link.state is LinkState.UP
 
-    def declare_early(self, step: int, sources: Sequence[Source], small: object) -> None:
+    def register_early(self, step: int, sources: Sequence[Source], small: object) -> None:
         """Register the layout at a step without a snapshot.
 
         This makes the job known to the daemon, and reports insufficient memory now instead of hours later. A failure is
         not retried until a snapshot is due. A strict session raises it at its next call.
         """
-        token, self._early = self._standing.token, False
+        token, self._can_register_early = self._state.token, False
         assert token is not None
         problem: Exception | None
         try:
-            problem = self._declare(token, sources, len(state_tree.encode(small)))
+            problem = self._register(token, sources, len(state_tree.encode(small)))
         except Exception as error:  # noqa: BLE001 - never raise into the training loop
             problem = error
         if isinstance(problem, TryAgain):
-            self._early = True  # other ranks have not registered yet
+            self._can_register_early = True  # other ranks have not registered yet
         elif problem is not None:
             note = "snapshots cannot be taken yet; registration is retried when the first one is due"
             why = f"{type(problem).__name__}: {problem}"
@@ -275,9 +275,9 @@ class Snapshotting:
             if not isinstance(problem, BaftError):
                 job, rank = self._identity.job, self._identity.rank
                 problem = BaftError(f"job {job}, rank {rank}, step {step}: layout registration failed: {why}")
-            self._skips.refused(problem)
+            self._skips.defer_error(problem)
 
-    def _pace(self) -> int | None:
+    def _outside_rate(self) -> int | None:
         """Return the copy rate outside windows in bytes per second, or None to copy continuously at full speed.
 
         Without a plan, windows are used only if some actually open. Otherwise a window source that never fires would
@@ -285,37 +285,37 @@ class Snapshotting:
         """
         if self.plan is not None:
             return self.plan.outside
-        return 0 if self._windows.sources and self._came else None
+        return 0 if self._windows.sources and self._windows_seen else None
 
-    def post_begun(self) -> None:
+    def post_begin_message(self) -> None:
         """Notify the daemon of the new snapshot.
 
         This is separate from `begin` so that one wakeup of the I/O thread sends all messages of the step boundary.
         """
-        message, self._begun = self._begun, None
+        message, self._begin_message = self._begin_message, None
         if message is not None:
             self._link.post(message)
 
-    def _declare(self, token: WireToken, sources: Sequence[Source], small_bytes: int) -> BaftError | None:
+    def _register(self, token: WireToken, sources: Sequence[Source], small_bytes: int) -> BaftError | None:
         """Register the layout, blocking until the daemon replies. Return the error, if any.
 
         `TryAgain` means that other ranks have not registered yet.
         """
         if self._link.state is not LinkState.UP:
             return self._link.unreachable("no answer")
-        if self._declare_error is not None and self._clock() < self.declare_again:
-            return self._declare_error
-        if self._layout.writer is not None and small_bytes > self._layout.small_room:
+        if self._register_error is not None and self._clock() < self.register_retry_at:
+            return self._register_error
+        if self._layout.writer is not None and small_bytes > self._layout.aux_capacity:
             note = "the slots are being reallocated"
-            self._log.warning("small_state_grew", bytes=small_bytes, had=self._layout.small_room, note=note)
-        timeout, rank_info = self._settings.declare_timeout, self._described
-        self._standing.declaring()
+            self._log.warning("small_state_grew", bytes=small_bytes, had=self._layout.aux_capacity, note=note)
+        timeout, rank_info = self._settings.declare_timeout, self._rank_info
+        self._state.begin_registration()
         try:
             reply = self._layout.register(
                 token,
                 sources,
                 small_bytes,
-                ask=lambda message: ask(self._link, message, timeout, Declared, log=self._log),
+                ask=lambda message: request_reply(self._link, message, timeout, Declared, log=self._log),
                 device=rank_info.device,
                 stages=rank_info.stages,
                 coordinates=rank_info.coordinates,
@@ -323,13 +323,13 @@ class Snapshotting:
             )
         except BaftError as error:
             if not isinstance(error, TryAgain):
-                self._declare_error, self.declare_again = error, self._clock() + DECLARE_AGAIN
-            self._standing.must_declare |= isinstance(error, NoRoom)  # the old slots may have been freed
+                self._register_error, self.register_retry_at = error, self._clock() + REGISTER_RETRY_DELAY
+            self._state.must_register |= isinstance(error, NoRoom)  # the old slots may have been freed
             return error
-        self._declare_error = None
+        self._register_error = None
         self._counters.declares += 1
-        self._standing.declared(reply)
-        self._periods.apart = True
+        self._state.end_registration(reply)
+        self._timings.atypical = True
         self.open_period()  # the previous plan was for another layout
         return None
 
@@ -339,28 +339,28 @@ class Snapshotting:
         """Finish the copy, run the mutation checks, seal the slot and notify the daemon."""
         began, began_ns = self._clock(), time.monotonic_ns()
         self._windows.end()
-        with self._turn:
+        with self._lock:
             snapshot = self.snapshot
             if snapshot is None:  # `hurry` has already sealed it
-                self._periods.fenced(began_ns, left=0, waited=0)
+                self._timings.record_barrier(began_ns, left=0, waited=0)
                 return Outcome(OutcomeKind.NOTHING, self.last_sealed)
             limited = self.plan is not None and self.plan.budget > 0.0 and not self._forced
-            outcome = self._seal(snapshot, updates, began, self._allowance.seconds if limited else None)
-        self._periods.fenced(began_ns, left=snapshot.left, waited=snapshot.waited)
+            outcome = self._seal(snapshot, updates, began, self._stall_budget.seconds if limited else None)
+        self._timings.record_barrier(began_ns, left=snapshot.bytes_at_barrier, waited=snapshot.barrier_wait_ns)
         if limited:
-            self._allowance.waited(snapshot.waited)
+            self._stall_budget.record_wait(snapshot.barrier_wait_ns)
         return outcome
 
-    def update_small(self, small: object) -> bool:
+    def update_aux_state(self, small: object) -> bool:
         """Put newer auxiliary state into the latest snapshot. Return False if it is too late or too large for that."""
         encoded = state_tree.encode(small)
-        with self._turn:
+        with self._lock:
             writer = self._layout.writer
-            fits = len(encoded) <= self._layout.small_room
-            if self.snapshot is not None and writer is not None and fits and not self._standing.fenced:
-                writer.replace_small(self.snapshot, encoded)
-                self._small = encoded
-            return encoded == self._small
+            fits = len(encoded) <= self._layout.aux_capacity
+            if self.snapshot is not None and writer is not None and fits and not self._state.fenced:
+                writer.replace_aux_state(self.snapshot, encoded)
+                self._aux_state = encoded
+            return encoded == self._aux_state
 
     def require(self) -> None:
         """Let the fence of the snapshot in progress wait for the whole copy, regardless of the overhead budget."""
@@ -371,37 +371,39 @@ class Snapshotting:
 
         This is safe because the state cannot change before the barrier, and the barrier waits for this call.
         """
-        with self._turn:
-            snapshot, updates = self.snapshot, self._described.updates
+        with self._lock:
+            snapshot, updates = self.snapshot, self._rank_info.updates
             if snapshot is None:
                 return Outcome(OutcomeKind.NOTHING, self.last_sealed)
             return self._seal(snapshot, None if updates is None else updates(), self._clock(), within)
 
-    def _seal(self, snapshot: Snapshot, updates: int | None, began: float, most: float | None) -> Outcome:
+    def _seal(self, snapshot: Snapshot, updates: int | None, began: float, time_limit: float | None) -> Outcome:
         """Seal `snapshot`, limiting the remaining copy to `time_limit` seconds if given. Requires `_lock`."""
-        writer, token = self._layout.writer, self._standing.token
+        writer, token = self._layout.writer, self._state.token
         assert writer is not None
-        if self._standing.fenced or token is None:
+        if self._state.fenced or token is None:
             self.drop()
-            return self._skips.skip(snapshot.step, "fenced", self._standing.fenced, Fenced)
+            return self._skips.skip(snapshot.step, "fenced", self._state.fenced, Fenced)
         deadline = _flush_timeout(writer.nbytes)
-        result = writer.seal(snapshot, updates=updates, deadline=deadline if most is None else min(deadline, most))
+        result = writer.seal(
+            snapshot, updates=updates, deadline=deadline if time_limit is None else min(deadline, time_limit)
+        )
         self.snapshot = None
         if snapshot.audited is not None:
             self._record_audit(snapshot, result if isinstance(result, Torn) else None)
         now = self._clock()
         self._counters.held_seconds += now - began
         if isinstance(result, Torn):
-            self._layout.page(fence=snapshot.step)
-            self.taken = -1
+            self._layout.publish(fence=snapshot.step)
+            self.last_started = -1
             # An audit that the user did not ask for must not stop a script whose snapshot was correct.
             return self._skips.torn(snapshot, result, fatal=not (result.intact and self._audit.automatic))
-        stall = snapshot.held + now - began
+        stall = snapshot.stall_seconds + now - began
         self.last_sealed = snapshot.step
         self._counters.sealed += 1
         self._counters.bytes_copied += writer.nbytes
         self._counters.last_held_ms = stall * 1e3
-        self._layout.page(
+        self._layout.publish(
             fence=snapshot.step, held_ns=int(stall * 1e9), held_total_ns=int(self._counters.held_seconds * 1e9)
         )
         self._link.post(
@@ -423,10 +425,10 @@ class Snapshotting:
 
     def _record_audit(self, snapshot: Snapshot, torn: Torn | None) -> None:
         self._counters.audits += 1
-        mutated = torn is not None and torn.witness == "audit"
+        mutated = torn is not None and torn.check == "audit"
         self._audit.record_audit(snapshot.audit_seconds, passed=torn is None, mutated=mutated)
         if self._audit.automatic:
-            self._periods.apart = True  # a rare stall must not lengthen the automatic interval
+            self._timings.atypical = True  # a rare stall must not lengthen the automatic interval
         if torn is not None and self._audit.blocking:
             self._log.warning(
                 "untracked_write", step=snapshot.step, tensor=torn.name,
@@ -440,19 +442,19 @@ class Snapshotting:
             return self.seal(updates)
         began = time.monotonic_ns()
         self._windows.end()
-        self._periods.fenced(began, left=0, waited=0)
-        return Outcome(OutcomeKind.NOTHING, max(0, self._periods.step))
+        self._timings.record_barrier(began, left=0, waited=0)
+        return Outcome(OutcomeKind.NOTHING, max(0, self._timings.step))
 
     # ------------------------------------------------------------ abort
 
     def drop(self) -> Snapshot | None:
         """Abort the snapshot in progress, if any, and return it."""
-        with self._turn:
-            snapshot, self.snapshot, self._begun, self.taken = self.snapshot, None, None, -1
+        with self._lock:
+            snapshot, self.snapshot, self._begin_message, self.last_started = self.snapshot, None, None, -1
             self._windows.disarm()
             self._layout.cancel()
-            if snapshot is not None and self._layout.writer is not None and not self._standing.fenced:
-                self._layout.writer.forget(snapshot)  # skipped when fenced: a fenced attempt must not write at all
+            if snapshot is not None and self._layout.writer is not None and not self._state.fenced:
+                self._layout.writer.invalidate(snapshot)  # skipped when fenced: a fenced attempt must not write at all
         return snapshot
 
     def guard(self, step: int, work: Callable[[], Outcome]) -> Outcome:
@@ -464,10 +466,10 @@ class Snapshotting:
             self._grant = None
             with contextlib.suppress(BaftError):
                 self.drop()
-            return self._skips.failed(step, error, begun)
+            return self._skips.record_failure(step, error, begun)
 
     def abandon_in_child(self) -> None:
         """Discard the snapshot in a forked child, which has no engine thread. Takes no lock."""
-        self.snapshot = self._grant = self._begun = None
-        self._turn = threading.RLock()
+        self.snapshot = self._grant = self._begin_message = None
+        self._lock = threading.RLock()
         self._windows.forget()

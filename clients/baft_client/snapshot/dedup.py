@@ -8,11 +8,11 @@ from typing import TypeAlias
 
 from baft_client.source import Source
 from baftd.checkpoint.serialization.shard import TensorEntry
-from baftd.checkpoint.sharding.slicing import cut_entry
+from baftd.checkpoint.sharding.slicing import slice_entry
 from baftd.errors import ProtocolError
 from baftd.wire.messages import Share
 
-__all__ = ["Cutting", "Recheck"]
+__all__ = ["DedupFilter", "Recheck"]
 
 Recheck: TypeAlias = "Callable[[], Iterable[tuple[int, ...]]]"
 """Re-reads the identities of all stable sources, in order."""
@@ -24,12 +24,12 @@ class _Piece:
     tensor.
     """
 
-    place: int
+    index: int
     source: Source | None = None
     offset: int = 0
 
 
-class Cutting:
+class DedupFilter:
     """Maps a rank's sources to the ranges that it saves. Only addresses and identities are refreshed at each step."""
 
     def __init__(self, held: Sequence[TensorEntry], shares: Sequence[Share]) -> None:
@@ -44,23 +44,23 @@ class Cutting:
                 raise ProtocolError(message, field="shares")
             piece = _Piece(share.entry)
             if share.ranges is not None:
-                entry, piece.offset = cut_entry(held[share.entry], tuple(share.ranges))
+                entry, piece.offset = slice_entry(held[share.entry], tuple(share.ranges))
                 piece.source = Source(entry, 0, None)
             self._pieces.append(piece)
         stable = [index for index, entry in enumerate(held) if entry.kind == "stable"]
         number = {index: i for i, index in enumerate(stable)}
         self._count = len(stable)
-        self._stable = [number[piece.place] for piece in self._pieces if piece.place in number]
+        self._stable = [number[piece.index] for piece in self._pieces if piece.index in number]
 
-    def same_tree(self, sources: Sequence[Source]) -> bool:
+    def has_same_entries(self, sources: Sequence[Source]) -> bool:
         """Return whether `sources` are the registered tensors."""
         return [source.entry for source in sources] == self._held
 
-    def of(self, sources: Sequence[Source]) -> list[Source]:
+    def apply(self, sources: Sequence[Source]) -> list[Source]:
         """Return the sources to save, with their current addresses."""
         found: list[Source] = []
         for piece in self._pieces:
-            full, part = sources[piece.place], piece.source
+            full, part = sources[piece.index], piece.source
             if part is not None:
                 part.address, part.keep, part.itemsize = full.address + piece.offset, full.keep, full.itemsize
                 part.identity, part.witness = full.identity, full.witness

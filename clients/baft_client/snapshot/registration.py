@@ -11,20 +11,20 @@ from typing import Literal
 from baft_client.connection.state import Identity
 from baft_client.engine.base import CopyEngine, EngineHooks
 from baft_client.engine.factory import load_engine
-from baft_client.snapshot.dedup import Cutting, Recheck
+from baft_client.snapshot.dedup import DedupFilter, Recheck
 from baft_client.snapshot.shard_writer import DeviceCopier, ShardWriter
 from baft_client.source import Source
-from baft_client.windows.step_timings import Copied
-from baftd.checkpoint.serialization.header import plan_image
+from baft_client.windows.step_timings import CopyStats
+from baftd.checkpoint.serialization.header import plan_shard
 from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.memory.control import ControlPage
 from baftd.memory.slot_file import SlotFile
-from baftd.wire.messages import Declare, Declared, Entry, ScheduleSaid, WireToken
+from baftd.wire.messages import Declare, Declared, Entry, ScheduleInfo, WireToken
 
-__all__ = ["Layout", "wire_entry"]
+__all__ = ["RegisteredLayout", "wire_entry"]
 
 
-class Layout:
+class RegisteredLayout:
     """The engine, control page and slots of one session. Only `cancel` may be called outside the training thread."""
 
     def __init__(
@@ -37,8 +37,8 @@ class Layout:
     ) -> None:
         """Initialize an unregistered layout. `prefer` selects the engine; `witnesses` and `hooks` are for tests."""
         self.writer: ShardWriter | None = None
-        self.small_room = 0
-        self.cutting: Cutting | None = None
+        self.aux_capacity = 0
+        self.dedup: DedupFilter | None = None
         """Selects the ranges that this rank saves, if the checkpoint is deduplicated."""
         self._identity = identity
         self._prefer = prefer
@@ -50,15 +50,17 @@ class Layout:
 
     def fits(self, sources: Sequence[Source], small_bytes: int) -> bool:
         """Return whether these tensors and `small_bytes` of auxiliary state fit the current slots."""
-        if self.writer is None or small_bytes > self.small_room:
+        if self.writer is None or small_bytes > self.aux_capacity:
             return False
-        return (self.cutting or self.writer).same_tree(sources)
+        return (self.dedup or self.writer).has_same_entries(sources)
 
-    def saved(self, sources: Sequence[Source], recheck: Recheck | None) -> tuple[Sequence[Source], Recheck | None]:
+    def select_saved(
+        self, sources: Sequence[Source], recheck: Recheck | None
+    ) -> tuple[Sequence[Source], Recheck | None]:
         """Return the sources that this rank saves and the matching `Recheck` function."""
-        if self.cutting is None:
+        if self.dedup is None:
             return sources, recheck
-        return self.cutting.of(sources), self.cutting.recheck(recheck)
+        return self.dedup.apply(sources), self.dedup.recheck(recheck)
 
     def register(
         self,
@@ -70,7 +72,7 @@ class Layout:
         device: DeviceCopier | None,
         stages: Sequence[int] = (),
         coordinates: Mapping[str, int] | None = None,
-        schedule: ScheduleSaid | None = None,
+        schedule: ScheduleInfo | None = None,
     ) -> Declared:
         """Register the layout and map its slots, replacing any previous mapping.
 
@@ -96,17 +98,17 @@ class Layout:
         reply = ask(message)
         identity = self._identity
         entries = [source.entry for source in sources]
-        dedup = Cutting(entries, reply.shares) if reply.plan else None
-        saved = sources if dedup is None else dedup.of(sources)
-        layout = plan_image(
+        dedup = DedupFilter(entries, reply.shares) if reply.plan else None
+        saved = sources if dedup is None else dedup.apply(sources)
+        layout = plan_shard(
             [source.entry for source in saved], reply.small_room, job=identity.job, rank=identity.rank,
             world=identity.world, plan=reply.plan, held=entries,
         )  # fmt: skip
         if self.writer is not None:
             self.writer.close()
             self.writer = None
-        self.cutting = dedup
-        engine = self._take_control(Path(reply.control_path), token)
+        self.dedup = dedup
+        engine = self._open_control(Path(reply.control_path), token)
         files: dict[int, SlotFile] = {}
         try:
             for slot in reply.slots:
@@ -116,12 +118,12 @@ class Layout:
             for file in files.values():
                 file.close()
             raise
-        self.small_room = reply.small_room
+        self.aux_capacity = reply.small_room
         for grant in reply.grants[:1]:
             self.writer.prefault(grant.slot)
         return reply
 
-    def _take_control(self, path: Path, token: WireToken) -> CopyEngine:
+    def _open_control(self, path: Path, token: WireToken) -> CopyEngine:
         """Map the control page and return an engine that is gated by it."""
         found = path.stat()
         engine = self._engine
@@ -130,16 +132,16 @@ class Layout:
             self._control = ControlPage.open(path)
             self._control_file = (found.st_dev, found.st_ino)
             engine = self._engine = load_engine(self._control, prefer=self._prefer, hooks=self._hooks)
-        self.page(pid=self._identity.pid, pid_start=self._identity.pid_start, epoch=token.epoch)
+        self.publish(pid=self._identity.pid, pid_start=self._identity.pid_start, epoch=token.epoch)
         return engine
 
-    def page(self, **words: int) -> None:
+    def publish(self, **words: int) -> None:
         """Write fields of the control page, if it is mapped."""
         if self._control is not None:
             for name, value in words.items():
                 self._control.set(name, value)
 
-    def copied(self) -> Copied | None:
+    def copied(self) -> CopyStats | None:
         """Return the copy statistics of the newest snapshot, or None if no layout is registered."""
         return None if self.writer is None else self.writer.copied()
 

@@ -18,19 +18,26 @@ import numpy.typing as npt
 
 from baft_client.engine.base import CopyEngine, Segment, first_difference
 from baft_client.source import Source
-from baft_client.windows.step_timings import Copied
-from baftd.checkpoint.model.ids import Token
+from baft_client.windows.step_timings import CopyStats
+from baftd.checkpoint.model.ids import FencingToken
 from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.recovery.salvage import boundary_digest
-from baftd.checkpoint.serialization.header import ImageLayout
-from baftd.checkpoint.serialization.shard import CHUNK, DIGEST_BYTES, Chunk, TensorEntry, digest_chunks, root_digest
+from baftd.checkpoint.serialization.header import ShardLayout
+from baftd.checkpoint.serialization.shard import (
+    CHUNK,
+    DIGEST_BYTES,
+    ShardChunk,
+    TensorEntry,
+    digest_chunks,
+    root_digest,
+)
 from baftd.errors import UsageError
 from baftd.memory.header import NO_DIGEST, SlotHeader
 from baftd.memory.slot_file import SlotFile
 
-__all__ = ["ALL_WITNESSES", "DeviceCopier", "Sealed", "ShardWriter", "Snapshot", "Torn"]
+__all__ = ["ALL_MUTATION_CHECKS", "DeviceCopier", "Sealed", "ShardWriter", "Snapshot", "Torn"]
 
-ALL_WITNESSES = frozenset({"updates", "identity", "canary"})
+ALL_MUTATION_CHECKS = frozenset({"updates", "identity", "canary"})
 """The mutation checks that run on every snapshot. Some snapshots are also audited (`baft_client.snapshot.audit`)."""
 
 
@@ -94,11 +101,11 @@ class Snapshot:
     audited: list[bytes] | None = None
     """Digests of the stable sources at the step boundary, if this snapshot is audited."""
     audit_seconds: float = 0.0
-    held: float = 0.0
+    stall_seconds: float = 0.0
     """Time that the training thread has spent on this snapshot so far."""
-    left: int = 0
+    bytes_at_barrier: int = 0
     """Bytes that were still uncopied when the staging barrier began."""
-    waited: int = 0
+    barrier_wait_ns: int = 0
     """Time that the barrier waited for those bytes."""
 
 
@@ -116,7 +123,7 @@ class Torn:
     `check` names the failed mutation check ("updates", "identity", "canary" or "audit"), or is "late" for a timeout.
     """
 
-    witness: str
+    check: str
     name: str
     detail: str
     intact: bool = False
@@ -137,13 +144,13 @@ class ShardWriter:
 
     def __init__(
         self,
-        layout: ImageLayout,
+        layout: ShardLayout,
         sources: Sequence[Source],
         engine: CopyEngine,
         slots: dict[int, SlotFile],
         *,
         device: DeviceCopier | None = None,
-        witnesses: frozenset[str] = ALL_WITNESSES,
+        witnesses: frozenset[str] = ALL_MUTATION_CHECKS,
     ) -> None:
         """Map the slots and prepare the engine.
 
@@ -154,7 +161,7 @@ class ShardWriter:
         self.entries: list[TensorEntry] = [source.entry for source in sources]
         self._engine = engine
         self._device = device
-        self._witnesses = witnesses
+        self._checks = witnesses
         self._files = slots
         self._slots: dict[int, _Slot] = {}
         for number, file in slots.items():
@@ -190,9 +197,9 @@ class ShardWriter:
     @property
     def nbytes(self) -> int:
         """Total size of the tensors in bytes."""
-        return self.layout.small_offset - self.layout.data_offset
+        return self.layout.aux_offset - self.layout.data_offset
 
-    def same_tree(self, sources: Sequence[Source]) -> bool:
+    def has_same_entries(self, sources: Sequence[Source]) -> bool:
         """Return whether `sources` are the registered tensors. Cheap if the entries are the same objects."""
         return [source.entry for source in sources] == self.entries
 
@@ -208,7 +215,7 @@ class ShardWriter:
         self,
         slot: int,
         generation: int,
-        token: Token,
+        token: FencingToken,
         *,
         step: int,
         updates: int,
@@ -249,13 +256,13 @@ class ShardWriter:
             world=layout.world,
             step=step,
             updates=updates,
-            image_length=layout.image_length(len(small)),
+            image_length=layout.total_length(len(small)),
             small_length=len(small),
             tree_digest=layout.tree_digest,
             writer_pid=writer[0],
             writer_start=writer[1],
         )
-        target.file.fill(generation)
+        target.file.mark_filling(generation)
         snapshot = Snapshot(
             step=step,
             updates=updates,
@@ -279,7 +286,7 @@ class ShardWriter:
             if addresses != self._addresses:
                 self._table.update(np.array(addresses, dtype=np.uint64))
                 self._addresses = addresses
-            if "canary" in self._witnesses:
+            if "canary" in self._checks:
                 snapshot.canary = self._engine.canary(self._table)
             # Close the gate before arming, in case it was left open.
             self._engine.close_window()
@@ -293,24 +300,24 @@ class ShardWriter:
             self._gated = pace is not None and windows
             jobs = [(sources[i], target.address + offsets[i].offset) for i in self._on_device]
             self._device.start(jobs, gated=self._gated)
-        self._fill_small(target, snapshot, token, small)
+        self._write_header_and_aux(target, snapshot, token, small)
         self._copy_volatile(target, snapshot)
         self._mark_boundary(target, snapshot)
         return snapshot
 
-    def replace_small(self, snapshot: Snapshot, small: bytes) -> None:
+    def replace_aux_state(self, snapshot: Snapshot, small: bytes) -> None:
         """Replace the auxiliary state of a snapshot that is not sealed yet. `small` must fit the reserved space."""
-        self.forget(snapshot)  # The daemon must not salvage a half-written slot.
-        target, length = self._slots[snapshot.slot], self.layout.image_length(len(small))
+        self.invalidate(snapshot)  # The daemon must not salvage a half-written slot.
+        target, length = self._slots[snapshot.slot], self.layout.total_length(len(small))
         snapshot.header = replace(snapshot.header, image_length=length, small_length=len(small))
-        self._fill_small(target, snapshot, snapshot.header.token, small)
+        self._write_header_and_aux(target, snapshot, snapshot.header.token, small)
         self._mark_boundary(target, snapshot)
 
     def flush(self, deadline: float) -> bool:
         """Finish copying the tensors in host memory now. Return False if that takes over `deadline` seconds."""
         return not self._stable or self._engine.flush(deadline)
 
-    def _mark_boundary(self, place: _Slot, snapshot: Snapshot) -> None:
+    def _mark_boundary(self, target: _Slot, snapshot: Snapshot) -> None:
         """Write the slot header with a mark that all rank-local data is present.
 
         If the process dies before the seal, the daemon can then complete the slot from other ranks' replicas.
@@ -318,31 +325,31 @@ class ShardWriter:
         mark = NO_DIGEST
         if all(snapshot.sources[i].entry.kind == "stable" for i in self._on_device):
             mark = boundary_digest(snapshot.digests, snapshot.header.image_length)
-        place.file.write_header(snapshot.header.with_state(SlotState.FILLING, root_digest=mark))
+        target.file.write_header(snapshot.header.with_state(SlotState.FILLING, root_digest=mark))
 
-    def _fill_small(self, place: _Slot, snapshot: Snapshot, token: Token, small: bytes) -> None:
-        layout, view = self.layout, place.view
+    def _write_header_and_aux(self, target: _Slot, snapshot: Snapshot, token: FencingToken, small: bytes) -> None:
+        layout, view = self.layout, target.view
         head = layout.render_header(
-            token, step=snapshot.step, updates=snapshot.updates, small_length=len(small), saved_at=int(time.time())
+            token, step=snapshot.step, updates=snapshot.updates, aux_length=len(small), saved_at=int(time.time())
         )
         view[: len(head)] = np.frombuffer(head, dtype=np.uint8)
-        end = layout.small_offset + len(small)
-        view[layout.small_offset : end] = np.frombuffer(small, dtype=np.uint8)
-        if not place.clean:
+        end = layout.aux_offset + len(small)
+        view[layout.aux_offset : end] = np.frombuffer(small, dtype=np.uint8)
+        if not target.clean:
             for pad in layout.pads:
                 view[pad.offset : pad.offset + pad.nbytes] = 0
-            place.clean = True
+            target.clean = True
         snapshot.digests[: DIGEST_BYTES * layout.header_chunks] = digest_chunks(head, self._header_chunks)
         pieces = range(0, len(small), CHUNK)
-        snapshot.digests[DIGEST_BYTES * layout.small_first_chunk :] = digest_chunks(
-            small, [Chunk(offset, min(CHUNK, len(small) - offset)) for offset in pieces]
+        snapshot.digests[DIGEST_BYTES * layout.aux_first_chunk :] = digest_chunks(
+            small, [ShardChunk(offset, min(CHUNK, len(small) - offset)) for offset in pieces]
         )
 
-    def _copy_volatile(self, place: _Slot, snapshot: Snapshot) -> None:
+    def _copy_volatile(self, target: _Slot, snapshot: Snapshot) -> None:
         placements = self.layout.by_index
         for i in self._volatile:
             source, placement = snapshot.sources[i], placements[i]
-            found = self._engine.copy_digest(source.address, place.address + placement.offset, placement.nbytes)
+            found = self._engine.copy_digest(source.address, target.address + placement.offset, placement.nbytes)
             start = DIGEST_BYTES * placement.first_chunk
             snapshot.digests[start : start + DIGEST_BYTES * placement.chunk_count] = found
 
@@ -357,16 +364,16 @@ class ShardWriter:
         Returns:
             `Sealed` on success. On `Torn`, the copy has been canceled and the slot stays FILLING.
         """
-        problem = self._finish(snapshot, deadline) or self._compare(snapshot, updates)
+        problem = self._finish(snapshot, deadline) or self._check_mutations(snapshot, updates)
         if problem is not None:
             self.cancel()
-            self.forget(snapshot)
+            self.invalidate(snapshot)
             return problem
         digests = b""
         root = NO_DIGEST
         if self._digests:
             if self._stable:
-                found = self._engine.digests_of()
+                found = self._engine.chunk_digests()
                 for offset, begin, end in self._stable_digests:
                     snapshot.digests[offset : offset + end - begin] = found[begin:end]
             digests = bytes(snapshot.digests)
@@ -383,30 +390,32 @@ class ShardWriter:
                 device.rest()
             if self._stable:
                 total = self._table.total
-                snapshot.left = total - self._engine.progress()
+                snapshot.bytes_at_barrier = total - self._engine.progress()
                 if not self._engine.flush(deadline):
                     detail = f"{self._engine.progress()} of {total} bytes were copied after {deadline * 1e3:.3g} ms"
                     return Torn("late", "", detail)
             if device is not None:
-                snapshot.left += device.copied()[2]
+                snapshot.bytes_at_barrier += device.copied()[2]
                 if not device.flush(deadline):
                     return Torn("late", "", f"the device had not copied everything after {deadline * 1e3:.3g} ms")
             return None
         finally:
-            if snapshot.left:
-                snapshot.waited = time.monotonic_ns() - began
+            if snapshot.bytes_at_barrier:
+                snapshot.barrier_wait_ns = time.monotonic_ns() - began
 
     def gates(self) -> tuple[CopyEngine | None, DeviceCopier | None]:
         """Return the engine and the device copier that windows must open for this snapshot. Either may be None."""
         return self._engine if self._stable else None, self._device if self._on_device and self._gated else None
 
-    def copied(self) -> Copied:
+    def copied(self) -> CopyStats:
         """Return the copy statistics of the newest snapshot so far."""
-        found = Copied(self._table.total, *self._engine.copied(), self._engine.spans()) if self._stable else Copied()
+        found = (
+            CopyStats(self._table.total, *self._engine.copied(), self._engine.spans()) if self._stable else CopyStats()
+        )
         if not self._on_device or self._device is None:
             return found
         inside, outside, at_fence = self._device.copied()
-        return Copied(
+        return CopyStats(
             found.total + sum(self.layout.by_index[i].nbytes for i in self._on_device),
             found.in_windows + inside,
             found.outside + outside,
@@ -414,13 +423,13 @@ class ShardWriter:
             found.spans,
         )
 
-    def _compare(self, snapshot: Snapshot, updates: int | None) -> Torn | None:
-        if "updates" in self._witnesses and updates is not None and updates != snapshot.updates:
+    def _check_mutations(self, snapshot: Snapshot, updates: int | None) -> Torn | None:
+        if "updates" in self._checks and updates is not None and updates != snapshot.updates:
             detail = f"{updates} updates at the staging barrier, {snapshot.updates} at the step boundary"
             return Torn("updates", "", detail)
-        if "identity" in self._witnesses and (torn := self._compare_identities(snapshot)) is not None:
+        if "identity" in self._checks and (torn := self._compare_identities(snapshot)) is not None:
             return torn
-        if "canary" in self._witnesses:
+        if "canary" in self._checks:
             if self._stable:
                 after = self._engine.canary(self._table)
                 if after != snapshot.canary:
@@ -431,11 +440,11 @@ class ShardWriter:
         if not snapshot.audited:
             return None
         began = time.monotonic()
-        torn = self._compare_all(snapshot)
+        torn = self._audit(snapshot)
         snapshot.audit_seconds += time.monotonic() - began
         return torn
 
-    def _compare_all(self, snapshot: Snapshot) -> Torn | None:
+    def _audit(self, snapshot: Snapshot) -> Torn | None:
         """Compare every byte of the snapshot.
 
         A write after the copy makes the source differ from the slot. A write before the copy is present in both, and is
@@ -453,7 +462,7 @@ class ShardWriter:
 
     def _first_changed_before_copy(self, snapshot: Snapshot) -> int | None:
         """Return the index of the first stable tensor whose copy differs from its value at the boundary."""
-        if self._engine.digests and self._engine.digests_of() == b"".join(snapshot.audited or ()):
+        if self._engine.digests and self._engine.chunk_digests() == b"".join(snapshot.audited or ()):
             return None
         target, placements = self._slots[snapshot.slot], self.layout.by_index
         for index, before in enumerate(snapshot.audited or ()):
@@ -482,7 +491,7 @@ class ShardWriter:
     def _stable_name(self, index: int) -> str:
         return self.entries[self._stable[index]].name
 
-    def forget(self, snapshot: Snapshot) -> None:
+    def invalidate(self, snapshot: Snapshot) -> None:
         """Clear the slot's salvage mark, so that the daemon does not complete a dropped snapshot."""
         target = self._slots.get(snapshot.slot)
         if target is not None:

@@ -5,14 +5,14 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
-from baft_client.connection.state import Standing
+from baft_client.connection.state import SessionState
 from baft_client.snapshot.shard_writer import Snapshot, Torn
 from baft_client.source import Counters, Outcome, OutcomeKind
 from baftd.errors import BaftError, Degraded, TornSnapshot
 from baftd.telemetry import get_logger
 from baftd.wire.messages import Grant, Skip
 
-__all__ = ["MUTATION_HINT", "Skips"]
+__all__ = ["MUTATION_HINT", "SkipReporter"]
 
 MUTATION_HINT = (
     "Make every change that belongs to a step (EMA update, weight clipping, row reset) before ckpt.step(): "
@@ -20,12 +20,12 @@ MUTATION_HINT = (
 )
 
 
-class Skips:
+class SkipReporter:
     """Records snapshot failures instead of raising them into the training loop."""
 
-    def __init__(self, standing: Standing, counters: Counters, *, strict: bool, post: Callable[[Skip], None]) -> None:
+    def __init__(self, state: SessionState, counters: Counters, *, strict: bool, post: Callable[[Skip], None]) -> None:
         """Initialize the reporter. If `strict`, errors are kept for `raise_pending`. `post` sends to the daemon."""
-        self._standing = standing
+        self._state = state
         self._counters = counters
         self._strict = strict
         self._post = post
@@ -34,8 +34,8 @@ class Skips:
         """Step and reason of the latest skipped snapshot."""
         self._outages = 0
         self._pending: BaftError | None = None
-        self._open: tuple[Skip, str] | None = None
-        self._log = get_logger("client").bind(job=standing.identity.job, rank=standing.identity.rank)
+        self._retryable: tuple[Skip, str] | None = None
+        self._log = get_logger("client").bind(job=state.identity.job, rank=state.identity.rank)
 
     def skip(
         self,
@@ -47,7 +47,7 @@ class Skips:
         torn: bool = False,
         begun: Snapshot | Grant | None = None,
         final: bool = True,
-        told: bool = True,
+        notify: bool = True,
         expected: bool = False,
     ) -> Outcome:
         """Record that `step` has no snapshot, which aborts it for the whole job.
@@ -66,12 +66,12 @@ class Skips:
         """
         self.last_skip = (step, reason)
         if not expected:
-            with self._standing.changed:
-                self._standing.progress.record_skip(step, kind, reason, time.monotonic())
+            with self._state.changed:
+                self._state.progress.record_skip(step, kind, reason, time.monotonic())
         counted = self._counters.skipped
         counted[kind] = counted.get(kind, 0) + 1
-        if self._outages != self._standing.outages:
-            self._outages = self._standing.outages
+        if self._outages != self._state.outages:
+            self._outages = self._state.outages
             self._warned.discard("no_daemon")  # warn once per outage
         if kind in self._warned:
             self._log.debug("skipped", step=step, kind=kind, why=reason)
@@ -84,19 +84,19 @@ class Skips:
                 why=reason,
                 note="further skips of this kind are counted but not logged",
             )
-        token = self._standing.token
-        if told and token is not None and not self._standing.fenced:
+        token = self._state.token
+        if notify and token is not None and not self._state.fenced:
             message = Skip(
-                token=token, rank=self._standing.identity.rank, step=step, reason=f"{kind}: {reason}"[:4096], torn=torn
+                token=token, rank=self._state.identity.rank, step=step, reason=f"{kind}: {reason}"[:4096], torn=torn
             )
             if begun is not None:
                 message.slot, message.generation = begun.slot, begun.generation
             if final:
-                self._say(message)
+                self._send(message)
             else:
-                self._open = (message, kind)
+                self._retryable = (message, kind)
         if self._strict and error is not None and self._pending is None:
-            identity = self._standing.identity
+            identity = self._state.identity
             if isinstance(error, type):
                 error = error(f"job {identity.job}, rank {identity.rank}, step {step}: no snapshot ({kind}): {reason}")
             self._pending = error
@@ -105,45 +105,45 @@ class Skips:
     def torn(self, snapshot: Snapshot, torn: Torn, *, fatal: bool = True) -> Outcome:
         """Report a snapshot that failed a mutation check or was copied too late. `fatal`: raise it under strict."""
         step = snapshot.step
-        if torn.witness == "late":
+        if torn.check == "late":
             self.skip(step, "late", torn.detail, Degraded, begun=snapshot)
             return Outcome(OutcomeKind.TORN, step, f"late: {torn.detail}", code="late")
         self._counters.torn += 1
         where = f" in tensor {torn.name!r}" if torn.name else ""
-        reason = f"{torn.witness}: the state changed during the snapshot copy{where}: {torn.detail}. {MUTATION_HINT}"
+        reason = f"{torn.check}: the state changed during the snapshot copy{where}: {torn.detail}. {MUTATION_HINT}"
         self.skip(step, "torn", reason, TornSnapshot if fatal else None, torn=True, begun=snapshot)
         return Outcome(OutcomeKind.TORN, step, reason, torn.name, code="torn")
 
-    def close_open(self) -> None:
+    def abort_retryable_step(self) -> None:
         """Report the pending retryable skip to the daemon, because the state is about to change."""
-        if self._open is not None:
-            message, self._open = self._open[0], None
-            self._say(message)
+        if self._retryable is not None:
+            message, self._retryable = self._retryable[0], None
+            self._send(message)
 
-    def _say(self, message: Skip) -> None:
-        self._standing.gone = max(self._standing.gone, message.step)
+    def _send(self, message: Skip) -> None:
+        self._state.last_skipped_step = max(self._state.last_skipped_step, message.step)
         self._post(message)
 
     def reopen(self, step: int) -> None:
         """Withdraw the skip of `step` for a retry, unless it has already been reported."""
-        if self._open is not None and self._open[0].step == step:
-            kind, self._open = self._open[1], None
+        if self._retryable is not None and self._retryable[0].step == step:
+            kind, self._retryable = self._retryable[1], None
             self._pending = None
             self._counters.skipped[kind] -= 1
             if not self._counters.skipped[kind]:
                 del self._counters.skipped[kind]
 
-    def failed(self, step: int, error: Exception, begun: Snapshot | Grant | None) -> Outcome:
+    def record_failure(self, step: int, error: Exception, begun: Snapshot | Grant | None) -> Outcome:
         """Record an exception at a step boundary or staging barrier as a skipped snapshot."""
         if isinstance(error, BaftError):
             return self.skip(step, error.code, str(error), error, begun=begun)
         reason = f"{type(error).__name__}: {error}"
         if "error" not in self._warned:
             self._log.exception("session_failed", step=step)
-        wrapped = BaftError(f"job {self._standing.identity.job}, step {step}: no snapshot: {reason}")
+        wrapped = BaftError(f"job {self._state.identity.job}, step {step}: no snapshot: {reason}")
         return self.skip(step, "error", reason, wrapped, begun=begun)
 
-    def refused(self, error: BaftError) -> None:
+    def defer_error(self, error: BaftError) -> None:
         """Keep an error that did not cost a snapshot, for a strict session to raise at its next call."""
         if self._strict and self._pending is None:
             self._pending = error

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from threading import get_ident
 from time import monotonic_ns
 
-from baft_client.engine.base import Anchor, Gate
+from baft_client.engine.base import DeviceGate, EngineGate
 from baftd.pipeline.events import EVENT_BYTES, EventKind, pack_event_into
 
 __all__ = ["PythonRecorder", "PythonWindowState"]
@@ -61,7 +61,7 @@ class PythonRecorder:
         return batch, lost
 
     def windows(self, from_outside: Callable[[], bool], /) -> PythonWindowState:
-        """Create a window state that records here. `from_outside` returns whether the caller is a non-Python thread."""
+        """Create a window state that records here. `is_native_thread` returns whether the caller is a non-Python thread."""
         return PythonWindowState(self, from_outside)
 
 
@@ -78,9 +78,9 @@ class PythonWindowState:
     )  # fmt: skip
 
     def __init__(self, recorder: PythonRecorder, from_outside: Callable[[], bool]) -> None:
-        self.gate: Gate | None = None
+        self.gate: EngineGate | None = None
         """The engine while a windowed copy is armed, otherwise None."""
-        self.device: Anchor | None = None
+        self.device: DeviceGate | None = None
         self.budgets: Sequence[int] = ()
         self.further = 0
         self.outside = 0
@@ -111,12 +111,12 @@ class PythonWindowState:
             self._open(thread_id, kind, now)
         return now
 
-    def _open(self, me: int, kind: EventKind, now: int) -> None:
+    def _open(self, thread_id: int, kind: EventKind, now: int) -> None:
         gate, device, ordinal = self.gate, self.device, len(self.granted)
         budget = 0
         if gate is not None or device is not None:
             budget = self.budgets[ordinal] if ordinal < len(self.budgets) else self.further
-        self.owner, self._depth = me, 1
+        self.owner, self._depth = thread_id, 1
         self._kind, self._ordinal, self._began, self._budget = kind, ordinal, now, budget
         self.granted.append(budget)
         if gate is not None:

@@ -16,12 +16,12 @@ from baft_client.windows.tracker import NO_LIMIT, Windows
 from baftd.pipeline.events import EventKind, pack_event, raw_events, unpack_events
 from baftd.wire.messages import CopyPlan, Timings, WireToken
 
-__all__ = ["Copied", "Periods", "overruns"]
+__all__ = ["CopyStats", "StepTimings", "count_overruns"]
 
 _INSIDE = int(EventKind.COPY_INSIDE)
 
 
-class Copied(NamedTuple):
+class CopyStats(NamedTuple):
     """The bytes of one snapshot, broken down by when they were copied. `at_fence` is the staging barrier."""
 
     total: int = 0
@@ -31,7 +31,7 @@ class Copied(NamedTuple):
     spans: bytes = b""
     """The engine's copy spans as packed events."""
 
-    def numbered(self, timed_from: int) -> Copied:
+    def renumber_timed(self, timed_from: int) -> CopyStats:
         """Return a copy in which the engine's timed-window numbers (-2, -3, ...) are mapped to those of the period."""
         if timed_from < 0:
             return self
@@ -40,7 +40,7 @@ class Copied(NamedTuple):
         return self._replace(spans=b"".join(map(pack_event, spans)))
 
 
-def overruns(granted: Sequence[int], copied: Copied, plan: CopyPlan | None) -> int:
+def count_overruns(granted: Sequence[int], copied: CopyStats, plan: CopyPlan | None) -> int:
     """Return the number of windows that closed before using their budget, although bytes were left to copy.
 
     If no window overran, but bytes were left for the staging barrier even though the plan covers them all, then a
@@ -71,17 +71,19 @@ def overruns(granted: Sequence[int], copied: Copied, plan: CopyPlan | None) -> i
     return found
 
 
-def _finished(message: Timings, copied: Copied | None, granted: Sequence[int], plan: CopyPlan | None) -> Timings:
+def _add_copy_stats(
+    message: Timings, copied: CopyStats | None, granted: Sequence[int], plan: CopyPlan | None
+) -> Timings:
     """Add the copy statistics to `message`. Runs in the I/O thread, to avoid stalling training."""
     if copied is not None:
         message.copied = True
         message.events += copied.spans
         message.in_windows, message.outside, message.at_fence = copied.in_windows, copied.outside, copied.at_fence
-        message.overruns = overruns(granted, copied, plan)
+        message.overruns = count_overruns(granted, copied, plan)
     return message
 
 
-class Periods:
+class StepTimings:
     """Collects the timings of each period and reports them to the daemon. Used only by the training thread."""
 
     def __init__(
@@ -90,38 +92,38 @@ class Periods:
         recorder: Recorder,
         windows: Windows,
         *,
-        tell: Callable[[Callable[[], Timings]], None],
+        send: Callable[[Callable[[], Timings]], None],
         now: Callable[[], int] = time.monotonic_ns,
     ) -> None:
         """Initialize the timings. `send` takes a message factory and sends at most once; `now` returns monotonic ns."""
         self.step = -1
         """The step whose boundary began this period, or -1 before the first boundary."""
-        self.copied: Copied | None = None
+        self.copied: CopyStats | None = None
         """Copy statistics of the snapshot of `step`, if there was one. Set before `advance`."""
-        self.begun = 0
+        self.started_at = 0
         """Time at which that boundary returned, in ns."""
-        self.apart = False
+        self.atypical = False
         """Whether the period included other work, such as an evaluation or a layout registration."""
         self._rank = rank
         self._recorder = recorder
         self._windows = windows
-        self._tell = tell
+        self._send = send
         self._now = now
         self._plan: CopyPlan | None = None
-        self._held = 0
-        self._waited = 0
+        self._stall_ns = 0
+        self._barrier_wait_ns = 0
         self._fenced = False
 
-    def fenced(self, began: int, *, left: int, waited: int) -> None:
+    def record_barrier(self, began: int, *, left: int, waited: int) -> None:
         """Record a staging barrier that started at `began` and waited `waited` ns for the `left` remaining bytes."""
         ended = self._now()
-        self._held += ended - began
-        self._waited += waited
+        self._stall_ns += ended - began
+        self._barrier_wait_ns += waited
         if left or not self._fenced:
             self._recorder.add(EventKind.FENCE, -1, -1, began, ended, left)
         self._fenced = True
 
-    def turn(
+    def advance(
         self,
         step: int,
         began: int,
@@ -143,7 +145,7 @@ class Periods:
         now = self._now()
         self._recorder.add(EventKind.BOUNDARY, -1, -1, began, now)
         if step == self.step:
-            self._held += now - began
+            self._stall_ns += now - began
             self._plan = plan
             return
         events, lost = self._recorder.take()
@@ -152,16 +154,16 @@ class Periods:
                 token=token,
                 rank=self._rank,
                 step=self.step,
-                begun=self.begun,
-                period=now - self.begun,
+                begun=self.started_at,
+                period=now - self.started_at,
                 events=events,
                 lost=lost,
                 plan=0 if self._plan is None else self._plan.generation,
-                held_ns=self._held,
-                fence_ns=self._waited,
-                apart=self.apart,
+                held_ns=self._stall_ns,
+                fence_ns=self._barrier_wait_ns,
+                apart=self.atypical,
                 cadence=cadence,
             )
-            self._tell(partial(_finished, message, self.copied, granted, self._plan))
-        self.step, self.begun, self.copied, self._plan = step, now, None, plan
-        self._held, self._waited, self._fenced, self.apart = now - began, 0, False, False
+            self._send(partial(_add_copy_stats, message, self.copied, granted, self._plan))
+        self.step, self.started_at, self.copied, self._plan = step, now, None, plan
+        self._stall_ns, self._barrier_wait_ns, self._fenced, self.atypical = now - began, 0, False, False

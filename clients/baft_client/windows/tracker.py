@@ -27,14 +27,14 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from threading import get_ident
 
-from baft_client.engine.base import NO_LIMIT, Anchor, Gate
+from baft_client.engine.base import NO_LIMIT, DeviceGate, EngineGate
 from baft_client.engine.native import NativeEngine
 from baft_client.windows.recorder import Recorder
 from baftd.pipeline.events import EventKind
 
-__all__ = ["NO_LIMIT", "Windows", "from_outside"]
+__all__ = ["NO_LIMIT", "Windows", "is_native_thread"]
 
-MOST = 1 << 16
+MAX_WINDOWS = 1 << 16
 """Maximum number of windows per step. Further windows are ignored."""
 _python_threads: Mapping[int, threading.Thread] = threading._active  # type: ignore[attr-defined]
 
@@ -51,7 +51,7 @@ class Windows:
         self.timed_from = -1
         """Number of the first timed window in this step, or -1."""
         self._add = recorder.add
-        self._state = state = recorder.windows(from_outside)
+        self._state = state = recorder.windows(is_native_thread)
         # These run at every wait, so bind them directly to avoid a Python wrapper.
         self.enter: Callable[[EventKind], int] = state.enter
         """Open a window for a wait of the given kind and return the CLOCK_MONOTONIC time in ns. Calls may nest."""
@@ -103,10 +103,10 @@ class Windows:
         state.home = get_ident()
         state.granted = []
         state.budgets, state.further, state.outside = budgets, further, outside
-        state.most = MOST
+        state.most = MAX_WINDOWS
         self.timed_from = -1
 
-    def arm(self, gate: Gate | None, device: Anchor | None) -> None:
+    def arm(self, gate: EngineGate | None, device: DeviceGate | None) -> None:
         """Connect the windows to the engine and device copier of a new snapshot."""
         self._state.device = device
         self._state.gate = gate.native if isinstance(gate, NativeEngine) else gate
@@ -139,7 +139,7 @@ class Windows:
         state.owner = state.most = 0
 
 
-def from_outside() -> bool:
+def is_native_thread() -> bool:
     """Return whether the calling thread was started outside Python.
 
     This avoids `threading.current_thread()`, which would leak a dummy thread object for each such thread.

@@ -11,11 +11,11 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from baftd.checkpoint.commit.cadence import CADENCE_MARGIN, CADENCE_SECONDS, CadenceAgreement
-from baftd.checkpoint.commit.machine import JobCoordinator, NotJoined, Policy, Publish
-from baftd.checkpoint.model.cadence import Cadence, CadenceProposal, is_probe
-from baftd.checkpoint.model.ids import CheckpointId, Token
-from baftd.checkpoint.model.metadata import JobView, Ready, Record, Report, ShardFacts, next_incarnation
+from baftd.checkpoint.commit.cadence import CADENCE_MARGIN, CADENCE_MARGIN_SECONDS, CadenceAgreement
+from baftd.checkpoint.commit.machine import CommitPolicy, JobCoordinator, NodeNotJoined, PublishView
+from baftd.checkpoint.model.cadence import CadenceProposal, SnapshotCadence, is_probe
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken
+from baftd.checkpoint.model.metadata import Effects, JobView, Record, ShardMetadata, ShardReport, next_incarnation
 from baftd.checkpoint.recovery.planner import RestorePlan, plan_restore
 from baftd.errors import Fenced, FormatError, UsageError
 
@@ -24,12 +24,12 @@ LIFE = next_incarnation(None, 7)
 NEXT = next_incarnation(LIFE, 8)
 
 
-def token(epoch: int) -> Token:
-    return Token(epoch, f"{epoch:032x}")
+def token(epoch: int) -> FencingToken:
+    return FencingToken(epoch, f"{epoch:032x}")
 
 
 def coordinator(*, fixed: bool = False, interval: int = 1, world: int = 2, nodes: int = 2) -> JobCoordinator:
-    core = JobCoordinator("job", store=STORE, policy=Policy(interval=interval, interval_fixed=fixed))
+    core = JobCoordinator("job", store=STORE, policy=CommitPolicy(interval=interval, interval_fixed=fixed))
     core.open_epoch(token(1).incarnation, plan_restore(core.history, []), world=world, expected=0, now=0.0)
     for node in range(nodes):
         core.join(f"n{node}", LIFE, None, 0.0)
@@ -49,24 +49,24 @@ def reach(core: JobCoordinator, step: int) -> list[JobView]:
     """Every rank holds this step and has passed it; what is published at that."""
     published = []
     for rank in (0, 1):
-        shard = ShardFacts(token(core.history.epoch), rank, 2, step, step, b"tree", b"root%d" % rank, 1)
-        published += views(core.report(Report(core.store, "n0", LIFE, shard, "memory", step, (step,)), 0.0))
+        shard = ShardMetadata(token(core.history.epoch), rank, 2, step, step, b"tree", b"root%d" % rank, 1)
+        published += views(core.report(ShardReport(core.store, "n0", LIFE, shard, "memory", step, (step,)), 0.0))
     return published
 
 
-def views(ready: Ready[object]) -> list[JobView]:
-    return [order.view for order in ready.announce if isinstance(order, Publish)]
+def views(ready: Effects[object]) -> list[JobView]:
+    return [order.view for order in ready.actions if isinstance(order, PublishView)]
 
 
 # ---------------------------------------------------------------- values
 
 
 def test_a_cadence_answers_for_steps_before_it_too() -> None:
-    cadence = Cadence(20, 4, 0, (Cadence(0, 1), Cadence(10, 5)))
-    assert [step for step in range(1, 30) if cadence.due(step)] == [*range(1, 10), 10, 15, 20, 24, 28]
-    later = Cadence(20, 4, 0, (Cadence(10, 5),))
-    assert later.due(5)
-    assert not later.due(6)
+    cadence = SnapshotCadence(20, 4, 0, (SnapshotCadence(0, 1), SnapshotCadence(10, 5)))
+    assert [step for step in range(1, 30) if cadence.is_due(step)] == [*range(1, 10), 10, 15, 20, 24, 28]
+    later = SnapshotCadence(20, 4, 0, (SnapshotCadence(10, 5),))
+    assert later.is_due(5)
+    assert not later.is_due(6)
 
 
 def test_probes_are_left_out_at_about_the_rate_that_is_asked_for() -> None:
@@ -77,7 +77,7 @@ def test_probes_are_left_out_at_about_the_rate_that_is_asked_for() -> None:
     assert not any(is_probe(step, 0) for step in range(1000))
 
 
-simple = st.builds(Cadence, st.integers(0, 60), st.integers(1, 12), st.sampled_from([0, 1, 3, 8]))
+simple = st.builds(SnapshotCadence, st.integers(0, 60), st.integers(1, 12), st.sampled_from([0, 1, 3, 8]))
 cadences = st.builds(
     lambda one, earlier: replace(one, earlier=tuple(sorted(earlier, key=lambda c: c.from_step))),
     simple,
@@ -86,11 +86,13 @@ cadences = st.builds(
 
 
 @given(cadences, cadences, st.integers(0, 80))
-@example(Cadence(0, 1), Cadence(0, 5), 14)
-def test_what_a_late_rank_left_out_is_named_or_settled_by_a_newer_step(known: Cadence, new: Cadence, at: int) -> None:
+@example(SnapshotCadence(0, 1), SnapshotCadence(0, 5), 14)
+def test_what_a_late_rank_left_out_is_named_or_settled_by_a_newer_step(
+    known: SnapshotCadence, new: SnapshotCadence, at: int
+) -> None:
     missed = new.missed(known, at)
-    lost = [step for step in range(1, at + 1) if new.due(step) and not known.due(step)]
-    held = [step for step in range(1, at + 1) if new.due(step) and known.due(step)]
+    lost = [step for step in range(1, at + 1) if new.is_due(step) and not known.is_due(step)]
+    held = [step for step in range(1, at + 1) if new.is_due(step) and known.is_due(step)]
     if missed is not None:
         assert missed in lost
     newest = max([*held, missed or 0], default=0)
@@ -101,8 +103,8 @@ def test_what_a_late_rank_left_out_is_named_or_settled_by_a_newer_step(known: Ca
 def test_a_long_interval_is_not_walked_step_by_step() -> None:
     begun = time.process_time()
     for _ in range(100):
-        assert Cadence(0, 10**9).missed(Cadence(0, 7), 10**9 - 1) is None
-        assert Cadence(0, 10**9).missed(Cadence(0, 7), 3 * 10**9) == 3 * 10**9
+        assert SnapshotCadence(0, 10**9).missed(SnapshotCadence(0, 7), 10**9 - 1) is None
+        assert SnapshotCadence(0, 10**9).missed(SnapshotCadence(0, 7), 3 * 10**9) == 3 * 10**9
     assert time.process_time() - begun < 1.0
 
 
@@ -111,14 +113,14 @@ def test_a_long_interval_is_not_walked_step_by_step() -> None:
 
 def test_the_longest_interval_of_all_nodes_is_the_jobs() -> None:
     core = coordinator()
-    assert core.view.cadence == Cadence(0, 1)
+    assert core.view.cadence == SnapshotCadence(0, 1)
     assert core.view.cadence_by is None
     first = core.propose(token(1), LIFE, proposal(0, 3, rank=2, why="rank 2 needs 3"))
     assert [record["k"] for record in first.records] == ["cadence"]
     assert views(first)[0].cadence.every == 3
     assert views(first)[0].cadence_by == proposal(0, 3, rank=2, why="rank 2 needs 3")
     less = core.propose(token(1), LIFE, proposal(1, 2, rank=5))
-    assert less == Ready(), "another node that needs less changes nothing"
+    assert less == Effects(), "another node that needs less changes nothing"
     more = core.propose(token(1), LIFE, proposal(1, 4, rank=5))
     assert core.view.cadence.every == 4
     assert (core.view.cadence_by or proposal(9, 1)).rank == 5
@@ -132,8 +134,8 @@ def test_the_same_again_changes_nothing() -> None:
     core = coordinator()
     core.propose(token(1), LIFE, proposal(0, 3))
     version = core.view.version
-    assert core.propose(token(1), LIFE, proposal(0, 3)) == Ready()
-    assert core.propose(token(1), LIFE, proposal(1, 1)) == Ready()
+    assert core.propose(token(1), LIFE, proposal(0, 3)) == Effects()
+    assert core.propose(token(1), LIFE, proposal(1, 1)) == Effects()
     assert core.view.version == version
     told = core.propose(token(1), LIFE, proposal(0, 3, why="for another reason"))
     assert (told.records, len(views(told))) == ((), 1), "a new reason is told, and not worth a write to disk"
@@ -170,25 +172,25 @@ def test_a_node_whose_memory_is_new_has_proposed_nothing() -> None:
     joined = core.join("n1", NEXT, None, 0.0)
     assert core.view.cadence.every == 2
     assert [record["k"] for record in joined.records] == ["cadence"]
-    assert core.propose(token(1), LIFE, proposal(1, 9)).announce == (NotJoined("n1", LIFE),)
+    assert core.propose(token(1), LIFE, proposal(1, 9)).actions == (NodeNotJoined("n1", LIFE),)
     assert core.view.cadence.every == 2
 
 
 def test_old_tokens_and_nonsense_are_refused() -> None:
     core = coordinator()
     with pytest.raises(Fenced):
-        core.propose(Token(1, "f" * 32), LIFE, proposal(0, 2))
+        core.propose(FencingToken(1, "f" * 32), LIFE, proposal(0, 2))
     for wrong in (proposal(0, 0), proposal(0, -3), proposal(0, 1, -1), proposal(0, 1, 1)):
         with pytest.raises(UsageError):
             core.propose(token(1), LIFE, wrong)
-    assert isinstance(core.propose(token(1), LIFE, proposal(7, 2)).announce[0], NotJoined)
-    assert core.view.cadence == Cadence(0, 1)
+    assert isinstance(core.propose(token(1), LIFE, proposal(7, 2)).actions[0], NodeNotJoined)
+    assert core.view.cadence == SnapshotCadence(0, 1)
 
 
 def test_a_fixed_interval_is_nobodys_to_change() -> None:
     core = coordinator(fixed=True, interval=4)
-    assert core.propose(token(1), LIFE, proposal(0, 9, 64)) == Ready()
-    assert core.view.cadence == Cadence(0, 4)
+    assert core.propose(token(1), LIFE, proposal(0, 9, 64)) == Effects()
+    assert core.view.cadence == SnapshotCadence(0, 4)
 
 
 # ---------------------------------------------------------------- when
@@ -200,7 +202,7 @@ def test_a_change_begins_beyond_every_rank_and_says_what_holds_until_then() -> N
     core.propose(token(1), LIFE, proposal(0, 5))
     cadence = core.view.cadence
     assert cadence.from_step == 40 + CADENCE_MARGIN
-    assert [step for step in range(44, 60) if cadence.due(step)] == [44, 45, 46, 47, 50, 55]
+    assert [step for step in range(44, 60) if cadence.is_due(step)] == [44, 45, 46, 47, 50, 55]
 
 
 def test_between_steps_that_are_due_ranks_are_further_than_they_have_said() -> None:
@@ -217,7 +219,7 @@ def test_between_steps_that_are_due_ranks_are_further_than_they_have_said() -> N
 def test_the_margin_is_seconds_where_steps_are_short() -> None:
     core = coordinator()
     core.propose(token(1), LIFE, proposal(0, 2, step=10, step_seconds=0.001))
-    assert core.view.cadence.from_step == 10 + round(CADENCE_SECONDS / 0.001)
+    assert core.view.cadence.from_step == 10 + round(CADENCE_MARGIN_SECONDS / 0.001)
     slow = coordinator()
     slow.propose(token(1), LIFE, proposal(0, 2, step=10, step_seconds=4.0))
     assert slow.view.cadence.from_step == 10 + CADENCE_MARGIN
@@ -232,7 +234,7 @@ def test_a_new_start_holds_what_was_agreed_from_its_first_step_and_hears_its_own
     core.propose(token(1), LIFE, proposal(0, 7))
     plan = RestorePlan(CheckpointId(1, 3), token(1), 2, 3, {}, (), 3)
     core.open_epoch(token(2).incarnation, plan, world=2, expected=1, now=0.0)
-    assert core.view.cadence == Cadence(0, 7)
+    assert core.view.cadence == SnapshotCadence(0, 7)
     with pytest.raises(Fenced):
         core.propose(token(1), LIFE, proposal(0, 9))
     core.propose(token(2), LIFE, proposal(1, 2))
@@ -266,7 +268,7 @@ def test_a_record_that_makes_no_sense_is_refused() -> None:
     for wrong in ({"every": 0}, {"every": 2, "earlier": [[0, 0, 0]]}):
         with pytest.raises(FormatError):
             agreement.apply({"k": "cadence", "from": 4, **wrong})
-    assert agreement.cadence == Cadence(0, 1)
+    assert agreement.cadence == SnapshotCadence(0, 1)
 
 
 def test_many_changes_at_once_wait_for_those_before_them() -> None:
@@ -294,7 +296,7 @@ def test_ranks_that_hear_within_the_margin_agree_about_every_step(seed: int, ste
             for _, _, view in [one for one in mail if one[0] == rank and one[1] <= step]:
                 if view.version > known[rank].version:  # as a node does
                     known[rank] = view
-            said.add(known[rank].cadence.due(step))
+            said.add(known[rank].cadence.is_due(step))
         assert len(said) == 1, f"ranks disagree about step {step}"
         mail = [one for one in mail if one[1] > step]
         published = []

@@ -6,18 +6,18 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from baftd.checkpoint.commit.machine import Committed, JobCoordinator, Policy
+from baftd.checkpoint.commit.machine import CheckpointCommitted, CommitPolicy, JobCoordinator
 from baftd.checkpoint.model.history import BadSource, EpochConflict, History
-from baftd.checkpoint.model.ids import CheckpointId, Token
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.model.metadata import (
-    EpochFacts,
-    Held,
-    Inventory,
-    Report,
-    ShardFacts,
-    Source,
+    EpochMetadata,
+    ShardAddress,
+    ShardInventory,
+    ShardMetadata,
+    ShardReport,
+    StoredShard,
     Verdict,
-    newer_incarnation,
+    is_newer_incarnation,
     next_incarnation,
 )
 from baftd.checkpoint.recovery.planner import plan_restore
@@ -25,17 +25,17 @@ from baftd.errors import NothingRestorable, UsageError
 from tests.checkpoint.coordinator_helpers import NODE, STORE, verdict
 
 
-def token(epoch: int) -> Token:
-    return Token(epoch, f"{epoch:032x}")
+def token(epoch: int) -> FencingToken:
+    return FencingToken(epoch, f"{epoch:032x}")
 
 
-def shard(epoch: int, rank: int, step: int, **changes: object) -> ShardFacts:
+def shard(epoch: int, rank: int, step: int, **changes: object) -> ShardMetadata:
     facts = {"updates": step, "tree_digest": b"tree", "root_digest": b"%d.%d.%d" % (epoch, rank, step)}
-    return ShardFacts(token=token(epoch), rank=rank, world=2, step=step, image_length=1, **{**facts, **changes})  # type: ignore[arg-type]
+    return ShardMetadata(token=token(epoch), rank=rank, world=2, step=step, image_length=1, **{**facts, **changes})  # type: ignore[arg-type]
 
 
-def inventory(*shards: ShardFacts, tier: str = "memory", node: str = "n0") -> Inventory:
-    return Inventory(node, NODE, tuple(Held(s, Source(tier, node, {})) for s in shards))  # type: ignore[arg-type]
+def inventory(*shards: ShardMetadata, tier: str = "memory", node: str = "n0") -> ShardInventory:
+    return ShardInventory(node, NODE, tuple(StoredShard(s, ShardAddress(tier, node, {})) for s in shards))  # type: ignore[arg-type]
 
 
 def history(*parents: tuple[int, int] | None) -> History:
@@ -46,23 +46,23 @@ def history(*parents: tuple[int, int] | None) -> History:
 
 
 def coordinator() -> JobCoordinator:
-    core = JobCoordinator("job", store=STORE, policy=Policy())
+    core = JobCoordinator("job", store=STORE, policy=CommitPolicy())
     core.open_epoch(token(1).incarnation, plan_restore(core.history, []), world=2, expected=0, now=0.0)
     core.join("n0", NODE, None, 0.0)
     return core
 
 
-def report(rank: int, step: int, store: str = STORE, **changes: object) -> Report:
-    return Report(store, "n0", NODE, shard(1, rank, step, **changes), "memory", step, (step,))
+def report(rank: int, step: int, store: str = STORE, **changes: object) -> ShardReport:
+    return ShardReport(store, "n0", NODE, shard(1, rank, step, **changes), "memory", step, (step,))
 
 
 def test_what_is_beyond_the_branching_point_is_abandoned() -> None:
     found = history(None, (1, 5), (1, 3))
-    assert [facts.token.epoch for facts in found.line] == [3, 1]
+    assert [facts.token.epoch for facts in found.lineage] == [3, 1]
     assert not found.is_abandoned(CheckpointId(1, 3))
     assert found.is_abandoned(CheckpointId(1, 4))
     assert found.is_abandoned(CheckpointId(2, 6))
-    assert not found.on_line(Token(1, "f" * 32), 2)
+    assert not found.in_lineage(FencingToken(1, "f" * 32), 2)
 
 
 def test_an_epoch_is_opened_by_compare_and_set() -> None:
@@ -71,14 +71,14 @@ def test_an_epoch_is_opened_by_compare_and_set() -> None:
         found.open_epoch(token(2), world=2, parent=None, expected=0)
     assert found.open_epoch(token(1), world=2, parent=None, expected=0) == ()
     with pytest.raises(UsageError):
-        found.open_epoch(Token(2, token(1).incarnation), world=2, parent=None, expected=1)
+        found.open_epoch(FencingToken(2, token(1).incarnation), world=2, parent=None, expected=1)
 
 
 def test_a_guessed_parent_overrides_nobody() -> None:
     found = history(None, (1, 5))
-    assert found.merge([EpochFacts(token(2), 2, CheckpointId(1, 4), revision=-1)]) == ()
+    assert found.merge([EpochMetadata(token(2), 2, CheckpointId(1, 4), revision=-1)]) == ()
     assert not found.is_abandoned(CheckpointId(1, 5))
-    assert found.merge([EpochFacts(token(2), 2, CheckpointId(1, 4), revision=1)])
+    assert found.merge([EpochMetadata(token(2), 2, CheckpointId(1, 4), revision=1)])
     assert found.is_abandoned(CheckpointId(1, 5))
 
 
@@ -86,16 +86,16 @@ def test_a_guessed_parent_overrides_nobody() -> None:
 def test_a_history_is_what_its_records_say(choices: list[int], bad: list[int]) -> None:
     found, records, step = History(), [], 0
     for epoch, back in enumerate(choices, 1):
-        parents = [facts.token.epoch for facts in found.line]
+        parents = [facts.token.epoch for facts in found.lineage]
         parent = CheckpointId(parents[0], step + 3) if parents and back else None
         records += found.open_epoch(token(epoch), world=2, parent=parent, expected=epoch - 1)
         step = parent.step if parent else 0
     for number in bad:
         records += found.quarantine(CheckpointId(1, number), "why")
         records += found.quarantine_source(BadSource(CheckpointId(1, number), 0, "memory", "n0", "bits"))
-        records += found.see_step(number)
+        records += found.observe_step(number)
     for again in (History.replay(records), History.replay(found.to_records())):
-        assert again.line == found.line
+        assert again.lineage == found.lineage
         assert again.epochs() == found.epochs()
         assert again.quarantined == found.quarantined
         assert again.bad_sources == found.bad_sources
@@ -124,7 +124,7 @@ def test_copies_that_differ_and_bad_sources_are_passed_over() -> None:
 
 def test_nothing_restorable_names_the_highest_step() -> None:
     found = history(None)
-    found.see_step(9)
+    found.observe_step(9)
     with pytest.raises(NothingRestorable, match="had reached step 9"):
         plan_restore(found, [])
     assert plan_restore(found, [], fresh=True).checkpoint is None
@@ -138,7 +138,7 @@ def test_a_report_to_an_earlier_coordinator_counts_for_nothing() -> None:
     assert verdict(core.report(report(0, 1), 0.0)) is Verdict.PENDING
     ready = core.report(report(1, 1), 0.0)
     assert verdict(ready) is Verdict.COMMITTED
-    assert any(isinstance(order, Committed) for order in ready.announce)
+    assert any(isinstance(order, CheckpointCommitted) for order in ready.actions)
 
 
 def test_replicas_that_differ_are_quarantined_and_named() -> None:
@@ -148,7 +148,7 @@ def test_replicas_that_differ_are_quarantined_and_named() -> None:
     assert verdict(ready) is Verdict.QUARANTINED
     assert core.committed is None
     assert "rank 0 on node n0 and rank 1" in core.history.quarantined[CheckpointId(1, 1)]
-    assert JobCoordinator.replay("job", core.to_records(), store=STORE, policy=Policy()).history.quarantined
+    assert JobCoordinator.replay("job", core.to_records(), store=STORE, policy=CommitPolicy()).history.quarantined
 
 
 @given(st.lists(st.integers(0, (1 << 64) - 1), min_size=2, max_size=5))
@@ -156,5 +156,5 @@ def test_incarnations_sort(bits: list[int]) -> None:
     before: str | None = None
     for value in bits:
         after = next_incarnation(before, value)
-        assert before is None or newer_incarnation(after, before)
+        assert before is None or is_newer_incarnation(after, before)
         before = after

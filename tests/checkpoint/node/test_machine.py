@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 from hypothesis import HealthCheck, Phase, settings
 
-from baftd.checkpoint.model.metadata import Writer
+from baftd.checkpoint.model.metadata import WriterId
 from baftd.checkpoint.model.slot_state import SlotState
 from baftd.errors import RankError
 from tests.checkpoint.node_machine import NODE, NodeMachine
@@ -26,7 +26,7 @@ TestNode.settings = settings(
 def test_a_rank_is_claimed_once() -> None:
     machine = NodeMachine()
     machine.begin_job(3)
-    rival = replace(machine.processes[0], writer=Writer(7, 7))
+    rival = replace(machine.processes[0], writer=WriterId(7, 7))
     with pytest.raises(RankError, match="rank 0 of job job is claimed by both pid 7 and pid 100"):
         machine.declare(rival)
     machine.process_dies(0)
@@ -58,11 +58,11 @@ def test_slots_of_a_layout_that_is_left_make_room() -> None:
     machine.begin_job(4)
     machine.steps_everywhere(2)
     table, process = machine.core.tables[0], machine.processes[0]
-    committed = [slot.index for slot in table.contents()]
+    committed = [slot.index for slot in table.verified_slots()]
     free = [slot.index for slot in table if slot.state is SlotState.FREE]
     assert (len(committed), len(free), process.grant is not None) == (1, 2, True)
     process.grant = None
-    machine.do("shed", 0, process.writer, free[:1], actor=process.writer)
+    machine.do("shrink_slots", 0, process.writer, free[:1], actor=process.writer)
     assert sorted(machine.headers) == sorted(committed + free[:1])
     process.slots = (*free[:1], 5)
     machine.declare(process)
@@ -76,13 +76,13 @@ def test_slots_of_ranks_that_do_not_train_here_make_room_for_what_a_start_fetche
     machine.begin_job(4)
     machine.steps_everywhere(2)
     before = sorted(machine.headers)
-    machine.do("make_way", {1})
+    machine.do("evict_other_ranks", {1})
     assert sorted(machine.headers) == before
-    committed = [slot.index for slot in machine.core.tables[0].contents()]
+    committed = [slot.index for slot in machine.core.tables[0].verified_slots()]
     machine.process_dies(0)
-    machine.do("make_way", {0})
+    machine.do("evict_other_ranks", {0})
     assert sorted(machine.headers) == before
-    machine.do("make_way", {1})
+    machine.do("evict_other_ranks", {1})
     assert sorted(machine.headers) == committed
 
 
@@ -100,7 +100,7 @@ def test_the_newest_step_waits_for_a_coordinator_that_has_lost_everything() -> N
     machine.begin_job(3)
     machine.steps_everywhere(1)
     seal_next(machine)  # reported, and not answered
-    machine.do("away")
+    machine.do("coordinator_unreachable")
     newest = seal_next(machine)
     assert machine.processes[0].grant is None, "what a process waits for is not given up for the step after it"
     machine.coordinator_restarts(wiped=True)

@@ -9,15 +9,15 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from baftd.checkpoint.model.history import History
-from baftd.checkpoint.model.ids import CheckpointId, Token
-from baftd.checkpoint.model.metadata import Cadence, JobView, Record, ShardFacts, Writer
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken
+from baftd.checkpoint.model.metadata import JobView, Record, ShardMetadata, SnapshotCadence, WriterId
 from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.node.slots import (
     DAEMON,
-    Fate,
-    HeaderFacts,
-    Reason,
+    Disposition,
+    DispositionReason,
     Slot,
+    SlotHeaderInfo,
     SlotTable,
     rebuild_table,
     slot_record,
@@ -26,15 +26,15 @@ from baftd.checkpoint.node.slots import (
 from baftd.errors import FormatError
 
 FREE, FILLING, SEALED, VERIFIED = SlotState
-TRAINER = Writer(100, 1)
+TRAINER = WriterId(100, 1)
 
 
-def token(epoch: int) -> Token:
-    return Token(epoch, f"{epoch:032x}")
+def token(epoch: int) -> FencingToken:
+    return FencingToken(epoch, f"{epoch:032x}")
 
 
-def shard(epoch: int, step: int) -> ShardFacts:
-    return ShardFacts(token(epoch), 0, 1, step, step, b"tree", b"root", 1)
+def shard(epoch: int, step: int) -> ShardMetadata:
+    return ShardMetadata(token(epoch), 0, 1, step, step, b"tree", b"root", 1)
 
 
 def verified(index: int, epoch: int, step: int, **flags: bool) -> Slot:
@@ -42,7 +42,7 @@ def verified(index: int, epoch: int, step: int, **flags: bool) -> Slot:
     return replace(found, **flags)  # type: ignore[arg-type]
 
 
-def filling(index: int, generation: int = 1, writer: Writer = TRAINER) -> Slot:
+def filling(index: int, generation: int = 1, writer: WriterId = TRAINER) -> Slot:
     return Slot(index, generation, FILLING, writer, token(1))
 
 
@@ -60,7 +60,7 @@ def history(*parents: tuple[int, int] | None) -> History:
 def view(line: History, committed: tuple[int, int] | None = None, **more: tuple[object, ...]) -> JobView:
     lists = {"dead": (), "persist": (), "quarantined": (), **more}
     chosen = CheckpointId(*committed) if committed else None
-    return JobView("s", 1, line.line, chosen, None, cadence=Cadence(0, 1), **lists)  # type: ignore[arg-type]
+    return JobView("s", 1, line.lineage, chosen, None, cadence=SnapshotCadence(0, 1), **lists)  # type: ignore[arg-type]
 
 
 # ---------------------------------------------------------------- fates
@@ -72,32 +72,42 @@ BEGUN, IN_NEW = view(AFRESH, (1, 3)), view(BRANCHED, (2, 7))
 @pytest.mark.parametrize(
     ("slot", "line", "said", "reason"),
     [
-        (Slot(0), AFRESH, BEGUN, Reason.EMPTY),
-        (filling(0), AFRESH, BEGUN, Reason.GRANTED),
-        (Slot(0, 1, SEALED, shard=shard(1, 1)), AFRESH, BEGUN, Reason.DIGESTING),
-        (verified(0, 1, 1), AFRESH, None, Reason.UNHEARD),
-        (verified(0, 1, 3), AFRESH, BEGUN, Reason.COMMITTED),
-        (verified(0, 1, 2), AFRESH, BEGUN, Reason.SUPERSEDED),
-        (verified(0, 1, 4), AFRESH, BEGUN, Reason.WAITING),
-        (verified(0, 1, 4, reported=False), AFRESH, BEGUN, Reason.UNREPORTED),
-        (verified(0, 1, 4, dead=True), AFRESH, BEGUN, Reason.DEAD),
-        (verified(0, 1, 4), AFRESH, view(AFRESH, (1, 3), dead=(4,)), Reason.DEAD),
-        (verified(0, 1, 4), AFRESH, view(AFRESH, (1, 3), quarantined=(CheckpointId(1, 4),)), Reason.QUARANTINED),
-        (verified(0, 1, 3), AFRESH, view(AFRESH, (1, 3), quarantined=(CheckpointId(1, 3),)), Reason.COMMITTED),
-        (verified(0, 1, 2, persisting=True), AFRESH, BEGUN, Reason.PERSIST),
-        (verified(0, 1, 2), AFRESH, view(AFRESH, (1, 3), persist=(2,)), Reason.PERSIST),
-        (replace(verified(0, 1, 2), sending=1), AFRESH, BEGUN, Reason.SEND),
-        (verified(0, 2, 9), AFRESH, BEGUN, Reason.AHEAD),
-        (verified(0, 1, 5), BRANCHED, view(BRANCHED, (1, 5)), Reason.RESTORE),
-        (verified(0, 1, 6), BRANCHED, view(BRANCHED, (1, 5)), Reason.LEFT),
-        (verified(0, 1, 6), BRANCHED, IN_NEW, Reason.ABANDONED),
-        (verified(0, 1, 5), BRANCHED, IN_NEW, Reason.SUPERSEDED),
-        (verified(0, 1, 2), BRANCHED, view(BRANCHED, (1, 5), persist=(2,)), Reason.SUPERSEDED),
+        (Slot(0), AFRESH, BEGUN, DispositionReason.EMPTY),
+        (filling(0), AFRESH, BEGUN, DispositionReason.GRANTED),
+        (Slot(0, 1, SEALED, shard=shard(1, 1)), AFRESH, BEGUN, DispositionReason.DIGESTING),
+        (verified(0, 1, 1), AFRESH, None, DispositionReason.UNHEARD),
+        (verified(0, 1, 3), AFRESH, BEGUN, DispositionReason.COMMITTED),
+        (verified(0, 1, 2), AFRESH, BEGUN, DispositionReason.SUPERSEDED),
+        (verified(0, 1, 4), AFRESH, BEGUN, DispositionReason.WAITING),
+        (verified(0, 1, 4, reported=False), AFRESH, BEGUN, DispositionReason.UNREPORTED),
+        (verified(0, 1, 4, dead=True), AFRESH, BEGUN, DispositionReason.DEAD),
+        (verified(0, 1, 4), AFRESH, view(AFRESH, (1, 3), dead=(4,)), DispositionReason.DEAD),
+        (
+            verified(0, 1, 4),
+            AFRESH,
+            view(AFRESH, (1, 3), quarantined=(CheckpointId(1, 4),)),
+            DispositionReason.QUARANTINED,
+        ),
+        (
+            verified(0, 1, 3),
+            AFRESH,
+            view(AFRESH, (1, 3), quarantined=(CheckpointId(1, 3),)),
+            DispositionReason.COMMITTED,
+        ),
+        (verified(0, 1, 2, persisting=True), AFRESH, BEGUN, DispositionReason.PERSIST),
+        (verified(0, 1, 2), AFRESH, view(AFRESH, (1, 3), persist=(2,)), DispositionReason.PERSIST),
+        (replace(verified(0, 1, 2), sending=1), AFRESH, BEGUN, DispositionReason.SEND),
+        (verified(0, 2, 9), AFRESH, BEGUN, DispositionReason.AHEAD),
+        (verified(0, 1, 5), BRANCHED, view(BRANCHED, (1, 5)), DispositionReason.RESTORE),
+        (verified(0, 1, 6), BRANCHED, view(BRANCHED, (1, 5)), DispositionReason.LEFT),
+        (verified(0, 1, 6), BRANCHED, IN_NEW, DispositionReason.ABANDONED),
+        (verified(0, 1, 5), BRANCHED, IN_NEW, DispositionReason.SUPERSEDED),
+        (verified(0, 1, 2), BRANCHED, view(BRANCHED, (1, 5), persist=(2,)), DispositionReason.SUPERSEDED),
     ],
 )
-def test_why_a_slot_is_kept_or_not(slot: Slot, line: History, said: JobView | None, reason: Reason) -> None:
+def test_why_a_slot_is_kept_or_not(slot: Slot, line: History, said: JobView | None, reason: DispositionReason) -> None:
     assert table(slot).reason(slot, line, said) is reason
-    assert reason.words.split()[0] in table(slot).why(slot, line, said)
+    assert reason.words.split()[0] in table(slot).describe_slot(slot, line, said)
 
 
 # ---------------------------------------------------------------- choosing
@@ -160,8 +170,10 @@ def test_what_is_chosen_can_be_wanted_by_nobody(
     free = [slot for slot in found if slot.state is FREE and not slot.retired]
     assert (chosen in free) == bool(free)
     if chosen is None:
-        unused = [slot for slot in found if not slot.retired and found.fate(slot, line, last) is not Fate.KEEP]
-        newest = {found.held(slot.shard.token)[-1:] for slot in unused if slot.shard is not None}
+        unused = [
+            slot for slot in found if not slot.retired and found.disposition(slot, line, last) is not Disposition.KEEP
+        ]
+        newest = {found.live_steps(slot.shard.token)[-1:] for slot in unused if slot.shard is not None}
         assert all(slot.step is not None and (slot.step,) in newest and not slot.reported for slot in unused)
         return
     assert not chosen.retired
@@ -169,7 +181,7 @@ def test_what_is_chosen_can_be_wanted_by_nobody(
     if chosen.shard is not None:
         assert last is not None
         assert not chosen.persisting
-        assert not line.on_line(chosen.shard.token, chosen.shard.step) or (
+        assert not line.in_lineage(chosen.shard.token, chosen.shard.step) or (
             chosen.shard.checkpoint not in (last.committed, last.restored)
             and (chosen.shard.token != last.token or chosen.shard.step not in last.persist)
         )
@@ -180,10 +192,10 @@ def test_what_is_chosen_can_be_wanted_by_nobody(
 
 def test_slots_of_an_older_layout_retire_and_come_back() -> None:
     found = table(Slot(0), Slot(1))
-    assert [slot.index for slot in found.lay([1, 2])] == [0]
+    assert [slot.index for slot in found.set_active([1, 2])] == [0]
     assert [slot.index for slot in found if not slot.retired] == [1, 2]
-    assert found.lay([1, 2]) == []
-    found.lay([0])
+    assert found.set_active([1, 2]) == []
+    found.set_active([0])
     assert not found.slots[0].retired
 
 
@@ -191,23 +203,23 @@ def test_a_slot_made_anew_goes_on_with_its_generation() -> None:
     found = table(Slot(0, 7), Slot(1, 2))
     found.remove(0)
     again = SlotTable(0)
-    rebuild_table(again, table_records(found), {1: HeaderFacts(FREE, 2)})
+    rebuild_table(again, table_records(found), {1: SlotHeaderInfo(FREE, 2)})
     for each in (found, again):
-        each.lay([0, 1])
+        each.set_active([0, 1])
         assert {slot.index: slot.generation for slot in each} == {0: 7, 1: 2}
 
 
 # ---------------------------------------------------------------- after a restart
 
 
-def rebuilt(records: list[Record], *headers: HeaderFacts | None) -> tuple[Slot, list[Record]]:
+def rebuilt(records: list[Record], *headers: SlotHeaderInfo | None) -> tuple[Slot, list[Record]]:
     found = SlotTable(0)
     written = rebuild_table(found, records, dict(enumerate(headers)))
     return found.slots[0], written
 
 
-def header(state: SlotState, generation: int, step: int = 1) -> HeaderFacts:
-    return HeaderFacts(state, generation, shard(1, step), TRAINER)
+def header(state: SlotState, generation: int, step: int = 1) -> SlotHeaderInfo:
+    return SlotHeaderInfo(state, generation, shard(1, step), TRAINER)
 
 
 GRANT = slot_record("grant", 0, filling(0, 3))
@@ -221,19 +233,19 @@ FREE_3 = slot_record("free", 0, Slot(0, 3))
         ([GRANT], header(FILLING, 3), FILLING),
         ([GRANT], header(SEALED, 3), SEALED),
         ([GRANT], header(VERIFIED, 2), FILLING),
-        ([GRANT], HeaderFacts(FREE, 2), FILLING),
+        ([GRANT], SlotHeaderInfo(FREE, 2), FILLING),
         ([GRANT], None, FILLING),
         ([GRANT, VERIFIED_1], header(SEALED, 3), VERIFIED),
         ([GRANT, VERIFIED_1], header(VERIFIED, 3), VERIFIED),
         ([GRANT, VERIFIED_1], header(VERIFIED, 3, step=2), FREE),
-        ([GRANT, VERIFIED_1], HeaderFacts(FREE, 3), FREE),
+        ([GRANT, VERIFIED_1], SlotHeaderInfo(FREE, 3), FREE),
         ([GRANT, VERIFIED_1], None, FREE),
         ([GRANT, VERIFIED_1, FREE_3], header(VERIFIED, 3), FREE),
         ([FREE_3, GRANT], header(VERIFIED, 2), FILLING),
         # The journal, or its tail, is lost: the header alone counts, and its content is digested again.
         ([], header(VERIFIED, 3), SEALED),
         ([], header(FILLING, 3), FILLING),
-        ([], HeaderFacts(FREE, 3), FREE),
+        ([], SlotHeaderInfo(FREE, 3), FREE),
         ([], None, FREE),
         ([GRANT, VERIFIED_1], header(VERIFIED, 4), SEALED),
         ([GRANT], header(FILLING, 4), FILLING),
@@ -243,7 +255,7 @@ FREE_3 = slot_record("free", 0, Slot(0, 3))
     ],
 )
 def test_journal_and_header_together_say_what_a_slot_is(
-    records: list[Record], found: HeaderFacts | None, state: SlotState
+    records: list[Record], found: SlotHeaderInfo | None, state: SlotState
 ) -> None:
     slot, written = rebuilt(records, found)
     assert slot.state is state
@@ -277,7 +289,7 @@ def test_a_record_that_cannot_be_one_is_an_error(wrong: Record) -> None:
 @settings(max_examples=100, deadline=None, derandomize=True)
 @given(st.lists(st.tuples(st.integers(0, 2), st.sampled_from(["grant", "verified", "free"]), steps), max_size=12))
 def test_a_compacted_journal_says_the_same(done: list[tuple[int, str, int]]) -> None:
-    records, headers = [], {index: HeaderFacts(FREE, 0) for index in range(3)}
+    records, headers = [], {index: SlotHeaderInfo(FREE, 0) for index in range(3)}
     for generation, (index, kind, step) in enumerate(done, 1):
         slot = replace(filling(index, generation), shard=shard(1, step))
         records.append(slot_record(kind, 0, slot))

@@ -12,8 +12,16 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from baftd.checkpoint.planning.assignment import Assignment, Piece, Share, divide, everyone, first_gap, written
-from baftd.checkpoint.sharding.layout import Holding, Layout, LayoutBuilder
+from baftd.checkpoint.planning.assignment import (
+    Assignment,
+    CellPiece,
+    SavedRange,
+    assign_deduplicated,
+    assign_to_all_holders,
+    first_gap,
+    header_name_bytes,
+)
+from baftd.checkpoint.sharding.layout import Layout, LayoutBuilder, ShardingSpec
 from baftd.checkpoint.sharding.overlap import tiling_problem
 from baftd.checkpoint.sharding.ranges import Box, contains, volume
 from baftd.errors import UsageError
@@ -34,7 +42,7 @@ def layouts(draw: st.DrawFn, rows: tuple[int, int] = (1, 40), columns: tuple[int
         dtype = draw(st.sampled_from(sorted(ITEMSIZE)))
         shape = (draw(st.integers(*rows)), draw(st.integers(*columns)))[: draw(st.integers(1, 2))]
         if draw(st.integers(0, 9)) == 0:
-            builder.own(f"own{number}", dtype, shape, draw(st.integers(0, world - 1)))
+            builder.add_local(f"own{number}", dtype, shape, draw(st.integers(0, world - 1)))
             continue
         cuts = sorted({0, shape[0], *draw(st.lists(st.integers(0, shape[0]), max_size=3))})
         held: dict[int, list[Box]] = {}
@@ -58,7 +66,7 @@ def check_cover(layout: Layout, made: Assignment) -> None:
     assert coverage_problem(layout, made) == ""
     saved: dict[int, dict[int, list[Box]]] = {}
     for rank in range(layout.world):
-        shares = made.of(rank)
+        shares = made.ranges_of(rank)
         assert list(shares) == sorted(shares)
         for tensor, box in shares:
             saved.setdefault(tensor, {}).setdefault(rank, []).append(box)
@@ -67,9 +75,9 @@ def check_cover(layout: Layout, made: Assignment) -> None:
         assert total == made.bytes_of(rank)
         # The JSON header of the rank's slot is as long as these two say.
         assert made.entries[rank] == len(shares)
-        assert made.name_bytes[rank] == sum(written(layout.tensors[tensor].name) for tensor, _ in shares)
+        assert made.name_bytes[rank] == sum(header_name_bytes(layout.tensors[tensor].name) for tensor, _ in shares)
         held = [tensor for tensor in layout.tensors for _ in tensor.held.get(rank, ())]
-        assert made.held[rank] == (len(held), sum(written(tensor.name) for tensor in held))
+        assert made.held[rank] == (len(held), sum(header_name_bytes(tensor.name) for tensor in held))
     for number, tensor in enumerate(layout.tensors):
         by_rank = saved.get(number, {})
         if made.mode == "divided" and tensor.replicated:
@@ -157,7 +165,7 @@ def coverage_problem(layout: Layout, assignment: Assignment) -> str:
 @settings(max_examples=40, deadline=None)
 def test_every_byte_has_one_saver_who_holds_it(data: st.DataObject) -> None:
     layout = data.draw(layouts())
-    made = divide(layout, data.draw(st.one_of(st.none(), capacities(layout.world))))
+    made = assign_deduplicated(layout, data.draw(st.one_of(st.none(), capacities(layout.world))))
     check_cover(layout, made)
     assert made.total == layout.unique_bytes
     assert sum(sum(one.taken.values()) for one in made.classes) == made.total
@@ -169,17 +177,17 @@ def test_any_layout_is_covered(data: st.DataObject) -> None:
     """Flattened, nested, crossing, empty and scalar ranges, too."""
     layout = put_together(data.draw(random_layouts.layouts()))
     capacity = data.draw(st.one_of(st.none(), capacities(layout.world)))
-    check_cover(layout, divide(layout, capacity))
-    check_cover(layout, everyone(layout, capacity))
+    check_cover(layout, assign_deduplicated(layout, capacity))
+    check_cover(layout, assign_to_all_holders(layout, capacity))
 
 
 @given(layouts())
 @settings(max_examples=20, deadline=None)
 def test_in_the_other_mode_every_holder_saves_all(layout: Layout) -> None:
-    made = everyone(layout)
+    made = assign_to_all_holders(layout)
     check_cover(layout, made)
     assert made.loads == tuple(layout.bytes_of(rank) for rank in range(layout.world))
-    divided = {one.holders: one.nbytes for one in divide(layout).classes}
+    divided = {one.holders: one.nbytes for one in assign_deduplicated(layout).classes}
     assert {one.holders: one.nbytes for one in made.classes} == divided
 
 
@@ -189,7 +197,7 @@ def test_near_the_optimum(data: st.DataObject) -> None:
     """Within 5 % of the fractional optimum wherever 5 % of a load is more than the elements that cannot be cut."""
     layout = data.draw(layouts())
     capacity = data.draw(capacities(layout.world))
-    made = divide(layout, capacity)
+    made = assign_deduplicated(layout, capacity)
     best = lowest_fill(layout, capacity)
     assert made.optimum == pytest.approx(best, rel=1e-3, abs=0.01)
     for rank in range(layout.world):
@@ -203,7 +211,7 @@ def test_near_the_optimum(data: st.DataObject) -> None:
 def test_within_five_percent_for_tensors_of_real_sizes(data: st.DataObject) -> None:
     layout = data.draw(layouts(rows=(100, 5000), columns=(30, 4096)))
     capacity = data.draw(capacities(layout.world))
-    assert divide(layout, capacity).peak <= 1.05 * lowest_fill(layout, capacity)
+    assert assign_deduplicated(layout, capacity).peak <= 1.05 * lowest_fill(layout, capacity)
 
 
 @given(st.data())
@@ -211,10 +219,15 @@ def test_within_five_percent_for_tensors_of_real_sizes(data: st.DataObject) -> N
 def test_deterministic(data: st.DataObject) -> None:
     layout = data.draw(layouts())
     capacity = data.draw(capacities(layout.world))
-    one, other = divide(layout, capacity), divide(Layout.decode(layout.encode()), dict(reversed(capacity.items())))
-    assert [one.of(rank) for rank in range(layout.world)] == [other.of(rank) for rank in range(layout.world)]
+    one, other = (
+        assign_deduplicated(layout, capacity),
+        assign_deduplicated(Layout.decode(layout.encode()), dict(reversed(capacity.items()))),
+    )
+    assert [one.ranges_of(rank) for rank in range(layout.world)] == [
+        other.ranges_of(rank) for rank in range(layout.world)
+    ]
     assert one.digest == other.digest
-    assert one.digest != everyone(layout).digest
+    assert one.digest != assign_to_all_holders(layout).digest
 
 
 # ---------------------------------------------------------------- cases
@@ -222,7 +235,7 @@ def test_deterministic(data: st.DataObject) -> None:
 
 def replicated(shape: tuple[int, ...], ranks: Sequence[int], world: int | None = None, count: int = 1) -> Layout:
     builder = LayoutBuilder(max(ranks) + 1 if world is None else world)
-    holding = Holding.of_groups(shape, [((tuple((0, size) for size in shape),), tuple(ranks))])
+    holding = ShardingSpec.of_groups(shape, [((tuple((0, size) for size in shape),), tuple(ranks))])
     for number in range(count):
         builder.add(f"w{number}", "F32", shape, holding)
     return builder.build()
@@ -230,14 +243,14 @@ def replicated(shape: tuple[int, ...], ranks: Sequence[int], world: int | None =
 
 def test_whole_tensors_stay_whole_where_they_can() -> None:
     layout = replicated((64, 64), range(4), count=8)
-    made = divide(layout)
+    made = assign_deduplicated(layout)
     assert made.loads == (2 * 64 * 64 * 4,) * 4
-    assert all(box == ((0, 64), (0, 64)) for rank in range(4) for _, box in made.of(rank))
+    assert all(box == ((0, 64), (0, 64)) for rank in range(4) for _, box in made.ranges_of(rank))
 
 
 def test_a_tensor_is_cut_between_rows() -> None:
-    made = divide(replicated((4096, 1000), range(3)))
-    shares = [share for rank in range(3) for share in made.of(rank)]
+    made = assign_deduplicated(replicated((4096, 1000), range(3)))
+    shares = [share for rank in range(3) for share in made.ranges_of(rank)]
     assert len(shares) == 3
     assert all(box[1] == (0, 1000) for _, box in shares)
     assert made.peak <= 1.02 * made.optimum
@@ -245,26 +258,26 @@ def test_a_tensor_is_cut_between_rows() -> None:
 
 def test_a_row_that_is_too_large_is_cut_in_itself() -> None:
     layout = replicated((2, 1_000_000), range(8))
-    made = divide(layout)
+    made = assign_deduplicated(layout)
     check_cover(layout, made)
     assert made.peak <= 1.02 * made.optimum
     layout = replicated((1, 3, 700), range(2))
-    check_cover(layout, divide(layout))
+    check_cover(layout, assign_deduplicated(layout))
 
 
 def test_more_ranks_than_elements() -> None:
     layout = replicated((3,), range(5))
-    made = divide(layout)
+    made = assign_deduplicated(layout)
     check_cover(layout, made)
     assert sorted(made.loads) == [0, 0, 4, 4, 4]
     scalar = replicated((), range(5))
-    check_cover(scalar, divide(scalar))
-    assert divide(scalar).of(0) == (Share(0, ()),)
+    check_cover(scalar, assign_deduplicated(scalar))
+    assert assign_deduplicated(scalar).ranges_of(0) == (SavedRange(0, ()),)
 
 
 def test_by_capacity_and_none_for_those_without_a_window() -> None:
     layout = replicated((4000,), range(4), world=6)
-    made = divide(layout, {0: 0, 1: 100, 2: 100, 3: 200, 4: 0, 5: 5})
+    made = assign_deduplicated(layout, {0: 0, 1: 100, 2: 100, 3: 200, 4: 0, 5: 5})
     assert made.loads[0] == made.loads[4] == made.loads[5] == 0
     assert made.loads[3] == pytest.approx(2 * made.loads[1], rel=0.05)
     assert made.windowless == ()
@@ -275,12 +288,12 @@ def test_by_capacity_and_none_for_those_without_a_window() -> None:
 def test_holders_without_any_window_divide_evenly_and_are_named() -> None:
     builder = LayoutBuilder(3)
     builder.add("w", "F32", (1000,), {0: [((0, 1000),)], 1: [((0, 1000),)]})
-    builder.own("mine", "F32", (10,), 2)
-    made = divide(builder.build(), {0: 0, 1: 0, 2: 100})
+    builder.add_local("mine", "F32", (10,), 2)
+    made = assign_deduplicated(builder.build(), {0: 0, 1: 0, 2: 100})
     assert made.loads == (2000, 2000, 40)
     assert made.windowless == (0, 1)
     assert made.fill(0) is None
-    assert made.fullest == 0
+    assert made.most_loaded_rank == 0
     assert made.peak == made.optimum == 0.4
 
 
@@ -289,12 +302,12 @@ def test_what_a_rank_saves_anyway_counts() -> None:
     builder = LayoutBuilder(3)
     everybody = {rank: [((0, 3000),)] for rank in range(3)}
     builder.add("w", "F32", (3000,), everybody)
-    builder.own("moments", "F32", (1000,), 0)
+    builder.add_local("moments", "F32", (1000,), 0)
     builder.add("running_mean", "F32", (500,), {0: [((0, 500),)], 1: [((0, 500),)]}, kind="volatile")
-    made = divide(builder.build())
+    made = assign_deduplicated(builder.build())
     assert made.total == 4 * (3000 + 1000 + 1000)
     assert max(made.loads) <= 1.02 * made.total / 3
-    assert sum(1 for share in made.of(1) if made.layout.tensors[share.tensor].name == "running_mean") == 1
+    assert sum(1 for share in made.ranges_of(1) if made.layout.tensors[share.tensor].name == "running_mean") == 1
 
 
 def test_stages_with_different_replica_counts_and_a_tied_embedding() -> None:
@@ -305,7 +318,7 @@ def test_stages_with_different_replica_counts_and_a_tied_embedding() -> None:
     builder.add("stage1", "F32", (1500, 4), {rank: [((0, 1500), (0, 4))] for rank in (1, 2, 3)})
     builder.add("both", "F32", (1000, 4), {rank: [((0, 1000), (0, 4))] for rank in (4, 5)})
     layout = builder.build()
-    made = divide(layout)
+    made = assign_deduplicated(layout)
     check_cover(layout, made)
     assert made.loads[0] == 16_000  # the embedding goes to the other end: rank 0 is full
     assert made.peak <= 1.02 * made.optimum
@@ -319,8 +332,8 @@ def test_experts_stay_with_their_ranks() -> None:
         builder.add(f"expert{expert}", "F32", (64, 8), {rank: [((0, 64), (0, 8))] for rank in ranks})
     builder.add("router", "F32", (16, 8), {rank: [((0, 16), (0, 8))] for rank in range(4)})
     layout = builder.build()
-    check_cover(layout, divide(layout))
-    assert divide(layout).loads == (2176, 2176, 2176, 2176)
+    check_cover(layout, assign_deduplicated(layout))
+    assert assign_deduplicated(layout).loads == (2176, 2176, 2176, 2176)
 
 
 def test_empty_shards_and_tensors_cost_nothing() -> None:
@@ -328,35 +341,37 @@ def test_empty_shards_and_tensors_cost_nothing() -> None:
     builder.add("w", "F32", (2, 8), {0: [((0, 1), (0, 8))], 1: [((1, 2), (0, 8))], 2: []})
     builder.add("empty", "F32", (0, 8), {0: [], 1: [], 2: []})
     layout = builder.build()
-    made = divide(layout)
+    made = assign_deduplicated(layout)
     check_cover(layout, made)
-    assert made.of(2) == ()
+    assert made.ranges_of(2) == ()
     assert made.loads == (32, 32, 0)
 
 
 def test_capacities_must_make_sense() -> None:
     layout = replicated((8,), range(3))
     with pytest.raises(UsageError, match="capacity of rank 1 is missing"):
-        divide(layout, {0: 1, 2: 1})
+        assign_deduplicated(layout, {0: 1, 2: 1})
     with pytest.raises(UsageError, match=r"invalid capacity for rank 2: .* got -5"):
-        divide(layout, {0: 1, 1: 1, 2: -5})
+        assign_deduplicated(layout, {0: 1, 1: 1, 2: -5})
 
 
 def test_what_is_wrong_with_an_assignment_is_named() -> None:
     layout = replicated((40, 100), range(2), world=3)
-    made = divide(layout)
+    made = assign_deduplicated(layout)
     first, second = made._pieces[0][0], made._pieces[1][0]
-    assert first == Piece(0, 0, 0, 2000)
+    assert first == CellPiece(0, 0, 0, 2000)
 
-    def problem(pieces: Mapping[int, tuple[Piece, ...]]) -> str:
+    def problem(pieces: Mapping[int, tuple[CellPiece, ...]]) -> str:
         return coverage_problem(layout, replace(made, _pieces=pieces))
 
     assert problem({0: (first,)}) == "tensor 'w0': [20:40, 0:100] is not saved by any rank"
     assert problem({1: (second,)}) == "tensor 'w0': [0:20, 0:100] is not saved by any rank"
-    assert problem({0: (first,), 1: (Piece(0, 0, 1000, 4000),)}) == "tensor 'w0': [10:20, 0:100] is saved twice"
+    assert problem({0: (first,), 1: (CellPiece(0, 0, 1000, 4000),)}) == "tensor 'w0': [10:20, 0:100] is saved twice"
     assert "rank 2 is assigned part of [0:40, 0:100], which it does not hold" in problem({0: (first,), 2: (second,)})
-    assert "rank 1 is assigned the invalid elements 2000:4001" in problem({0: (first,), 1: (Piece(0, 0, 2000, 4001),)})
-    assert "a range that is not deduplicated" in problem({0: (first, Piece(0, 1, 0, 1)), 1: (second,)})
+    assert "rank 1 is assigned the invalid elements 2000:4001" in problem(
+        {0: (first,), 1: (CellPiece(0, 0, 2000, 4001),)}
+    )
+    assert "a range that is not deduplicated" in problem({0: (first, CellPiece(0, 1, 0, 1)), 1: (second,)})
     with pytest.raises(UsageError, match="made for a different layout"):
         coverage_problem(replicated((41, 100), range(2)), made)
 
@@ -368,9 +383,9 @@ def test_ten_thousand_tensors_on_a_thousand_ranks() -> None:
     for stage in range(8):
         groups = [range(stage * 128 + part * 16, stage * 128 + part * 16 + 16) for part in range(8)]
         cut = [((512 * part, 512 * part + 512), (0, 64)) for part in range(8)]
-        model = Holding.of_groups(shape, [((cut[part],), groups[part]) for part in range(8)])
+        model = ShardingSpec.of_groups(shape, [((cut[part],), groups[part]) for part in range(8)])
         rows = [((512 * part + 32 * n, 512 * part + 32 * n + 32), (0, 64)) for part in range(8) for n in range(16)]
-        moments = Holding.of_groups(
+        moments = ShardingSpec.of_groups(
             shape, [((rows[part * 16 + n],), (groups[part][n],)) for part in range(8) for n in range(16)]
         )
         for number in range(250):
@@ -379,9 +394,9 @@ def test_ten_thousand_tensors_on_a_thousand_ranks() -> None:
                 builder.add(f"optim.{moment}.stage{stage}.{number}", "F32", shape, moments)
     layout = builder.build()
     assert len(layout.tensors) == 10_000
-    made = divide(layout)
+    made = assign_deduplicated(layout)
     assert coverage_problem(layout, made) == ""
     assert made.total == layout.unique_bytes
     assert made.peak <= 1.02 * made.optimum
-    assert sum(volume(box) * layout.tensors[tensor].itemsize for tensor, box in made.of(77)) == made.loads[77]
+    assert sum(volume(box) * layout.tensors[tensor].itemsize for tensor, box in made.ranges_of(77)) == made.loads[77]
     assert prod(shape) * 2000 * (2 + 16) == made.total

@@ -8,7 +8,7 @@ from itertools import chain, combinations
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from baftd.checkpoint.planning.balance import divide_fairly, water_fill
+from baftd.checkpoint.planning.balance import balance_loads, water_fill
 
 Amounts = list[tuple[list[int], int]]
 
@@ -52,7 +52,7 @@ def lowest_peak(amounts: Amounts, load: dict[int, int], capacity: dict[int, int]
 @settings(max_examples=150, deadline=None)
 def test_the_fullest_is_as_low_as_it_can_be(problem: tuple[Amounts, dict[int, int], dict[int, int]]) -> None:
     amounts, load, capacity = problem
-    total = loads_after(amounts, load, divide_fairly(amounts, load, capacity))
+    total = loads_after(amounts, load, balance_loads(amounts, load, capacity))
     peak = max(Fraction(total[rank], capacity[rank]) for rank in capacity)
     assert peak <= lowest_peak(amounts, load, capacity) + len(amounts)  # less than 1 is lost by rounding, each time
 
@@ -63,7 +63,7 @@ def test_nothing_can_be_moved_to_somebody_less_filled(
     problem: tuple[Amounts, dict[int, int], dict[int, int]],
 ) -> None:
     amounts, load, capacity = problem
-    taken = divide_fairly(amounts, load, capacity)
+    taken = balance_loads(amounts, load, capacity)
     total = loads_after(amounts, load, taken)
     lost = len(amounts) + 1
     for (holders, _), parts in zip(amounts, taken, strict=True):
@@ -77,11 +77,11 @@ def test_nothing_can_be_moved_to_somebody_less_filled(
 def test_order_of_holders_changes_nothing(problem: tuple[Amounts, dict[int, int], dict[int, int]]) -> None:
     amounts, load, capacity = problem
     turned = [(holders[::-1], amount) for holders, amount in amounts]
-    assert divide_fairly(amounts, load, capacity) == divide_fairly(turned, load, capacity)
+    assert balance_loads(amounts, load, capacity) == balance_loads(turned, load, capacity)
 
 
 def test_a_holder_without_capacity_takes_only_what_nobody_else_can() -> None:
-    taken = divide_fairly([([0, 1], 100), ([1, 2], 30)], {}, {0: 5, 1: 0, 2: 0})
+    taken = balance_loads([([0, 1], 100), ([1, 2], 30)], {}, {0: 5, 1: 0, 2: 0})
     assert taken == [{0: 100}, {1: 15, 2: 15}]
 
 
@@ -99,7 +99,7 @@ def test_a_long_chain_of_neighbours() -> None:
     total = loads_after(
         amounts,
         dict.fromkeys(range(count + 1), 0),
-        divide_fairly(amounts, {}, dict.fromkeys(range(count + 1), 1)),
+        balance_loads(amounts, {}, dict.fromkeys(range(count + 1), 1)),
     )
     assert total[0] == 300_000
     assert max(total[rank] for rank in range(1, count + 1)) - min(total[rank] for rank in range(1, count + 1)) <= 2
@@ -115,7 +115,7 @@ def test_chained_stages_of_four_thousand_ranks_take_no_time() -> None:
         amounts.append((list(range(stage, stage + 256)), 10**8))
     amounts.append(([*range(256), *range(3840, 4096)], 10**9))
     amounts.append((list(range(4096)), 10**6))
-    total = loads_after(amounts, load, divide_fairly(amounts, load, capacity))
+    total = loads_after(amounts, load, balance_loads(amounts, load, capacity))
     sets = [range(first, first + 32) for first in range(0, 4096, 32)] + [range(s, s + 256) for s in range(0, 4096, 256)]
     confined = max(
         Fraction(

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from baftd.checkpoint.planning.assignment import Piece, divide, everyone
+from baftd.checkpoint.planning.assignment import CellPiece, assign_deduplicated, assign_to_all_holders
 from baftd.checkpoint.planning.commit_plan import CommitPlan, PlanPart
 from baftd.checkpoint.sharding.layout import Layout, LayoutBuilder
 from baftd.checkpoint.sharding.ranges import volume
@@ -25,13 +25,13 @@ def layout(experts: int = 2, world: int = 4, rows: int = 400, moved: bool = Fals
     for expert in range(experts):
         ranks = (expert % 2, expert % 2 + 2)
         builder.add(f"expert{expert}", "F32", (100,), {rank: [((0, 100),)] for rank in ranks})
-    builder.own("loose", "F32", (3,), 1)
+    builder.add_local("loose", "F32", (3,), 1)
     return builder.build()
 
 
 def next_generation(plan: CommitPlan, layout: Layout, capacity: Mapping[int, int] | None = None) -> CommitPlan:
     """Return the plan for a changed layout or capacity, or `plan` itself if its digest does not change."""
-    made = divide(layout, capacity) if plan.mode == "divided" else everyone(layout, capacity)
+    made = assign_deduplicated(layout, capacity) if plan.mode == "divided" else assign_to_all_holders(layout, capacity)
     return plan if made.digest == plan.assignment.digest else CommitPlan.of(made, plan.generation + 1)
 
 
@@ -65,7 +65,7 @@ def _form(tensor: TensorLayout) -> tuple[object, ...]:
 
 
 def test_divided_every_rank_is_needed() -> None:
-    plan = CommitPlan.of(divide(layout()))
+    plan = CommitPlan.of(assign_deduplicated(layout()))
     assert [part.shards for part in plan.parts if part.kind == "ranges"] == [(rank,) for rank in range(4)]
     assert plan.missing(range(4)) == ()
     assert plan.missing({0, 1, 3}) == (PlanPart("ranges", (2,), plan.assignment.loads[2]), PlanPart("small", (2,), 0))
@@ -76,7 +76,7 @@ def test_divided_every_rank_is_needed() -> None:
 
 
 def test_saved_by_all_any_holder_will_do() -> None:
-    plan = CommitPlan.of(everyone(layout()))
+    plan = CommitPlan.of(assign_to_all_holders(layout()))
     shards = {part.shards: part for part in plan.parts if part.kind == "ranges"}
     assert set(shards) == {(0,), (1,), (2,), (3,), (0, 2), (1, 3), (0, 1, 2, 3)}
     assert [plan.layout.tensors[tensor].name for tensor, _ in plan.ranges(shards[0, 1, 2, 3])] == ["model"]
@@ -89,15 +89,15 @@ def test_saved_by_all_any_holder_will_do() -> None:
 
 
 def test_an_unchanged_tree_keeps_its_plan() -> None:
-    plan = CommitPlan.of(divide(layout()), generation=3)
+    plan = CommitPlan.of(assign_deduplicated(layout()), generation=3)
     assert next_generation(plan, layout()) is plan
-    assert CommitPlan.of(divide(Layout.decode(layout().encode()))).digest == plan.digest
+    assert CommitPlan.of(assign_deduplicated(Layout.decode(layout().encode()))).digest == plan.digest
     assert len(plan.digest) == 16
-    assert changes_from(plan, CommitPlan.of(divide(layout()))) == ()
+    assert changes_from(plan, CommitPlan.of(assign_deduplicated(layout()))) == ()
 
 
 def test_new_experts_make_a_new_generation() -> None:
-    plan = CommitPlan.of(divide(layout()))
+    plan = CommitPlan.of(assign_deduplicated(layout()))
     newer = next_generation(plan, layout(experts=8))
     assert newer.generation == 2
     assert newer.digest != plan.digest
@@ -108,7 +108,7 @@ def test_new_experts_make_a_new_generation() -> None:
 
 
 def test_what_changed_is_said() -> None:
-    plan = CommitPlan.of(divide(layout()))
+    plan = CommitPlan.of(assign_deduplicated(layout()))
     assert changes_from(next_generation(plan, layout(rows=800)), plan) == (
         "2 tensors of another type or shape: model, moments.",
     )
@@ -117,11 +117,11 @@ def test_what_changed_is_said() -> None:
     assert faster.generation == 2
     assert changes_from(faster, plan) == ("The same tensors are divided otherwise.",)
     assert "4 ranks became 8." in changes_from(next_generation(plan, layout(world=8)), plan)
-    assert "Replicas are saved by all holders." in changes_from(CommitPlan.of(everyone(layout())), plan)
+    assert "Replicas are saved by all holders." in changes_from(CommitPlan.of(assign_to_all_holders(layout())), plan)
 
 
 def test_a_gap_is_refused_and_named() -> None:
-    made = divide(layout(experts=0))
+    made = assign_deduplicated(layout(experts=0))
     number = made.layout.index("model")
     broken = {
         rank: tuple(p for p in pieces if p.tensor != number or rank != 2) for rank, pieces in made._pieces.items()
@@ -132,6 +132,6 @@ def test_a_gap_is_refused_and_named() -> None:
         CommitPlan.of(replace(made, _pieces=broken))
     assert caught.value.tensor == "model"
     assert caught.value.ranges.startswith("[")
-    stolen = {**made._pieces, 2: (*made._pieces[2], Piece(number, 0, 0, 8))}
+    stolen = {**made._pieces, 2: (*made._pieces[2], CellPiece(number, 0, 0, 8))}
     with pytest.raises(LayoutError, match=r"\[0:1, 0:8\] is saved twice"):
         CommitPlan.of(replace(made, _pieces=stolen))

@@ -10,16 +10,16 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from baftd.checkpoint.planning.dedup import divide_declared
+from baftd.checkpoint.planning.dedup import plan_dedup
 from baftd.checkpoint.serialization.shard import NATIVE_DTYPES, TensorEntry
-from baftd.checkpoint.sharding.ranges import Box, volume, whole
-from baftd.checkpoint.sharding.slicing import Cut, cut_entry
+from baftd.checkpoint.sharding.ranges import Box, full_box, volume
+from baftd.checkpoint.sharding.slicing import EntrySlice, slice_entry
 from baftd.errors import LayoutError, UsageError
 
 
 def entry(name: str, shape: tuple[int, ...], box: Box | None = None, dtype: str = "F32", **more: object) -> TensorEntry:
     """An entry for a range of a tensor (None: all of it)."""
-    ranges = whole(shape) if box is None else box
+    ranges = full_box(shape) if box is None else box
     part = tuple(stop - start for start, stop in ranges)
     nbytes = NATIVE_DTYPES[dtype] * prod(part)
     return TensorEntry(name, dtype, part, nbytes, global_shape=shape, ranges=ranges, **more)  # type: ignore[arg-type]
@@ -32,13 +32,13 @@ def own(name: str, shape: tuple[int, ...]) -> TensorEntry:
 
 def savers(declared: dict[int, list[TensorEntry]], uncut: dict[int, list[int]] | None = None) -> dict[str, np.ndarray]:
     """How many ranks save each element, by name; checks each cut on the way."""
-    division = divide_declared(declared, uncut or {})
+    division = plan_dedup(declared, uncut or {})
     count: dict[str, np.ndarray] = {}
-    for rank, cuts in enumerate(division.cuts):
+    for rank, cuts in enumerate(division.slices):
         saved = 0
         for cut in cuts:
             held = declared[rank][cut.entry]
-            part, offset = cut_entry(held, cut.ranges)
+            part, offset = slice_entry(held, cut.ranges)
             saved += part.nbytes
             if held.ranges is None or held.global_shape is None or part.ranges is None:
                 assert part is held
@@ -67,7 +67,7 @@ def test_every_element_has_one_saver(world: int, shapes: list[tuple[int, ...]], 
     uncut: dict[int, list[int]] = {rank: [] for rank in range(world)}
     for i, shape in enumerate(shapes):
         for rank in range(world):
-            box = whole(shape)
+            box = full_box(shape)
             if marks[i] == "sharded" and shape:
                 part, parts = rank % grid, min(grid, world)
                 bounds = [shape[0] * k // parts for k in range(parts + 1)]
@@ -84,11 +84,11 @@ def test_every_element_has_one_saver(world: int, shapes: list[tuple[int, ...]], 
 
 def test_replicas_are_divided_evenly() -> None:
     declared = {rank: [entry("w", (1000, 64)), entry("b", (64,)), own("n", ())] for rank in range(4)}
-    division = divide_declared(declared, {})
+    division = plan_dedup(declared, {})
     assert max(division.nbytes) <= 1.05 * 64_064
-    assert all(Cut(2, None) in cuts for cuts in division.cuts)
-    assert division.plan == divide_declared(declared, {}).plan
-    assert division.plan != divide_declared(declared, {0: [0]}).plan
+    assert all(EntrySlice(2, None) in cuts for cuts in division.slices)
+    assert division.plan == plan_dedup(declared, {}).plan
+    assert division.plan != plan_dedup(declared, {0: [0]}).plan
 
 
 @pytest.mark.parametrize(
@@ -107,30 +107,30 @@ def test_what_is_not_held_alike_is_saved_by_all(held: dict[int, list[Box]]) -> N
         ]
         for rank, boxes in held.items()
     }
-    division = divide_declared(declared, {})
-    assert [[cut.entry for cut in cuts] for cuts in division.cuts] == [list(range(len(held[rank]))) for rank in held]
-    assert all(cut.ranges is None for cuts in division.cuts for cut in cuts)
+    division = plan_dedup(declared, {})
+    assert [[cut.entry for cut in cuts] for cuts in division.slices] == [list(range(len(held[rank]))) for rank in held]
+    assert all(cut.ranges is None for cuts in division.slices for cut in cuts)
 
 
 def test_a_name_of_two_meanings_is_saved_by_all() -> None:
     declared = {0: [entry("w", (8, 4))], 1: [entry("w", (8, 4))], 2: [own("w", (5,))]}
-    assert divide_declared(declared, {}).cuts == ((Cut(0, None),),) * 3
+    assert plan_dedup(declared, {}).slices == ((EntrySlice(0, None),),) * 3
 
 
 def test_memory_orders_are_kept_whole() -> None:
     turned = replace(entry("w", (8, 4)), strides=(1, 8))
-    division = divide_declared({0: [turned], 1: [turned]}, {})
-    assert sorted(division.cuts) == [(), (Cut(0, None),)]
+    division = plan_dedup({0: [turned], 1: [turned]}, {})
+    assert sorted(division.slices) == [(), (EntrySlice(0, None),)]
 
 
 def test_ranks_that_disagree_are_named() -> None:
     with pytest.raises(LayoutError, match="'w'"):
-        divide_declared({0: [entry("w", (8,))], 1: [entry("w", (9,))]}, {})
+        plan_dedup({0: [entry("w", (8,))], 1: [entry("w", (9,))]}, {})
 
 
 def test_only_runs_can_be_cut() -> None:
     held = entry("w", (4, 6))
-    part, offset = cut_entry(held, ((1, 2), (2, 5)))
+    part, offset = slice_entry(held, ((1, 2), (2, 5)))
     assert (part.shape, offset) == ((1, 3), (6 + 2) * 4)
     for ranges, what in (
         (((0, 2), (0, 3)), "not contiguous"),
@@ -138,16 +138,16 @@ def test_only_runs_can_be_cut() -> None:
         (((0, 2),), "cannot slice"),
     ):
         with pytest.raises(UsageError, match=what):
-            cut_entry(held, ranges)
+            slice_entry(held, ranges)
     with pytest.raises(UsageError, match="cannot slice"):
-        cut_entry(own("x", (4,)), ((0, 2),))
+        slice_entry(own("x", (4,)), ((0, 2),))
 
 
 def test_a_rank_that_can_copy_more_saves_more() -> None:
     declared = {rank: [entry(f"w{n}", (300, 100)) for n in range(4)] for rank in range(3)}
-    even = divide_declared(declared, {})
+    even = plan_dedup(declared, {})
     assert max(even.nbytes) - min(even.nbytes) <= max(even.nbytes) // 32
-    uneven = divide_declared(declared, {}, {0: 3_000, 1: 1_000, 2: 0})
+    uneven = plan_dedup(declared, {}, {0: 3_000, 1: 1_000, 2: 0})
     assert uneven.nbytes[2] == 0
     assert uneven.nbytes[0] == pytest.approx(3 * uneven.nbytes[1], rel=0.05)
     assert sum(uneven.nbytes) == sum(even.nbytes)

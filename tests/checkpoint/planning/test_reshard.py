@@ -13,17 +13,17 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from baftd.checkpoint.planning.reshard import (
-    Fill,
+    ReadPlan,
+    ReadRequest,
     SavedSet,
     SavedTensor,
-    Wanted,
+    byte_runs,
     find_reads,
-    geometry,
     plan_reads,
-    runs,
+    read_geometry,
 )
 from baftd.checkpoint.serialization.shard import TensorEntry
-from baftd.checkpoint.sharding.ranges import whole
+from baftd.checkpoint.sharding.ranges import full_box
 from baftd.errors import LayoutError
 from tests.checkpoint.reshard_cases import (
     ITEMSIZES,
@@ -59,7 +59,7 @@ def states(draw: st.DrawFn) -> tuple[list[Tensor], Side, Side]:
     return tensors, sides[0], sides[1]
 
 
-def cut_anew(images: Images, tensors: Sequence[Tensor], after: Side) -> dict[int, tuple[Fill, ...]]:
+def cut_anew(images: Images, tensors: Sequence[Tensor], after: Side) -> dict[int, tuple[ReadPlan, ...]]:
     """Read all that the ranks of `after` hold, and compare it with the whole tensors."""
     saved = SavedSet.of(images.entries)
     by_name = {tensor.name: tensor for tensor in tensors}
@@ -67,9 +67,9 @@ def cut_anew(images: Images, tensors: Sequence[Tensor], after: Side) -> dict[int
     for rank, holdings in after.items():
         wanted = [one for tensor, held in holdings for one in wanted_of(tensor, [held])]
         fills = found[rank] = plan_reads(saved, wanted, rank=rank)
-        assert [fill.wanted for fill in fills] == wanted
+        assert [fill.request for fill in fills] == wanted
         for fill in fills:
-            assert images.read(fill) == by_name[fill.wanted.name].cut(fill.wanted.box).tobytes()
+            assert images.read(fill) == by_name[fill.request.name].cut(fill.request.box).tobytes()
     return found
 
 
@@ -83,9 +83,11 @@ def test_every_element_arrives_once_and_is_the_right_one(state: tuple[list[Tenso
     assert again == fills, "the same reads, whatever the order of the images"
     for rank, planned in fills.items():
         for fill in planned:
-            assert sum(run.nbytes for read in fill.reads for run in runs(read, fill.wanted)) == fill.wanted.nbytes
-            held = [one for tensor, one in before.get(rank, []) if tensor.name == fill.wanted.name]
-            if any(not one.flat and _within(fill.wanted.box, one.ranges) for one in held):
+            assert (
+                sum(run.nbytes for read in fill.reads for run in byte_runs(read, fill.request)) == fill.request.nbytes
+            )
+            held = [one for tensor, one in before.get(rank, []) if tensor.name == fill.request.name]
+            if any(not one.flat and _within(fill.request.box, one.ranges) for one in held):
                 assert {read.source.rank for read in fill.reads} == {rank}, "what a rank has it reads from itself"
     # Saved by the new ranks and read by the old ones, everything is as it was.
     cut_anew(Images.of(after), tensors, before)
@@ -104,10 +106,10 @@ def test_strided_views_are_the_runs(state: tuple[list[Tensor], Side, Side]) -> N
     for rank, holdings in after.items():
         wanted = [one for tensor, held in holdings for one in wanted_of(tensor, [held])]
         for fill in plan_reads(saved, wanted, rank=rank):
-            out = bytearray(fill.wanted.nbytes)
-            item = np.dtype((np.void, fill.wanted.itemsize))
+            out = bytearray(fill.request.nbytes)
+            item = np.dtype((np.void, fill.request.itemsize))
             for read in fill.reads:
-                g = geometry(read, fill.wanted)
+                g = read_geometry(read, fill.request)
                 data = images.data[read.source.rank, read.source.stored_name]
                 source = np.ndarray(g.shape, item, data, g.source_offset, g.source_strides)
                 np.ndarray(g.shape, item, out, g.target_offset, g.target_strides)[...] = source
@@ -130,7 +132,7 @@ def test_exactly_what_nobody_saved_is_missing(state: tuple[list[Tensor], Side, S
         fills, problems = find_reads(SavedSet.of(images.entries), wanted, rank=rank)
         lacking = [one for one in wanted if not there[one.name][_slices(one.box)].all()]
         assert [(problem.tensor, problem.rank) for problem in problems] == [(one.name, rank) for one in lacking]
-        assert [fill.wanted for fill in fills] == [one for one in wanted if one not in lacking]
+        assert [fill.request for fill in fills] == [one for one in wanted if one not in lacking]
         for problem, one in zip(problems, lacking, strict=True):
             if " and " in problem.ranges:
                 continue  # only some of the ranges are spelled out
@@ -165,11 +167,11 @@ def own(name: str, *shape: int, dtype: str = "F32") -> tuple[str, TensorEntry]:
     return name, TensorEntry(name, dtype, shape, int(np.prod(shape, dtype=np.int64)) * ITEMSIZES[dtype])
 
 
-def want(name: str, *shape: int, box: tuple[tuple[int, int], ...] | None = None, dtype: str = "F32") -> Wanted:
-    return Wanted(name, dtype, shape, whole(shape) if box is None else box, ITEMSIZES[dtype])
+def want(name: str, *shape: int, box: tuple[tuple[int, int], ...] | None = None, dtype: str = "F32") -> ReadRequest:
+    return ReadRequest(name, dtype, shape, full_box(shape) if box is None else box, ITEMSIZES[dtype])
 
 
-def sources(fills: Sequence[Fill]) -> list[list[int]]:
+def sources(fills: Sequence[ReadPlan]) -> list[list[int]]:
     return [[read.source.rank for read in fill.reads] for fill in fills]
 
 
@@ -219,7 +221,7 @@ def test_runs_are_as_long_as_they_can_be() -> None:
     ]  # fmt: skip
     for saved, wanted, expected in cases:
         (fill,) = plan_reads(SavedSet.of({0: [saved]}), [wanted])
-        assert [run for read in fill.reads for run in runs(read, wanted)] == expected
+        assert [run for read in fill.reads for run in byte_runs(read, wanted)] == expected
 
 
 def test_many_parts_are_searched_quickly() -> None:
@@ -280,7 +282,7 @@ def test_own_tensors_need_one_holder_or_equal_bytes() -> None:
     assert sources(plan_reads(saved, [want("step"), want("last", 2)], rank=2)) == [[2], [1]]
     with pytest.raises(LayoutError, match=r"'rng' \[0:3\] of rank 5: the rank-local copies of ranks 0, 1, 2 differ"):
         plan_reads(saved, [want("rng", 3)], rank=5)
-    as_saved = Wanted("rng", "F32", (3,), ((0, 3),), 4, from_rank=1)
+    as_saved = ReadRequest("rng", "F32", (3,), ((0, 3),), 4, from_rank=1)
     assert sources(plan_reads(saved, [as_saved], rank=5)) == [[1]]
     unknown = SavedSet.of({0: [own("a", 2)], 1: [own("a", 2)]})
     assert "could not be compared, so no other rank can load it" in str(find_reads(unknown, [want("a", 2)])[1][0])
@@ -323,7 +325,7 @@ def test_all_that_is_missing_is_named_at_once() -> None:
         want("w", 8, 4, box=((5, 7), (0, 4))),
     ]
     fills, problems = find_reads(saved, wanted, rank=6)
-    assert [fill.wanted for fill in fills] == wanted[-3:], "nothing is needed for no element"
+    assert [fill.request for fill in fills] == wanted[-3:], "nothing is needed for no element"
     assert [str(problem) for problem in problems] == [
         "tensor 'w' [3:5, 1:3] of rank 6: no rank saved this range",
         "tensor 'flat' [1:2, 1:4], [2:3, 0:1] of rank 6: no rank saved this range",
@@ -353,14 +355,14 @@ def test_elements_of_another_size_are_refused() -> None:
     saved = SavedSet.of({0: [("q", odd)]})
     assert saved.find("q").itemsize == 0
     with pytest.raises(LayoutError, match="a fractional number of bytes per element but is loaded with 1"):
-        plan_reads(saved, [Wanted("q", "F4_X3", (3,), ((0, 3),), 1)])
+        plan_reads(saved, [ReadRequest("q", "F4_X3", (3,), ((0, 3),), 1)])
 
 
 def test_wanted_ranges_of_a_flattened_tensor_follow_each_other() -> None:
     tensor = tensor_of("w", "F32", (3, 4), 1)
     cuts = [0, 3, 9, 12]
     for start, stop in pairwise(cuts):
-        wanted = Wanted.of("w", "F32", (3, 4), ((start, stop),), 4)
+        wanted = ReadRequest.of("w", "F32", (3, 4), ((start, stop),), 4)
         assert b"".join(tensor.cut(one.box).tobytes() for one in wanted) == tensor.data.tobytes()[4 * start : 4 * stop]
-    assert Wanted.of("w", "F32", (3, 4), None, 4)[0].box == ((0, 3), (0, 4))
-    assert Wanted.of("w", "F32", (3, 4), ((2, 2), (0, 4)), 4) == ()
+    assert ReadRequest.of("w", "F32", (3, 4), None, 4)[0].box == ((0, 3), (0, 4))
+    assert ReadRequest.of("w", "F32", (3, 4), ((2, 2), (0, 4)), 4) == ()

@@ -7,11 +7,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from baftd.checkpoint.planning.assignment import Assignment, divide, everyone
-from baftd.checkpoint.planning.reshard import Fill, reshard, runs
+from baftd.checkpoint.planning.assignment import Assignment, assign_deduplicated, assign_to_all_holders
+from baftd.checkpoint.planning.reshard import ReadPlan, byte_runs, plan_reshard
 from baftd.checkpoint.sharding.layout import Layout, LayoutBuilder
 from baftd.checkpoint.sharding.mesh import ParallelDescription
-from baftd.checkpoint.sharding.ranges import volume, whole
+from baftd.checkpoint.sharding.ranges import full_box, volume
 from baftd.errors import LayoutError
 from baftd.formats.megatron import megatron_layout
 from baftd.formats.transformer import TransformerShape
@@ -40,37 +40,37 @@ class Job:
         """Bytes of each share, by rank, tensor and box."""
         found = {}
         for rank in range(self.layout.world):
-            for number, box in savers.of(rank):
+            for number, box in savers.ranges_of(rank):
                 name = self.layout.tensors[number].name
                 found[rank, name, box] = self.tensors[name].cut(box).tobytes()
         return found
 
 
-def moved(shards: dict[tuple[int, str, object], bytes], fill: Fill) -> bytes:
+def moved(shards: dict[tuple[int, str, object], bytes], fill: ReadPlan) -> bytes:
     """What a fill reads, run by run."""
-    out = bytearray(fill.wanted.nbytes)
+    out = bytearray(fill.request.nbytes)
     done = 0
     for read in fill.reads:
         source = shards[read.source.rank, read.source.entry.name, read.source.entry.ranges]
-        for run in runs(read, fill.wanted):
+        for run in byte_runs(read, fill.request):
             out[run.target : run.target + run.nbytes] = source[run.source : run.source + run.nbytes]
             done += run.nbytes
-    assert done == fill.wanted.nbytes, "not one byte more than is wanted"
+    assert done == fill.request.nbytes, "not one byte more than is wanted"
     return bytes(out)
 
 
-def check(old: Layout, savers: Assignment, new: Layout) -> dict[int, tuple[Fill, ...]]:
+def check(old: Layout, savers: Assignment, new: Layout) -> dict[int, tuple[ReadPlan, ...]]:
     """Every rank of the new layout gets the elements that it holds, and nothing else."""
     job = Job(old, {t.name: tensor_of(t.name, t.dtype, t.shape, n) for n, t in enumerate(old.tensors)})
     shards = job.shards(savers)
-    fills = reshard(old, savers, new)
+    fills = plan_reshard(old, savers, new)
     assert sorted(fills) == list(range(new.world))
     for rank, mine in fills.items():
-        assert sum(fill.wanted.nbytes for fill in mine) == new.bytes_of(rank)
+        assert sum(fill.request.nbytes for fill in mine) == new.bytes_of(rank)
         held = [(tensor.name, box) for tensor in new.tensors for box in tensor.held.get(rank, ())]
-        assert [(fill.wanted.name, fill.wanted.box) for fill in mine] == held
+        assert [(fill.request.name, fill.request.box) for fill in mine] == held
         for fill in mine:
-            assert moved(shards, fill) == job.tensors[fill.wanted.name].cut(fill.wanted.box).tobytes()
+            assert moved(shards, fill) == job.tensors[fill.request.name].cut(fill.request.box).tobytes()
     return fills
 
 
@@ -78,25 +78,25 @@ def check(old: Layout, savers: Assignment, new: Layout) -> dict[int, tuple[Fill,
 @settings(max_examples=12, deadline=None)
 def test_dense_models_move_between_all_degrees(before: str, after: str, divided: bool) -> None:
     old, new = layout_of(DENSE, before), layout_of(DENSE, after)
-    fills = check(old, divide(old) if divided else everyone(old), new)
+    fills = check(old, assign_deduplicated(old) if divided else assign_to_all_holders(old), new)
     if before == after and not divided:
         own = {read.source.rank == rank for rank, mine in fills.items() for fill in mine for read in fill.reads}
         assert own <= {True}, "where nothing changes each rank reads its own image"
-    check(new, divide(new), old)
+    check(new, assign_deduplicated(new), old)
 
 
 @given(st.sampled_from(EXPERT_DEGREES), st.sampled_from(EXPERT_DEGREES))
 @settings(max_examples=5, deadline=None)
 def test_experts_move_between_ranks(before: str, after: str) -> None:
     old, new = layout_of(EXPERTS, before), layout_of(EXPERTS, after)
-    check(old, divide(old), new)
+    check(old, assign_deduplicated(old), new)
 
 
 def test_moments_follow_their_parameters() -> None:
     old, new = layout_of(DENSE, "pp=4,dp=2"), layout_of(DENSE, "pp=2,dp=2")
-    fills = reshard(old, everyone(old), new)
+    fills = plan_reshard(old, assign_to_all_holders(old), new)
     for mine in fills.values():
-        names = {fill.wanted.name for fill in mine}
+        names = {fill.request.name for fill in mine}
         params = {name.removeprefix("model.") for name in names if name.startswith("model.")}
         for state in ("master", "exp_avg", "exp_avg_sq"):
             moments = {name.removeprefix("optim.0.") for name in names if name.endswith(f".{state}")}
@@ -105,14 +105,14 @@ def test_moments_follow_their_parameters() -> None:
 
 def test_images_share_the_load() -> None:
     old, new = layout_of(DENSE, "dp=4"), layout_of(DENSE, "dp=8")
-    fills = reshard(old, everyone(old), new)
+    fills = plan_reshard(old, assign_to_all_holders(old), new)
     load = dict.fromkeys(range(4), 0)
     for rank, mine in fills.items():
         for fill in mine:
             for read in fill.reads:
                 if rank < 4:
                     assert read.source.rank == rank
-                load[read.source.rank] += volume(read.box) * fill.wanted.itemsize
+                load[read.source.rank] += volume(read.box) * fill.request.itemsize
     assert max(load.values()) < 1.05 * sum(load.values()) / 4
 
 
@@ -120,14 +120,14 @@ def test_what_nobody_saved_is_named_with_rank_and_range() -> None:
     old = LayoutBuilder(2)
     old.add("w", "F32", (4, 4), {0: [((0, 2), (0, 4))], 1: [((2, 4), (0, 4))]})
     for rank in range(2):
-        old.own("rng", "U8", (8,), rank)
+        old.add_local("rng", "U8", (8,), rank)
     saved = old.build()
     new = LayoutBuilder(3)
-    new.add("w", "F32", (4, 4), {0: [whole((4, 4))]})
+    new.add("w", "F32", (4, 4), {0: [full_box((4, 4))]})
     new.add("head", "F32", (5,), {1: [((0, 3),)], 2: [((3, 5),)]})
-    new.own("rng", "U8", (8,), 2)
+    new.add_local("rng", "U8", (8,), 2)
     with pytest.raises(LayoutError) as caught:
-        reshard(saved, everyone(saved), new.build())
+        plan_reshard(saved, assign_to_all_holders(saved), new.build())
     for words in (
         "'head' [0:3] of rank 1: not found in the checkpoint",
         "'head' [3:5] of rank 2: not found in the checkpoint",
@@ -135,14 +135,14 @@ def test_what_nobody_saved_is_named_with_rank_and_range() -> None:
     ):
         assert words in str(caught.value)
     assert (caught.value.tensor, caught.value.rank, caught.value.ranges) == ("head", 1, "[0:3]")
-    alike = reshard(saved, everyone(saved), new_without_head(), same_bytes=lambda a, b, box: True)
+    alike = plan_reshard(saved, assign_to_all_holders(saved), new_without_head(), same_bytes=lambda a, b, box: True)
     assert [read.source.rank for fill in alike[2] for read in fill.reads] == [0]
 
 
 def new_without_head() -> Layout:
     builder = LayoutBuilder(3)
-    builder.add("w", "F32", (4, 4), {0: [whole((4, 4))]})
-    builder.own("rng", "U8", (8,), 2)
+    builder.add("w", "F32", (4, 4), {0: [full_box((4, 4))]})
+    builder.add_local("rng", "U8", (8,), 2)
     return builder.build()
 
 
@@ -150,6 +150,6 @@ def test_a_rank_reads_few_pieces_of_a_large_job() -> None:
     shape = TransformerShape(layers=8, hidden=512, heads=16, vocab=1024, sequence=128)
     old = megatron_layout(shape, ParallelDescription.parse("tp=4,pp=4,dp=16,zero=1"), vocabulary_multiple=8)
     new = megatron_layout(shape, ParallelDescription.parse("tp=8,pp=2,dp=4,zero=1"), vocabulary_multiple=8)
-    fills = reshard(old, divide(old), new)
-    assert all(sum(fill.wanted.nbytes for fill in mine) == new.bytes_of(rank) for rank, mine in fills.items())
+    fills = plan_reshard(old, assign_deduplicated(old), new)
+    assert all(sum(fill.request.nbytes for fill in mine) == new.bytes_of(rank) for rank, mine in fills.items())
     assert np.mean([len(fill.reads) for mine in fills.values() for fill in mine]) < 8

@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 
 from baftd.checkpoint.model.divergence import Divergence
 from baftd.checkpoint.model.history import BadSource, History
-from baftd.checkpoint.model.ids import CheckpointId, Token
-from baftd.checkpoint.model.metadata import Held, Inventory, ShardFacts, Source, next_incarnation
-from baftd.checkpoint.recovery.planner import name_ranks, plan_restore, what_remains
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken
+from baftd.checkpoint.model.metadata import ShardAddress, ShardInventory, ShardMetadata, StoredShard, next_incarnation
+from baftd.checkpoint.recovery.planner import format_ranks, plan_restore, recovery_points
 from baftd.errors import NothingRestorable, UsageError
 
 PROFILE = settings(max_examples=120, deadline=None, derandomize=True)
@@ -21,19 +21,19 @@ WORLD, STEPS = 2, 5
 PLACES = (("memory", "n0"), ("memory", "n1"), ("durable", ""))
 
 
-def token(epoch: int, life: int = 0) -> Token:
-    return Token(epoch, f"{life * 256 + epoch:032x}")
+def token(epoch: int, life: int = 0) -> FencingToken:
+    return FencingToken(epoch, f"{life * 256 + epoch:032x}")
 
 
-def shard(epoch: int, rank: int, step: int, life: int = 0) -> ShardFacts:
+def shard(epoch: int, rank: int, step: int, life: int = 0) -> ShardMetadata:
     root = b"%d.%d.%d.%d" % (epoch, rank, step, life)
-    return ShardFacts(token(epoch, life), rank, WORLD, step, step, b"tree", root, 1)
+    return ShardMetadata(token(epoch, life), rank, WORLD, step, step, b"tree", root, 1)
 
 
 @dataclass
 class Case:
     history: History
-    inventories: list[Inventory]
+    inventories: list[ShardInventory]
     whole: set[CheckpointId]
     """Checkpoints that may be chosen, found without the code under test."""
     seen: set[CheckpointId]
@@ -48,9 +48,9 @@ def cases(draw: st.DrawFn) -> Case:
     for epoch in range(1, draw(st.integers(1, 4)) + 1):
         parent = None
         if epoch > 1 and draw(st.integers(0, 3)):
-            old = draw(st.sampled_from([facts.token.epoch for facts in history.line]))
+            old = draw(st.sampled_from([facts.token.epoch for facts in history.lineage]))
             limit = STEPS
-            for facts in history.line:
+            for facts in history.lineage:
                 if facts.token.epoch != old and facts.parent is not None and facts.parent.epoch == old:
                     limit = facts.parent.step
             parent = CheckpointId(old, draw(st.integers(1, limit)))
@@ -74,8 +74,8 @@ def cases(draw: st.DrawFn) -> Case:
         found = [shard(*name) for name, place in sorted(held) if place == (tier, node)]
         if tier == "durable":
             found += [shard(*name, life=1) for name in sorted(foreign)]
-        shards = tuple(Held(facts, Source(tier, node, {})) for facts in found)  # type: ignore[arg-type]
-        inventories.append(Inventory(node, next_incarnation(None, 1), shards))
+        shards = tuple(StoredShard(facts, ShardAddress(tier, node, {})) for facts in found)  # type: ignore[arg-type]
+        inventories.append(ShardInventory(node, next_incarnation(None, 1), shards))
     for epoch, rank, step in draw(st.sets(names, max_size=2)):
         tier, node = draw(st.sampled_from(PLACES))
         history.quarantine_source(BadSource(CheckpointId(epoch, step), rank, tier, node, "bits"))
@@ -145,8 +145,12 @@ def test_the_newest_whole_checkpoint_of_the_line_is_chosen(case: Case, bound: di
         ]
         source = chosen.source
         assert chosen in offered
-        assert case.history.is_bad(expected, rank, source.tier, source.node) is None
-        good = [h.source for h in offered if case.history.is_bad(expected, rank, h.source.tier, h.source.node) is None]
+        assert case.history.find_bad_source(expected, rank, source.tier, source.node) is None
+        good = [
+            h.source
+            for h in offered
+            if case.history.find_bad_source(expected, rank, h.source.tier, h.source.node) is None
+        ]
         best = min((s.tier != "memory", s.tier == "memory" and s.node != node) for s in good)
         assert (source.tier != "memory", source.tier == "memory" and source.node != node) == best
 
@@ -173,7 +177,7 @@ def test_what_remains_is_what_plans_without_each_node_say(case: Case) -> None:
         except NothingRestorable:
             return None
 
-    remains = what_remains(case.history, case.inventories)
+    remains = recovery_points(case.history, case.inventories)
     assert remains.newest == newest("nobody")
     left = [newest(node) for node in ("n0", "n1")]
     safe = None if None in left else min((one for one in left if one is not None), key=newness)
@@ -181,9 +185,9 @@ def test_what_remains_is_what_plans_without_each_node_say(case: Case) -> None:
     assert (remains.tier is None) == (safe is None)
 
 
-def memory(*shards: ShardFacts, **more: object) -> Inventory:
-    held = tuple(Held(facts, Source("memory", "n0", {})) for facts in shards)
-    return Inventory("n0", next_incarnation(None, 1), held, **more)  # type: ignore[arg-type]
+def memory(*shards: ShardMetadata, **more: object) -> ShardInventory:
+    held = tuple(StoredShard(facts, ShardAddress("memory", "n0", {})) for facts in shards)
+    return ShardInventory("n0", next_incarnation(None, 1), held, **more)  # type: ignore[arg-type]
 
 
 def begun() -> History:
@@ -205,7 +209,7 @@ def test_what_is_missing_is_named_with_its_rank_and_reason() -> None:
 def test_another_world_is_refused_and_resharded_only_when_asked() -> None:
     history = begun()
     history.open_epoch(token(2), world=4, parent=CheckpointId(1, 2), expected=1)
-    grown = [ShardFacts(token(2), rank, 4, 3, 3, b"tree", b"%d" % rank, 1) for rank in range(4)]
+    grown = [ShardMetadata(token(2), rank, 4, 3, 3, b"tree", b"%d" % rank, 1) for rank in range(4)]
     found = [memory(shard(1, 0, 2), shard(1, 1, 2), *grown)]
     assert plan_restore(history, found, world=4).step == 3
     # No silent way back to step 2, which has the right world.
@@ -247,7 +251,7 @@ def test_arguments_that_contradict_each_other(wrong: dict[str, int]) -> None:
     [([3], "rank 3"), ([7, 0, 1, 2, 3], "ranks 0-3, 7"), ([0, 1], "ranks 0-1"), (range(0, 20, 2), " and 2 more")],
 )
 def test_ranks_are_named_in_spans(ranks: list[int], name: str) -> None:
-    assert name_ranks(ranks).endswith(name)
+    assert format_ranks(ranks).endswith(name)
 
 
 def test_annotations_survive_records_and_stale_peers():
@@ -259,7 +263,7 @@ def test_annotations_survive_records_and_stale_peers():
     closed = replace(plain, has_committed=True, divergences=(replace(mark, stop=8),))
     assert history.merge([opened])
     assert history.merge([closed])
-    assert history.merge([plain, opened]) == history.adopt([plain]) == history.adopt([opened]) == ()
+    assert history.merge([plain, opened]) == history.overwrite([plain]) == history.overwrite([opened]) == ()
     stored = history.to_records()[0]
     assert (stored["has_committed"], stored["divergences"]) == (True, [[5, 8, 1, "w", [1, 4]]])
     replayed = History.replay(history.to_records())

@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from baftd.checkpoint.recovery.salvage import boundary_chunks, plan_rescue
-from baftd.checkpoint.serialization.header import ImageLayout, plan_image
+from baftd.checkpoint.recovery.salvage import boundary_chunks, plan_salvage
+from baftd.checkpoint.serialization.header import ShardLayout, plan_shard
 from baftd.checkpoint.serialization.shard import CHUNK, TensorEntry
 
 SIZE = CHUNK + 100
@@ -18,9 +18,9 @@ def part(name: str, start: int = 0, stop: int = SIZE) -> TensorEntry:
     return TensorEntry(name, "U8", (stop - start,), stop - start, "stable", (SIZE,), ((start, stop),))
 
 
-def layout(*entries: TensorEntry, rank: int = 0, plan: bytes = b"") -> ImageLayout:
+def layout(*entries: TensorEntry, rank: int = 0, plan: bytes = b"") -> ShardLayout:
     """The image of a rank."""
-    return plan_image(entries, 4096, job="job", rank=rank, world=4, plan=plan, held=entries if plan else ())
+    return plan_shard(entries, 4096, job="job", rank=rank, world=4, plan=plan, held=entries if plan else ())
 
 
 OWN = TensorEntry("own", "U8", (10,), 10)
@@ -30,14 +30,14 @@ BUFFER = TensorEntry("buffer", "U8", (10,), 10, "volatile", (10,), ((0, 10),))
 def test_replicas_are_taken_wherever_they_lie_and_from_as_few_ranks_as_will_do() -> None:
     dead = layout(part("a"), part("b"), part("c", 0, 50), BUFFER)
     half, other = layout(OWN, part("b"), rank=1), layout(part("c", 0, 50), part("a"), part("b"), BUFFER, rank=2)
-    found = plan_rescue(dead, {1: half, 2: other})
-    assert {(one.rank, one.here.entry.name) for one in found.taken} == {(1, "b"), (2, "a"), (2, "c")}
-    assert found.own == ()
-    for one in found.taken:
-        assert one.there.entry == one.here.entry
-        assert one.there in (half if one.rank == 1 else other).placements
-        assert one.here in dead.placements
-    assert {one.rank for one in plan_rescue(dead, {2: other, 3: half}).taken} == {2}
+    found = plan_salvage(dead, {1: half, 2: other})
+    assert {(one.rank, one.target.entry.name) for one in found.reads} == {(1, "b"), (2, "a"), (2, "c")}
+    assert found.unique == ()
+    for one in found.reads:
+        assert one.source.entry == one.target.entry
+        assert one.source in (half if one.rank == 1 else other).placements
+        assert one.target in dead.placements
+    assert {one.rank for one in plan_salvage(dead, {2: other, 3: half}).reads} == {2}
 
 
 @pytest.mark.parametrize(
@@ -53,14 +53,14 @@ def test_replicas_are_taken_wherever_they_lie_and_from_as_few_ranks_as_will_do()
     ids=["range", "name", "type", "volatile", "own", "whole"],
 )
 def test_what_differs_in_anything_is_no_replica(held: TensorEntry) -> None:
-    assert [place.entry.name for place in plan_rescue(layout(part("a")), {1: layout(held, rank=1)}).own] == ["a"]
+    assert [place.entry.name for place in plan_salvage(layout(part("a")), {1: layout(held, rank=1)}).unique] == ["a"]
 
 
 def test_a_rank_s_own_tensors_and_divided_ones_have_no_replica() -> None:
-    assert [place.entry for place in plan_rescue(layout(OWN), {1: layout(OWN, rank=1)}).own] == [OWN]
+    assert [place.entry for place in plan_salvage(layout(OWN), {1: layout(OWN, rank=1)}).unique] == [OWN]
     divided = layout(part("a"), plan=bytes(16))
-    assert plan_rescue(divided, {1: layout(part("a"), rank=1)}).own
-    assert plan_rescue(layout(part("a")), {1: divided}).own
+    assert plan_salvage(divided, {1: layout(part("a"), rank=1)}).unique
+    assert plan_salvage(layout(part("a")), {1: divided}).unique
 
 
 def test_the_mark_covers_all_that_is_written_at_the_boundary() -> None:

@@ -6,21 +6,21 @@ from types import SimpleNamespace
 
 import pytest
 
-from baftd.checkpoint.planning.assignment import divide, everyone
+from baftd.checkpoint.planning.assignment import assign_deduplicated, assign_to_all_holders
 from baftd.checkpoint.redundancy.memory_estimate import (
     NodeMemory,
+    describe_shortfall,
     memory_per_node,
-    room_problem,
     slot_bytes,
     slots_per_rank,
 )
-from baftd.checkpoint.redundancy.modes import MODES, Choice, Offer, choose
-from baftd.checkpoint.redundancy.replica_plan import NodeRanges, Protection
-from baftd.checkpoint.serialization.header import plan_image
+from baftd.checkpoint.redundancy.modes import MODES, ModeComparison, ModeEstimate, compare_modes
+from baftd.checkpoint.redundancy.replica_plan import NodeRanges, ReplicaPlan
+from baftd.checkpoint.serialization.header import plan_shard
 from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.checkpoint.sharding.layout import Layout, LayoutBuilder
 from baftd.checkpoint.sharding.ranges import Box
-from baftd.daemon.runtime.context import Context
+from baftd.daemon.runtime.context import DaemonContext
 from baftd.display import format_bytes
 from baftd.errors import UsageError
 from scripts.harness.daemon import RunDirs
@@ -41,8 +41,8 @@ def data_parallel(rows: int = 4096, *, sharded: bool = False) -> Layout:
     return builder.build()
 
 
-def offer(choice: Choice, mode: str) -> Offer:
-    return next(one for one in choice.offers if one.mode == mode)
+def offer(choice: ModeComparison, mode: str) -> ModeEstimate:
+    return next(one for one in choice.estimates if one.mode == mode)
 
 
 def windows(nbytes: int) -> dict[int, int]:
@@ -51,53 +51,56 @@ def windows(nbytes: int) -> dict[int, int]:
 
 def test_what_the_modes_cost() -> None:
     """Four replicas of 4 MiB a pair of nodes hold: only what differs is sent."""
-    choice = choose(data_parallel(), NODES, window_bytes=windows(8 * MIB), network_bytes=16 * MIB)
+    choice = compare_modes(data_parallel(), NODES, window_bytes=windows(8 * MIB), network_bytes=16 * MIB)
     assert choice.mode == "auto"
-    assert [one.mode for one in choice.offers] == list(MODES)
-    for one in choice.offers:  # over several nodes every rank saves all it holds
+    assert [one.mode for one in choice.estimates] == list(MODES)
+    for one in choice.estimates:  # over several nodes every rank saves all it holds
         assert (one.assignment.mode, one.window_fill) == ("all", 0.5)
-    assert {one.mode: one.network_bytes for one in choice.offers} == {
+    assert {one.mode: one.network_bytes for one in choice.estimates} == {
         "auto": 0, "replicas": 0, "peer": 8 * MIB, "parity": 8 * MIB, "none": 0,
     }  # fmt: skip
-    assert {one.mode: one.survives for one in choice.offers} == {**dict.fromkeys(MODES, True), "none": False}
+    assert {one.mode: one.survives_one_failure for one in choice.estimates} == {
+        **dict.fromkeys(MODES, True),
+        "none": False,
+    }
     assert (offer(choice, "peer").network_fill, offer(choice, "peer").cost) == (0.5, 0.5)
 
 
 def test_shards_that_only_one_rank_has_are_sent() -> None:
-    choice = choose(data_parallel(sharded=True), NODES)
+    choice = compare_modes(data_parallel(sharded=True), NODES)
     assert offer(choice, "auto").network_bytes == 2 * MIB  # two ranks' moments
     assert offer(choice, "peer").network_bytes == 10 * MIB
-    alone = choose(data_parallel(sharded=True), NODES, network_bytes=0)
+    alone = compare_modes(data_parallel(sharded=True), NODES, network_bytes=0)
     assert offer(alone, "auto").problem == "no network bandwidth is available"
 
 
 def test_replicas_need_a_node_with_the_same_tensors() -> None:
     builder = LayoutBuilder(2)
     for rank in range(2):
-        builder.own("mine", "F32", (MIB,), rank)
-    choice = choose(builder.build(), {0: "a", 1: "b"}, wanted="replicas")
-    assert (choice.mode, choice.offer.survives) == ("replicas", False)
-    assert choice.offer.problem == "no other node holds the same tensors as a"
+        builder.add_local("mine", "F32", (MIB,), rank)
+    choice = compare_modes(builder.build(), {0: "a", 1: "b"}, wanted="replicas")
+    assert (choice.mode, choice.selected.survives_one_failure) == ("replicas", False)
+    assert choice.selected.problem == "no other node holds the same tensors as a"
 
 
 def test_the_busiest_node_is_what_counts() -> None:
     """Three nodes that have 1, 2 and 4 MiB for themselves; one of three nodes without anybody to share with."""
     builder = LayoutBuilder(3)
     for rank in range(3):
-        builder.own("mine", "F32", (MIB // 4 << rank,), rank)
-    choice = choose(builder.build(), {0: "a", 1: "b", 2: "c"}, copies=2, group=2)
-    assert {one.mode: one.network_bytes for one in choice.offers} == {
+        builder.add_local("mine", "F32", (MIB // 4 << rank,), rank)
+    choice = compare_modes(builder.build(), {0: "a", 1: "b", 2: "c"}, copies=2, group=2)
+    assert {one.mode: one.network_bytes for one in choice.estimates} == {
         "auto": 2 * 4 * MIB, "replicas": 0, "peer": 2 * 4 * MIB, "parity": 4 * MIB, "none": 0,
     }  # fmt: skip
-    alone = choose(builder.build(), dict.fromkeys(range(3), "a"))
-    assert [one.network_bytes for one in alone.offers] == [0] * len(MODES)
+    alone = compare_modes(builder.build(), dict.fromkeys(range(3), "a"))
+    assert [one.network_bytes for one in alone.estimates] == [0] * len(MODES)
 
 
 def test_slots_are_those_that_the_daemon_makes(run_dirs: RunDirs) -> None:
     layout = data_parallel()
-    each = slot_bytes(everyone(layout), 0, MIB)
+    each = slot_bytes(assign_to_all_holders(layout), 0, MIB)
     for mode in MODES:
-        six = choose(layout, NODES, wanted=mode, slots=6).offer
+        six = compare_modes(layout, NODES, wanted=mode, slots=6).selected
         assert six.memory["node0"].slots == 2 * 6 * each
         if mode != "parity":
             settings = run_dirs.settings(redundancy=mode)
@@ -105,29 +108,29 @@ def test_slots_are_those_that_the_daemon_makes(run_dirs: RunDirs) -> None:
                 one = SimpleNamespace(settings=settings, links=None, tier=object() if durable else None)
                 several = SimpleNamespace(settings=settings, links=object(), tier=one.tier)
                 for nodes, context in ((1, one), (4, several)):
-                    made = Context.slots.fget(context)  # type: ignore[attr-defined]
+                    made = DaemonContext.slots.fget(context)  # type: ignore[attr-defined]
                     assert slots_per_rank(mode, nodes=nodes, durable=durable) == made
 
 
 def test_one_node_cannot_survive_itself() -> None:
-    choice = choose(data_parallel(), dict.fromkeys(range(8), "only"))
-    assert [one.problem for one in choice.offers] == ["there is only one node"] * 4 + [""]
-    assert [one.assignment.mode for one in choice.offers] == ["all"] * 4 + ["divided"]
-    assert not choice.offer.survives
+    choice = compare_modes(data_parallel(), dict.fromkeys(range(8), "only"))
+    assert [one.problem for one in choice.estimates] == ["there is only one node"] * 4 + [""]
+    assert [one.assignment.mode for one in choice.estimates] == ["all"] * 4 + ["divided"]
+    assert not choice.selected.survives_one_failure
 
 
 def test_what_makes_no_sense_is_refused() -> None:
     with pytest.raises(UsageError, match="unknown redundancy mode 'mirror'"):
-        choose(data_parallel(), NODES, wanted="mirror")  # type: ignore[arg-type]
+        compare_modes(data_parallel(), NODES, wanted="mirror")  # type: ignore[arg-type]
     with pytest.raises(UsageError, match="peer replicas: expected at least 1, got 0"):
-        choose(data_parallel(), NODES, copies=0)
+        compare_modes(data_parallel(), NODES, copies=0)
     with pytest.raises(UsageError, match="rank 1 is not assigned to a node"):
-        choose(data_parallel(), {0: "a"})
+        compare_modes(data_parallel(), {0: "a"})
 
 
 def test_a_rank_without_a_window_costs_infinitely_much() -> None:
-    choice = choose(data_parallel(), NODES, window_bytes={**windows(8 * MIB), 3: 0}, network_bytes=100 * MIB)
-    assert choice.offer.cost == float("inf")
+    choice = compare_modes(data_parallel(), NODES, window_bytes={**windows(8 * MIB), 3: 0}, network_bytes=100 * MIB)
+    assert choice.selected.cost == float("inf")
 
 
 # ---------------------------------------------------------------- memory
@@ -136,30 +139,32 @@ def test_a_rank_without_a_window_costs_infinitely_much() -> None:
 def test_slots_and_places() -> None:
     """A place takes no memory for what its node holds itself: header and small state are always kept."""
     layout = data_parallel()
-    every = everyone(layout)
+    every = assign_to_all_holders(layout)
     ranges = NodeRanges(every, NODES)
     each = slot_bytes(every, 0, MIB)
     apart = each - 4096 - 4 * MIB
-    auto = memory_per_node(every, NODES, Protection.of("auto", ranges))
+    auto = memory_per_node(every, NODES, ReplicaPlan.of("auto", ranges))
     assert auto["node1"] == NodeMemory(slots=2 * 5 * each, received=2 * 2 * apart)
-    peer = memory_per_node(every, NODES, Protection.of("peer", ranges, copies=2))
+    peer = memory_per_node(every, NODES, ReplicaPlan.of("peer", ranges, copies=2))
     assert peer["node0"] == NodeMemory(slots=2 * 5 * each, received=2 * 2 * 2 * (each - 4096))
-    none = memory_per_node(every, NODES, Protection.of("none", ranges), durable=True)
+    none = memory_per_node(every, NODES, ReplicaPlan.of("none", ranges), durable=True)
     assert none["node1"].parts() == (("own slots", 2 * 4 * each),)
-    parity = memory_per_node(every, NODES, Protection.of("parity", ranges, group=4))
+    parity = memory_per_node(every, NODES, ReplicaPlan.of("parity", ranges, group=4))
     assert parity["node0"].parity == 2 * -(-2 * each // 3 // 4096) * 4096
     assert parity["node0"].total == parity["node0"].slots + parity["node0"].parity
 
 
 def test_both_generations_must_fit_while_laid_out_anew() -> None:
-    protection = Protection("none")
-    first = memory_per_node(divide(data_parallel()), NODES, protection)
-    second = memory_per_node(divide(data_parallel(8192)), NODES, protection, before=first)
+    protection = ReplicaPlan("none")
+    first = memory_per_node(assign_deduplicated(data_parallel()), NODES, protection)
+    second = memory_per_node(assign_deduplicated(data_parallel(8192)), NODES, protection, before=first)
     assert second["node0"].before == first["node0"].total
     assert second["node0"].total == second["node0"].slots + first["node0"].slots
-    third = memory_per_node(divide(data_parallel()), NODES, protection, before=second)
+    third = memory_per_node(assign_deduplicated(data_parallel()), NODES, protection, before=second)
     assert third["node0"].before == second["node0"].slots  # the first is gone by then
-    moved = memory_per_node(divide(data_parallel()), dict.fromkeys(range(8), "new"), protection, before=first)
+    moved = memory_per_node(
+        assign_deduplicated(data_parallel()), dict.fromkeys(range(8), "new"), protection, before=first
+    )
     assert moved["node3"] == NodeMemory(before=first["node3"].slots)
 
 
@@ -181,16 +186,16 @@ def test_sizes_are_rounded_to_the_safe_side(nbytes: int, needed: str, there: str
 
 def test_too_little_room_is_told_with_the_number() -> None:
     memory = {"a": NodeMemory(slots=3 * MIB, received=2 * MIB), "b": NodeMemory(slots=MIB)}
-    assert room_problem(memory, 5 * MIB) == ""
-    assert room_problem(memory, 5 * MIB - 1) == (
+    assert describe_shortfall(memory, 5 * MIB) == ""
+    assert describe_shortfall(memory, 5 * MIB - 1) == (
         "node a needs own slots 3.00 MiB + peer replicas 2.00 MiB = 5.00 MiB of shared memory, but only 4.99 MiB is "
         "available"
     )
-    assert room_problem(memory, 1000) == (
+    assert describe_shortfall(memory, 1000) == (
         "node a needs own slots 3.00 MiB + peer replicas 2.00 MiB = 5.00 MiB of shared memory, but only 0.97 KiB is "
         "available (2 of 2 nodes do not have enough)"
     )
-    assert room_problem({}, 0) == ""
+    assert describe_shortfall({}, 0) == ""
 
 
 @pytest.mark.parametrize(
@@ -213,8 +218,11 @@ def test_the_estimate_of_a_slot_is_above_the_image_and_near_it(count: int, prefi
             TensorEntry(name, "F32", (rows, 1001), rows * 4004, "stable", (4 * rows, 1001), tuple(held[3][0]))
         )
     layout = builder.build()
-    for made, plan, said in ((everyone(layout), b"", []), (divide(layout), b"p" * 16, entries)):
-        image = plan_image(entries, MIB, job="j" * 64, rank=3, world=4096, plan=plan, held=said)
+    for made, plan, said in (
+        (assign_to_all_holders(layout), b"", []),
+        (assign_deduplicated(layout), b"p" * 16, entries),
+    ):
+        image = plan_shard(entries, MIB, job="j" * 64, rank=3, world=4096, plan=plan, held=said)
         estimate = slot_bytes(made, 3, MIB)
         assert image.capacity <= estimate - 4096
         assert estimate - 4096 - image.capacity <= 4096 * 2 + (200 + 8 * len(prefix)) * count * (2 if plan else 1)

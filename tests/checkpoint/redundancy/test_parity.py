@@ -10,31 +10,33 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from baftd.checkpoint.model.history import History
-from baftd.checkpoint.model.ids import CheckpointId, Copied, Token
-from baftd.checkpoint.model.metadata import Held, Inventory, ShardFacts, Source, next_incarnation
-from baftd.checkpoint.recovery.parity_sources import Rebuilding, with_parity
-from baftd.checkpoint.recovery.planner import plan_restore, what_remains
-from baftd.checkpoint.redundancy.parity import Chunked, Parity, Run, counting, cut
-from baftd.checkpoint.redundancy.placement import Seat, grouped, parity_groups
-from baftd.checkpoint.redundancy.replica_buffers import place_for
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken, ReplicatedCheckpoint
+from baftd.checkpoint.model.metadata import ShardAddress, ShardInventory, ShardMetadata, StoredShard, next_incarnation
+from baftd.checkpoint.recovery.parity_sources import ParityRebuild, resolve_parity
+from baftd.checkpoint.recovery.planner import plan_restore, recovery_points
+from baftd.checkpoint.redundancy.parity import ChunkedShard, ChunkRun, ParityBlock, relevant_parity, split_into_pieces
+from baftd.checkpoint.redundancy.placement import PlacementCandidate, assign_parity_groups, parity_groups
+from baftd.checkpoint.redundancy.replica_buffers import choose_buffer
 from baftd.errors import FormatError, NothingRestorable, UsageError
 
 PROFILE = settings(max_examples=60, deadline=None, derandomize=True)
-TOKEN = Token(1, f"{1:032x}")
+TOKEN = FencingToken(1, f"{1:032x}")
 NODES = "abcdefg"
 
 
-def chunked(rank: int, lengths: list[int], step: int = 7, token: Token = TOKEN) -> Chunked:
+def chunked(rank: int, lengths: list[int], step: int = 7, token: FencingToken = TOKEN) -> ChunkedShard:
     root = b"%d of %d" % (rank, step)
     digests = bytes(16 * len(lengths))
-    return Chunked(ShardFacts(token, rank, 9, step, step, b"t", root, sum(lengths), digests=digests), tuple(lengths))
+    return ChunkedShard(
+        ShardMetadata(token, rank, 9, step, step, b"t", root, sum(lengths), digests=digests), tuple(lengths)
+    )
 
 
 sizes = st.lists(st.integers(1, 40) | st.just(1), min_size=1, max_size=8)
 
 
 @st.composite
-def groups(draw: st.DrawFn, most: int = 5) -> dict[str, tuple[Chunked, ...]]:
+def groups(draw: st.DrawFn, most: int = 5) -> dict[str, tuple[ChunkedShard, ...]]:
     """The shards of each node, whose ranks are in no order."""
     nodes = draw(st.permutations(NODES[: draw(st.integers(2, most))]))
     held = [draw(st.lists(sizes, min_size=1, max_size=3)) for _ in nodes]
@@ -45,8 +47,8 @@ def groups(draw: st.DrawFn, most: int = 5) -> dict[str, tuple[Chunked, ...]]:
     }
 
 
-def parity_on(keeper: str, held: dict[str, tuple[Chunked, ...]]) -> Parity:
-    return Parity(tuple(held), keeper, {node: shards for node, shards in held.items() if node != keeper}, 1)
+def parity_on(keeper: str, held: dict[str, tuple[ChunkedShard, ...]]) -> ParityBlock:
+    return ParityBlock(tuple(held), keeper, {node: shards for node, shards in held.items() if node != keeper}, 1)
 
 
 def fold(into: bytearray, part: bytes, at: int) -> None:
@@ -57,21 +59,21 @@ def fold(into: bytearray, part: bytes, at: int) -> None:
 
 @PROFILE
 @given(groups(), st.integers(0, 4), st.integers(1, 200), st.integers(0, 99))
-def test_any_lost_member_comes_back(held: dict[str, tuple[Chunked, ...]], lost: int, most: int, seed: int) -> None:
+def test_any_lost_member_comes_back(held: dict[str, tuple[ChunkedShard, ...]], lost: int, most: int, seed: int) -> None:
     dice = random.Random(seed)
     images = {one.shard.rank: dice.randbytes(one.shard.image_length) for shards in held.values() for one in shards}
 
-    def piece(run: Run) -> bytes:
+    def piece(run: ChunkRun) -> bytes:
         return images[run.rank][run.start : run.start + run.length]
 
-    kept: dict[str, tuple[Parity, bytes]] = {}
+    kept: dict[str, tuple[ParityBlock, bytes]] = {}
     sent = dict.fromkeys(held, 0)
     for keeper in held:
-        parity = Parity.from_record(parity_on(keeper, held).to_record())
+        parity = ParityBlock.from_record(parity_on(keeper, held).to_record())
         folded = bytearray(parity.length)
         for node, runs in parity.pieces.items():
             for run in runs:
-                fold(folded, piece(run), run.at)
+                fold(folded, piece(run), run.piece_offset)
                 sent[node] += run.length
         kept[keeper] = parity, bytes(folded)
     assert sent == {node: sum(one.shard.image_length for one in shards) for node, shards in held.items()}
@@ -80,17 +82,17 @@ def test_any_lost_member_comes_back(held: dict[str, tuple[Chunked, ...]], lost: 
     for one in held[gone]:
         image = bytearray(one.shard.image_length)
         for keeper, (parity, folded) in kept.items():
-            part = parity.part(one.shard.rank, 0, most) if keeper != gone else None
+            part = parity.rebuildable_run(one.shard.rank, 0, most) if keeper != gone else None
             while part is not None:  # in portions
                 assert part.length <= most or part.end == part.first + 1
-                rebuilt = bytearray(folded[part.at : part.at + part.length])
-                for node, runs in parity.beside(part).items():
+                rebuilt = bytearray(folded[part.piece_offset : part.piece_offset + part.length])
+                for node, runs in parity.overlapping_runs(part).items():
                     assert node not in (gone, keeper)
                     for run in runs:
-                        fold(rebuilt, piece(run), run.at - part.at)
+                        fold(rebuilt, piece(run), run.piece_offset - part.piece_offset)
                 assert part.start in one.starts
                 image[part.start : part.start + part.length] = rebuilt
-                part = parity.part(one.shard.rank, part.end, most)
+                part = parity.rebuildable_run(one.shard.rank, part.end, most)
         assert image == images[one.shard.rank]
 
 
@@ -98,7 +100,7 @@ def test_any_lost_member_comes_back(held: dict[str, tuple[Chunked, ...]], lost: 
 @given(st.lists(sizes, min_size=1, max_size=4), st.integers(1, 6))
 def test_pieces_are_whole_chunks_and_nearly_equal(lengths: list[list[int]], count: int) -> None:
     shards = [chunked(rank, one) for rank, one in enumerate(lengths)]
-    pieces = cut(shards, count)
+    pieces = split_into_pieces(shards, count)
     in_order = [(run.rank, number) for runs in pieces for run in runs for number in range(run.first, run.end)]
     assert in_order == [(rank, number) for rank, one in enumerate(lengths) for number in range(len(one))]
     total, longest = sum(map(sum, lengths)), max(map(max, lengths))
@@ -108,14 +110,18 @@ def test_pieces_are_whole_chunks_and_nearly_equal(lengths: list[list[int]], coun
 
 @PROFILE
 @given(groups(), st.data())
-def test_there_is_no_parity_of_two_steps_or_starts(held: dict[str, tuple[Chunked, ...]], data: st.DataObject) -> None:
+def test_there_is_no_parity_of_two_steps_or_starts(
+    held: dict[str, tuple[ChunkedShard, ...]], data: st.DataObject
+) -> None:
     keeper, *others = held
     parity_on(keeper, held)
     shards = [one for node in others for one in held[node]]
     if len(shards) < 2:
         return
     odd = data.draw(st.sampled_from(shards)).shard
-    other = data.draw(st.sampled_from([replace(odd, step=odd.step + 1), replace(odd, token=Token(2, f"{2:032x}"))]))
+    other = data.draw(
+        st.sampled_from([replace(odd, step=odd.step + 1), replace(odd, token=FencingToken(2, f"{2:032x}"))])
+    )
     mixed = {node: tuple(replace(one, shard=other) if one.shard == odd else one for one in held[node]) for node in held}
     with pytest.raises(UsageError, match="the same step and attempt"):
         parity_on(keeper, mixed)
@@ -133,9 +139,9 @@ def test_there_is_no_parity_of_two_steps_or_starts(held: dict[str, tuple[Chunked
 )
 def test_contradictions_are_no_parity(group: str, keeper: str, shards: dict[str, int]) -> None:
     with pytest.raises(UsageError):
-        Parity(tuple(group), keeper, {node: (chunked(rank, [3]),) for node, rank in shards.items()}, 1)
+        ParityBlock(tuple(group), keeper, {node: (chunked(rank, [3]),) for node, rank in shards.items()}, 1)
     with pytest.raises(FormatError):
-        Parity.from_record({"group": list(group), "keeper": keeper, "shards": {}})
+        ParityBlock.from_record({"group": list(group), "keeper": keeper, "shards": {}})
 
 
 # ------------------------------------------------------------------ groups
@@ -144,10 +150,10 @@ def test_contradictions_are_no_parity(group: str, keeper: str, shards: dict[str,
 @PROFILE
 @given(st.lists(st.sampled_from(["", "r1", "r2", "r3"]), min_size=2, max_size=24), st.integers(2, 6), st.randoms())
 def test_groups_spread_each_domain(domains: list[str], size: int, dice: random.Random) -> None:
-    seats = [Seat(f"n{number}", domain) for number, domain in enumerate(domains)]
-    found = grouped(seats, size)
+    seats = [PlacementCandidate(f"n{number}", domain) for number, domain in enumerate(domains)]
+    found = assign_parity_groups(seats, size)
     shuffled = dice.sample(seats, len(seats))
-    assert grouped(shuffled, size) == found
+    assert assign_parity_groups(shuffled, size) == found
     assert sorted(map(len, found)) == sorted(map(len, parity_groups([seat.node for seat in seats], size)))
     assert sorted(node for group in found for node in group) == sorted(seat.node for seat in seats)
     domain_of = {seat.node: seat.domain for seat in seats}
@@ -159,30 +165,30 @@ def test_groups_spread_each_domain(domains: list[str], size: int, dice: random.R
 # ------------------------------------------------------------------ what can be restored
 
 
-def offers(held: dict[str, tuple[Chunked, ...]], parity: set[str], slots: set[str]) -> list[Inventory]:
+def offers(held: dict[str, tuple[ChunkedShard, ...]], parity: set[str], slots: set[str]) -> list[ShardInventory]:
     """What the nodes say: `parity` of them have that, `slots` their own shards."""
     found = []
     for node, shards in held.items():
-        mine = [Held(one.shard, Source("memory", node, {"slot": 1})) for one in shards if node in slots]
+        mine = [StoredShard(one.shard, ShardAddress("memory", node, {"slot": 1})) for one in shards if node in slots]
         kept = [
-            Held(one.shard, Source("peer", node, {"parity": list(held), "of": other, "start": 1}))
+            StoredShard(one.shard, ShardAddress("peer", node, {"parity": list(held), "of": other, "start": 1}))
             for other in held
             for one in held[other]
             if other != node and node in parity
         ]
-        found.append(Inventory(node, next_incarnation(None, 1), (*mine, *kept)))
+        found.append(ShardInventory(node, next_incarnation(None, 1), (*mine, *kept)))
     return found
 
 
 @PROFILE
 @given(groups(), st.data())
 def test_a_step_is_restored_only_with_all_parity_and_all_other_shards_of_it(
-    held: dict[str, tuple[Chunked, ...]], data: st.DataObject
+    held: dict[str, tuple[ChunkedShard, ...]], data: st.DataObject
 ) -> None:
     """Two steps; each node may have parity and slots of either. No mixture of the two is ever a source."""
     world = sum(map(len, held.values()))
     some = st.sets(st.sampled_from(sorted(held)))
-    inventories: list[Inventory] = []
+    inventories: list[ShardInventory] = []
     whole: set[int] = set()
     for step in (7, 8):
         of_step = {
@@ -205,15 +211,15 @@ def test_a_step_is_restored_only_with_all_parity_and_all_other_shards_of_it(
     plan = plan_restore(history, inventories)
     assert plan.step == max(whole)
     for source in (one.source for one in plan.sources.values() if one.source.tier == "peer"):
-        way = Rebuilding.of(source)
+        way = ParityRebuild.from_source(source)
         assert way is not None
-        assert source.node in way.keepers
+        assert source.node in way.holders
     left = [[one for one in inventories if one.node != node] for node in held]
     try:
         safe = min(plan_restore(history, one).step for one in left)
     except NothingRestorable:
         safe = 0
-    remains = what_remains(history, inventories)
+    remains = recovery_points(history, inventories)
     assert remains.newest == plan.checkpoint
     assert (remains.safe.step if remains.safe is not None else 0) == safe
 
@@ -222,24 +228,26 @@ def test_parity_of_two_starts_is_never_mixed() -> None:
     """The same nodes, and the same step; but the ranks lie on others since."""
     held = [{node: (chunked(ranks[at], [3]),) for at, node in enumerate("abc")} for ranks in ((0, 1, 2), (2, 0, 1))]
     before, after = (
-        {node: Parity(("a", "b", "c"), node, {n: s for n, s in one.items() if n != node}, start) for node in "abc"}
+        {node: ParityBlock(("a", "b", "c"), node, {n: s for n, s in one.items() if n != node}, start) for node in "abc"}
         for start, one in enumerate(held, 1)
     )
 
-    def lost(kept: dict[str, list[Parity]]) -> set[int]:
+    def lost(kept: dict[str, list[ParityBlock]]) -> set[int]:
         """Ranks of which nobody says how they come back, without node b."""
         inventories = [
-            Inventory(node, next_incarnation(None, 1), (
-                *(Held(one.shard, Source("memory", node, {"slot": 1})) for one in held[1][node]),
+            ShardInventory(node, next_incarnation(None, 1), (
+                *(StoredShard(one.shard, ShardAddress("memory", node, {"slot": 1})) for one in held[1][node]),
                 *(
-                    Held(one.shard, Source("peer", node, parity.place(other)))
+                    StoredShard(one.shard, ShardAddress("peer", node, parity.location(other)))
                     for parity in kept[node] for other, shards in parity.shards.items() for one in shards
                 ),
             ))
             for node in "ac"
         ]  # fmt: skip
-        found = [one for inventory in with_parity(inventories) for one in inventory.shards]
-        starts = {way.start for one in found if one.shard.rank == 0 and (way := Rebuilding.of(one.source))}
+        found = [one for inventory in resolve_parity(inventories) for one in inventory.shards]
+        starts = {
+            way.attempt_epoch for one in found if one.shard.rank == 0 and (way := ParityRebuild.from_source(one.source))
+        }
         assert starts <= {2}, "node b has parity of the first start that this takes"
         return set(range(3)) - {one.shard.rank for one in found}
 
@@ -251,17 +259,17 @@ def test_parity_of_two_starts_is_never_mixed() -> None:
 def test_the_next_parity_spares_that_which_is_whole_on_all_nodes(start: int, place: int) -> None:
     """Of the newest safe step, which two starts had protected. (3: here it is not, so that neither counts.)"""
     held = {node: (chunked(rank, [3]),) for rank, node in enumerate("abc")}
-    kept = {at: replace(parity_on("a", held), start=at + 1) for at in range(2)}
-    safe = Copied(kept[0].checkpoint, start)
-    assert place_for(counting(kept, safe), (), safe, History()) == place
-    assert set(counting(kept, Copied(CheckpointId(1, 8), start))) == {0, 1}
+    kept = {at: replace(parity_on("a", held), attempt_epoch=at + 1) for at in range(2)}
+    safe = ReplicatedCheckpoint(kept[0].checkpoint, start)
+    assert choose_buffer(relevant_parity(kept, safe), (), safe, History()) == place
+    assert set(relevant_parity(kept, ReplicatedCheckpoint(CheckpointId(1, 8), start))) == {0, 1}
 
 
 def test_what_is_missing_for_parity_is_named() -> None:
     held = {node: (chunked(rank, [3]),) for rank, node in enumerate("abcd")}
-    found = with_parity(offers(held, {"a"}, {"a"}))
+    found = resolve_parity(offers(held, {"a"}, {"a"}))
     assert "the data of c, d is also missing" in next(why for one in found for _, rank, why in one.bad if rank == 1)
-    found = with_parity(offers(held, {"a", "b"}, {"a", "b"}))
+    found = resolve_parity(offers(held, {"a", "b"}, {"a", "b"}))
     assert [one.source.tier for inventory in found for one in inventory.shards] == ["memory", "memory"]
     said = {rank: why for inventory in found for _, rank, why in inventory.bad}
     assert "it was on node c" in said[2]

@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from baftd.checkpoint.planning.assignment import everyone
-from baftd.checkpoint.redundancy.replica_plan import NodeRanges, Protection
+from baftd.checkpoint.planning.assignment import assign_to_all_holders
+from baftd.checkpoint.redundancy.replica_plan import NodeRanges, ReplicaPlan
 from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.checkpoint.sharding.layout import Layout, LayoutBuilder
 
@@ -46,19 +46,21 @@ def test_nodes_hold_what_their_shards_say(job: tuple[dict[int, list[TensorEntry]
     whole = {name for mine in entries.values() for name, ranges in ranges_of(mine) if ranges == ((0, 16), (0, 4))}
     # No tensor may have holes.
     entries = {rank: [e for e in mine if e.ranges is None or e.name in whole] for rank, mine in entries.items()}
-    found = NodeRanges(everyone(Layout.of_entries(entries, world=world)), node_of_rank)
+    found = NodeRanges(assign_to_all_holders(Layout.of_entries(entries, world=world)), node_of_rank)
     held: dict[str, set[tuple[str, object]]] = {node: set() for node in found.nodes}
     for rank, mine in entries.items():
         held[node_of_rank[rank]].update(ranges_of(mine))
     for node in found.nodes:
         of_node = [entry for rank, mine in entries.items() if node_of_rank[rank] == node for entry in mine]
-        assert found.all(node) == sum(entry.nbytes for entry in of_node)
+        assert found.total_bytes(node) == sum(entry.nbytes for entry in of_node)
         for other in found.nodes:
             if other != node:
                 missing = [entry for entry in of_node if (entry.name, entry.ranges) not in held[other]]
                 nbytes = sum(entry.nbytes for entry in missing)
-                assert found.missing(node, other) == nbytes
-                assert found.alike(node, other) == 64 * (found.all(node) - nbytes) // max(1, found.all(node))
+                assert found.missing_bytes(node, other) == nbytes
+                assert found.overlap(node, other) == 64 * (found.total_bytes(node) - nbytes) // max(
+                    1, found.total_bytes(node)
+                )
 
 
 def pipeline() -> NodeRanges:
@@ -68,26 +70,26 @@ def pipeline() -> NodeRanges:
         held = {stage * 3 + at: [((0, 100),)] for at in range(3)}
         builder.add(f"stage{stage}", "F32", (100,), held)
     for rank in range(6):
-        builder.own("mine", "F32", (16,), rank)
-    return NodeRanges(everyone(builder.build()), {rank: f"n{rank}" for rank in range(6)})
+        builder.add_local("mine", "F32", (16,), rank)
+    return NodeRanges(assign_to_all_holders(builder.build()), {rank: f"n{rank}" for rank in range(6)})
 
 
 def test_copies_go_where_little_must_be_sent() -> None:
     ranges = pipeline()
-    auto = Protection.of("auto", ranges)
+    auto = ReplicaPlan.of("auto", ranges)
     assert auto.peers == {
         "n0": {"n1": 64}, "n1": {"n2": 64}, "n2": {"n0": 64}, "n3": {"n4": 64}, "n4": {"n5": 64}, "n5": {"n3": 64},
     }  # fmt: skip
-    assert Protection.of("replicas", ranges).peers == auto.peers
-    assert Protection.of("peer", ranges).peers["n0"] == {"n1": 464}
-    assert Protection.of("auto", ranges, copies=3).peers["n0"] == {"n1": 64, "n2": 64, "n3": 464}
-    assert set(Protection.of("replicas", ranges, copies=3).peers["n0"]) == {"n1", "n2"}
-    assert not Protection.of("none", ranges).peers
+    assert ReplicaPlan.of("replicas", ranges).peers == auto.peers
+    assert ReplicaPlan.of("peer", ranges).peers["n0"] == {"n1": 464}
+    assert ReplicaPlan.of("auto", ranges, copies=3).peers["n0"] == {"n1": 64, "n2": 64, "n3": 464}
+    assert set(ReplicaPlan.of("replicas", ranges, copies=3).peers["n0"]) == {"n1", "n2"}
+    assert not ReplicaPlan.of("none", ranges).peers
 
 
 def test_copies_leave_the_failure_domain() -> None:
     domains = {"n0": "a", "n1": "a", "n2": "b", "n3": "a", "n4": "a", "n5": "a"}
-    found = Protection.of("auto", pipeline(), domains=domains).peers
+    found = ReplicaPlan.of("auto", pipeline(), domains=domains).peers
     assert list(found["n0"]) == list(found["n1"]) == ["n2"]
     assert domains[next(iter(found["n2"]))] == "a"
     assert list(found["n3"]) == ["n4"]  # all that hold the same are in its domain

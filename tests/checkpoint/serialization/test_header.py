@@ -15,37 +15,37 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from safetensors import safe_open
 
-from baftd.checkpoint.model.ids import Token
+from baftd.checkpoint.model.ids import FencingToken
 from baftd.checkpoint.serialization import header as image_module
 from baftd.checkpoint.serialization.header import (
     MAX_HEADER,
-    ImageLayout,
-    ParsedImage,
+    ShardHeader,
+    ShardLayout,
     header_length,
-    parse_image_header,
-    plan_image,
+    parse_shard_header,
+    plan_shard,
 )
-from baftd.checkpoint.serialization.shard import SMALL_STATE, TensorEntry
+from baftd.checkpoint.serialization.shard import AUX_STATE_KEY, TensorEntry
 from baftd.errors import FormatError, UsageError
 from tests.support.entries import entry_lists
 
-TOKEN = Token(7, "0123456789abcdef" * 2)
+TOKEN = FencingToken(7, "0123456789abcdef" * 2)
 
 
-def fill(layout: ImageLayout, small: bytes, *, step: int = 5, updates: int = 4, seed: int = 1) -> bytes:
+def fill(layout: ShardLayout, small: bytes, *, step: int = 5, updates: int = 4, seed: int = 1) -> bytes:
     """An image with random tensors."""
-    header = layout.render_header(TOKEN, step=step, updates=updates, small_length=len(small))
-    image = bytearray(layout.image_length(len(small)))
+    header = layout.render_header(TOKEN, step=step, updates=updates, aux_length=len(small))
+    image = bytearray(layout.total_length(len(small)))
     image[: len(header)] = header
     rng = random.Random(seed)
     for placement in layout.placements:
         image[placement.offset : placement.offset + placement.nbytes] = rng.randbytes(placement.nbytes)
-    image[layout.small_offset :] = small
+    image[layout.aux_offset :] = small
     return bytes(image)
 
 
-def planned(*entries: TensorEntry, room: int = 1 << 20) -> ImageLayout:
-    return plan_image(entries, room, job="gpt", rank=1, world=4)
+def planned(*entries: TensorEntry, room: int = 1 << 20) -> ShardLayout:
+    return plan_shard(entries, room, job="gpt", rank=1, world=4)
 
 
 WEIGHT = TensorEntry("w", "F32", (4, 2), 32)
@@ -63,7 +63,7 @@ ODD = TensorEntry("c", "C64", (2,), 16, strides=(1,))
 def test_library_and_parser_read_what_was_written(
     tmp_path: Path, entries: list[TensorEntry], small: bytes, room: int, numbers: tuple[int, int]
 ) -> None:
-    layout = plan_image(entries, room, job="gpt", rank=3, world=9)
+    layout = plan_shard(entries, room, job="gpt", rank=3, world=9)
     step, updates = numbers
     image = fill(layout, small, step=step, updates=updates)
     path = tmp_path / "shard.safetensors"
@@ -71,9 +71,9 @@ def test_library_and_parser_read_what_was_written(
     with safe_open(str(path), framework="np") as file:
         metadata = file.metadata()
         assert set(file.keys()) == {p.stored_name for p in layout.placements} | {p.name for p in layout.pads} | {
-            SMALL_STATE
+            AUX_STATE_KEY
         }
-        assert file.get_tensor(SMALL_STATE).tobytes() == small
+        assert file.get_tensor(AUX_STATE_KEY).tobytes() == small
         for placement in layout.placements:
             tensor = file.get_slice(placement.stored_name)
             assert tuple(tensor.get_shape()) == placement.entry.stored_shape
@@ -83,14 +83,14 @@ def test_library_and_parser_read_what_was_written(
                 assert read == image[placement.offset : placement.offset + placement.nbytes]
     assert (metadata["baft.step"], metadata["baft.updates"]) == (str(step), str(updates))
 
-    parsed = parse_image_header(image)
+    parsed = parse_shard_header(image)
     same_index = [replace(p, index=q.index) for p, q in zip(layout.placements, parsed.placements, strict=True)]
     assert parsed.placements == tuple(same_index)
     assert parsed.pads == layout.pads
     assert parsed.tree_digest == layout.tree_digest
     assert (parsed.token, parsed.step, parsed.updates) == (TOKEN, step, updates)
     assert (parsed.job, parsed.rank, parsed.world) == ("gpt", 3, 9)
-    assert (parsed.small_offset, parsed.small_length, parsed.length) == (layout.small_offset, len(small), len(image))
+    assert (parsed.aux_offset, parsed.aux_length, parsed.length) == (layout.aux_offset, len(small), len(image))
     assert parsed.all_chunks() == layout.chunks(len(small))
     assert sorted(parsed.entries, key=repr) == sorted(entries, key=repr)
 
@@ -105,18 +105,20 @@ def test_torch_reads_the_file(tmp_path: Path) -> None:
     assert str(tensors["s"].dtype) == "torch.bfloat16"
     assert str(tensors["h"].dtype) == "torch.float8_e4m3fn"
     assert tensors["scalar"].shape == ()
-    assert bytes(tensors[SMALL_STATE].tolist()) == b"tree"
+    assert bytes(tensors[AUX_STATE_KEY].tolist()) == b"tree"
 
 
 def test_only_numbers_change_from_step_to_step() -> None:
     layout = planned(WEIGHT, SHARD)
-    first = layout.render_header(TOKEN, step=1, updates=1, small_length=0)
-    last = layout.render_header(Token(2**40, "f" * 32), step=10**15, updates=10**15, small_length=layout.small_room)
+    first = layout.render_header(TOKEN, step=1, updates=1, aux_length=0)
+    last = layout.render_header(
+        FencingToken(2**40, "f" * 32), step=10**15, updates=10**15, aux_length=layout.aux_capacity
+    )
     assert len(first) == len(last) == layout.data_offset
     assert layout.data_offset % 4096 == 0
     changed = [at for at, (a, b) in enumerate(zip(first, last, strict=True)) if a != b]
     assert max(changed) < 512
-    assert parse_image_header(last).small_length == layout.small_room
+    assert parse_shard_header(last).aux_length == layout.aux_capacity
 
 
 def test_ranks_with_the_same_entries_have_headers_of_one_length() -> None:
@@ -124,23 +126,23 @@ def test_ranks_with_the_same_entries_have_headers_of_one_length() -> None:
     for length in range(220):
         entries = [TensorEntry(f"{i}.{'x' * length}", "F32", (2, 3), 24) for i in range(10, 30)]
         images = [
-            plan_image(entries, room, job="job", rank=rank, world=world)
+            plan_shard(entries, room, job="job", rank=rank, world=world)
             for rank, world, room in ((0, 1, 0), (10, 100_000, 1 << 30), (99_999, 1 << 20, 3 << 40))
         ]
         assert len({image.tree_digest for image in images}) == 1
-        assert len({(image.data_offset, image.small_offset) for image in images}) == 1, length
-        header = images[-1].render_header(TOKEN, step=1, updates=1, small_length=0)
-        parsed = parse_image_header(header)
+        assert len({(image.data_offset, image.aux_offset) for image in images}) == 1, length
+        header = images[-1].render_header(TOKEN, step=1, updates=1, aux_length=0)
+        parsed = parse_shard_header(header)
         assert (parsed.rank, parsed.world, len(header)) == (99_999, 1 << 20, images[-1].data_offset)
 
 
 def test_rendering_is_fast() -> None:
     entries = [TensorEntry(f"optim.0.layers.{i}.attention.weight.exp_avg", "F32", (4, 4), 64) for i in range(1000)]
-    layout = plan_image(entries, 1 << 20, job="gpt", rank=0, world=1)
+    layout = plan_shard(entries, 1 << 20, job="gpt", rank=0, world=1)
     times = []
     for step in range(300):
         begin = time.perf_counter()
-        layout.render_header(TOKEN, step=step, updates=step, small_length=step)
+        layout.render_header(TOKEN, step=step, updates=step, aux_length=step)
         times.append(time.perf_counter() - begin)
     assert median(times) < 100e-6  # 8 us on an idle machine
 
@@ -148,15 +150,15 @@ def test_rendering_is_fast() -> None:
 def test_numbers_out_of_range_are_refused() -> None:
     layout = planned(WEIGHT, room=100)
     with pytest.raises(UsageError, match="101 bytes, but only 100 bytes are reserved"):
-        layout.render_header(TOKEN, step=0, updates=0, small_length=101)
+        layout.render_header(TOKEN, step=0, updates=0, aux_length=101)
     with pytest.raises(UsageError, match="out of range"):
-        layout.render_header(TOKEN, step=10**30, updates=0, small_length=0)
+        layout.render_header(TOKEN, step=10**30, updates=0, aux_length=0)
     with pytest.raises(UsageError, match="rank 4 of 4"):
-        plan_image([WEIGHT], 0, job="gpt", rank=4, world=4)
+        plan_shard([WEIGHT], 0, job="gpt", rank=4, world=4)
     with pytest.raises(UsageError, match="job name"):
-        plan_image([WEIGHT], 0, job="../x", rank=0, world=1)
+        plan_shard([WEIGHT], 0, job="../x", rank=0, world=1)
     with pytest.raises(UsageError, match=r"auxiliary state capacity of .* is out of range"):
-        plan_image([WEIGHT], -1, job="gpt", rank=0, world=1)
+        plan_shard([WEIGHT], -1, job="gpt", rank=0, world=1)
 
 
 def test_a_header_that_safetensors_would_refuse_is_refused_with_sense(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -164,18 +166,18 @@ def test_a_header_that_safetensors_would_refuse_is_refused_with_sense(monkeypatc
     monkeypatch.setattr(image_module, "MAX_HEADER", 1_000_000)
     entries = [TensorEntry(f"{'n' * 1000}{i}", "F32", (1,), 4) for i in range(1000)]
     with pytest.raises(UsageError, match=r"1000 tensors of rank 0 need a header of 1 MB; .* at most 1 MB"):
-        plan_image(entries, 0, job="gpt", rank=0, world=1)
-    plan_image(entries[:900], 0, job="gpt", rank=0, world=1)
+        plan_shard(entries, 0, job="gpt", rank=0, world=1)
+    plan_shard(entries[:900], 0, job="gpt", rank=0, world=1)
 
 
 def test_length_bytes_that_look_like_a_template() -> None:
     # 0x25 is '%': a header of that length must not be taken for a placeholder.
     entries = [TensorEntry(f"%s%d{'x' * 900}{i:04}", "F32", (1,), 4) for i in range(2530)]
-    layout = plan_image(entries, 0, job="j", rank=0, world=1)
-    header = layout.render_header(TOKEN, step=1, updates=1, small_length=0)
+    layout = plan_shard(entries, 0, job="j", rank=0, world=1)
+    header = layout.render_header(TOKEN, step=1, updates=1, aux_length=0)
     assert b"%" in header[:8]
     assert header_length(header[:8]) == layout.data_offset == len(header)
-    assert len(parse_image_header(header).entries) == len(entries)
+    assert len(parse_shard_header(header).entries) == len(entries)
 
 
 # ------------------------------------------------------------------------------------------------ damage
@@ -183,7 +185,7 @@ def test_length_bytes_that_look_like_a_template() -> None:
 
 def rebuilt(image: bytes, change: object) -> bytes:
     """The image with its JSON changed by `change(json)`, padded again."""
-    parsed = parse_image_header(image)
+    parsed = parse_shard_header(image)
     root = json.loads(image[8 : parsed.data_offset])
     change(root)  # type: ignore[operator]
     text = json.dumps(root, separators=(",", ":")).encode()
@@ -247,9 +249,9 @@ DAMAGE = [
     (at("w", "data_offsets", value=[17, 49]), "begins at 17"),
     (at("w", delete=True), "begins at 48"),
     (at("x", value={"dtype": "U8", "shape": [0], "data_offsets": [0, 0], "more": 1}), "x: is not an object"),
-    (at(SMALL_STATE, delete=True), SMALL_STATE),
-    (at(SMALL_STATE, "shape", value=[2, 2]), SMALL_STATE),
-    (at(SMALL_STATE, "dtype", value="I8"), SMALL_STATE),
+    (at(AUX_STATE_KEY, delete=True), AUX_STATE_KEY),
+    (at(AUX_STATE_KEY, "shape", value=[2, 2]), AUX_STATE_KEY),
+    (at(AUX_STATE_KEY, "dtype", value="I8"), AUX_STATE_KEY),
     (at("tail", value={"dtype": "U8", "shape": [4], "data_offsets": [64, 68]}), "not the last tensor"),
     (at(".pad.9", value={"dtype": "U8", "shape": [0], "data_offsets": [60, 60]}), ".pad."),
     (in_table(at("nobody", value={})), "'nobody' is not in the file"),
@@ -275,9 +277,9 @@ DAMAGE = [
 @pytest.mark.parametrize(("change", "message"), DAMAGE, ids=[str(i) for i in range(len(DAMAGE))])
 def test_every_damaged_field_is_named(change: object, message: str) -> None:
     image = fill(planned(WEIGHT, SHARD, ODD), b"tree")
-    assert parse_image_header(image).job == "gpt"
+    assert parse_shard_header(image).job == "gpt"
     with pytest.raises(FormatError, match=r"^shard header: ") as caught:
-        parse_image_header(rebuilt(image, change))
+        parse_shard_header(rebuilt(image, change))
     assert message in str(caught.value)
 
 
@@ -287,7 +289,7 @@ def test_places_that_this_format_does_not_use_are_refused() -> None:
 
     image = fill(planned(TensorEntry("a", "F32", (2,), 8), TensorEntry("b", "F32", (2,), 8)), b"")
     with pytest.raises(FormatError, match=r"is at offset \d+, expected \d+"):
-        parse_image_header(rebuilt(image, swap))
+        parse_shard_header(rebuilt(image, swap))
 
 
 @pytest.mark.parametrize(
@@ -310,7 +312,7 @@ def test_places_that_this_format_does_not_use_are_refused() -> None:
 )
 def test_bytes_that_are_no_header(data: bytes, message: str) -> None:
     with pytest.raises(FormatError) as caught:
-        parse_image_header(data)
+        parse_shard_header(data)
     assert message in str(caught.value)
 
 
@@ -318,12 +320,12 @@ def test_bytes_that_are_no_header(data: bytes, message: str) -> None:
 @given(where=st.integers(0, 2**20), bit=st.integers(0, 7))
 def test_a_flipped_bit_is_an_error_or_reads_as_what_it_says(where: int, bit: int) -> None:
     image = bytearray(fill(planned(WEIGHT, SHARD, ODD), b"tree"))
-    image[where % parse_image_header(image).data_offset] ^= 1 << bit
+    image[where % parse_shard_header(image).data_offset] ^= 1 << bit
     try:
-        parsed = parse_image_header(bytes(image))
+        parsed = parse_shard_header(bytes(image))
     except FormatError:
         return
-    assert isinstance(parsed, ParsedImage)  # a letter of a name, a digit: digests tell, not the parser
+    assert isinstance(parsed, ShardHeader)  # a letter of a name, a digit: digests tell, not the parser
 
 
 @settings(max_examples=100, deadline=None)
@@ -332,7 +334,7 @@ def test_garbage_never_raises_anything_else(data: bytes) -> None:
     padded = (4088).to_bytes(8, "little") + data.ljust(4088)
     for candidate in (data, padded):
         with pytest.raises(FormatError):
-            parse_image_header(candidate)
+            parse_shard_header(candidate)
 
 
 def test_arrays_come_back_from_the_file_alone(tmp_path: Path) -> None:
@@ -342,7 +344,7 @@ def test_arrays_come_back_from_the_file_alone(tmp_path: Path) -> None:
     image = bytearray(fill(layout, b""))
     (place,) = layout.placements
     image[place.offset : place.offset + 24] = values.T.tobytes()
-    parsed = parse_image_header(bytes(image))
+    parsed = parse_shard_header(bytes(image))
     (found,) = parsed.placements
     assert found.entry == source
     raw = np.frombuffer(image, np.float32, count=6, offset=found.offset)

@@ -10,20 +10,20 @@ import xxhash
 from hypothesis import given
 from hypothesis import strategies as st
 
-from baftd.checkpoint.serialization.header import plan_image
+from baftd.checkpoint.serialization.header import plan_shard
 from baftd.checkpoint.serialization.shard import (
+    CACHE_LINE,
     CHUNK,
     DIGEST_BYTES,
-    LARGE,
-    LINE,
+    LARGE_TENSOR_BYTES,
     NATIVE_DTYPES,
     TensorEntry,
+    aux_capacity_for,
     check_entries,
     digest,
     digest_chunks,
-    map_image,
+    map_shard,
     root_digest,
-    small_room_for,
 )
 from baftd.errors import UsageError
 from tests.support.entries import entry_lists
@@ -109,31 +109,36 @@ def test_several_ranges_of_one_tensor_have_names_of_their_own() -> None:
 
 
 def test_large_tensors_begin_on_a_cache_line() -> None:
-    entries = [entry("a", (3,)), entry("b", (LARGE // 4,)), entry("c", (1,)), entry("d", (LARGE // 4 + 1,))]
-    image = map_image(entries, check_entries(entries), 4096)
+    entries = [
+        entry("a", (3,)),
+        entry("b", (LARGE_TENSOR_BYTES // 4,)),
+        entry("c", (1,)),
+        entry("d", (LARGE_TENSOR_BYTES // 4 + 1,)),
+    ]
+    image = map_shard(entries, check_entries(entries), 4096)
     for placement in image.placements:
-        assert placement.nbytes < LARGE or placement.offset % LINE == 0
-    assert [pad.nbytes for pad in image.pads] == [LINE - 12, LINE - 4]
+        assert placement.nbytes < LARGE_TENSOR_BYTES or placement.offset % CACHE_LINE == 0
+    assert [pad.nbytes for pad in image.pads] == [CACHE_LINE - 12, CACHE_LINE - 4]
     assert [image.by_index[i].entry for i in range(4)] == entries
 
 
 @given(entries=entry_lists(), small=st.integers(0, 3 * CHUNK))
 def test_chunks_cover_every_byte_once(entries: list[TensorEntry], small: int) -> None:
-    layout = plan_image(entries, 3 * CHUNK, job="j", rank=0, world=1)
+    layout = plan_shard(entries, 3 * CHUNK, job="j", rank=0, world=1)
     chunks = layout.chunks(small)
     reached = 0
     for chunk in chunks:
         assert chunk.offset == reached
         assert 1 <= chunk.length <= CHUNK
         reached += chunk.length
-    assert reached == layout.image_length(small) <= layout.capacity
+    assert reached == layout.total_length(small) <= layout.capacity
     for placement in layout.placements:
         mine = chunks[placement.first_chunk : placement.first_chunk + placement.chunk_count]
         assert sum(chunk.length for chunk in mine) == placement.nbytes
         assert not mine or mine[0].offset == placement.offset
         assert placement.offset % placement.entry.alignment == 0
     assert sum(chunk.length for chunk in chunks[: layout.header_chunks]) == layout.data_offset
-    assert sum(chunk.length for chunk in chunks[layout.small_first_chunk :]) == small
+    assert sum(chunk.length for chunk in chunks[layout.aux_first_chunk :]) == small
     assert len(layout.digest_table(small)) == DIGEST_BYTES * len(chunks)
 
 
@@ -141,8 +146,8 @@ def test_chunks_cover_every_byte_once(entries: list[TensorEntry], small: int) ->
 def test_the_order_of_declaration_changes_nothing(entries: list[TensorEntry], seed: object) -> None:
     other = list(entries)
     seed.shuffle(other)  # type: ignore[attr-defined]
-    first = plan_image(entries, 4096, job="a", rank=0, world=1)
-    second = plan_image(other, 8192, job="b", rank=3, world=5)
+    first = plan_shard(entries, 4096, job="a", rank=0, world=1)
+    second = plan_shard(other, 8192, job="b", rank=3, world=5)
     assert first.tree_digest == second.tree_digest
     assert [(p.entry, p.stored_name) for p in first.placements] == [(p.entry, p.stored_name) for p in second.placements]
 
@@ -160,14 +165,14 @@ def test_the_tree_digest_sees_every_field() -> None:
         replace(base, global_shape=None, ranges=None),
         replace(base, shape=(2, 2), nbytes=16, ranges=((0, 2), (0, 2))),
     ]
-    digests = {plan_image([one], 0, job="j", rank=0, world=1).tree_digest for one in (base, *changed)}
+    digests = {plan_shard([one], 0, job="j", rank=0, world=1).tree_digest for one in (base, *changed)}
     assert len(digests) == len(changed) + 1
 
 
 def test_pads_have_their_digest_in_the_table() -> None:
-    entries = [entry("a", (3,)), entry("b", (LARGE // 4,))]
-    layout = plan_image(entries, 16, job="j", rank=0, world=1)
-    image = bytes(layout.image_length(16))
+    entries = [entry("a", (3,)), entry("b", (LARGE_TENSOR_BYTES // 4,))]
+    layout = plan_shard(entries, 16, job="j", rank=0, world=1)
+    image = bytes(layout.total_length(16))
     digests = digest_chunks(image, layout.chunks(16))
     table = layout.digest_table(16)
     (pad,) = layout.pads
@@ -181,8 +186,8 @@ def test_the_root_digest_covers_digests_and_length() -> None:
 
 
 def test_room_for_small_state() -> None:
-    assert small_room_for(0) == small_room_for(1 << 19) == 1 << 20
-    assert small_room_for(1 << 20) == 2 << 20
+    assert aux_capacity_for(0) == aux_capacity_for(1 << 19) == 1 << 20
+    assert aux_capacity_for(1 << 20) == 2 << 20
 
 
 def test_foreign_types_are_stored_flat_and_aligned() -> None:

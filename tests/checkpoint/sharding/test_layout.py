@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from baftd.checkpoint.serialization.shard import TensorEntry
-from baftd.checkpoint.sharding.layout import Box, Holding, Layout, LayoutBuilder, RankPlace
+from baftd.checkpoint.sharding.layout import Box, Layout, LayoutBuilder, RankPosition, ShardingSpec
 from baftd.checkpoint.sharding.mesh import ParallelDescription
-from baftd.checkpoint.sharding.ranges import flat_boxes, whole
+from baftd.checkpoint.sharding.ranges import flat_boxes, full_box
 from baftd.errors import LayoutError, UsageError
 
 
@@ -38,17 +38,17 @@ def test_stages_with_different_replica_counts() -> None:
     builder.add("s0.w", "F32", (8, 4), {r: rows(0, 8) for r in range(3)})
     builder.add("s1.w", "F32", (8, 4), {3: rows(0, 8)})
     for rank in range(4):
-        builder.place(RankPlace(rank, (int(rank == 3),)))
+        builder.place(RankPosition(rank, (int(rank == 3),)))
     layout = builder.build()
     assert [len(layout.tensor(name).cells()[0].holders) for name in ("s0.w", "s1.w")] == [3, 1]
-    assert layout.place(3) == RankPlace(3, (1,))
+    assert layout.place(3) == RankPosition(3, (1,))
 
 
 def test_one_stage_on_two_devices() -> None:
     """Chimera and DualPipe: rank r holds stages r and p - 1 - r, so that each stage lies on two ranks."""
     builder = LayoutBuilder(4)
     for rank in range(4):
-        builder.place(RankPlace(rank, (rank, 3 - rank)))
+        builder.place(RankPosition(rank, (rank, 3 - rank)))
     for stage in range(4):
         builder.add(f"stage{stage}.w", "BF16", (8, 4), {stage: rows(0, 8), 3 - stage: rows(0, 8)})
     layout = builder.build()
@@ -102,7 +102,7 @@ def test_moments_divided_parameters_replicated() -> None:
 def test_experts_apart_and_shared_parts_replicated() -> None:
     description = ParallelDescription(tp=1, dp=4, ep=2)
     builder = LayoutBuilder(4)
-    everyone = Holding.of_groups((4, 4), [((whole((4, 4)),), range(4))])
+    everyone = ShardingSpec.of_groups((4, 4), [((full_box((4, 4)),), range(4))])
     builder.add("router", "F32", (4, 4), everyone)
     for group in description.expert.groups("edp"):
         coordinate = description.coordinates(group[0])["ep"]
@@ -125,20 +125,20 @@ def test_tied_embeddings_on_the_first_and_the_last_stage() -> None:
     description = ParallelDescription(tp=2, pp=3)
     builder = LayoutBuilder(6)
     holders = [(rows(4 * t, 4 * t + 4), [t, 4 + t]) for t in range(2)]
-    builder.add("embedding", "BF16", (8, 4), Holding.of_groups((8, 4), holders), aliases=["head", "output"])
+    builder.add("embedding", "BF16", (8, 4), ShardingSpec.of_groups((8, 4), holders), aliases=["head", "output"])
     for rank in range(6):
-        builder.place(RankPlace(rank, description.stages(rank), description.coordinates(rank)))
+        builder.place(RankPosition(rank, description.stages(rank), description.coordinates(rank)))
     layout = builder.build()
     assert [cell.holders for cell in layout.tensor("embedding").cells()] == [(0, 4), (1, 5)]
     back = Layout.decode(layout.encode())
     assert back.tensor("embedding").aliases == ("head", "output")
-    assert back.place(4) == RankPlace(4, (2,), {"dp": 0, "pp": 2, "tp": 0, "cp": 0})
+    assert back.place(4) == RankPosition(4, (2,), {"dp": 0, "pp": 2, "tp": 0, "cp": 0})
 
 
 def test_without_information_a_tensor_is_its_ranks_own() -> None:
     builder = LayoutBuilder(2)
     for rank in range(2):
-        builder.own("w", "F32", (8, 4), rank)
+        builder.add_local("w", "F32", (8, 4), rank)
     builder.add("w", "F32", (8, 4), {0: rows(0, 8)})
     layout = builder.build()
     assert len(layout.tensors) == 3
@@ -161,7 +161,7 @@ def test_scalars_and_tensors_without_elements() -> None:
     builder = LayoutBuilder(2)
     builder.add("step", "F32", (), {0: ((),), 1: ((),)})
     builder.add("none", "F32", (0, 4), {0: rows(0, 0), 1: ()})
-    builder.own("nil", "F32", (0,), 1)
+    builder.add_local("nil", "F32", (0,), 1)
     layout = builder.build()
     assert layout.tensor("step").cells() == (((), (0, 1)),)
     assert layout.tensor("none").cells() == ()
@@ -205,11 +205,11 @@ def test_two_ranks_that_overlap_are_both_named() -> None:
         build(2, (8, 4), {0: rows(0, 5), 1: rows(4, 8)})
 
 
-@pytest.mark.parametrize("place", [None, RankPlace(1), RankPlace(1, (0,), {"dp": 1})])
-def test_a_rank_without_a_mesh_coordinate(place: RankPlace | None) -> None:
+@pytest.mark.parametrize("place", [None, RankPosition(1), RankPosition(1, (0,), {"dp": 1})])
+def test_a_rank_without_a_mesh_coordinate(place: RankPosition | None) -> None:
     builder = LayoutBuilder(2)
     builder.add("w", "F32", (8, 4), {0: rows(0, 4), 1: rows(4, 8)})
-    builder.place(RankPlace(0, (0,), {"dp": 0, "tp": 0}))
+    builder.place(RankPosition(0, (0,), {"dp": 0, "tp": 0}))
     if place is not None:
         builder.place(place)
     with pytest.raises(LayoutError, match=r"rank 1 has no coordinate .*'tp'.* \[4:8, 0:4\] of tensor 'w'") as caught:
@@ -219,18 +219,18 @@ def test_a_rank_without_a_mesh_coordinate(place: RankPlace | None) -> None:
 
 def test_what_is_wrong_by_itself() -> None:
     builder = LayoutBuilder(2)
-    builder.place(RankPlace(0))
+    builder.place(RankPosition(0))
     builder.add("w", "F32", (8, 4), {0: rows(0, 8)})
-    builder.own("o", "F32", (2,), 1)
+    builder.add_local("o", "F32", (2,), 1)
     for bad, words in [
         (lambda: LayoutBuilder(0), "invalid world size: .* got 0"),
-        (lambda: builder.place(RankPlace(0)), "position of rank 0 is given twice"),
-        (lambda: builder.place(RankPlace(2)), "rank 2 is out of range"),
-        (lambda: builder.place(RankPlace(1, (-1,))), "stages must be distinct and non-negative"),
-        (lambda: builder.place(RankPlace(1, (), {"tp": -1})), "coordinates must be non-negative"),
-        (lambda: builder.place(RankPlace(1, node="\ud800")), "must be valid Unicode"),
+        (lambda: builder.place(RankPosition(0)), "position of rank 0 is given twice"),
+        (lambda: builder.place(RankPosition(2)), "rank 2 is out of range"),
+        (lambda: builder.place(RankPosition(1, (-1,))), "stages must be distinct and non-negative"),
+        (lambda: builder.place(RankPosition(1, (), {"tp": -1})), "coordinates must be non-negative"),
+        (lambda: builder.place(RankPosition(1, node="\ud800")), "must be valid Unicode"),
         (lambda: builder.add("w", "F32", (8, 4), {0: rows(0, 8)}), "declared twice"),
-        (lambda: builder.own("o", "F32", (3,), 1), "declared twice by rank 1"),
+        (lambda: builder.add_local("o", "F32", (3,), 1), "declared twice by rank 1"),
         (lambda: builder.add("", "F32", (), {0: ((),)}), "must be valid Unicode of 1 to"),
         (lambda: builder.add("a", "C64", (), {0: ((),)}), "'C64': expected one of BOOL, .* or an itemsize"),
         (lambda: builder.add("a", "F32", (), {0: ((),)}, itemsize=8), "expected 4 bytes, got 8"),
@@ -240,17 +240,17 @@ def test_what_is_wrong_by_itself() -> None:
         (lambda: builder.add("a", "F32", (1 << 60,), {}), "out of range"),
         (lambda: builder.add("a", "F32", (-1,), {}), "out of range"),
         (lambda: builder.add("a", "F32", (0, 1 << 70), {}), "out of range"),
-        (lambda: builder.place(RankPlace(1, (1 << 70,))), "stages must be distinct"),
-        (lambda: builder.place(RankPlace(1, (), {"tp": 1 << 70})), "coordinates must be non-negative"),
+        (lambda: builder.place(RankPosition(1, (1 << 70,))), "stages must be distinct"),
+        (lambda: builder.place(RankPosition(1, (), {"tp": 1 << 70})), "coordinates must be non-negative"),
         (
-            lambda: builder.add("a", "F32", (2,), Holding.own((3,), 0)),
+            lambda: builder.add("a", "F32", (2,), ShardingSpec.own((3,), 0)),
             r"shape \(2,\), but its sharding spec has shape \(3,\)",
         ),
     ]:
         with pytest.raises(LayoutError, match=words):
             bad()
     with pytest.raises(ValueError, match="rank 1 is listed twice"):
-        Holding.of_groups((8, 4), [(rows(0, 4), [0, 1]), (rows(4, 8), [1])])
+        ShardingSpec.of_groups((8, 4), [(rows(0, 4), [0, 1]), (rows(4, 8), [1])])
 
 
 # ---------------------------------------------------------------------------------------- from declared entries
@@ -283,7 +283,7 @@ def test_from_what_ranks_declared() -> None:
                 TensorEntry("rng", "U8", (16,), 16, "volatile"),
             ],
         },
-        [RankPlace(0, (0,)), RankPlace(1, (0,))],
+        [RankPosition(0, (0,)), RankPosition(1, (0,))],
         world=2,
     )
     assert layout.tensor("w").held == {0: rows(0, 4), 1: rows(4, 8)}

@@ -13,13 +13,13 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from baftd.checkpoint.sharding.codec import MAX_LAYOUT_BYTES
-from baftd.checkpoint.sharding.layout import Box, Layout, LayoutBuilder, RankPlace
+from baftd.checkpoint.sharding.layout import Box, Layout, LayoutBuilder, RankPosition
 from baftd.checkpoint.sharding.mesh import Mesh
 from baftd.checkpoint.sharding.ranges import contains, volume
 from baftd.errors import FormatError, LayoutError
 from tests.checkpoint.random_layouts import Declared, holdings, layouts, put_together, tilings
 
-Drawn = tuple[int, list[RankPlace], list[Declared]]
+Drawn = tuple[int, list[RankPosition], list[Declared]]
 
 
 def counted(shape: Sequence[int], boxes: Sequence[Box]) -> np.ndarray:
@@ -105,7 +105,7 @@ def test_random_meshes_and_placements(data: st.DataObject, shape: tuple[int, ...
     builder = LayoutBuilder(mesh.size)
     builder.add("w", "F32", shape, held)
     for rank in range(mesh.size):
-        builder.place(RankPlace(rank, (), mesh.coordinates(rank)))
+        builder.place(RankPosition(rank, (), mesh.coordinates(rank)))
     layout = builder.build()
     cells = layout.tensor("w").cells()
     assert (counted(shape, [cell.box for cell in cells]) == 1).all()
@@ -183,9 +183,9 @@ values = st.recursive(
 def test_a_part_replaced_by_anything(data: st.DataObject, value: object) -> None:
     builder = LayoutBuilder(4)
     builder.add("w", "F32", (8, 4), {rank: [((2 * rank, 2 * rank + 2), (0, 4))] for rank in range(4)}, aliases=["x"])
-    builder.own("o", "C64", (3,), 1, itemsize=8)
+    builder.add_local("o", "C64", (3,), 1, itemsize=8)
     for rank in range(4):
-        builder.place(RankPlace(rank, (0,), {"dp": rank}))
+        builder.place(RankPosition(rank, (0,), {"dp": rank}))
     whole = msgpack.unpackb(builder.build().encode()[4:], strict_map_key=False)
     part, key = whole, data.draw(st.integers(0, 7))
     while isinstance(part[key], list) and part[key] and data.draw(st.booleans()):

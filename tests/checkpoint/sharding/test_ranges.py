@@ -12,20 +12,20 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from baftd.checkpoint.sharding.overlap import Arrangement, tiling_problem
+from baftd.checkpoint.sharding.overlap import BoxSet, tiling_problem
 from baftd.checkpoint.sharding.ranges import (
     Box,
     Cell,
     contains,
     flat_boxes,
+    format_box,
+    format_boxes,
+    full_box,
     intersection,
-    outside,
-    row_major_parts,
-    said,
-    said_all,
+    is_out_of_bounds,
+    split_row_major,
     subtract,
     volume,
-    whole,
 )
 
 shapes = st.lists(st.integers(0, 6), max_size=3).map(tuple)
@@ -66,14 +66,14 @@ def refine(held: Mapping[int, Sequence[Box]]) -> tuple[Cell, ...]:
     boxes = sorted(ranks_of)
     if not boxes:
         return ()
-    return Arrangement(boxes, len(boxes[0])).cells([tuple(ranks_of[box]) for box in boxes])
+    return BoxSet(boxes, len(boxes[0])).cells([tuple(ranks_of[box]) for box in boxes])
 
 
 @settings(max_examples=80, deadline=None)
 @given(drawn=shape_and_boxes(most=2))
 def test_two_boxes(drawn: tuple[tuple[int, ...], list[Box]]) -> None:
     shape, boxes = drawn
-    a, b = (*boxes, whole(shape), whole(shape))[:2]
+    a, b = (*boxes, full_box(shape), full_box(shape))[:2]
     mask_a, mask_b = marked(shape, a), marked(shape, b)
     assert volume(a) == mask_a.sum()
     shared = intersection(a, b)
@@ -109,7 +109,7 @@ def test_parts_follow_one_another(drawn: tuple[tuple[int, ...], list[Box]], most
     shape, boxes = drawn
     numbers = np.arange(math.prod(shape)).reshape(shape)
     for box in boxes:
-        parts = list(row_major_parts(box, most))
+        parts = list(split_row_major(box, most))
         assert all(0 < volume(part) <= most for part in parts)
         together = [number for part in parts for number in numbers[slices(part)].reshape(-1)]
         assert together == list(numbers[slices(box)].reshape(-1))
@@ -127,7 +127,7 @@ def test_tiling(drawn: tuple[tuple[int, ...], list[Box]]) -> None:
 def tilings(draw: st.DrawFn) -> tuple[tuple[int, ...], list[Box]]:
     """A tensor cut in two again and again."""
     shape = tuple(draw(st.lists(st.integers(1, 8), min_size=1, max_size=3)))
-    boxes = [whole(shape)]
+    boxes = [full_box(shape)]
     for _ in range(draw(st.integers(0, 7))):
         box = boxes.pop(draw(st.integers(0, len(boxes) - 1)))
         axis = draw(st.integers(0, len(shape) - 1))
@@ -144,7 +144,7 @@ def test_a_tiling_with_a_flaw(tiling: tuple[tuple[int, ...], list[Box]], data: s
     one = data.draw(st.sampled_from([box for box in boxes if volume(box)]))
     lost = [box for box in boxes if box != one]
     assert tiling_problem(lost, shape).endswith("is missing")
-    assert tiling_problem([*boxes, one], shape) == f"the range {said(one)} appears twice"
+    assert tiling_problem([*boxes, one], shape) == f"the range {format_box(one)} appears twice"
     axis = data.draw(st.integers(0, len(shape) - 1))
     start, stop = one[axis]
     large = (*one[:axis], (start, stop + 1), *one[axis + 1 :])
@@ -205,11 +205,11 @@ def test_edges() -> None:
     assert tiling_problem([((0, 0), (0, 3))], (0, 3)) == ""
     assert tiling_problem([((0, 4),)], (4, 4)) == "the range [0:4] is outside of shape (4, 4)"
     assert tiling_problem([((0, 3),), ((2, 4),)], (4,)) == "the ranges [0:3] and [2:4] overlap"
-    assert outside(((2, 1),), (4,))
-    assert not outside(((4, 4),), (4,))
-    assert said(((0, 4), (2, 8))) == "[0:4, 2:8]"
-    assert said_all([]) == "nothing"
-    assert said_all([((0, 1),)] * 5) == "[0:1], [0:1], [0:1] and 2 more"
+    assert is_out_of_bounds(((2, 1),), (4,))
+    assert not is_out_of_bounds(((4, 4),), (4,))
+    assert format_box(((0, 4), (2, 8))) == "[0:4, 2:8]"
+    assert format_boxes([]) == "nothing"
+    assert format_boxes([((0, 1),)] * 5) == "[0:1], [0:1], [0:1] and 2 more"
 
 
 @settings(max_examples=100, deadline=None)
@@ -217,13 +217,13 @@ def test_edges() -> None:
 def test_an_arrangement_finds_overlaps_and_crossings(drawn: tuple[tuple[int, ...], list[Box]]) -> None:
     shape, boxes = drawn
     boxes = sorted({box for box in boxes if volume(box)})
-    arrangement = Arrangement(boxes, len(shape))
+    arrangement = BoxSet(boxes, len(shape))
     pairs = list(itertools.combinations(range(len(boxes)), 2))
     meeting = [(i, j) for i, j in pairs if intersection(boxes[i], boxes[j]) is not None]
     assert list(zip(*(column.tolist() for column in arrangement.overlaps), strict=True)) == meeting
     crossing = [(i, j) for i, j in meeting if not contains(boxes[i], boxes[j]) and not contains(boxes[j], boxes[i])]
     assert arrangement.first_crossing == (crossing[0] if crossing else None)
-    hole = arrangement.hole(shape)
+    hole = arrangement.find_hole(shape)
     free = counted(shape, boxes) == 0
     assert (hole is None) == (not free.any())
     assert hole is None or free[slices(hole)].all()

@@ -8,13 +8,13 @@ import numpy as np
 import pytest
 
 from baftd.checkpoint.serialization.shard import TensorEntry
-from baftd.convert.mindspore.importer import find_checkpoints, opened_checkpoints, shards_of
+from baftd.convert.mindspore.importer import build_shards, find_checkpoints, opened_checkpoints
 from baftd.convert.mindspore.strategy_files import find_strategy
 from baftd.storage.filesystem.tier import DirectoryTier
 from tests.support.cli import Cli
 from tests.support.images import make_slot, save
 from tests.support.mindspore_samples import sample
-from tests.support.mindspore_saved import boxes, held, read_back, save_job, wholes
+from tests.support.mindspore_saved import boxes, global_tensors, local_shards, read_back, save_job
 
 WORDS = ("restore", "--job", "gpt", "--format", "mindspore", "--to")
 
@@ -27,12 +27,14 @@ def test_every_rank_gets_what_it_had(cli: Cli, name: str, strategy: bool) -> Non
     save_job(DirectoryTier(cli.dirs.durable, node="n0"), cli.dirs.shm, job, strategy=strategy)
     code, document = cli.json(*WORDS, "out", "--durable-dir", str(cli.dirs.durable))
     assert (code, document["format"], len(document["files"])) == (0, "mindspore", 2 * job.world)
-    out, values = cli.dirs.base / "out", wholes(job)
+    out, values = cli.dirs.base / "out", global_tensors(job)
     by_hand = "manual" in name and not strategy
     for rank in range(job.world):
         found = read_back(out / f"rank_{rank}" / "gpt-7.ckpt")
         assert found.pop("global_step") == ("Int32", (1,), (7).to_bytes(4, "little"))
-        expected = {name: ("Float32", one.shape, one.tobytes()) for name, one in held(job, values, rank).items()}
+        expected = {
+            name: ("Float32", one.shape, one.tobytes()) for name, one in local_shards(job, values, rank).items()
+        }
         if by_hand:  # uneven parts, of which nothing tells that MindSpore cut them
             expected |= {name: ("Float32", (32, 16), values[name].tobytes()) for name in values if "embedding" in name}
         assert found == expected
@@ -40,7 +42,7 @@ def test_every_rank_gets_what_it_had(cli: Cli, name: str, strategy: bool) -> Non
     with opened_checkpoints(find_checkpoints(out, "*")) as files:
         parts = {rank: {one.name: one.shape for one in file.file.parameters} for rank, file in enumerate(files)}
         cuts = find_strategy(out / "strategy", "--strategy").cuts(world=job.world, part_shapes=parts)
-        shards, left_out = shards_of(files, cuts)
+        shards, left_out = build_shards(files, cuts)
     assert left_out == []
     for rank, shard in enumerate(shards):
         for entry in shard.entries:
@@ -59,7 +61,7 @@ def test_onto_the_strategy_of_another_job(cli: Cli, tmp_path: Path) -> None:
     assert "note: Auxiliary state" in out
     for rank in range(4):
         found = read_back(cli.dirs.base / "out" / f"rank_{rank}" / "gpt-7.safetensors")
-        expected = held(after, wholes(after), rank)
+        expected = local_shards(after, global_tensors(after), rank)
         assert {name: one[2] for name, one in found.items() if name != "global_step"} == {
             name: one.tobytes() for name, one in expected.items()
         }
@@ -110,7 +112,7 @@ def test_replicas_that_were_saved_once_are_on_every_rank(cli: Cli) -> None:
             world=2,
             entries=[TensorEntry("w", "F32", (4,), 16, "stable", (8,), ((4 * rank, 4 * rank + 4),))],
             contents={"w": values[4 * rank : 4 * rank + 4].tobytes()},
-            division=b"p" * 16,
+            dedup_plan=b"p" * 16,
             held=[whole],
         )
         for rank in range(2)

@@ -17,13 +17,13 @@ from pathlib import Path
 import pytest
 
 from baftd.cli.doctor import host
-from baftd.cli.doctor.child_process import aside
+from baftd.cli.doctor.child_process import run_in_child
 from baftd.daemon import service
-from baftd.daemon.runtime.workers import Workers
-from baftd.daemon.service import Seams, Service
+from baftd.daemon.runtime.workers import WorkerPools
+from baftd.daemon.service import Service, ServiceHooks
 from baftd.errors import Degraded
 from baftd.memory import preflight
-from baftd.storage.io.file_ops import OsFiles, telling
+from baftd.storage.io.file_ops import OsFiles, with_heartbeat
 from scripts.harness.daemon import Daemon, RunDirs, wait_until
 from tests.support.cli import Cli
 from tests.support.fakes.wire_rank import start_of, train
@@ -90,10 +90,10 @@ def disk() -> Iterator[HangingDisk]:
 def test_a_durable_directory_that_hangs_hides_nothing_in_memory(
     run_dirs: RunDirs, cli: Cli, disk: HangingDisk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(service, "SILENCE", 0.3)
+    monkeypatch.setattr(service, "STORAGE_TIMEOUT", 0.3)
     settings = run_dirs.settings(durable_dir=str(run_dirs.durable), durable_every="1000 steps")
     with (
-        own_daemon(settings, Seams(storage_ops=disk), release=disk.answers.set),
+        own_daemon(settings, ServiceHooks(storage_ops=disk), release=disk.answers.set),
         start_of(run_dirs, 1, "1" * 32) as ranks,
     ):
         train(ranks, 1, 1)
@@ -121,7 +121,7 @@ class FullDisk(OsFiles):
 def test_who_stops_a_daemon_hears_what_lies_in_memory_alone(run_dirs: RunDirs, cli: Cli) -> None:
     """The machine may be switched off next."""
     settings = run_dirs.settings(durable_dir=str(run_dirs.durable), durable_every="1 steps")
-    running = Service(settings, Seams(storage_ops=FullDisk()))
+    running = Service(settings, ServiceHooks(storage_ops=FullDisk()))
     with ThreadPoolExecutor(1) as pool:
         ended = pool.submit(lambda: asyncio.run(running.serve()))
         wait_until(run_dirs.socket.exists, "the daemon begins")
@@ -140,14 +140,14 @@ def test_threads_that_hang_keep_no_daemon(disk: HangingDisk) -> None:
     """Questions fail at once while one hangs, so that threads are left; and the daemon ends without them."""
 
     async def story() -> None:
-        workers = Workers(silence=0.2, end_within=0.2)
+        workers = WorkerPools(storage_timeout=0.2, shutdown_timeout=0.2)
         disk.answers.clear()
         with pytest.raises(Degraded, match="has not responded"):
-            await workers.asking(disk.listdir, "/")
+            await workers.query_storage(disk.listdir, "/")
         began = time.monotonic()
         for _ in range(20):
             with pytest.raises(Degraded, match="has not responded"):
-                await workers.asking(disk.listdir, "/")
+                await workers.query_storage(disk.listdir, "/")
         assert time.monotonic() - began < 0.2
         assert await workers.urgent(lambda: 7) == 7
         assert not workers.close()
@@ -159,8 +159,8 @@ def test_threads_that_hang_keep_no_daemon(disk: HangingDisk) -> None:
 
 def test_a_directory_that_is_slow_is_none_that_hangs(disk: HangingDisk, tmp_path: Path) -> None:
     async def story() -> list[str]:
-        workers = Workers(silence=0.5)
-        files = telling(disk, workers.heard)
+        workers = WorkerPools(storage_timeout=0.5)
+        files = with_heartbeat(disk, workers.record_storage_response)
 
         def read() -> list[str]:
             until = time.monotonic() + 1.5
@@ -169,7 +169,7 @@ def test_a_directory_that_is_slow_is_none_that_hangs(disk: HangingDisk, tmp_path
             return ["read"]
 
         try:
-            return await workers.asking(read)
+            return await workers.query_storage(read)
         finally:
             workers.close()
 
@@ -177,20 +177,20 @@ def test_a_directory_that_is_slow_is_none_that_hangs(disk: HangingDisk, tmp_path
 
 
 def test_work_aside_is_left_behind() -> None:
-    assert aside(lambda: "found", 20) == "found"
-    assert aside(lambda: str(1 // 0), 20) is None
+    assert run_in_child(lambda: "found", 20) == "found"
+    assert run_in_child(lambda: str(1 // 0), 20) is None
     began = time.monotonic()
-    assert aside(lambda: str(time.sleep(60)), 0.1) is None
+    assert run_in_child(lambda: str(time.sleep(60)), 0.1) is None
     assert time.monotonic() - began < 10
 
 
 def test_the_doctor_waits_for_no_file_system(run_dirs: RunDirs, monkeypatch: pytest.MonkeyPatch) -> None:
-    def hang(directory: Path) -> preflight.Readings:
+    def hang(directory: Path) -> preflight.MemoryLimits:
         time.sleep(60)
         raise AssertionError
 
     monkeypatch.setattr(host.preflight, "read", hang)
-    monkeypatch.setattr(host, "LOOK_WITHIN", 0.2)
+    monkeypatch.setattr(host, "FILE_SYSTEM_TIMEOUT", 0.2)
     found = host.check_durable_tier(run_dirs.settings(durable_dir=str(run_dirs.durable)))
     assert (found.state, "did not respond within 0.2 s" in found.text) == ("fail", True)
 

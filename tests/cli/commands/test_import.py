@@ -11,7 +11,7 @@ import pytest
 from safetensors.numpy import load_file, save_file
 
 from baftd.checkpoint.serialization import state_tree
-from baftd.checkpoint.serialization.header import ParsedImage, parse_image_header
+from baftd.checkpoint.serialization.header import ShardHeader, parse_shard_header
 from baftd.formats.mindspore_saved import decode_cuts
 from baftd.storage.filesystem.tier import DirectoryTier
 from scripts.harness.daemon import Daemon, look_for
@@ -20,7 +20,7 @@ from tests.support.cli import Cli
 from tests.support.fakes.faulty_daemon import FaultyDaemon
 from tests.support.fakes.wire_rank import JOB, WireRank, image_bytes, start_of, together, train
 from tests.support.mindspore_samples import sample
-from tests.support.mindspore_saved import held, read_back, save_job, wholes
+from tests.support.mindspore_saved import global_tensors, local_shards, read_back, save_job
 
 SAMPLE = sample("dp2mp2pp2_opt_all_zero1")
 
@@ -29,12 +29,12 @@ SAMPLE = sample("dp2mp2pp2_opt_all_zero1")
 def exported(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A job of eight ranks, saved at step 7, as MindSpore's files; each test that changes them takes a copy."""
     from baftd.convert.mindspore.exporter import export_mindspore
-    from baftd.convert.shard_files import durable_images
+    from baftd.convert.shard_files import durable_shards
 
     base = tmp_path_factory.mktemp("exported")
     tier = DirectoryTier(base / "durable", node="n0")
     saved = save_job(tier, base, SAMPLE)
-    images = durable_images(tier, JOB, saved.checkpoint)
+    images = durable_shards(tier, JOB, saved.checkpoint)
     export_mindspore(images, base / "ckpt", "gpt-7")
     export_mindspore(images, base / "safetensors", "gpt-7", safetensors=True)
     return base
@@ -59,10 +59,10 @@ def daemon(cli: Cli, zygote: Zygote) -> Daemon:
     return FaultyDaemon(cli.dirs, "", zygote=zygote, **settings).start()
 
 
-def check_image(data: bytes, rank: int, *, cut: bool = True) -> ParsedImage:
+def check_image(data: bytes, rank: int, *, cut: bool = True) -> ShardHeader:
     """What the image of a rank must hold: the slices that MindSpore cut for it."""
-    image = parse_image_header(data)
-    parts = held(SAMPLE, wholes(SAMPLE), rank)
+    image = parse_shard_header(data)
+    parts = local_shards(SAMPLE, global_tensors(SAMPLE), rank)
     assert {place.entry.name for place in image.placements} == {*parts, "global_step"}
     for place in image.placements:
         content = data[place.offset : place.offset + place.nbytes]
@@ -72,7 +72,7 @@ def check_image(data: bytes, rank: int, *, cut: bool = True) -> ParsedImage:
         assert content == parts[place.entry.name].tobytes(), place.entry.name
         box = SAMPLE.load[place.entry.name][rank] if cut else None
         assert (place.entry.dtype, place.entry.ranges) == ("F32", box)
-    state = state_tree.decode(data[image.small_offset : image.length])
+    state = state_tree.decode(data[image.aux_offset : image.length])
     strategy = state.pop("strategy", None)
     assert state == {"format": 1, "framework": "mindspore", "imported": True}
     if cut:

@@ -14,7 +14,7 @@ import pytest
 from safetensors.numpy import save_file
 
 from baftd.convert.mindspore.exporter import export_mindspore
-from baftd.convert.shard_files import durable_images
+from baftd.convert.shard_files import durable_shards
 from baftd.storage.filesystem.tier import DirectoryTier
 from tests.support.cli import Cli
 from tests.support.mindspore_samples import sample
@@ -110,7 +110,7 @@ def test_bad_header(cli: Cli, tmp_path: Path, name: str, fields: dict[str, Any])
 def exported(tmp_path: Path) -> Path:
     tier = DirectoryTier(tmp_path / "source", node="n0")
     saved = save_job(tier, tmp_path, sample("dp1mp1pp4"))
-    export_mindspore(durable_images(tier, saved.job, saved.checkpoint), tmp_path / "out", "net")
+    export_mindspore(durable_shards(tier, saved.job, saved.checkpoint), tmp_path / "out", "net")
     return tmp_path / "out"
 
 

@@ -11,7 +11,7 @@ from baftd.cli.doctor.host import _store_advice
 from baftd.cli.doctor.redis_server import _connection_advice
 from baftd.coordination.redis_link import Address, RedisLink
 from baftd.errors import Degraded, Unreachable
-from baftd.storage.objectstore.errors import translate
+from baftd.storage.objectstore.errors import translate_store_error
 
 URL = "gs://bucket/prefix"
 
@@ -36,7 +36,7 @@ def test_redis_advice(cause: Exception, advice: str) -> None:
 
 @pytest.mark.parametrize("text", ["operation timed out", "<Code>SlowDown</Code>", "something unexpected"])
 def test_store_advice_does_not_suggest_the_doctor(text: str) -> None:
-    error = translate(Exception(text), "listing", URL)
+    error = translate_store_error(Exception(text), "listing", URL)
     error.__cause__ = Exception(text)
     assert "`durable_endpoint`" in _store_advice(error, URL)
 
@@ -46,6 +46,6 @@ def test_store_advice_after_a_timeout() -> None:
 
 
 def test_store_advice_keeps_a_specific_hint() -> None:
-    error = translate(Exception("NoSuchBucket"), "listing", URL)
+    error = translate_store_error(Exception("NoSuchBucket"), "listing", URL)
     error.__cause__ = Exception("NoSuchBucket")
     assert _store_advice(error, URL) == error.hint != ""

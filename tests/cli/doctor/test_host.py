@@ -14,21 +14,21 @@ from typing import Any
 import msgspec
 import pytest
 
-from baftd.checkpoint.model.membership import NodeFacts, NodeLease
+from baftd.checkpoint.model.membership import NodeInfo, NodeLease
 from baftd.cli.doctor import host
-from baftd.cli.doctor.replication import check_copies
+from baftd.cli.doctor.replication import check_replication
 from baftd.cli.main import main
-from baftd.daemon.status.node_loss import look_around
-from baftd.memory.preflight import CgroupLimit, Readings
+from baftd.daemon.status.node_loss import probe_nodes
+from baftd.memory.preflight import CgroupLimit, MemoryLimits
 from baftd.settings import load_settings
 from baftd.wire.keys import make_keys
 from baftd.wire.messages import ClientStatus, JobStatus, NodeLossStatus, NodeStatus, StatusReply
-from baftd.wire.messages.nodes import Room
+from baftd.wire.messages.nodes import CapacityReply
 from scripts.harness.daemon import RunDirs
 
 GB = 1 << 30
 
-HEALTHY = Readings(
+HEALTHY = MemoryLimits(
     shm_dir="/dev/shm",
     fs_total=64 * GB,
     fs_free=60 * GB,
@@ -121,7 +121,7 @@ def test_keys(tmp_path: Path) -> None:
 
 def test_direct_writes_refused(run_dirs: RunDirs) -> None:
     target = run_dirs.durable / "gone"
-    assert host._direct_write(target) == "No such file or directory"
+    assert host._try_direct_write(target) == "No such file or directory"
 
 
 def test_software() -> None:
@@ -176,32 +176,32 @@ def cluster(**changes: Any) -> StatusReply:
 
 def test_copies_on_other_nodes() -> None:
     healthy = cluster()
-    (fine,) = check_copies(healthy, wanted=True)
+    (fine,) = check_replication(healthy, enabled=True)
     assert (fine.state, fine.text) == ("ok", "can be stored on 2 other nodes, 6.00 GiB or more free on each")
-    assert check_copies(cluster(nodes=[]), wanted=True) == []
-    assert check_copies(healthy, wanted=False)[0].text == 'tensors are not replicated: redundancy = "none"'
-    assert check_copies(cluster(nodes=healthy.nodes[::3]), wanted=True)[0].text == "no other node is available"
+    assert check_replication(cluster(nodes=[]), enabled=True) == []
+    assert check_replication(healthy, enabled=False)[0].text == 'tensors are not replicated: redundancy = "none"'
+    assert check_replication(cluster(nodes=healthy.nodes[::3]), enabled=True)[0].text == "no other node is available"
 
     together = [msgspec.structs.replace(node, domain="rack1") for node in healthy.nodes]
-    assert "all nodes are in failure domain rack1" in check_copies(cluster(nodes=together), wanted=True)[0].text
+    assert "all nodes are in failure domain rack1" in check_replication(cluster(nodes=together), enabled=True)[0].text
     shut = [healthy.nodes[0], msgspec.structs.replace(healthy.nodes[1], problem="10.0.0.2:7412 cannot be connected to")]
-    (closed,) = check_copies(cluster(nodes=shut), wanted=True)
+    (closed,) = check_replication(cluster(nodes=shut), enabled=True)
     assert (closed.state, closed.text) == ("fail", "b: 10.0.0.2:7412 cannot be connected to")
 
     loss = NodeLossStatus(steps=900, step=0, waited=999.0, why="node c: no room", late=True)
     late = msgspec.structs.replace(healthy.jobs[0], node_loss=loss, copies_on=[])
-    (failing,) = check_copies(cluster(jobs=[late]), wanted=True)
+    (failing,) = check_replication(cluster(jobs=[late]), enabled=True)
     assert failing.state == "fail"
     assert failing.text.endswith("no replicas for 17 min: node c: no room")
     lost = msgspec.structs.replace(late, node_loss=NodeLossStatus(steps=9, step=0, gone=True, goes_on=7))
-    (waiting,) = check_copies(cluster(jobs=[lost]), wanted=True)
+    (waiting,) = check_replication(cluster(jobs=[lost]), enabled=True)
     said = "Run `baftd start` on gone: the job continues if its ranks are still alive. Otherwise, restart the job."
     assert (waiting.state, waiting.advice) == ("warn", said)
     here = [node for node in healthy.nodes if node.alive]
-    (waiting,) = check_copies(cluster(jobs=[lost], nodes=here), wanted=True)
+    (waiting,) = check_replication(cluster(jobs=[lost], nodes=here), enabled=True)
     assert (waiting.state, waiting.advice) == ("warn", "Restart the job to create new replicas.")
     large = msgspec.structs.replace(late, node_loss=NodeLossStatus(steps=9, step=0), slot_bytes=30 * GB)
-    (tight,) = check_copies(cluster(jobs=[large]), wanted=True)
+    (tight,) = check_replication(cluster(jobs=[large]), enabled=True)
     assert tight.text == "job gpt may need 12.0 GiB on another node, but the most free memory is 8.00 GiB, on b"
 
 
@@ -210,17 +210,17 @@ def test_a_node_whose_port_is_shut() -> None:
     with socket.create_server(("127.0.0.1", 0)) as line:
         shut = line.getsockname()[1]
 
-    async def ask(node: str, message: object, *, timeout: float) -> Room:
-        return Room(free=GB)
+    async def ask(node: str, message: object, *, timeout: float) -> CapacityReply:
+        return CapacityReply(free=GB)
 
     leases = [
-        NodeLease(NodeFacts("b", "1", bulk=f"127.0.0.1:{shut}"), True, 0.0),
-        NodeLease(NodeFacts("c", "1"), True, 0.0),
-        NodeLease(NodeFacts("a", "1"), True, 0.0),
-        NodeLease(NodeFacts("gone", "1"), False, 99.0),
+        NodeLease(NodeInfo("b", "1", bulk=f"127.0.0.1:{shut}"), True, 0.0),
+        NodeLease(NodeInfo("c", "1"), True, 0.0),
+        NodeLease(NodeInfo("a", "1"), True, 0.0),
+        NodeLease(NodeInfo("gone", "1"), False, 99.0),
     ]
     context: Any = SimpleNamespace(node="a", ask=ask)
-    found = asyncio.run(look_around(context, leases))
+    found = asyncio.run(probe_nodes(context, leases))
     assert set(found) == {"b", "c"}
     assert found["b"] == (GB, f"cannot connect to 127.0.0.1:{shut} from a: Connection refused")
     assert "cannot connect to its bulk transfer port" in found["c"][1]

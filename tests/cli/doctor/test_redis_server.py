@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from baftd.cli.doctor.host import Finding
-from baftd.cli.doctor.redis_server import COMMANDS, Readings, check_redis, judge
+from baftd.cli.doctor.redis_server import COMMANDS, Readings, check_redis, evaluate_readings
 from baftd.coordination.redis_link import Address
 from scripts.harness.daemon import RunDirs
 from scripts.harness.redis_server import RedisServer, free_port
@@ -36,7 +36,7 @@ def by_name(findings: list[Finding]) -> Mapping[str, Finding]:
 
 
 def test_a_healthy_server() -> None:
-    found = by_name(judge(TLS, HEALTHY))
+    found = by_name(evaluate_readings(TLS, HEALTHY))
     assert {finding.state for finding in found.values()} == {"ok"}
     assert "responds in 0.2 ms" in found["redis"].text
     assert "at most 1 to 2 s" in found["persistence"].text
@@ -56,16 +56,18 @@ def test_a_healthy_server() -> None:
     ],
 )
 def test_what_is_wrong_is_named(name: str, state: str, words: str, info: dict[str, str]) -> None:
-    found = by_name(judge(TLS, replace(HEALTHY, info={**HEALTHY.info, **info})))
+    found = by_name(evaluate_readings(TLS, replace(HEALTHY, info={**HEALTHY.info, **info})))
     assert (found[name].state, words in found[name].text) == (state, True), found[name]
     assert bool(found[name].advice) == (state != "ok")
 
 
 def test_slow_unencrypted_and_unseen() -> None:
-    found = by_name(judge(Address("redis://10.0.0.1"), replace(HEALTHY, pings=[0.02, 0.03, 0.001], config={})))
+    found = by_name(
+        evaluate_readings(Address("redis://10.0.0.1"), replace(HEALTHY, pings=[0.02, 0.03, 0.001], config={}))
+    )
     assert [found[name].state for name in ("redis", "encryption", "persistence")] == ["warn", "warn", "ok"]
     assert "fsync policy is unknown" in found["persistence"].text
-    assert by_name(judge(Address("redis://[::1]:6379"), HEALTHY))["encryption"].state == "ok"
+    assert by_name(evaluate_readings(Address("redis://[::1]:6379"), HEALTHY))["encryption"].state == "ok"
 
 
 def test_every_command_of_the_scripts_is_tried() -> None:

@@ -145,7 +145,7 @@ def test_a_named_schedule_that_cannot_be_says_why_beside_those_that_can(cli: Cli
 def test_a_schedule_that_is_too_large_to_simulate_says_so_beside_others(
     cli: Cli, given: tuple[str, ...], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(plan_bubbles, "_MOST_OPERATIONS", 100)
+    monkeypatch.setattr(plan_bubbles, "_MAX_OPERATIONS", 100)
     found = _bubbles(cli, *given, "--micro", "8", "--forward-ms", "1", "--schedules", "1F1B,interleaved")
     assert "problem" not in found["schedules"][0]
     assert "4 ranks with 8 micro-batches and 2 stages exceed" in found["schedules"][1]["problem"]

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from baftd.cli.main import main
-from baftd.cli.plan.sources import whole_numbers
+from baftd.cli.plan.sources import parse_stage_layers
 from baftd.errors import UsageError
 from scripts.harness.daemon import RunDirs
 from tests.support.cli import Cli
@@ -114,9 +114,9 @@ def test_an_error_is_a_document_too(cli: Cli) -> None:
 
 
 def test_whole_numbers() -> None:
-    assert whole_numbers("7, 8x3,7") == (7, 8, 8, 8, 7)
+    assert parse_stage_layers("7, 8x3,7") == (7, 8, 8, 8, 7)
     with pytest.raises(UsageError):
-        whole_numbers("")
+        parse_stage_layers("")
 
 
 @pytest.mark.parametrize(

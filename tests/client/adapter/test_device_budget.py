@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from baft_client.adapter.device_budget import Gaps, Remainder
+from baft_client.adapter.device_budget import GapEstimator, RemainingBytes
 
 sizes = st.lists(st.integers(0, 5000), max_size=8)
 budgets = st.lists(st.integers(0, 6000), max_size=12)
@@ -13,7 +13,7 @@ budgets = st.lists(st.integers(0, 6000), max_size=12)
 
 @given(sizes, budgets, st.integers(1, 1024))
 def test_every_byte_is_taken_once_and_no_budget_is_exceeded(sizes: list[int], budgets: list[int], piece: int) -> None:
-    remainder = Remainder(sizes, piece)
+    remainder = RemainingBytes(sizes, piece)
     reached = [0] * len(sizes)
     for budget in [*budgets, None]:
         before, taken = remainder.left, 0
@@ -29,7 +29,7 @@ def test_every_byte_is_taken_once_and_no_budget_is_exceeded(sizes: list[int], bu
 
 
 def test_what_could_not_be_copied_is_still_left() -> None:
-    remainder = Remainder([100, 200, 300], 10)
+    remainder = RemainingBytes([100, 200, 300], 10)
     ranges = remainder.take(None)
     assert [next(ranges), next(ranges)] == [(0, 0, 100), (1, 0, 200)]
     del ranges  # as a loop does whose body raises
@@ -39,8 +39,8 @@ def test_what_could_not_be_copied_is_still_left() -> None:
 
 @given(st.lists(st.floats(0, 1e3), min_size=1, max_size=8), st.integers(0, 100_000), st.integers(1, 4096))
 def test_gaps_share_everything_by_their_length(lengths: list[float], total: int, piece: int) -> None:
-    gaps = Gaps()
-    gaps.learn(enumerate(lengths))
+    gaps = GapEstimator()
+    gaps.record(enumerate(lengths))
     left = total
     for number, length in enumerate(lengths):
         share = gaps.share(number, left, piece)
@@ -53,13 +53,13 @@ def test_gaps_share_everything_by_their_length(lengths: list[float], total: int,
 
 
 def test_gaps_that_come_no_more_are_forgotten_and_one_long_one_is_no_rule() -> None:
-    gaps = Gaps()
+    gaps = GapEstimator()
     assert gaps.share(0, 100, 1) is None
     for odd in (1.0, 1.0, 50.0, 1.0, 1.0):
-        gaps.learn([(0, odd), (1, 1.0), (2, 2.0)])
+        gaps.record([(0, odd), (1, 1.0), (2, 2.0)])
     assert gaps.share(0, 100, 1) == 25
-    gaps.learn([])
+    gaps.record([])
     assert gaps.share(2, 100, 1) == 100
-    gaps.learn([(0, 1.0), (1, 1.0)])
+    gaps.record([(0, 1.0), (1, 1.0)])
     assert gaps.share(2, 100, 1) is None
     assert gaps.share(1, 100, 1) == 100

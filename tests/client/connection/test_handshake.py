@@ -6,14 +6,14 @@ import logging
 
 import pytest
 
-from baft_client.connection.handshake import Teller
+from baft_client.connection.handshake import ProgressLogger
 from baftd.telemetry import get_logger
 from baftd.wire.messages import Progress, ResumeProgress
 
 
 def test_what_a_start_waits_for_is_said_once(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
-    tell = Teller(get_logger("client"))
+    tell = ProgressLogger(get_logger("client"))
     behind = "waiting for an earlier start that still trains: rank 0 (pid 17)"
     for waited in range(0, 31, 2):
         tell(ResumeProgress(id=1, phase="gathering", missing=[1], waited=waited, deadline=300))

@@ -14,7 +14,7 @@ import msgspec
 import pytest
 import zmq
 
-from baft_client.connection.io_thread import MAX_OWED, MAX_TOLD, Handler, IoThread, LinkState
+from baft_client.connection.io_thread import MAX_QUEUED, MAX_UNACKED, ConnectionHandler, IoThread, LinkState
 from baftd.errors import BaftError, Degraded, ProtocolError, Unreachable
 from baftd.wire import codec
 from baftd.wire.messages import (
@@ -47,7 +47,7 @@ def skip(step: int) -> Skip:
     return Skip(token=TOKEN, rank=0, step=step, reason="x")
 
 
-class Listener(Handler):
+class Listener(ConnectionHandler):
     """Records what it is told."""
 
     def __init__(self) -> None:
@@ -57,22 +57,22 @@ class Listener(Handler):
     def make_hello(self) -> Hello:
         return Hello(job="gpt", rank=0, world=1, incarnation="0" * 32, pid=1, pid_start=2)
 
-    def welcomed(self, welcome: Welcome) -> None:
+    def on_connected(self, welcome: Welcome) -> None:
         self.told.append("welcome")
         error, self.fail_once = self.fail_once, None
         if error is not None:
             raise error
 
-    def turned_away(self, error: BaftError) -> None:
+    def on_rejected(self, error: BaftError) -> None:
         self.told.append(error)
 
-    def received(self, reply: Reply) -> None:
+    def on_message(self, reply: Reply) -> None:
         self.told.append(reply)
 
-    def went_away(self, why: str) -> None:
+    def on_disconnected(self, why: str) -> None:
         self.told.append(f"away: {why}")
 
-    def failed(self, error: BaseException) -> None:
+    def on_error(self, error: BaseException) -> None:
         self.told.append(error)
 
 
@@ -157,17 +157,17 @@ def wait_for(ready: Callable[[], object], timeout: float = 10.0) -> None:
 def test_it_connects_when_there_is_a_daemon_and_stays_quiet_while_there_is_none(
     peer: Peer, link: IoThread, listener: Listener
 ) -> None:
-    assert not link.wait_up(0.3)
+    assert not link.wait_connected(0.3)
     assert listener.told == []
     assert "no socket" in link.last_error
     peer.start()
-    assert link.wait_up(5)
+    assert link.wait_connected(5)
     wait_for(lambda: listener.told == ["welcome"])
     for _ in range(3):
         peer.stop()
         wait_for(lambda: link.state is LinkState.AWAY)
         peer.start()
-        assert link.wait_up(10)
+        assert link.wait_connected(10)
     assert [told for told in listener.told if told == "welcome"] == ["welcome"] * 4
     assert len([told for told in listener.told if str(told).startswith("away")]) == 3
 
@@ -175,7 +175,7 @@ def test_it_connects_when_there_is_a_daemon_and_stays_quiet_while_there_is_none(
 def test_a_daemon_that_goes_takes_no_random_numbers_from_training(peer: Peer, link: IoThread) -> None:
     """Pauses between attempts are drawn: training would draw others from then on."""
     peer.start()
-    assert link.wait_up(5)
+    assert link.wait_connected(5)
     before = random.getstate()
     peer.stop()
     wait_for(lambda: "no socket" in link.last_error)
@@ -190,7 +190,7 @@ def test_a_daemon_that_accepts_and_says_nothing_is_named_as_such(path: Path, lin
         mute.linger = 0
         mute.bind(f"ipc://{path}")
         wait_for(lambda: link.state is LinkState.GREETING)
-        assert not link.wait_up(0.3)
+        assert not link.wait_connected(0.3)
         assert "(it does not answer)" in str(link.unreachable("no answer"))
 
 
@@ -202,7 +202,7 @@ def test_a_dead_socket_is_tried_again(peer: Peer, path: Path, link: IoThread) ->
         left.bind(str(path))
     wait_for(lambda: "nothing is listening" in link.last_error)
     peer.start()
-    assert link.wait_up(10)
+    assert link.wait_connected(10)
 
 
 def test_requests_are_answered_or_refused_or_given_up(peer: Peer, link: IoThread) -> None:
@@ -212,7 +212,7 @@ def test_requests_are_answered_or_refused_or_given_up(peer: Peer, link: IoThread
         [ErrorReply(id=m.id, code="degraded", message="no durable tier")] if isinstance(m, Finish) else []
     )  # fmt: skip
     peer.start()
-    assert link.wait_up(5)
+    assert link.wait_connected(5)
     assert isinstance(link.request(save(), 5), Ack)
     with pytest.raises(Degraded, match="no durable tier"):
         link.request(Finish(token=TOKEN, rank=0, step=1), 5)
@@ -240,7 +240,7 @@ def test_progress_extends_the_wait(peer: Peer, link: IoThread) -> None:
     outgoing: list[Message] = []
     peer.answer = slowly
     peer.start()
-    assert link.wait_up(5)
+    assert link.wait_connected(5)
     # what is due goes out with the next message that comes in
     peer.extra = outgoing
 
@@ -276,13 +276,13 @@ def test_a_request_made_while_away_and_one_cut_off_are_both_answered(peer: Peer,
 def test_owed_messages_are_sent_again_until_acknowledged(peer: Peer, link: IoThread, listener: Listener) -> None:
     seal = Seal(token=TOKEN, rank=0, step=1, updates=1, slot=0, generation=1, image_length=1, small_length=1)
     link.post(seal)
-    for step in range(2, 2 + 3 * MAX_OWED):
+    for step in range(2, 2 + 3 * MAX_UNACKED):
         link.post(skip(step))
     peer.start()
-    wait_for(lambda: len(peer.seen) >= 1 + MAX_OWED)
+    wait_for(lambda: len(peer.seen) >= 1 + MAX_UNACKED)
     sent = [m for m in peer.seen if not isinstance(m, Hello)]
     assert sent[0] == seal
-    assert [m.step for m in sent[1:]] == list(range(2 + 3 * MAX_OWED - (MAX_OWED - 1), 2 + 3 * MAX_OWED))  # type: ignore[attr-defined]
+    assert [m.step for m in sent[1:]] == list(range(2 + 3 * MAX_UNACKED - (MAX_UNACKED - 1), 2 + 3 * MAX_UNACKED))  # type: ignore[attr-defined]
     answered = threading.Event()
 
     def settle(reply: Reply | BaftError) -> None:
@@ -290,7 +290,7 @@ def test_owed_messages_are_sent_again_until_acknowledged(peer: Peer, link: IoThr
         answered.set()
 
     peer.answer = lambda m: [Ack(id=m.id)] if isinstance(m, Save) else []
-    link.ask(save(), settle)
+    link.request_async(save(), settle)
     assert answered.wait(5)
     peer.seen.clear()
     link.reconnect()
@@ -309,12 +309,12 @@ def steps(peer: Peer) -> list[int]:
 
 def test_what_is_told_is_never_owed_and_never_sent_twice(peer: Peer, link: IoThread) -> None:
     for step in range(1, 6):
-        link.tell(partial(told, step))  # nobody is there
+        link.send_best_effort(partial(told, step))  # nobody is there
     link.post(skip(6))
     wait_for(lambda: not link._inbox)
     peer.start()
-    assert link.wait_up(10)
-    link.tell(lambda: told(7))
+    assert link.wait_connected(10)
+    link.send_best_effort(lambda: told(7))
     link.post(skip(8))
     wait_for(lambda: steps(peer) == [6, 7, 8])
     link.reconnect()
@@ -324,12 +324,12 @@ def test_what_is_told_is_never_owed_and_never_sent_twice(peer: Peer, link: IoThr
 
 def test_what_cannot_be_told_costs_no_connection(peer: Peer, link: IoThread, listener: Listener) -> None:
     peer.start()
-    assert link.wait_up(10)
+    assert link.wait_connected(10)
 
     def fails() -> Timings:
         raise KeyError("a test")
 
-    link.tell(fails)
+    link.send_best_effort(fails)
     link.post(skip(1))
     wait_for(lambda: steps(peer) == [1])
     assert [type(entry) for entry in listener.told if isinstance(entry, Exception)] == [KeyError]
@@ -340,19 +340,19 @@ def test_what_is_told_waits_for_what_wakes_the_thread_anyway(
     peer: Peer, link: IoThread, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     peer.start()
-    assert link.wait_up(10)
+    assert link.wait_connected(10)
     woken: list[int] = []
     monkeypatch.setattr(link, "_wake", lambda: woken.append(1))
-    link.tell(lambda: told(1))
+    link.send_best_effort(lambda: told(1))
     assert not woken
     wait_for(lambda: steps(peer) == [1])  # a heartbeat took it along
     monkeypatch.setattr(link, "_drain_inbox", lambda: None)  # a thread that sleeps for long
-    for step in range(2, MAX_TOLD + 3):
-        link.tell(partial(told, step))
+    for step in range(2, MAX_QUEUED + 3):
+        link.send_best_effort(partial(told, step))
     assert woken, "but the pile does not grow for ever"
     monkeypatch.undo()
     link._wake()
-    wait_for(lambda: steps(peer) == list(range(1, MAX_TOLD + 3)))
+    wait_for(lambda: steps(peer) == list(range(1, MAX_QUEUED + 3)))
 
 
 def test_what_has_time_is_sent_when_the_next_step_is_under_way_and_a_question_at_once(
@@ -365,11 +365,11 @@ def test_what_has_time_is_sent_when_the_next_step_is_under_way_and_a_question_at
     link = IoThread(path, listener, clock=lambda: now[0])
     link.start()
     try:
-        assert link.wait_up(10)
-        link.period(1.0)
+        assert link.wait_connected(10)
+        link.set_step_time(1.0)
         link.post(skip(1))
         link.post(skip(2))
-        wait_for(lambda: link._lying_until)
+        wait_for(lambda: link._flush_at)
         assert steps(peer) == []
         now[0] += 0.02
         wait_for(lambda: steps(peer) == [1, 2])
@@ -410,7 +410,7 @@ def test_an_error_reply_to_hello_turns_it_away_and_it_tries_again(
 
     peer.answer = answer
     peer.start()
-    assert link.wait_up(10)
+    assert link.wait_connected(10)
     assert [type(told).__name__ for told in listener.told[:2]] == ["RankError", "RankError"]
 
 
@@ -439,12 +439,12 @@ def test_a_failure_in_the_thread_is_told_and_survived(peer: Peer, link: IoThread
     peer.start()
     wait_for(lambda: listener.told.count("welcome") == 2)
     assert any(isinstance(told, ZeroDivisionError) for told in listener.told)
-    assert link.wait_up(5)
+    assert link.wait_connected(5)
 
 
 def test_closing_fails_open_requests_and_ends_the_thread(peer: Peer, link: IoThread) -> None:
     peer.start()
-    assert link.wait_up(5)
+    assert link.wait_connected(5)
     errors: list[BaseException] = []
 
     def ask() -> None:
@@ -468,7 +468,7 @@ def test_closing_fails_open_requests_and_ends_the_thread(peer: Peer, link: IoThr
 
 def test_what_was_posted_just_before_closing_is_still_sent(peer: Peer, link: IoThread) -> None:
     peer.start()
-    assert link.wait_up(5)
+    assert link.wait_connected(5)
     for step in range(50):
         link.post(Begin(token=TOKEN, rank=0, step=step, slot=0, generation=1))
     link.close()

@@ -143,7 +143,7 @@ def test_nothing_to_copy_is_done_at_once(rig: Rig) -> None:
         assert rig.engine.state == EngineState.DONE
         assert rig.engine.flush(0.0)
         rig.check()
-    assert rig.engine.digests_of() == b""
+    assert rig.engine.chunk_digests() == b""
 
 
 def test_flush_of_an_idle_engine_is_true(rig: Rig) -> None:
@@ -254,7 +254,7 @@ def test_flush_keeps_its_deadline(tmp_path: Path, name: Name) -> None:
         time.sleep(0.1)
         assert rig.engine.progress() == copied
         with pytest.raises(UsageError, match="not done"):
-            rig.engine.digests_of()
+            rig.engine.chunk_digests()
         assert rig.engine.flush(20.0)
         rig.check()
     finally:
@@ -301,7 +301,7 @@ def test_cancel_in_the_middle_leaves_the_rest_alone(tmp_path: Path, name: Name) 
             table.update(np.array([rig.arrays[0].ctypes.data], dtype=np.uint64))
         rig.engine.cancel()  # twice is once
         with pytest.raises(UsageError, match="not done"):
-            rig.engine.digests_of()
+            rig.engine.chunk_digests()
     finally:
         rig.close()
 

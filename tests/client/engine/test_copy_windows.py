@@ -12,7 +12,7 @@ from typing import Any, Literal
 import numpy as np
 import pytest
 
-from baft_client.engine.base import NO_LIMIT, SPANS, EngineHooks, EngineState
+from baft_client.engine.base import MAX_SPANS, NO_LIMIT, EngineHooks, EngineState
 from baftd.errors import UsageError
 from baftd.memory.control import Gate
 from baftd.pipeline.events import Event, EventKind, unpack_events
@@ -384,7 +384,7 @@ def test_one_span_for_a_window_that_copies_throughout(rig: Rig) -> None:
 
 
 def test_spans_that_nobody_reads_are_counted(rig: Rig) -> None:
-    windows = SPANS + 40
+    windows = MAX_SPANS + 40
     table = rig.table([noise(windows * 4096)])
     rig.start(table)
     for window in range(windows):
@@ -395,7 +395,7 @@ def test_spans_that_nobody_reads_are_counted(rig: Rig) -> None:
             time.sleep(0)
     soon(lambda: rig.engine.state == EngineState.DONE, "the last")
     told = spans(rig)
-    assert [s.micro for s in told] == list(range(SPANS)), "the oldest are kept"
+    assert [s.micro for s in told] == list(range(MAX_SPANS)), "the oldest are kept"
     assert rig.engine.spans_lost == 40
     assert sum(s.amount for s in told) + 40 * 4096 == table.total
     rig.check()

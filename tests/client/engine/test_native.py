@@ -16,7 +16,7 @@ import pytest
 
 import baft_client
 from baft_client import _engine
-from baft_client.engine.base import CHUNK, SPANS, EngineState
+from baft_client.engine.base import CHUNK, MAX_SPANS, EngineState
 from baftd.memory import control
 from baftd.memory.control import FIELDS, ControlPage, Gate
 from baftd.pipeline.events import EventKind
@@ -38,7 +38,7 @@ def test_python_and_c_agree() -> None:
     assert _engine.PAGE_BYTES == control.PAGE_BYTES
     assert _engine.CHUNK == CHUNK
     assert {state.name: state.value for state in EngineState} == _engine.STATES
-    assert _engine.SPANS == SPANS
+    assert _engine.SPANS == MAX_SPANS
     assert _engine.SPAN_KIND == EventKind.COPY_INSIDE == EventKind.COPY_OUTSIDE - 1 == EventKind.COPY_FENCE - 2
     assert {gate.name: gate.value for gate in Gate} == _engine.GATES
     assert _engine.isa == _engine.isas()[0]

@@ -88,7 +88,7 @@ def holdings(where: Places) -> list[str]:
 @pytest.mark.parametrize("moment", ["attached", "restoring", "training", "copying"])
 def test_a_child_holds_nothing_and_the_parent_goes_on(where: Places, daemon: ScriptedDaemon, moment: str) -> None:
     with Trainer(where) as trainer:
-        trainer.session._link.wait_up(5)
+        trainer.session._link.wait_connected(5)
         if moment == "restoring":
             trainer.session.resume()
         elif moment != "attached":
@@ -151,7 +151,7 @@ def test_forks_at_any_moment_deadlock_nobody(where: Places, daemon: ScriptedDaem
 
 def test_the_lock_is_held_and_not_shared_with_a_child(where: Places, daemon: ScriptedDaemon) -> None:
     with Trainer(where) as trainer:
-        trainer.session._link.wait_up(5)
+        trainer.session._link.wait_connected(5)
 
         def child() -> bool:
             with open(daemon.lock_path, "r+b") as file:

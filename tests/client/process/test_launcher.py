@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from baft_client.process.launcher import INCARNATION_VARIABLE, draw_incarnation, find_incarnation, find_rank
+from baft_client.process.launcher import INCARNATION_VARIABLE, find_attempt_id, find_rank, new_attempt_id
 from baftd.errors import RankError, UsageError
 
 
@@ -98,23 +98,21 @@ def test_arguments_override_the_environment() -> None:
 
 
 def test_incarnation_is_drawn_for_one_rank_and_needed_for_several() -> None:
-    drawn = find_incarnation({}, 1)
+    drawn = find_attempt_id({}, 1)
     assert len(drawn) == 32
-    assert drawn != find_incarnation({}, 1), "each start draws anew"
-    assert find_incarnation({}, 1, random_bytes=lambda n: b"\x0f" * n) == "0f" * 16
-    assert find_incarnation({}, 2, given="ab" * 16) == "ab" * 16
-    assert find_incarnation({INCARNATION_VARIABLE: "cd" * 16}, 2) == "cd" * 16
-    assert find_incarnation({INCARNATION_VARIABLE: "cd" * 16}, 2, given="ab" * 16) == "cd" * 16, (
-        "the variable overrides"
-    )
+    assert drawn != find_attempt_id({}, 1), "each start draws anew"
+    assert find_attempt_id({}, 1, random_bytes=lambda n: b"\x0f" * n) == "0f" * 16
+    assert find_attempt_id({}, 2, given="ab" * 16) == "ab" * 16
+    assert find_attempt_id({INCARNATION_VARIABLE: "cd" * 16}, 2) == "cd" * 16
+    assert find_attempt_id({INCARNATION_VARIABLE: "cd" * 16}, 2, given="ab" * 16) == "cd" * 16, "the variable overrides"
     with pytest.raises(RankError, match=r"2 ranks need a shared attempt ID .*BAFTD_INCARNATION"):
-        find_incarnation({}, 2)
+        find_attempt_id({}, 2)
     for bad in ("xyz", "AB" * 16, "ab" * 15, "ab" * 17):
         with pytest.raises(UsageError, match="32 lowercase hexadecimal"):
-            find_incarnation({INCARNATION_VARIABLE: bad}, 1)
+            find_attempt_id({INCARNATION_VARIABLE: bad}, 1)
         with pytest.raises(UsageError):
-            find_incarnation({}, 2, given=bad)
-    assert draw_incarnation(lambda n: bytes(range(n))) == bytes(range(16)).hex()
+            find_attempt_id({}, 2, given=bad)
+    assert new_attempt_id(lambda n: bytes(range(n))) == bytes(range(16)).hex()
 
 
 BATCH = "SLURM_PROCID=0 SLURM_TASK_PID=77"

@@ -44,13 +44,13 @@ def test_a_thread_that_is_only_about_to_start_is_waited_for(monkeypatch: pytest.
         waits.wait(0.2)  # for as long as nobody else can go on, or the other thread has found it not started
         return start_new_thread(*given)
 
-    process = sigterm._Process(lambda: [session])
+    process = sigterm._SignalState(lambda: [session])
     monkeypatch.setattr(sigterm, "_process", process)
     monkeypatch.setattr(sigterm, "start_new_thread", late)
-    woken = threading.Timer(0, sigterm._begin, (process,))
+    woken = threading.Timer(0, sigterm._start_shutdown, (process,))
     woken.start()
     assert made.wait(10)
-    sigterm.wait_if_told(session)
+    sigterm.wait_if_signaled(session)
     waits.set()
     assert session.safe.is_set()
     woken.join(10)
@@ -59,7 +59,7 @@ def test_a_thread_that_is_only_about_to_start_is_waited_for(monkeypatch: pytest.
 def test_an_error_that_a_handler_raises_does_not_end_the_wait(monkeypatch: pytest.MonkeyPatch) -> None:
     """Workers of a loader are told to end as well, and for each that has the loader's handler raises one."""
     session = _Ends(0.5)
-    process = sigterm._Process(lambda: [session])
+    process = sigterm._SignalState(lambda: [session])
     monkeypatch.setattr(sigterm, "_process", process)
     raised: list[int] = []
 
@@ -72,11 +72,11 @@ def test_an_error_that_a_handler_raises_does_not_end_the_wait(monkeypatch: pytes
     assert main is not None
     timers = [threading.Timer(seconds, signal.pthread_kill, (main, signal.SIGUSR1)) for seconds in (0.1, 0.2)]
     try:
-        sigterm._begin(process)
+        sigterm._start_shutdown(process)
         for timer in timers:
             timer.start()
         with pytest.raises(RuntimeError, match="worker 1 "):
-            sigterm.wait_if_told(session)
+            sigterm.wait_if_signaled(session)
         assert (session.safe.is_set(), len(raised)) == (True, 2)
     finally:
         for timer in timers:

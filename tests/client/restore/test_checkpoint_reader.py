@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 
 from baft_client.engine.base import CopyEngine
 from baft_client.engine.factory import load_engine
-from baft_client.restore.checkpoint_reader import SavedShards, split_small
-from baftd.checkpoint.planning.reshard import Fill, SavedTensor, Wanted, geometry, plan_reads
+from baft_client.restore.checkpoint_reader import SavedShards, split_aux_state
+from baftd.checkpoint.planning.reshard import ReadPlan, ReadRequest, SavedTensor, plan_reads, read_geometry
 from baftd.checkpoint.serialization import state_tree
 from baftd.checkpoint.serialization.shard import CHUNK, TensorEntry
 from baftd.errors import FormatError, ModelMismatch, UsageError, VerificationFailed
@@ -49,12 +49,12 @@ def whole(tensor: Tensor, *ranges: tuple[int, int], **more: Any) -> tuple[Tensor
     return entry_of(tensor, Held(ranges, len(ranges) != len(tensor.shape), **more))
 
 
-def want(tensor: Tensor, *box: tuple[int, int]) -> Wanted:
-    return Wanted(tensor.name, tensor.dtype, tensor.shape, box, tensor.itemsize)
+def want(tensor: Tensor, *box: tuple[int, int]) -> ReadRequest:
+    return ReadRequest(tensor.name, tensor.dtype, tensor.shape, box, tensor.itemsize)
 
 
-def contents(shards: SavedShards, fill: Fill) -> bytes:
-    out = np.full(fill.wanted.nbytes, 0xEE, dtype=np.uint8)
+def contents(shards: SavedShards, fill: ReadPlan) -> bytes:
+    out = np.full(fill.request.nbytes, 0xEE, dtype=np.uint8)
     shards.read(fill, int(out.ctypes.data))
     return out.tobytes()
 
@@ -82,12 +82,12 @@ def test_all_ranges_of_any_layout_are_read(
     with opened(slots, python_engine) as shards:
         wanted = wanted_of(tensor, after)
         for fill in plan_reads(shards.saved(), wanted, rank=0):
-            assert contents(shards, fill) == tensor.cut(fill.wanted.box).tobytes()
+            assert contents(shards, fill) == tensor.cut(fill.request.box).tobytes()
             # Into memory in another order: the transposed view of a buffer.
-            shape = tuple(stop - start for start, stop in fill.wanted.box)
+            shape = tuple(stop - start for start, stop in fill.request.box)
             turned = np.zeros(shape[::-1], dtype=np.dtype((np.void, tensor.itemsize))).T
             shards.read_array(fill, turned)
-            assert turned.tobytes() == tensor.cut(fill.wanted.box).tobytes()
+            assert turned.tobytes() == tensor.cut(fill.request.box).tobytes()
         assert shards.bytes_read == 2 * sum(one.nbytes for one in wanted)
     for slot in slots:
         slot.path.unlink()
@@ -127,7 +127,7 @@ def test_only_what_is_read_is_verified(large: Tensor, halves: list[SavedSlot], e
     hurt = [((bad + 1, bad + 201), (0, 750)), ((0, ROWS), (0, 750)), ((bad, ROWS), (0, 750)), ((0, ROWS), (3, 110))]
     with opened(halves, engine) as shards:
         for fill in plan_reads(shards.saved(), [want(large, *box) for box in free + few]):
-            assert contents(shards, fill) == large.cut(fill.wanted.box).tobytes()
+            assert contents(shards, fill) == large.cut(fill.request.box).tobytes()
         for fill in plan_reads(shards.saved(), [want(large, *box) for box in hurt]):
             with pytest.raises(
                 VerificationFailed, match=r"tensor 'big', saved by rank 0: .* does not match its digest"
@@ -136,7 +136,7 @@ def test_only_what_is_read_is_verified(large: Tensor, halves: list[SavedSlot], e
     with opened(halves, engine) as shards:
         # Two rows, and the damage in a chunk between them.
         (fill,) = plan_reads(shards.saved(), [want(large, (0, 2), (0, 5))])
-        far = geometry(fill.reads[0], fill.wanted)._replace(source_strides=(2900 * row, 4))
+        far = read_geometry(fill.reads[0], fill.request)._replace(source_strides=(2900 * row, 4))
         target = np.zeros((2, 5), dtype=np.uint32)
         shards.image(0).copy_region("big", far, target)
         assert target.tobytes() == large.data[[0, 2900], :5].tobytes()
@@ -190,8 +190,8 @@ def test_small_state_that_all_ranks_share() -> None:
         0: {"lr": 0.1, "names": ["a", "b"], "rng": generator, "only0": 1, "typed": 1},
         1: {"lr": 0.1, "names": ["a", "b"], "rng": generator + 1, "typed": 1.0},
     }
-    assert split_small(trees) == ({"lr": 0.1, "names": ["a", "b"]}, ("only0", "rng", "typed"))
-    assert split_small({3: {"x": 1}}) == ({"x": 1}, ())
+    assert split_aux_state(trees) == ({"lr": 0.1, "names": ["a", "b"]}, ("only0", "rng", "typed"))
+    assert split_aux_state({3: {"x": 1}}) == ({"x": 1}, ())
 
 
 # ---------------------------------------------------------------------------------------------- refusals
@@ -210,7 +210,7 @@ def test_images_that_are_not_those_of_the_plan_are_refused(tmp_path: Path, pytho
             UsageError, match=r"\[0:4\] of tensor 't' has shape \(4,\) with 4-byte elements, but the array"
         ):
             shards.read_array(fill, np.zeros(4, dtype=np.float64))
-        region = geometry(fill.reads[0], fill.wanted)
+        region = read_geometry(fill.reads[0], fill.request)
         with pytest.raises(UsageError, match="extends outside its 16 bytes"):
             shards.image(0).region("t", region._replace(source_offset=4), 4)
         with pytest.raises(UsageError, match="does not fit shape"):
@@ -227,7 +227,7 @@ def test_images_that_are_not_those_of_the_plan_are_refused(tmp_path: Path, pytho
         opened(slots, python_engine, job="other")
     slots[1] = write_slot(tmp_path, 1, 3, [whole(tensor, (0, 4))])
     with slots[1].path.open("r+b") as file:
-        file.seek(IMAGE_OFFSET + slots[1].plan.small_offset + 8)
+        file.seek(IMAGE_OFFSET + slots[1].plan.aux_offset + 8)
         file.write(b"\xff")
     with pytest.raises(VerificationFailed, match="the auxiliary state"):
         opened(slots, python_engine)

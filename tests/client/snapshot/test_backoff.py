@@ -7,14 +7,14 @@ import random
 
 import pytest
 
-from baft_client.snapshot.backoff import LONGEST, Meeting
+from baft_client.snapshot.backoff import MAX_INTERVAL, SlotBackoff
 
 
 def commits(ranks: int, step: float, answer: float, steps: int, *, seed: int = 0, meet: bool = True) -> list[int]:
     """Steps that all ranks took. Each rank has its next slot about `answer` seconds after it has used one. `meet`: they
     do as `Meeting` says."""
     chance = random.Random(seed)
-    meetings = [Meeting(ranks) for _ in range(ranks)]
+    meetings = [SlotBackoff(ranks) for _ in range(ranks)]
     free = [[0.0] for _ in range(ranks)]  # when each rank has its next slot
     found: list[int] = []
     news: list[tuple[float, int]] = []
@@ -22,10 +22,10 @@ def commits(ranks: int, step: float, answer: float, steps: int, *, seed: int = 0
         now, everybody = number * step, True
         committed = max((one for when, one in news if when <= now), default=0)
         for meeting, slots in zip(meetings, free, strict=True):
-            if meet and not meeting.takes(number, committed, now):
+            if meet and not meeting.should_snapshot(number, committed, now):
                 everybody = False
             elif slots[0] > now:
-                meeting.missed()
+                meeting.record_miss()
                 everybody = False
             else:
                 slots[0] = now + answer * chance.uniform(0.5, 2.0)
@@ -43,7 +43,7 @@ def test_many_fast_ranks_have_steps_in_common(ranks: int) -> None:
     found = commits(ranks, 0.01, 0.04, 3000)
     apart = [after - before for before, after in itertools.pairwise(found)]
     assert len(found) > 100
-    assert max(apart) * 0.01 <= LONGEST
+    assert max(apart) * 0.01 <= MAX_INTERVAL
 
 
 def test_ranks_that_find_their_slots_take_every_step() -> None:
@@ -53,18 +53,18 @@ def test_ranks_that_find_their_slots_take_every_step() -> None:
 def test_no_rank_waits_for_longer_than_that() -> None:
     """A slot may be missing for minutes, because a disk is slow: the first one that is free is used soon."""
     for step in (0.01, 0.3, 2.0):
-        meeting, taken = Meeting(2), []
+        meeting, taken = SlotBackoff(2), []
         for number in range(1000):
-            if meeting.takes(number, 1, number * step):
-                meeting.missed()
+            if meeting.should_snapshot(number, 1, number * step):
+                meeting.record_miss()
                 taken.append(number)
         apart = [after - before for before, after in itertools.pairwise(taken)]
-        assert max(apart) * step <= max(LONGEST, step)
+        assert max(apart) * step <= max(MAX_INTERVAL, step)
 
 
 def test_a_rank_that_is_alone_takes_every_step_that_it_can() -> None:
     """Redis may be away for long, and each step may be the last one before a crash."""
-    meeting = Meeting(1)
+    meeting = SlotBackoff(1)
     for number in range(1000):
-        assert meeting.takes(number, 1, number * 0.01)
-        meeting.missed()
+        assert meeting.should_snapshot(number, 1, number * 0.01)
+        meeting.record_miss()

@@ -29,7 +29,7 @@ def daemon(scripted: ScriptedDaemon) -> ScriptedDaemon:
 def plan(daemon: ScriptedDaemon, trainer: Trainer, *timed: tuple[int, int, int], generation: int = 1) -> None:
     assert daemon.token is not None
     daemon.push(CopyPlan(token=daemon.token, rank=0, generation=generation, rung="windows", timed=list(timed)))
-    standing = trainer.session._standing
+    standing = trainer.session._state
     soon(lambda: standing.plan is not None and standing.plan.generation == generation, "the plan is there")
 
 
@@ -135,13 +135,13 @@ def test_a_fence_after_a_launch_without_its_gate_seals_nothing(trainer: Trainer,
 
 def test_windows_move_with_a_launch_that_comes_late(trainer: Trainer, daemon: ScriptedDaemon) -> None:
     clock, at = trainer.session.clock_windows, [0]
-    clock._now = lambda: trainer.session._periods.begun + at[0]
+    clock._now = lambda: trainer.session._timings.started_at + at[0]
     learn(trainer)
     plan(daemon, trainer, (LATER, LATER + 5 * MS, BLOCK))
     begins = []
     for at[0] in (2 * MS, 2 * MS, 2 * MS, 2 * MS, 9 * MS):
         begin(trainer)
-        start = trainer.session._periods.begun
+        start = trainer.session._timings.started_at
         assert clock.step_begin()
         launch(trainer)
         events = trainer.session.recorder.take()[0]

@@ -14,12 +14,12 @@ from hypothesis import strategies as st
 from baft_client.engine.base import CopyEngine
 from baft_client.engine.factory import load_engine
 from baft_client.restore.checkpoint_reader import SavedShards
-from baft_client.snapshot.dedup import Cutting
+from baft_client.snapshot.dedup import DedupFilter
 from baft_client.source import OutcomeKind, Source
-from baftd.checkpoint.planning.dedup import divide_declared
+from baftd.checkpoint.planning.dedup import plan_dedup
 from baftd.checkpoint.serialization.shard import TensorEntry
-from baftd.checkpoint.sharding.ranges import whole
-from baftd.checkpoint.sharding.slicing import cut_entry
+from baftd.checkpoint.sharding.ranges import full_box
+from baftd.checkpoint.sharding.slicing import slice_entry
 from baftd.errors import FormatError, LayoutError, ModelMismatch, ProtocolError, TryAgain, VerificationFailed
 from baftd.wire.messages import Declare, Seal, Share, Skip
 from tests.checkpoint.reshard_cases import Held, Tensor, dtypes, entry_of, layouts, shapes, tensor_of
@@ -48,13 +48,13 @@ def saved(
 ) -> list[SavedSlot]:
     """The images of a step in which each rank has saved its part."""
     entries = {rank: [entry for entry, _ in one] for rank, one in declared.items()}
-    division = divide_declared(entries, uncut or {})
+    division = plan_dedup(entries, uncut or {})
     slots = []
-    for rank, cuts in enumerate(division.cuts):
+    for rank, cuts in enumerate(division.slices):
         parts = []
         for cut in cuts:
             entry, data = declared[rank][cut.entry]
-            part, at = cut_entry(entry, cut.ranges)
+            part, at = slice_entry(entry, cut.ranges)
             parts.append((part, data[at : at + part.nbytes]))
         held = entries[rank]
         slots.append(write_slot(directory, rank, len(declared), parts, plan=division.plan, held=held))
@@ -77,7 +77,7 @@ def jobs(draw: st.DrawFn) -> tuple[dict[int, Declaration], dict[int, list[int]]]
         alike = draw(st.booleans())
         shape = draw(st.lists(st.integers(1, 30), max_size=3).map(tuple) if alike else shapes)
         tensor = tensor_of(f"t{number}", draw(dtypes), shape, draw(st.integers(0, 99)))
-        everywhere = {rank: [Held(whole(shape), False)] for rank in range(world)}
+        everywhere = {rank: [Held(full_box(shape), False)] for rank in range(world)}
         held = everywhere if alike else draw(layouts(shape, world))
         tied = draw(st.integers(0, 4)) == 0 and all(len(one) < 2 for one in held.values())
         aliases = (f"other{number}",) if tied else ()
@@ -122,7 +122,7 @@ def replicated() -> Tensor:
 
 
 def test_what_does_not_fit_or_is_damaged_is_named(tmp_path: Any, engine: CopyEngine, replicated: Tensor) -> None:
-    everywhere = {rank: [entry_of(replicated, Held(whole(replicated.shape), False))] for rank in range(2)}
+    everywhere = {rank: [entry_of(replicated, Held(full_box(replicated.shape), False))] for rank in range(2)}
     slots = saved(tmp_path, everywhere)
     with opened(slots, engine) as shards:
         image = shards.image(0)
@@ -136,9 +136,11 @@ def test_what_does_not_fit_or_is_damaged_is_named(tmp_path: Any, engine: CopyEng
 
 
 def test_images_of_two_plans_are_refused(tmp_path: Any, engine: CopyEngine, replicated: Tensor) -> None:
-    slots = saved(tmp_path, {rank: [entry_of(replicated, Held(whole(replicated.shape), False))] for rank in range(2)})
+    slots = saved(
+        tmp_path, {rank: [entry_of(replicated, Held(full_box(replicated.shape), False))] for rank in range(2)}
+    )
     (tmp_path / "other").mkdir()
-    entry, data = entry_of(replicated, Held(whole(replicated.shape), False))
+    entry, data = entry_of(replicated, Held(full_box(replicated.shape), False))
     slots[1] = write_slot(tmp_path / "other", 1, 2, [(entry, data)], plan=PLAN, held=[entry])
     with pytest.raises(FormatError, match="different deduplication plan"):
         opened(slots, engine)
@@ -149,23 +151,23 @@ def test_images_of_two_plans_are_refused(tmp_path: Any, engine: CopyEngine, repl
 
 def source(name: str, rows: int, *, kind: Any = "stable", device: bool = False) -> Source:
     array = np.arange(rows * 4, dtype=np.float32).reshape(rows, 4)
-    entry = TensorEntry(name, "F32", array.shape, array.nbytes, kind, array.shape, whole(array.shape))
+    entry = TensorEntry(name, "F32", array.shape, array.nbytes, kind, array.shape, full_box(array.shape))
     return Source(entry, array.ctypes.data, array, 4, identity=(array.ctypes.data, 0), device=device)
 
 
 def test_sources_are_cut_where_they_lie_now() -> None:
     sources = [source("a", 8), source("b", 6, kind="volatile"), source("c", 5), source("d", 2, device=True)]
     shares = [Share(0, [(2, 5), (0, 4)]), Share(1), Share(3)]
-    cutting = Cutting([one.entry for one in sources], shares)
-    assert cutting.same_tree(sources)
-    assert not cutting.same_tree(sources[:3])
-    part, volatile, device = cutting.of(sources)
+    cutting = DedupFilter([one.entry for one in sources], shares)
+    assert cutting.has_same_entries(sources)
+    assert not cutting.has_same_entries(sources[:3])
+    part, volatile, device = cutting.apply(sources)
     assert (part.address, part.entry.shape, part.keep) == (sources[0].address + 32, (3, 4), sources[0].keep)
     assert volatile is sources[1]
     assert device is sources[3]
     sources[0] = replace(sources[0], address=sources[0].address + 4096, identity=(1, 2))
-    assert [one.address for one in cutting.of(sources)[:1]] == [sources[0].address + 32]
-    assert cutting.of(sources)[0].identity == (1, 2)
+    assert [one.address for one in cutting.apply(sources)[:1]] == [sources[0].address + 32]
+    assert cutting.apply(sources)[0].identity == (1, 2)
     read = cutting.recheck(lambda: [(0,), (2,), (3,)])  # of a, c and d
     assert read is not None
     assert read() == [(0,), (3,)]
@@ -174,7 +176,7 @@ def test_sources_are_cut_where_they_lie_now() -> None:
     assert missing() == [], "another number of tensors is no longer this state"
     assert cutting.recheck(None) is None
     with pytest.raises(ProtocolError, match="tensor index 9, but this rank has only 4"):
-        Cutting([one.entry for one in sources], [Share(9)])
+        DedupFilter([one.entry for one in sources], [Share(9)])
 
 
 def test_a_rank_waits_for_others_in_no_loop(where: Places) -> None:

@@ -31,7 +31,7 @@ def push(trainer: Trainer, daemon: ScriptedDaemon, from_step: int, every: int, p
     assert daemon.token is not None
     earlier = [(0, daemon.every, 0)]
     daemon.push(Cadence(token=daemon.token, from_step=from_step, every=every, probe=probe, earlier=earlier))
-    standing = trainer.session._standing
+    standing = trainer.session._state
     with standing.changed:
         known = standing.changed.wait_for(lambda: standing._cadence and standing._cadence.from_step == from_step, 5)
     assert known
@@ -43,7 +43,7 @@ def test_a_late_cadence_is_answered_with_the_newest_step_that_was_left_out(where
         said = daemon.wait_for(Skip)[0]
         assert said.step == 12, "14 and 13 are not taken by it"
         assert "cadence" in said.reason
-        assert trainer.session._standing.late_cadences == 1
+        assert trainer.session._state.late_cadences == 1
         assert trainer.one_step().kind is OutcomeKind.SEALED, "step 15 is taken as everywhere"
 
 
@@ -80,7 +80,7 @@ def test_a_cadence_that_comes_in_time_needs_no_skip(where: Places) -> None:
         push(trainer, daemon, 15, 1)
         assert trainer.one_step().kind is OutcomeKind.SEALED
         assert daemon.wait_for(Begin, count=3)[-1].step == 15
-        assert trainer.session._standing.late_cadences == 0
+        assert trainer.session._state.late_cadences == 0
         assert not [message for message in daemon.received if isinstance(message, Skip)]
 
 
@@ -156,7 +156,7 @@ def test_slots_that_do_not_fit_are_told_of_at_once_and_tried_again_when_due(
         assert trainer.session.counters.skipped == {}
         assert not [message for message in daemon.received if isinstance(message, Skip)], "no step is dead for it"
         daemon.refuse.clear()
-        trainer.session._snapshots.declare_again = 0.0
+        trainer.session._snapshots.register_retry_at = 0.0
         assert trainer.one_step().kind is OutcomeKind.SEALED
 
 

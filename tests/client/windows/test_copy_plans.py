@@ -41,7 +41,7 @@ def test_a_loop_is_planned_for_and_goes_on(run_dirs: RunDirs, windows: bool) -> 
 
             def planned() -> bool:
                 step()
-                plan = session._standing.plan
+                plan = session._state.plan
                 return plan is not None and bool(plan.windows) == windows
 
             wait_until(planned, "a plan that knows the windows", timeout=40)

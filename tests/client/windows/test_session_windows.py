@@ -11,11 +11,11 @@ import numpy as np
 import pytest
 
 from baft_client.source import OutcomeKind
-from baft_client.windows.step_timings import Copied, overruns
+from baft_client.windows.step_timings import CopyStats, count_overruns
 from baft_client.windows.tracker import NO_LIMIT
 from baftd.memory.control import Gate
 from baftd.pipeline.events import Event, EventKind, pack_event, unpack_events
-from baftd.wire.messages import Begin, CopyPlan, Declare, Declared, Fence, ScheduleSaid, Seal, Timings, WireToken
+from baftd.wire.messages import Begin, CopyPlan, Declare, Declared, Fence, ScheduleInfo, Seal, Timings, WireToken
 from tests.support.engines import soon
 from tests.support.fakes.scripted_daemon import ScriptedDaemon
 from tests.support.trainer import INCARNATION, Places, Trainer
@@ -39,7 +39,7 @@ def plan(daemon: ScriptedDaemon, trainer: Trainer, generation: int = 1, **fields
     fields.setdefault("token", daemon.token)
     fields.setdefault("rank", 0)
     daemon.push(CopyPlan(generation=generation, **fields))  # type: ignore[arg-type]
-    soon(lambda: trainer.session._standing.plan is not None and trainer.session._standing.plan.generation == generation,
+    soon(lambda: trainer.session._state.plan is not None and trainer.session._state.plan.generation == generation,
          "the plan is there")  # fmt: skip
 
 
@@ -195,7 +195,7 @@ def test_a_plan_that_comes_while_the_slots_are_mapped_is_for_the_new_layout(
         trainer.build()
         trainer.update()
         assert trainer.boundary().kind is OutcomeKind.BEGAN
-        found = session._standing.plan
+        found = session._state.plan
         if name == "more":
             assert (found and found.generation, session._snapshots.plan) == (1, found)
             window(trainer, BLOCK)
@@ -208,7 +208,7 @@ def test_a_plan_that_comes_while_the_slots_are_mapped_is_for_the_new_layout(
 
 
 def test_plans_of_others_and_older_ones_are_not_taken(trainer: Trainer, daemon: ScriptedDaemon) -> None:
-    standing = trainer.session._standing
+    standing = trainer.session._state
     plan(daemon, trainer, generation=5, windows=[BLOCK])
     assert daemon.token is not None
     daemon.push(CopyPlan(token=daemon.token, rank=0, generation=4, rung="windows"))
@@ -241,13 +241,13 @@ def test_a_restarted_daemon_counts_plans_anew(where: Places) -> None:
         trainer.session.windows.register("test")
         plan(daemon, trainer, generation=9, windows=[BLOCK])
         daemon.stop()
-        soon(lambda: trainer.session._standing.outages == 1, "the daemon is away")
+        soon(lambda: trainer.session._state.outages == 1, "the daemon is away")
         trainer.update()
         trainer.boundary()
         trainer.fence()
-        assert trainer.session._standing.plan is not None, "the last plan stays"
+        assert trainer.session._state.plan is not None, "the last plan stays"
         daemon.start()
-        assert trainer.session._link.wait_up(10)
+        assert trainer.session._link.wait_connected(10)
         begin(trainer)
         window(trainer, BLOCK)
         stays(trainer, BLOCK)
@@ -436,7 +436,7 @@ def test_every_period_is_told_of_once_with_its_events(where: Places) -> None:
 
 
 def test_the_schedule_is_declared(where: Places, daemon: ScriptedDaemon) -> None:
-    said = ScheduleSaid(name="Schedule1F1B", ranks=4, place=1, stages=4, own=[1], micro=8)
+    said = ScheduleInfo(name="Schedule1F1B", ranks=4, place=1, stages=4, own=[1], micro=8)
     with Trainer(where) as trainer:
         trainer.session.schedule = said
         trainer.join()
@@ -550,4 +550,4 @@ def test_overruns(granted: list[int], copied: bytes, planned: list[int] | None, 
     token = WireToken(1, INCARNATION)
     in_force = None if planned is None else CopyPlan(token=token, rank=0, generation=1, rung="windows", windows=planned)
     at_fence = sum(event.amount for event in unpack_events(copied) if event.kind is FENCE)
-    assert overruns(granted, Copied(20, 0, 0, at_fence, copied), in_force) == expected
+    assert count_overruns(granted, CopyStats(20, 0, 0, at_fence, copied), in_force) == expected

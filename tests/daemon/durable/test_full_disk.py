@@ -46,11 +46,11 @@ def test_a_write_that_finds_no_room_is_repeated_where_some_was_made_meanwhile(re
         if len(tries) > 1:
             return "written"
         if retained:
-            await writer._make_room(job, order)
+            await writer._run_retention(job, order)
         raise NoRoom("the file system is full")
 
     async def body() -> None:
-        await writer._write_where_room(job, order, order)
+        await writer._write_with_retry(job, order, order)
 
     coordinator = SimpleNamespace(several_nodes=False)
     context: Any = SimpleNamespace(workers=SimpleNamespace(durable=write), coordinator=coordinator)

@@ -53,7 +53,7 @@ def test_a_store_that_hangs_stops_nothing(run_dirs: RunDirs, object_server: Obje
             with TrainerProcess(run_dirs, zygote=node_zygote, steps=9, wait_at=2, save_at=4) as trainer:
                 trainer.wait_for("waiting")
                 wire.hangs = True
-                trainer.go_on()
+                trainer.proceed()
                 assert trainer.wait(timeout=15) == Degraded.exit_code, trainer.events
                 failed = trainer.last("failed")
                 assert failed is not None
@@ -63,7 +63,7 @@ def test_a_store_that_hangs_stops_nothing(run_dirs: RunDirs, object_server: Obje
             assert job.counters["durable_failed"] == 1
             with TrainerProcess(run_dirs, zygote=node_zygote, steps=6, wait_at="end") as trainer:
                 trainer.wait_for("waiting")
-                trainer.go_on()
+                trainer.proceed()
                 assert trainer.wait(timeout=15) == 0, trainer.events
                 assert "tier=memory" in next(line for line in daemon.log.splitlines() if "event=finished" in line)
             wire.hangs = False
@@ -94,7 +94,7 @@ def test_a_daemon_killed_in_an_upload_leaves_nothing_to_restore_from(
             assert object_server.uploads(url) == 1
             wire.rate = None
             daemon.start()
-            trainer.go_on()
+            trainer.proceed()
             assert trainer.wait() == 0, trainer.events
             assert "fault/step-9.e1/MANIFEST" in object_server.names(url)
             with TrainerProcess(run_dirs, zygote=node_zygote, steps=9, elements=300_000) as again:

@@ -7,34 +7,36 @@ from typing import Any
 
 import pytest
 
-from baftd.checkpoint.commit.machine import JobCoordinator, Policy, Publish
-from baftd.checkpoint.model.ids import CheckpointId, Copied
-from baftd.checkpoint.model.metadata import RestoredRank
+from baftd.checkpoint.commit.machine import CommitPolicy, JobCoordinator, PublishView
+from baftd.checkpoint.model.ids import CheckpointId, ReplicatedCheckpoint
+from baftd.checkpoint.model.metadata import RestoreReport
 from baftd.checkpoint.recovery.planner import RestorePlan
-from baftd.daemon.handlers.coordinator import Decisions
+from baftd.daemon.handlers.coordinator import CoordinatorHandler
 
 
 @pytest.mark.parametrize("before", [True, False], ids=["copied before", "never copied"])
 def test_what_a_start_began_from_is_soon_tried_again(before: bool) -> None:
     """Nothing else may happen for an hour. Copies of an earlier start may have lain on the node that is gone."""
-    core, step = JobCoordinator("job", store="1" * 32, policy=Policy(copies=True)), CheckpointId(1, 5)
+    core, step = JobCoordinator("job", store="1" * 32, policy=CommitPolicy(copies=True)), CheckpointId(1, 5)
     core.join("n0", "1" * 32, None, 0.0)
     for epoch, parent in ((1, None), (2, step)):
         core.open_epoch(
             f"{epoch:032x}", RestorePlan(parent, None, 0, 1, {}, (), 5), world=1, expected=epoch - 1, now=0.0
         )
     if before:
-        core._take_copied(Copied(step, 1))
+        core._record_replicated(ReplicatedCheckpoint(step, 1))
     assert core.token is not None
-    core.restored(RestoredRank(core.store, "n0", "1" * 32, core.token, 0, step, (0,)), 0.0)
-    (_, news) = core.copy_failed(core.token, step.step, 0, "no room", 0.0, 0.0).announce
-    assert isinstance(news, Publish)
+    core.restored(RestoreReport(core.store, "n0", "1" * 32, core.token, 0, step, (0,)), 0.0)
+    (_, news) = core.copy_failed(core.token, step.step, 0, "no room", 0.0, 0.0).actions
+    assert isinstance(news, PublishView)
     ticks: list[float] = []
     anything: Any = SimpleNamespace(
         clock=lambda: 0.0, settings=SimpleNamespace(copies_every=1.0), coordinator=SimpleNamespace(several_nodes=True),
         core=core, copy_watch=SimpleNamespace(look=lambda view, now: None), pacing=SimpleNamespace(look=lambda: None),
         apply=lambda ready: None, settle=lambda job: None, view=None, name="job",
     )  # fmt: skip
-    anything.core = SimpleNamespace(take_view=lambda view: None)
-    Decisions(anything, {"job": anything}, anything, None, lambda job: None, ticks.append)._take(anything, news)
+    anything.machine = SimpleNamespace(take_view=lambda view: None)
+    CoordinatorHandler(anything, {"job": anything}, anything, None, lambda job: None, ticks.append)._dispatch(
+        anything, news
+    )
     assert ticks == [1.0]

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 import pytest
 
 from baftd.checkpoint.serialization.shard import TensorEntry
-from baftd.daemon.handlers.dedup import fullest
+from baftd.daemon.handlers.dedup import max_load
 from baftd.errors import TryAgain
 from scripts.harness.daemon import Daemon, RunDirs
 from tests.support.fakes.paced_rank import Machine, PacedRank
@@ -27,7 +27,7 @@ MIB = 1 << 20
     ],
 )
 def test_how_full_the_fullest_rank_is(nbytes: tuple[int, ...], capacity: Mapping[int, int], expected: float) -> None:
-    assert fullest(nbytes, capacity) == expected
+    assert max_load(nbytes, capacity) == expected
 
 
 def test_a_rank_with_long_windows_takes_over_from_one_with_short_ones(run_dirs: RunDirs) -> None:

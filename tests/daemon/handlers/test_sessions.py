@@ -22,7 +22,7 @@ def test_a_second_session_in_one_process_is_served(run_dirs: RunDirs) -> None:
                         array += 1
                     assert checkpointer.session.settle(10)
                     checkpointer.step()
-                assert checkpointer.session._standing.committed["memory"] == first + 3
+                assert checkpointer.session._state.committed["memory"] == first + 3
                 assert not checkpointer.session.fenced
             finally:
                 checkpointer.close()

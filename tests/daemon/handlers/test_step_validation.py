@@ -7,14 +7,14 @@ from contextlib import suppress
 
 import pytest
 
-from baftd.daemon.scheduling.planner import JUMP, MOST_STEPS_AHEAD
+from baftd.daemon.scheduling.planner import MAX_STEP_JUMP, MAX_STEPS_AHEAD
 from baftd.errors import FormatError, VerificationFailed
 from baftd.wire.messages import Begin, JobStatus, Message, Ping, Pong, Seal, Skip
 from scripts.harness.daemon import Daemon, RunDirs
 from tests.support.fakes.wire_rank import WireRank, start_of, tensors, together, train
 
 A = "a" * 32
-FAR = {"a_jump": JUMP + 1, "too_far": MOST_STEPS_AHEAD + 1, "absurd": (1 << 53) - 10}
+FAR = {"a_jump": MAX_STEP_JUMP + 1, "too_far": MAX_STEPS_AHEAD + 1, "absurd": (1 << 53) - 10}
 """Steps ahead of the job."""
 
 Lie = Callable[[WireRank, int], Message]
@@ -56,7 +56,7 @@ def wait_for_grant(rank: WireRank) -> None:
     for _ in range(100):
         if rank.grants:
             return
-        rank.ask(Ping(), Pong)
+        rank.request_async(Ping(), Pong)
     raise AssertionError(f"rank {rank.rank} was granted no slot")
 
 
@@ -77,7 +77,7 @@ def job_of(daemon: Daemon) -> JobStatus:
 def sent_alone(rank: WireRank, message: Message) -> None:
     """Send what wants no answer; raises the error that comes all the same."""
     rank.say(message)
-    rank.ask(Ping(), Pong)
+    rank.request_async(Ping(), Pong)
 
 
 @pytest.mark.parametrize("far", FAR)
@@ -100,7 +100,7 @@ def test_a_step_out_of_this_world_moves_nothing(run_dirs: RunDirs, name: str, fa
         assert daemon.status().counters["internal_errors"] == 0
         if counted:
             assert f"reported step {FAR[far] + 3} (" in said_once(daemon)
-        assert honest.ask(Ping(), Pong).id
+        assert honest.request_async(Ping(), Pong).id
 
 
 def said_once(daemon: Daemon) -> str:
@@ -123,7 +123,7 @@ def test_a_job_that_begins_where_nothing_is_known_is_refused_one_message(run_dir
         )
         train(ranks, 50_002, 50_005)
         assert job_of(daemon).counters["steps_refused"] == 1
-        assert rank.ask(Ping(), Pong).id
+        assert rank.request_async(Ping(), Pong).id
 
 
 def test_a_later_step_confirms_a_skip(run_dirs: RunDirs) -> None:
@@ -140,6 +140,6 @@ def test_a_later_step_confirms_a_skip(run_dirs: RunDirs) -> None:
         says(50_000, refused=2)  # the same again confirms nothing
         says(2, refused=2)  # so that was nonsense
         says(50_001, refused=3)
-        says(50_000 + JUMP + 2, refused=4)  # not close enough
-        says(50_000 + JUMP + 3, refused=4)
-        assert job_of(daemon).highest_step == 50_000 + JUMP + 3
+        says(50_000 + MAX_STEP_JUMP + 2, refused=4)  # not close enough
+        says(50_000 + MAX_STEP_JUMP + 3, refused=4)
+        assert job_of(daemon).highest_step == 50_000 + MAX_STEP_JUMP + 3

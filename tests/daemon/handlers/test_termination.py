@@ -9,13 +9,10 @@ from typing import cast
 
 import pytest
 
-from baftd.checkpoint.model.membership import NodeFacts
-from baftd.daemon.handlers.snapshot import Trainer
-from baftd.daemon.handlers.termination import Endings
-from baftd.daemon.job.waiters import Waiters
-from baftd.daemon.recovery.rank_failures import Deaths
-from baftd.daemon.runtime.clients import Client
-from baftd.wire.messages.nodes import Holdings, NodeReply, NodeRequest
+from baftd.checkpoint.model.membership import NodeInfo
+from baftd.daemon.handlers.termination import TerminationHandler
+from baftd.daemon.recovery.rank_failures import RankFailureNotifier
+from baftd.wire.messages.nodes import InventoryReply, NodeReply, NodeRequest
 from tests.support.bulk_nodes import two_nodes
 from tests.support.images import make_slot
 
@@ -27,22 +24,24 @@ def test_all_ranks_of_a_node_have_the_others_asked_once(shm_path: Path, monkeypa
     async def ask(node: str, message: NodeRequest, *, timeout: float) -> NodeReply:
         asked.append(node)
         await asyncio.sleep(0)
-        return Holdings(broken=node == "node-7")
+        return InventoryReply(broken=node == "node-7")
 
     async def nodes() -> list[SimpleNamespace]:
         names = ["node-a", *(f"node-{number}" for number in range(1, 512))]
-        return [SimpleNamespace(alive=True, facts=NodeFacts(name, "0" * 32)) for name in names]
+        return [SimpleNamespace(alive=True, facts=NodeInfo(name, "0" * 32)) for name in names]
 
     async def body() -> None:
         async with two_nodes(shm_path, make_slot(shm_path)) as (a, _, links):
             monkeypatch.setattr(links, "ask", ask)
-            monkeypatch.setattr(type(a.context.coordinator), "several_nodes", True)
+            monkeypatch.setattr(type(a.context.coordinator), "is_multi_node", True)
             monkeypatch.setattr(a.context.coordinator, "nodes", nodes)
-            endings = Endings(a.context, cast("Waiters", None), cast("Trainer", None), Deaths(a.context))
-            ranks = [cast("Client", SimpleNamespace(incarnation="ab" * 16, token=None)) for _ in range(8)]
-            assert await asyncio.gather(*(endings._has_died(a.job, rank) for rank in ranks)) == [True] * 8
+            endings = TerminationHandler(
+                a.context, cast("SaveWaiters", None), cast("SnapshotHandler", None), RankFailureNotifier(a.context)
+            )
+            ranks = [cast("RegisteredTrainer", SimpleNamespace(incarnation="ab" * 16, token=None)) for _ in range(8)]
+            assert await asyncio.gather(*(endings._has_dead_rank(a.job, rank) for rank in ranks)) == [True] * 8
             assert len(asked) == 511
-            assert await endings._has_died(a.job, ranks[0])
+            assert await endings._has_dead_rank(a.job, ranks[0])
             assert len(asked) == 2 * 511  # what was true then may have changed
 
     asyncio.run(body())

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from baftd.checkpoint.commit.machine import JobCoordinator, Joined, Policy
-from baftd.checkpoint.model.metadata import Inventory, next_incarnation
+from baftd.checkpoint.commit.machine import CommitPolicy, JobCoordinator, NodeJoined
+from baftd.checkpoint.model.metadata import ShardInventory, next_incarnation
 from baftd.checkpoint.recovery.planner import RestorePlan
 from tests.support.bulk_nodes import JOB, two_nodes
 from tests.support.images import make_slot
@@ -26,23 +26,23 @@ def test_a_node_joins_again_when_an_epoch_began_and_was_lost_meanwhile(
         async with two_nodes(shm_path, make_slot(shm_path, step=9)) as (_, node, _links):
             job, again = node.job, asyncio.Event()
             assert job.view is not None
-            before = JobCoordinator(JOB, store=next_incarnation(job.view.store, 1), policy=Policy())
-            emptied = JobCoordinator(JOB, store=next_incarnation(before.store, 1), policy=Policy())
+            before = JobCoordinator(JOB, store=next_incarnation(job.view.store, 1), policy=CommitPolicy())
+            emptied = JobCoordinator(JOB, store=next_incarnation(before.store, 1), policy=CommitPolicy())
 
-            async def join(name: str, inventory: Inventory | None) -> Joined:
+            async def join(name: str, inventory: ShardInventory | None) -> NodeJoined:
                 if before.token is None:
                     before.open_epoch("ab" * 16, AFRESH, world=1, expected=0, now=0.0)
-                    job.apply(job.core.take_view(before.view))
+                    job.apply(job.machine.apply_view(before.view))
                 else:
                     again.set()
-                ready = emptied.join(node.context.node, node.context.incarnation, inventory, 0.0)
-                return next(news for news in ready.announce if isinstance(news, Joined))
+                ready = emptied.join(node.context.node, node.context.instance_id, inventory, 0.0)
+                return next(news for news in ready.actions if isinstance(news, NodeJoined))
 
             monkeypatch.setattr(node.context.coordinator, "join", join)
-            job.apply(job.core.not_joined())
+            job.apply(job.machine.not_joined())
             await asyncio.wait_for(again.wait(), PATIENCE)
-            await job.caught_up()
+            await job.flush()
             assert emptied.token == before.token
-            assert job.core.is_joined
+            assert job.machine.is_joined
 
     asyncio.run(body())

@@ -10,21 +10,21 @@ from hypothesis import strategies as st
 
 from baftd.daemon.job.rendezvous import (
     LOAD_TIMEOUT,
-    REMEMBERED,
-    SILENT_AFTER,
-    Completed,
+    MAX_ENDED_ATTEMPTS,
+    NODE_TIMEOUT,
     Member,
     Phase,
     Predecessor,
     Rendezvous,
-    check_newcomer,
+    RendezvousResult,
+    validate_new_rank,
 )
-from baftd.daemon.scheduling.progress import Pace
+from baftd.daemon.scheduling.progress import StepProgress
 from baftd.errors import BaftError, RankError, TryAgain
 
 A = "a" * 32
 B = "b" * 32
-LIVE = Predecessor(incarnation=B, epoch=3, processes=("rank 0 (pid 9 on node n)",), nodes=("n",))
+LIVE = Predecessor(attempt_id=B, epoch=3, processes=("rank 0 (pid 9 on node n)",), nodes=("n",))
 
 
 def machine(**changes: Any) -> Rendezvous:
@@ -37,14 +37,14 @@ def members(ranks: tuple[int, ...], state: Any = "resumes", **flags: bool) -> li
 
 def test_all_ranks_of_all_nodes_complete_it_once() -> None:
     rendezvous = machine()
-    rendezvous.news(A, 4, "n", members((1, 0)), 0.0)
+    rendezvous.report_ranks(A, 4, "n", members((1, 0)), 0.0)
     assert rendezvous.check(0.0, None) == ()
     text = "gathering on node n only: `redis` is not set"
     assert rendezvous.phase(A, 1.0) == Phase("waiting", text, (2, 3), 1.0, 30.0)
-    assert not rendezvous.complete
-    rendezvous.news(A, 4, "m", members((2, 3), fresh=True), 1.0)
-    assert rendezvous.complete
-    completed = Completed(A, 4, ((0, "n"), (1, "n"), (2, "m"), (3, "m")), fresh=True, takeover=False)
+    assert not rendezvous.has_gathered
+    rendezvous.report_ranks(A, 4, "m", members((2, 3), fresh=True), 1.0)
+    assert rendezvous.has_gathered
+    completed = RendezvousResult(A, 4, ((0, "n"), (1, "n"), (2, "m"), (3, "m")), fresh=True, takeover=False)
     assert rendezvous.check(1.0, None) == (completed,)
     assert rendezvous.check(2.0, None) == ()
     assert rendezvous.phase(A, 2.0).kind == "waiting"
@@ -58,48 +58,48 @@ def test_all_ranks_of_all_nodes_complete_it_once() -> None:
 def test_one_rank_speaks_for_all(said: tuple[bool, bool]) -> None:
     rendezvous = machine()
     here = [Member(rank, 100 + rank, "resumes", reshard=reshard) for rank, reshard in enumerate(said)]
-    rendezvous.news(A, 2, "n", here, 0.0)
+    rendezvous.report_ranks(A, 2, "n", here, 0.0)
     assert rendezvous.check(0.0, None)[0].reshard is any(said)
 
 
 def test_nobody_trains_before_all_have_loaded() -> None:
     rendezvous = machine()
-    rendezvous.news(A, 2, "n", members((0,)), 0.0)
-    rendezvous.news(A, 2, "m", members((1,)), 0.0)
+    rendezvous.report_ranks(A, 2, "n", members((0,)), 0.0)
+    rendezvous.report_ranks(A, 2, "m", members((1,)), 0.0)
     rendezvous.check(0.0, None)
-    rendezvous.ready(A, 1.0)
-    rendezvous.news(A, 2, "n", members((0,), "loaded"), 2.0)
-    rendezvous.news(A, 2, "m", members((1,), "loads"), 2.0)
+    rendezvous.mark_ready(A, 1.0)
+    rendezvous.report_ranks(A, 2, "n", members((0,), "loaded"), 2.0)
+    rendezvous.report_ranks(A, 2, "m", members((1,), "loads"), 2.0)
     assert rendezvous.phase(A, 2.0).kind == "ready"
-    rendezvous.news(A, 2, "m", members((1,), "loaded"), 3.0)
+    rendezvous.report_ranks(A, 2, "m", members((1,), "loaded"), 3.0)
     assert rendezvous.phase(A, 3.0).kind == "trains"
-    assert rendezvous.incarnations == ()
+    assert rendezvous.active_attempts == ()
 
 
 def test_a_new_leader_goes_on_where_the_old_one_was() -> None:
     """It learns everything from the next round of news, whatever had been reached."""
     rendezvous = machine()
-    rendezvous.news(A, 2, "n", members((0,), "loaded"), 0.0)
-    rendezvous.news(A, 2, "m", members((1,), "loads"), 0.0)
+    rendezvous.report_ranks(A, 2, "n", members((0,), "loaded"), 0.0)
+    rendezvous.report_ranks(A, 2, "m", members((1,), "loads"), 0.0)
     assert rendezvous.check(0.0, LIVE) == ()
     assert rendezvous.phase(A, 0.0).kind == "ready"
-    rendezvous.news(A, 2, "m", members((1,), "loaded"), 1.0)
+    rendezvous.report_ranks(A, 2, "m", members((1,), "loaded"), 1.0)
     assert rendezvous.phase(A, 1.0).kind == "trains"
     # One had not been told yet: everything is brought once more, and only that one asks for it.
     rendezvous = machine()
-    rendezvous.news(A, 2, "n", members((0,), "loaded"), 0.0)
-    rendezvous.news(A, 2, "m", members((1,), "resumes"), 0.0)
+    rendezvous.report_ranks(A, 2, "n", members((0,), "loaded"), 0.0)
+    rendezvous.report_ranks(A, 2, "m", members((1,), "resumes"), 0.0)
     assert len(rendezvous.check(0.0, None)) == 1
 
 
 def test_what_a_node_has_lost_is_brought_again() -> None:
     rendezvous = machine()
-    rendezvous.news(A, 1, "n", members((0,)), 0.0)
+    rendezvous.report_ranks(A, 1, "n", members((0,)), 0.0)
     assert len(rendezvous.check(0.0, None)) == 1
-    rendezvous.ready(A, 1.0)
-    rendezvous.news(A, 1, "n", members((0,)), 1.0)
+    rendezvous.mark_ready(A, 1.0)
+    rendezvous.report_ranks(A, 1, "n", members((0,)), 1.0)
     assert rendezvous.check(1.0, None) == ()
-    rendezvous.news(A, 1, "n", members((0,)), 2.0, lost=True)
+    rendezvous.report_ranks(A, 1, "n", members((0,)), 2.0, lost=True)
     assert len(rendezvous.check(2.0, None)) == 1
 
 
@@ -107,7 +107,7 @@ def test_missing_ranks_are_named_at_the_deadline() -> None:
     rendezvous = machine()
     here = [*members((0, 1, 5)), Member(2, 102, "here")]
     for now in (0.0, 14.0, 28.0):
-        rendezvous.news(A, 16, "n", here, now)
+        rendezvous.report_ranks(A, 16, "n", here, now)
     assert rendezvous.check(29.0, None) == ()
     assert rendezvous.phase(A, 29.0).kind == "waiting"
     rendezvous.check(30.0, None)
@@ -118,16 +118,16 @@ def test_missing_ranks_are_named_at_the_deadline() -> None:
     assert "ranks 3-4, 6-15 never connected on node n" in text
     assert "rank 2 (pid 102) connected but did not call resume()" in text
     assert "redis" in text
-    assert rendezvous.incarnations == ()
-    rendezvous.news(A, 16, "n", members((7,)), 31.0)
+    assert rendezvous.active_attempts == ()
+    rendezvous.report_ranks(A, 16, "n", members((7,)), 31.0)
     assert rendezvous.phase(A, 31.0) == failed, "who comes late is told the same"
 
 
 def test_on_several_nodes_the_nodes_are_named() -> None:
     rendezvous = machine(several_nodes=True)
     for now in (0.0, 14.0, 28.0):
-        rendezvous.news(A, 3, "n", members((0,)), now)
-        rendezvous.news(A, 3, "m", members((1,)), now)
+        rendezvous.report_ranks(A, 3, "n", members((0,)), now)
+        rendezvous.report_ranks(A, 3, "m", members((1,)), now)
     rendezvous.check(30.0, None)
     text = str(rendezvous.phase(A, 30.0).error)
     assert "rank 2 never connected on nodes m, n" in text
@@ -137,7 +137,7 @@ def test_on_several_nodes_the_nodes_are_named() -> None:
 def test_on_several_nodes_one_that_is_alone_does_not_seem_to_be_the_place() -> None:
     rendezvous = machine(several_nodes=True)
     for now in (0.0, 14.0, 28.0):
-        rendezvous.news(A, 2, "n", members((0,)), now)
+        rendezvous.report_ranks(A, 2, "n", members((0,)), now)
     rendezvous.check(30.0, None)
     text = str(rendezvous.phase(A, 30.0).error)
     assert "rank 1 never connected on node n, or on any other" in text
@@ -147,37 +147,37 @@ def test_on_several_nodes_one_that_is_alone_does_not_seem_to_be_the_place() -> N
 def test_ranks_that_drew_an_incarnation_each_are_told() -> None:
     rendezvous = machine()
     for now in (0.0, 14.0, 28.0):
-        rendezvous.news(A, 2, "n", members((0,)), now)
-        rendezvous.news(B, 2, "n", members((1,)), now)
+        rendezvous.report_ranks(A, 2, "n", members((0,)), now)
+        rendezvous.report_ranks(B, 2, "n", members((1,)), now)
     rendezvous.check(31.0, None)
     assert "BAFTD_INCARNATION" in str(rendezvous.phase(A, 31.0).error)
 
 
 def test_two_processes_with_one_rank_and_two_worlds_are_errors() -> None:
     rendezvous = machine()
-    rendezvous.news(A, 2, "n", members((0,)), 0.0)
+    rendezvous.report_ranks(A, 2, "n", members((0,)), 0.0)
     with pytest.raises(RankError, match=r"claimed twice, by pid 100 on node n and by pid 100 on node m"):
-        rendezvous.news(A, 2, "m", members((0,)), 0.0)
+        rendezvous.report_ranks(A, 2, "m", members((0,)), 0.0)
     with pytest.raises(RankError, match=r"reports 3 ranks.*reports 2"):
-        rendezvous.news(A, 3, "m", members((1,)), 0.0)
+        rendezvous.report_ranks(A, 3, "m", members((1,)), 0.0)
     with pytest.raises(RankError, match="does not exist"):
-        rendezvous.news(A, 2, "m", members((2,)), 0.0)
+        rendezvous.report_ranks(A, 2, "m", members((2,)), 0.0)
     assert rendezvous.phase(A, 0.0).missing == (1,)
 
 
 def test_a_newcomer_is_checked_against_those_of_its_node() -> None:
-    check_newcomer("gpt", 1, 101, 2, "n", [(0, 100, 2), (1, 101, 2)])
+    validate_new_rank("gpt", 1, 101, 2, "n", [(0, 100, 2), (1, 101, 2)])
     with pytest.raises(RankError, match=r"pid 100 and by pid 200"):
-        check_newcomer("gpt", 0, 200, 2, "n", [(0, 100, 2)])
+        validate_new_rank("gpt", 0, 200, 2, "n", [(0, 100, 2)])
     with pytest.raises(RankError, match=r"reports 3 ranks.*reports 2"):
-        check_newcomer("gpt", 1, 101, 3, "n", [(0, 100, 2)])
+        validate_new_rank("gpt", 1, 101, 3, "n", [(0, 100, 2)])
     with pytest.raises(RankError, match="does not exist"):
-        check_newcomer("gpt", 2, 102, 2, "n", [])
+        validate_new_rank("gpt", 2, 102, 2, "n", [])
 
 
 def test_a_failure_on_one_node_ends_the_start_everywhere() -> None:
     rendezvous = machine()
-    rendezvous.news(A, 2, "n", members((0,)), 0.0)
+    rendezvous.report_ranks(A, 2, "n", members((0,)), 0.0)
     error = TryAgain("rank 1 (pid 101 on node m) died.")
     rendezvous.fail(A, error)
     rendezvous.fail(A, BaftError("something later"))
@@ -187,18 +187,18 @@ def test_a_failure_on_one_node_ends_the_start_everywhere() -> None:
 
 def test_a_node_that_falls_silent_is_named() -> None:
     rendezvous = machine(gather_wait=600.0)
-    rendezvous.news(A, 3, "n", members((0,)), 0.0)
-    rendezvous.news(A, 3, "m", members((1,)), 0.0)
-    rendezvous.news(A, 3, "n", members((0,)), SILENT_AFTER)
-    rendezvous.check(SILENT_AFTER + 1, None)
+    rendezvous.report_ranks(A, 3, "n", members((0,)), 0.0)
+    rendezvous.report_ranks(A, 3, "m", members((1,)), 0.0)
+    rendezvous.report_ranks(A, 3, "n", members((0,)), NODE_TIMEOUT)
+    rendezvous.check(NODE_TIMEOUT + 1, None)
     assert "rank 1 on node m: the node's daemon stopped responding" in str(rendezvous.phase(A, 20.0).error)
 
 
 def test_ranks_that_were_lost_with_the_leader_are_named() -> None:
     """The new one has never heard of them; those that are left had been told that all had come."""
     rendezvous = machine(gather_wait=600.0)
-    for now in (0.0, SILENT_AFTER, SILENT_AFTER + 1):
-        rendezvous.news(A, 3, "n", members((0,)), now, complete=True)
+    for now in (0.0, NODE_TIMEOUT, NODE_TIMEOUT + 1):
+        rendezvous.report_ranks(A, 3, "n", members((0,)), now, complete=True)
         assert rendezvous.phase(A, now).kind == "waiting"
         rendezvous.check(now, None)
     text = "ranks 1-2 had asked to resume, but no node reports them any more"
@@ -209,33 +209,33 @@ def test_ranks_that_come_back_to_a_new_leader_are_waited_for() -> None:
     """However long ago all had come, each absence counts from its own beginning."""
     rendezvous = machine(gather_wait=600.0, restore_wait=600.0)
     for now in range(0, 100, 5):
-        rendezvous.news(A, 2, "n", members((0,)), now, complete=True)
-        rendezvous.news(A, 2, "m", members((1,) if now % 10 else ()), now)
+        rendezvous.report_ranks(A, 2, "n", members((0,)), now, complete=True)
+        rendezvous.report_ranks(A, 2, "m", members((1,) if now % 10 else ()), now)
         rendezvous.check(now, LIVE)
     assert rendezvous.phase(A, 100.0).kind == "waiting"
 
 
 def test_ranks_that_never_finish_loading_are_named() -> None:
     rendezvous = machine()
-    rendezvous.news(A, 2, "n", members((0, 1)), 0.0)
+    rendezvous.report_ranks(A, 2, "n", members((0, 1)), 0.0)
     rendezvous.check(0.0, None)
-    rendezvous.ready(A, 0.0)
+    rendezvous.mark_ready(A, 0.0)
     here = [Member(0, 100, "loaded"), Member(1, 101, "loads")]
-    rendezvous.news(A, 2, "n", here, LOAD_TIMEOUT)
+    rendezvous.report_ranks(A, 2, "n", here, LOAD_TIMEOUT)
     rendezvous.check(LOAD_TIMEOUT, None)
     assert "rank 1 did not finish loading" in str(rendezvous.phase(A, LOAD_TIMEOUT).error)
 
 
 def test_a_live_predecessor_delays_then_refuses_and_a_dead_one_does_not() -> None:
     rendezvous = machine()
-    rendezvous.news(A, 1, "n", members((0,)), 0.0)
+    rendezvous.report_ranks(A, 1, "n", members((0,)), 0.0)
     assert rendezvous.check(0.0, LIVE) == ()
     assert "pid 9" in rendezvous.phase(A, 0.0).text
     assert len(rendezvous.check(10.0, None)) == 1
 
     rendezvous = machine()
     for now in range(0, 70, 10):
-        rendezvous.news(A, 1, "n", members((0,)), now)
+        rendezvous.report_ranks(A, 1, "n", members((0,)), now)
         rendezvous.check(now + 5.0, LIVE)
     error = rendezvous.phase(A, 65.0).error
     assert error is not None
@@ -246,29 +246,29 @@ def test_a_live_predecessor_delays_then_refuses_and_a_dead_one_does_not() -> Non
 
 def test_takeover_does_not_wait() -> None:
     rendezvous = machine()
-    rendezvous.news(A, 2, "n", [*members((0,)), *members((1,), takeover=True)], 0.0)
+    rendezvous.report_ranks(A, 2, "n", [*members((0,)), *members((1,), takeover=True)], 0.0)
     assert rendezvous.check(0.0, LIVE)[0].takeover
 
 
 def test_the_incarnation_itself_is_no_predecessor() -> None:
     rendezvous = machine()
-    rendezvous.news(B, 1, "n", members((0,)), 0.0)
+    rendezvous.report_ranks(B, 1, "n", members((0,)), 0.0)
     assert len(rendezvous.check(0.0, LIVE)) == 1
 
 
 def test_an_incarnation_that_has_trained_is_judged_anew() -> None:
     rendezvous = machine()
-    rendezvous.news(A, 1, "n", members((0,), "loaded"), 0.0)
+    rendezvous.report_ranks(A, 1, "n", members((0,), "loaded"), 0.0)
     assert rendezvous.phase(A, 0.0).kind == "trains"
-    rendezvous.news(A, 1, "n", [Member(0, 200, "resumes")], 1.0)
+    rendezvous.report_ranks(A, 1, "n", [Member(0, 200, "resumes")], 1.0)
     assert len(rendezvous.check(1.0, None)) == 1
 
 
 def test_only_the_newest_starts_are_remembered() -> None:
     rendezvous = machine()
-    for number in range(REMEMBERED * 2):
+    for number in range(MAX_ENDED_ATTEMPTS * 2):
         incarnation = f"{number:032x}"
-        rendezvous.news(incarnation, 1, "n", members((0,), "loaded"), 0.0)
+        rendezvous.report_ranks(incarnation, 1, "n", members((0,), "loaded"), 0.0)
     assert rendezvous.phase(f"{0:032x}", 0.0).kind == "waiting"
     assert rendezvous.phase(incarnation, 0.0).kind == "trains"
 
@@ -284,11 +284,11 @@ def test_nothing_completes_or_trains_without_every_rank(events: list[tuple[int, 
         count = 1 + state % 2
         told[node] = (count, state)
         here = [Member(2 * node + i, 100, STATES[state]) for i in range(count)]  # type: ignore[arg-type]
-        rendezvous.news(A, 6, f"n{node}", here, now * 0.1, lost=lost)
+        rendezvous.report_ranks(A, 6, f"n{node}", here, now * 0.1, lost=lost)
         if action == 0:
-            rendezvous.ready(A, now * 0.1)
+            rendezvous.mark_ready(A, now * 0.1)
         for completed in rendezvous.check(now * 0.1, None):
-            assert len(completed.places) == 6
+            assert len(completed.rank_nodes) == 6
             assert all(count == 2 and state > 0 for count, state in told.values())
         if rendezvous.phase(A, now * 0.1).kind == "trains":
             assert all(count == 2 for count, _ in told.values())
@@ -296,13 +296,13 @@ def test_nothing_completes_or_trains_without_every_rank(events: list[tuple[int, 
 
 
 def test_pace() -> None:
-    pace = Pace()
-    assert not pace.advances(0.0)
+    pace = StepProgress()
+    assert not pace.is_advancing(0.0)
     pace.touch(0.0)
-    assert pace.advances(60.0)
+    assert pace.is_advancing(60.0)
     for step in range(1, 5):
-        pace.boundary(step, 40.0 * step)
-        pace.boundary(step, 40.0 * step + 5)  # another rank, the same boundary
+        pace.record_boundary(step, 40.0 * step)
+        pace.record_boundary(step, 40.0 * step + 5)  # another rank, the same boundary
     assert pace.median_step == 40.0
-    assert pace.advances(160.0 + 120.0)
-    assert not pace.advances(160.0 + 121.0)
+    assert pace.is_advancing(160.0 + 120.0)
+    assert not pace.is_advancing(160.0 + 121.0)

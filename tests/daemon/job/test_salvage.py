@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from baftd.checkpoint.node.commands import Rescue
-from baftd.daemon.job.salvage import _Rescue
+from baftd.checkpoint.node.commands import SalvageSlot
+from baftd.daemon.job.salvage import _SalvageTask
 from baftd.errors import Unreachable
 from tests.support.bulk_nodes import two_nodes
 from tests.support.images import make_slot
@@ -21,15 +21,15 @@ def test_a_coordinator_that_is_away_for_a_moment_costs_no_snapshot(
 
     async def body() -> None:
         async with two_nodes(shm_path, make_slot(shm_path, step=9)) as (a, _, _):
-            (held,) = a.job.core.inventory().shards
+            (held,) = a.job.machine.inventory().shards
 
             async def nodes() -> None:
                 raise Unreachable("Redis does not answer.")
 
-            monkeypatch.setattr(type(a.context.coordinator), "several_nodes", True)
+            monkeypatch.setattr(type(a.context.coordinator), "is_multi_node", True)
             monkeypatch.setattr(a.context.coordinator, "nodes", nodes)
-            rescue = _Rescue(a.job, Rescue(0, 0, 1, held.shard, 0))
-            assert await rescue._elsewhere() is None
-            assert rescue._others_may_come()
+            rescue = _SalvageTask(a.job, SalvageSlot(0, 0, 1, held.shard, 0))
+            assert await rescue._find_remote_replica() is None
+            assert rescue._can_expect_replica()
 
     asyncio.run(body())

@@ -146,7 +146,7 @@ def test_a_step_that_one_rank_skips_is_dead_for_all(run_dirs: RunDirs) -> None:
             assert job.committed["memory"] == 4
             assert "the test says so" in job.last_skip
             for trainer in pair:
-                trainer.go_on()
+                trainer.proceed()
             assert [trainer.wait() for trainer in pair] == [0, 0]
         finally:
             for trainer in pair:
@@ -194,7 +194,7 @@ def test_a_slot_with_a_damaged_header_is_used_again(run_dirs: RunDirs, where: in
                     file.seek(where)
                     file.write(b"\xa7" * 40)
             if running:
-                trainer.go_on()
+                trainer.proceed()
                 assert trainer.wait() == 0, trainer.events
         if not running:
             daemon.start()

@@ -10,14 +10,14 @@ from typing import Any
 
 import pytest
 
-from baftd.checkpoint.model.ids import Token
+from baftd.checkpoint.model.ids import FencingToken
 from baftd.checkpoint.recovery.planner import RestorePlan
-from baftd.daemon.recovery.restore import Found, Restorer
-from baftd.daemon.runtime.workers import Workers
+from baftd.daemon.recovery.restore import JobSurvey, Restorer
+from baftd.daemon.runtime.workers import WorkerPools
 from baftd.errors import Fenced
-from baftd.wire.messages.nodes import BringReply
+from baftd.wire.messages.nodes import LoadShardsReply
 
-TOKEN = Token(2, "b" * 32)
+TOKEN = FencingToken(2, "b" * 32)
 AFRESH = RestorePlan(None, None, 0, 1, {}, (), 0)
 
 
@@ -26,10 +26,10 @@ class Tier:
 
     def __init__(self, refuses: bool) -> None:
         self.bringing = threading.Event()
-        self.opened: list[Token] = []
+        self.opened: list[FencingToken] = []
         self.refuses = refuses
 
-    def open_epoch(self, job: str, token: Token) -> None:
+    def open_epoch(self, job: str, token: FencingToken) -> None:
         """Fence, or find out that the token itself is an older one."""
         assert self.bringing.wait(20), "nothing is brought until the tier is fenced"
         if self.refuses:
@@ -43,16 +43,18 @@ class Tier:
 def bring(tier: Tier) -> RestorePlan:
     """Restore a rank on one node."""
 
-    async def ask(node: str, message: Any, *, timeout: float) -> BringReply:
+    async def ask(node: str, message: Any, *, timeout: float) -> LoadShardsReply:
         tier.bringing.set()
-        return BringReply()
+        return LoadShardsReply()
 
     async def run() -> RestorePlan:
-        workers = Workers()
+        workers = WorkerPools()
         context: Any = SimpleNamespace(node="node-a", tier=tier, workers=workers, ask=ask)
         job: Any = SimpleNamespace(name="job")
         try:
-            return await Restorer(context).bring(job, TOKEN, AFRESH, Found((), {}, {}), world=1, places={0: "node-a"})
+            return await Restorer(context).load_shards(
+                job, TOKEN, AFRESH, JobSurvey((), {}, {}), world=1, rank_nodes={0: "node-a"}
+            )
         finally:
             workers.close()
 

@@ -11,11 +11,11 @@ import msgpack
 import pytest
 
 from baftd.checkpoint.recovery.codec import plan_record
-from baftd.daemon.recovery.leader import PATIENCE
+from baftd.daemon.recovery.leader import LONG_POLL_TIMEOUT
 from baftd.daemon.runtime.wire_convert import wire_token
 from baftd.daemon.service import Service
 from baftd.errors import TryAgain, Unreachable
-from baftd.wire.messages.nodes import Bring, NodeReply, NodeRequest, RankHere, StartNews
+from baftd.wire.messages.nodes import LoadShardsRequest, NodeReply, NodeRequest, RankPresence, RendezvousRequest
 from scripts.harness.daemon import RunDirs, look_for, wait_until
 from tests.support.fakes.wire_rank import WireRank, start_of, train
 
@@ -94,7 +94,7 @@ def test_news_that_were_given_up_for_newer_ones_may_fail(run_dirs: RunDirs) -> N
             ask = service.context.ask
 
             async def gone_at_first(node: str, message: NodeRequest, *, timeout: float) -> NodeReply:
-                if isinstance(message, StartNews) and not given_up:
+                if isinstance(message, RendezvousRequest) and not given_up:
                     with suppress(asyncio.CancelledError):
                         await asyncio.Event().wait()
                     given_up.append(message)
@@ -129,18 +129,18 @@ def test_that_all_have_come_is_told_at_once(run_dirs: RunDirs) -> None:
             await service.context.coordinator.lease(job.name, "baftd restore", 60.0)
 
             async def say(rank: int) -> list[int]:
-                here = [RankHere(rank=rank, pid=1, state="resumes")]
-                news = StartNews(
+                here = [RankPresence(rank=rank, pid=1, state="resumes")]
+                news = RendezvousRequest(
                     node=f"{node}-{rank}", job=job.name, incarnation="1" * 32, world=2, ranks=here, known="waiting",
                     complete=False,
                 )  # fmt: skip
-                phase = await service.leading.news(news.node, news)
+                phase = await service.leader.handle_report(news.node, news)
                 assert phase.phase == "waiting"
                 return phase.missing
 
             first = asyncio.ensure_future(say(0))
             await asyncio.sleep(0)
-            assert await asyncio.wait_for(asyncio.gather(first, say(1)), PATIENCE / 2) == [[], []]
+            assert await asyncio.wait_for(asyncio.gather(first, say(1)), LONG_POLL_TIMEOUT / 2) == [[], []]
         finally:
             service.stop()
             await serving
@@ -164,15 +164,15 @@ def test_a_new_leader_finds_less_than_the_one_before(run_dirs: RunDirs, first: L
         try:
             await asyncio.to_thread(train_some)
             job, coordinator = await service.job(WireRank.job), service.context.coordinator
-            token, chosen, _ = await service.restorer.open(job, "2" * 32, 2)
+            token, chosen, _ = await service.restorer.open_epoch(job, "2" * 32, 2)
             assert chosen.checkpoint is not None
             await coordinator.quarantine(job.name, chosen.checkpoint, "the test says so")
-            members = [RankHere(rank=0, pid=1, state=first), RankHere(rank=1, pid=2, state="resumes")]
+            members = [RankPresence(rank=0, pid=1, state=first), RankPresence(rank=1, pid=2, state="resumes")]
             node = service.settings.node
-            news = StartNews(node=node, job=job.name, incarnation=token.incarnation, world=2, ranks=members)
-            phase = await service.leading.news(node, news)
+            news = RendezvousRequest(node=node, job=job.name, incarnation=token.incarnation, world=2, ranks=members)
+            phase = await service.leader.handle_report(node, news)
             while phase.phase == "waiting":
-                phase = await service.leading.news(node, news)
+                phase = await service.leader.handle_report(node, news)
             head = (await coordinator.history(job.name)).head
             assert head is not None
             assert head.parent is not None
@@ -181,7 +181,9 @@ def test_a_new_leader_finds_less_than_the_one_before(run_dirs: RunDirs, first: L
                 assert 0 < head.parent.step < chosen.step
                 late = msgpack.packb(plan_record(chosen))  # the leader before was only frozen
                 with pytest.raises(TryAgain, match="no longer leads this run's rendezvous"):
-                    await service.joining.bring(job, Bring(node="b", job=job.name, token=wire_token(token), plan=late))
+                    await service.joins.load_shards(
+                        job, LoadShardsRequest(node="b", job=job.name, token=wire_token(token), plan=late)
+                    )
             else:
                 assert phase.error is not None
                 assert "which is no longer available to the others" in phase.error.message

@@ -7,10 +7,10 @@ from collections.abc import Iterator
 
 import pytest
 
-from baftd.daemon.job.local_job import JobOnNode
+from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.service import Service
 from baftd.settings import Settings
-from baftd.wire.messages.nodes import Holdings, HoldingsRequest
+from baftd.wire.messages.nodes import InventoryReply, InventoryRequest
 from scripts.harness.daemon import Daemon, RunDirs
 from scripts.harness.redis_server import RedisServer
 from tests.support.fakes.wire_rank import WireRank, start_of, train
@@ -23,7 +23,7 @@ class Slow(Service):
         super().__init__(settings)
         self.begun, self.may = asyncio.Event(), asyncio.Event()
 
-    async def job(self, name: str) -> JobOnNode:
+    async def job(self, name: str) -> LocalJob:
         """As usual, but later."""
         self.begun.set()
         await self.may.wait()
@@ -50,14 +50,14 @@ def test_nobody_hears_that_nothing_is_there(run_dirs: RunDirs, other: RunDirs, r
         serving = [asyncio.ensure_future(service.serve()) for service in (slow, asking)]
         try:
             await asyncio.wait_for(slow.begun.wait(), 20)
-            await asyncio.wait_for(asking._taken_up.wait(), 20)
-            request = HoldingsRequest(node="node-b", job=WireRank.job)
+            await asyncio.wait_for(asking._jobs_reopened.wait(), 20)
+            request = InventoryRequest(node="node-b", job=WireRank.job)
             answer = asyncio.ensure_future(asking.context.ask("node-a", request, timeout=20))
             done, _ = await asyncio.wait({answer}, timeout=0.5)
             assert not done
             slow.may.set()
             found = await answer
-            assert isinstance(found, Holdings)
+            assert isinstance(found, InventoryReply)
             assert found.reached == 2
             assert found.inventories
         finally:

@@ -22,7 +22,7 @@ from baftd.wire.messages import (
     RestoreReply,
     RestoreRequest,
     ResumePlan,
-    SlotImage,
+    SlotShard,
 )
 from scripts.harness.daemon import Daemon, RunDirs, look_for, wait_until
 from scripts.harness.zygote import Zygote
@@ -76,7 +76,7 @@ def saved_by(dirs: RunDirs, world: int, incarnation: str = A, last: int = 3) -> 
         together(ranks, WireRank.leave)
 
 
-def checked(plan: ResumePlan, world: int, step: int) -> list[SlotImage]:
+def checked(plan: ResumePlan, world: int, step: int) -> list[SlotShard]:
     """The images of a plan, which must be those of `world` ranks at `step`, whole."""
     assert (plan.step, plan.world) == (step, world)
     assert [shard.rank for shard in plan.shards] == list(range(world))

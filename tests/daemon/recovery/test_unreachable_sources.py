@@ -11,15 +11,22 @@ from typing import cast
 
 import msgpack
 
-from baftd.checkpoint.model.membership import NodeFacts, NodeLease
-from baftd.checkpoint.model.metadata import Source
-from baftd.checkpoint.recovery.codec import plan_from
+from baftd.checkpoint.model.membership import NodeInfo, NodeLease
+from baftd.checkpoint.model.metadata import ShardAddress
+from baftd.checkpoint.recovery.codec import plan_from_record
 from baftd.checkpoint.recovery.planner import RestorePlan
-from baftd.daemon.recovery.restore import Found, Restorer
-from baftd.daemon.recovery.shard_loader import Bringer
-from baftd.daemon.runtime.context import Context
+from baftd.daemon.recovery.restore import JobSurvey, Restorer
+from baftd.daemon.recovery.shard_loader import ShardLoader
+from baftd.daemon.runtime.context import DaemonContext
 from baftd.telemetry import get_logger
-from baftd.wire.messages.nodes import BadShard, Bring, BringReply, Holdings, NodeReply, NodeRequest
+from baftd.wire.messages.nodes import (
+    BadShard,
+    InventoryReply,
+    LoadShardsReply,
+    LoadShardsRequest,
+    NodeReply,
+    NodeRequest,
+)
 from tests.support.bulk_nodes import JOB, two_nodes
 from tests.support.images import default_entries, make_slot
 
@@ -28,12 +35,12 @@ def test_a_node_dies_while_another_one_fetches_from_it(shm_path: Path) -> None:
     async def body() -> None:
         slot = make_slot(shm_path, entries=default_entries(large=13 << 20))
         async with two_nodes(shm_path, slot) as (a, b, links):
-            inventory = a.job.core.inventory()
+            inventory = a.job.machine.inventory()
             (held,) = inventory.shards
-            order = await b.wants(held)
-            b.job.apply(b.job.core.receive_failed(0, order.slot, order.generation))
-            older = replace(held, shard=replace(held.shard, step=4), source=Source("durable", "", {}))
-            found = Found((replace(inventory, shards=(held, older)),), {}, {})
+            order = await b.reserve_slot_for(held)
+            b.job.apply(b.job.machine.receive_failed(0, order.slot, order.generation))
+            older = replace(held, shard=replace(held.shard, step=4), source=ShardAddress("durable", "", {}))
+            found = JobSurvey((replace(inventory, shards=(held, older)),), {}, {})
             asked: list[RestorePlan] = []
             bad: list[BadShard] = []
             sending = a.context.bulk
@@ -46,25 +53,25 @@ def test_a_node_dies_while_another_one_fetches_from_it(shm_path: Path) -> None:
                     sending.close()
 
             async def answer(node: str, message: NodeRequest) -> NodeReply:
-                assert isinstance(message, Bring)
-                asked.append(plan_from(msgpack.unpackb(message.plan)))
+                assert isinstance(message, LoadShardsRequest)
+                asked.append(plan_from_record(msgpack.unpackb(message.plan)))
                 if len(asked) == 1:
-                    bad.extend((await Bringer(b.context).bring(b.job, asked[0], die))[1])
-                return BringReply(bad=bad if len(asked) == 1 else [])
+                    bad.extend((await ShardLoader(b.context).load(b.job, asked[0], die))[1])
+                return LoadShardsReply(bad=bad if len(asked) == 1 else [])
 
-            b.context.answer = answer
+            b.context.handle_peer_request = answer
             token, coordinator = b.job.token, b.context.coordinator
             assert token is not None
             plan = await coordinator.plan(JOB, found.inventories, world=1)
             assert plan.step == held.shard.step
             restorer = Restorer(b.context)
-            done = await restorer.bring(b.job, token, plan, found, world=1, places={0: "node-b"})
+            done = await restorer.load_shards(b.job, token, plan, found, world=1, rank_nodes={0: "node-b"})
             assert [(one.node, one.absent) for one in bad] == [("node-a", True)]
             assert "node-a" not in links.nodes, "it was fetched from"
             assert (done.step, [one.step for one in asked]) == (4, [held.shard.step, 4])
             assert "rank 0 could not be fetched from node node-a" in done.passed_over[0]
             history = await coordinator.history(JOB)
-            assert history.is_bad(held.shard.checkpoint, 0, "memory", "node-a") is None
+            assert history.find_bad_source(held.shard.checkpoint, 0, "memory", "node-a") is None
             assert not history.quarantined
 
     asyncio.run(body())
@@ -77,17 +84,17 @@ def test_a_node_whose_lease_ends_is_not_waited_for() -> None:
     async def nodes(*, sure: bool = False) -> list[NodeLease]:
         nonlocal looks
         looks += 1
-        return [NodeLease(NodeFacts("node-a", ""), True, 0.0), NodeLease(NodeFacts("node-b", ""), looks < 3, 7.0)]
+        return [NodeLease(NodeInfo("node-a", ""), True, 0.0), NodeLease(NodeInfo("node-b", ""), looks < 3, 7.0)]
 
     async def ask(node: str, message: NodeRequest, *, timeout: float) -> NodeReply:
         if node == "node-b":
             await asyncio.Event().wait()
-        return Holdings()
+        return InventoryReply()
 
     coordinator, log = SimpleNamespace(nodes=nodes), get_logger("daemon")
     parts = {"node": "node-a", "ask": ask, "coordinator": coordinator, "log": log}
     clock, settings = time.monotonic, SimpleNamespace(node_lease=10.0)
-    context = cast(Context, SimpleNamespace(**parts, clock=clock, settings=settings))
-    found = asyncio.run(asyncio.wait_for(Restorer(context).look(JOB), 20))
+    context = cast(DaemonContext, SimpleNamespace(**parts, clock=clock, settings=settings))
+    found = asyncio.run(asyncio.wait_for(Restorer(context).survey(JOB), 20))
     assert list(found.holdings) == ["node-a"]
-    assert found.absent == {"node-b": "node node-b is lost: its daemon has not responded for 7 s."}
+    assert found.unreachable == {"node-b": "node node-b is lost: its daemon has not responded for 7 s."}

@@ -9,14 +9,14 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from baftd.checkpoint.model.ids import Copied, Token
-from baftd.daemon.job.local_job import JobOnNode
+from baftd.checkpoint.model.ids import FencingToken, ReplicatedCheckpoint
+from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.replication import parity_decoder
-from baftd.daemon.replication.parity_decoder import PartFailed
+from baftd.daemon.replication.parity_decoder import PartUnavailable
 from baftd.daemon.runtime.wire_convert import wire_token
-from baftd.daemon.slots.parity_store import KeptParity
+from baftd.daemon.slots.parity_store import ParityStore
 from baftd.errors import Degraded, TryAgain, Unreachable, VerificationFailed
-from baftd.wire.messages.nodes import Kept, NodeReply, NodeRequest, Portion
+from baftd.wire.messages.nodes import NodeReply, NodeRequest, RebuildOffer, ReplicateReply
 from tests.support.parity_nodes import Group, parity_group
 
 MIB = 1 << 20
@@ -125,14 +125,14 @@ def test_what_a_start_begins_from_is_protected_anew(shm_path: Path) -> None:
                 with pytest.raises(Degraded, match=f"has already encoded parity of step 8 for {', '.join(names)}"):
                     await group.ask("b", group.says("c", "bc"), timeout=5)
                 assert group.source("b") is not None
-                parity, core = group.nodes["b"].job.parity, group.nodes["b"].job.core
+                parity, core = group.nodes["b"].job.parity, group.nodes["b"].job.machine
                 for counts in (start - 1, start):
-                    core.hear_copied(Copied(checkpoint, counts))
-                    kept = dict(parity._kept)
-                    assert {one.start for one in kept.values()} == {start - 1, start}
-                    place = parity.begin()  # for the next step, which does not come
-                    assert [one.start for one in parity._kept.values()] == [counts]
-                    parity.end(place, kept[place])
+                    core.learn_replicated(ReplicatedCheckpoint(checkpoint, counts))
+                    kept = dict(parity._blocks)
+                    assert {one.attempt_epoch for one in kept.values()} == {start - 1, start}
+                    place = parity.reserve_buffer()  # for the next step, which does not come
+                    assert [one.attempt_epoch for one in parity._blocks.values()] == [counts]
+                    parity.release_buffer(place, kept[place])
 
     asyncio.run(body())
 
@@ -179,7 +179,7 @@ def test_a_node_that_goes_while_a_shard_is_rebuilt_is_named(shm_path: Path) -> N
             assert held is not None
             group.nodes.pop("c")
             assert group.source("a") is None
-            with pytest.raises(PartFailed) as caught:
+            with pytest.raises(PartUnavailable) as caught:
                 await group.restore("a", held, new)
             assert caught.value.node == "c"
 
@@ -198,7 +198,7 @@ def test_a_flipped_bit_is_never_restored(shm_path: Path) -> None:
                     (byte,) = file.read(1)
                     file.seek(2 * MIB)
                     file.write(bytes([byte ^ 16]))
-            with pytest.raises(PartFailed) as caught:
+            with pytest.raises(PartUnavailable) as caught:
                 await group.restore("a", held, new)
             assert caught.value.node == "b"
             assert isinstance(caught.value.error, VerificationFailed)
@@ -213,7 +213,7 @@ def test_a_daemon_that_starts_again_still_has_its_parity(shm_path: Path) -> None
             for node in group.nodes.values():
                 job = node.job
                 before = job.parity.inventory()
-                job.parity = KeptParity(job.core, job.arena, node.context.settings)
+                job.parity = ParityStore(job.machine, job.arena, node.context.settings)
                 assert job.parity.inventory() == before != ()
             held, new = group.source("a"), await group.add("new", None)
             assert held is not None
@@ -242,7 +242,7 @@ def test_memory_of_a_portion_that_cannot_be_offered_is_used_again(
 
             monkeypatch.setattr(bulk, "offer", refuse)
             for attempt in range(3):
-                with pytest.raises(PartFailed, match="too many"):
+                with pytest.raises(PartUnavailable, match="too many"):
                     await group.restore("a", held, new, slot=attempt)
             assert len(made) == 1
 
@@ -265,16 +265,16 @@ def test_what_was_rebuilt_for_a_node_that_has_gone_is_forgotten(
                 await go_on.wait()
 
             group.before = hold
-            monkeypatch.setattr(parity_decoder, "UNWANTED", 0.01)
+            monkeypatch.setattr(parity_decoder, "RESULT_TTL", 0.01)
             restoring = asyncio.ensure_future(group.restore("a", held, new))
             await asyncio.wait_for(asked.wait(), 10)
             restoring.cancel()
             await asyncio.wait({restoring}, timeout=10)
             await asyncio.sleep(0.05)  # they are still at work
-            assert any(one._works for one in group.rebuilders.values())
+            assert any(one._tasks for one in group.rebuilders.values())
             go_on.set()
             for _ in range(1000):
-                if not any(one._works for one in group.rebuilders.values()):
+                if not any(one._tasks for one in group.rebuilders.values()):
                     return
                 await asyncio.sleep(0.01)
             pytest.fail("it is still kept")
@@ -295,7 +295,7 @@ def test_a_member_that_lies_about_where_its_part_lies_is_found_out(
 
             async def ask(node: str, message: NodeRequest, *, timeout: float) -> NodeReply:
                 reply = await truth(node, message, timeout=timeout)
-                if isinstance(reply, Portion) and reply.start:
+                if isinstance(reply, RebuildOffer) and reply.start:
                     return msgspec.structs.replace(reply, start=reply.start - 4096)
                 return reply
 
@@ -343,11 +343,11 @@ def test_what_a_member_has_said_in_an_older_start_does_not_count(
         async with parity_group(shm_path, dict.fromkeys("ab", 1000)) as group:
             assert group.says("a", "ab").token == group.says("b", "ab").token
             reply = await group.ask("b", group.says("a", "ab"), timeout=5)
-            assert reply == Kept()
-            token = Token(1, "cd" * 16)
-            monkeypatch.setattr(JobOnNode, "token", token)
+            assert reply == ReplicateReply()
+            token = FencingToken(1, "cd" * 16)
+            monkeypatch.setattr(LocalJob, "token", token)
             again = msgspec.structs.replace(group.says("b", "ab"), token=wire_token(token))
-            assert await group.ask("b", again, timeout=5) == Kept()
+            assert await group.ask("b", again, timeout=5) == ReplicateReply()
             assert not group.nodes["b"].job.parity.inventory()
 
     asyncio.run(body())

@@ -10,38 +10,44 @@ from pathlib import Path
 import msgpack
 import pytest
 
-from baftd.checkpoint.model.ids import CheckpointId, Copied
-from baftd.checkpoint.model.metadata import Held, JobView, ShardFacts
-from baftd.daemon.replication.receiver import Keeper
+from baftd.checkpoint.model.ids import CheckpointId, ReplicatedCheckpoint
+from baftd.checkpoint.model.metadata import JobView, ShardMetadata, StoredShard
+from baftd.daemon.replication.receiver import ReplicaReceiver
 from baftd.daemon.replication.shard_server import offer_shard
 from baftd.daemon.runtime.wire_convert import wire_token
 from baftd.daemon.slots import replica_store
 from baftd.daemon.slots.replica_store import digests_of
 from baftd.errors import Degraded, NoRoom, TryAgain
-from baftd.memory.copy_files import Copy
-from baftd.wire.messages.nodes import FetchRequest, Keep, KeeperReply, KeeperRequest, Kept
-from tests.support.bulk_nodes import JOB, Asking, Node, two_nodes
+from baftd.memory.copy_files import StoredReplica
+from baftd.wire.messages.nodes import (
+    FetchRequest,
+    ReplicaProbeReply,
+    ReplicaProbeRequest,
+    ReplicateReply,
+    ReplicateRequest,
+)
+from tests.support.bulk_nodes import JOB, FakeControlChannel, Node, two_nodes
 from tests.support.images import make_slot
 
 
-async def begin(node: Node, shard: ShardFacts) -> JobView:
+async def begin(node: Node, shard: ShardMetadata) -> JobView:
     """The node learns of the epoch in which the shard was saved."""
     coordinator, job = node.context.coordinator, node.job
-    await coordinator.join(JOB, job.core.inventory())
-    plan = await coordinator.plan(JOB, [job.core.inventory()], world=1)
+    await coordinator.join(JOB, job.machine.inventory())
+    plan = await coordinator.plan(JOB, [job.machine.inventory()], world=1)
     view = await coordinator.open_epoch(JOB, shard.token.incarnation, plan, world=1, expected=0)
     assert view.token == shard.token
     return view
 
 
-async def taking(node: Node, shard: ShardFacts) -> Keeper:
+async def taking(node: Node, shard: ShardMetadata) -> ReplicaReceiver:
     """The same, and it may take copies in."""
     view = await begin(node, shard)
-    node.job.apply(node.job.core.take_view(replace(view, version=view.version + 1)))
-    return Keeper(node.context)
+    node.job.apply(node.job.machine.apply_view(replace(view, version=view.version + 1)))
+    return ReplicaReceiver(node.context)
 
 
-def hold(links: Asking, *, once: bool = False) -> tuple[asyncio.Event, asyncio.Event]:
+def hold(links: FakeControlChannel, *, once: bool = False) -> tuple[asyncio.Event, asyncio.Event]:
     """No question (`once`: not the first) has an answer before the second event is set; the first tells of one."""
     asked, go_on = asyncio.Event(), asyncio.Event()
 
@@ -54,26 +60,26 @@ def hold(links: Asking, *, once: bool = False) -> tuple[asyncio.Event, asyncio.E
     return asked, go_on
 
 
-def keep(shard: ShardFacts, safe: int, *, node: str = "node-a") -> Keep:
+def keep(shard: ShardMetadata, safe: int, *, node: str = "node-a") -> ReplicateRequest:
     """What a node asks, which knows that step `safe` has copies."""
     shards = msgpack.packb([shard.to_record()])
-    return Keep(node=node, job=JOB, token=wire_token(shard.token), shards=shards, safe=(1, safe, 1))
+    return ReplicateRequest(node=node, job=JOB, token=wire_token(shard.token), shards=shards, safe=(1, safe, 1))
 
 
 def test_the_newest_safe_copy_stays_where_the_node_has_not_heard_that_it_is(shm_path: Path) -> None:
     async def body() -> None:
         async with two_nodes(shm_path, make_slot(shm_path, step=9)) as (a, b, _):
-            (held,) = a.job.core.inventory().shards
+            (held,) = a.job.machine.inventory().shards
             view, shard = await begin(b, held.shard), held.shard
-            copied, copying = Copied(CheckpointId(1, 5), 1), CheckpointId(1, 7)
-            heard = replace(view, version=view.version + 1, copied=copied, copying=copying)
-            b.job.apply(b.job.core.take_view(heard))
+            copied, copying = ReplicatedCheckpoint(CheckpointId(1, 5), 1), CheckpointId(1, 7)
+            heard = replace(view, version=view.version + 1, replicated=copied, replicating=copying)
+            b.job.apply(b.job.machine.apply_view(heard))
             for step in (5, 7):
                 older = replace(shard, step=step)
-                place, _ = b.job.copies.begin(older)
-                b.job.copies.end(0, place, Copy(older, (older.image_length,), ((0, 1),), place))
-            assert (await Keeper(b.context).keep(b.job, keep(shard, 7))).complete
-            assert sorted(copy.shard.step for copy in b.job.copies) == [7, 9]
+                place, _ = b.job.replicas.reserve_buffer(older)
+                b.job.replicas.release_buffer(0, place, StoredReplica(older, (older.image_length,), ((0, 1),), place))
+            assert (await ReplicaReceiver(b.context).receive(b.job, keep(shard, 7))).complete
+            assert sorted(copy.shard.step for copy in b.job.replicas) == [7, 9]
 
     asyncio.run(body())
 
@@ -83,17 +89,17 @@ def test_a_step_is_fetched_once_though_the_one_before_was_given_up(shm_path: Pat
 
     async def body() -> None:
         async with two_nodes(shm_path, make_slot(shm_path, step=9)) as (a, b, links):
-            (held,) = a.job.core.inventory().shards
+            (held,) = a.job.machine.inventory().shards
             keeper, shard = await taking(b, held.shard), held.shard
             asked, go_on = hold(links)
-            given_up = asyncio.ensure_future(keeper.keep(b.job, keep(replace(shard, step=8), 7)))
+            given_up = asyncio.ensure_future(keeper.receive(b.job, keep(replace(shard, step=8), 7)))
             await asyncio.wait_for(asked.wait(), 10)
             asked.clear()
-            first = asyncio.ensure_future(keeper.keep(b.job, keep(shard, 7)))
+            first = asyncio.ensure_future(keeper.receive(b.job, keep(shard, 7)))
             with pytest.raises(TryAgain, match="was asked for another step"):
                 await asyncio.wait_for(given_up, 10)
             await asyncio.wait_for(asked.wait(), 10)
-            again = asyncio.ensure_future(keeper.keep(b.job, keep(shard, 7)))
+            again = asyncio.ensure_future(keeper.receive(b.job, keep(shard, 7)))
             await asyncio.sleep(0)
             go_on.set()
             assert [(await one).complete for one in (first, again)] == [True, True]
@@ -107,12 +113,12 @@ def test_a_rank_that_has_changed_nodes_does_not_wait_for_the_one_that_was_lost(s
 
     async def body() -> None:
         async with two_nodes(shm_path, make_slot(shm_path, step=9)) as (a, b, links):
-            (held,) = a.job.core.inventory().shards
+            (held,) = a.job.machine.inventory().shards
             keeper, shard = await taking(b, held.shard), held.shard
             asked, _ = hold(links, once=True)
-            silent = asyncio.ensure_future(keeper.keep(b.job, keep(replace(shard, step=8), 7, node="node-x")))
+            silent = asyncio.ensure_future(keeper.receive(b.job, keep(replace(shard, step=8), 7, node="node-x")))
             await asyncio.wait_for(asked.wait(), 10)
-            assert (await asyncio.wait_for(keeper.keep(b.job, keep(shard, 7)), 10)).complete
+            assert (await asyncio.wait_for(keeper.receive(b.job, keep(shard, 7)), 10)).complete
             with pytest.raises(TryAgain, match="was asked for another step"):
                 await silent
 
@@ -126,12 +132,12 @@ def test_where_there_is_no_room_the_slot_of_the_other_node_is_free_at_once(
 
     async def body() -> None:
         async with two_nodes(shm_path, make_slot(shm_path, step=9)) as (a, b, _):
-            (held,) = a.job.core.inventory().shards
+            (held,) = a.job.machine.inventory().shards
             view = await begin(b, held.shard)
-            b.job.apply(b.job.core.take_view(replace(view, version=view.version + 1)))
+            b.job.apply(b.job.machine.apply_view(replace(view, version=view.version + 1)))
             monkeypatch.setattr(b.context, "settings", replace(b.context.settings, memory_reserve=1 << 60))
             with pytest.raises(NoRoom):
-                await Keeper(b.context).keep(b.job, keep(held.shard, 7))
+                await ReplicaReceiver(b.context).receive(b.job, keep(held.shard, 7))
             for _ in range(200):
                 if not a.sending:
                     return
@@ -141,17 +147,17 @@ def test_where_there_is_no_room_the_slot_of_the_other_node_is_free_at_once(
     asyncio.run(body())
 
 
-async def with_copy(a: Node, b: Node) -> Held:
+async def with_copy(a: Node, b: Node) -> StoredShard:
     """node-b keeps a copy of what node-a holds."""
-    (held,) = a.job.core.inventory().shards
+    (held,) = a.job.machine.inventory().shards
     view = await begin(b, held.shard)
-    b.job.apply(b.job.core.take_view(replace(view, version=view.version + 1)))
-    assert (await Keeper(b.context).keep(b.job, keep(held.shard, 7))).complete
-    (copy,) = b.job.copies.inventory("node-b")
+    b.job.apply(b.job.machine.apply_view(replace(view, version=view.version + 1)))
+    assert (await ReplicaReceiver(b.context).receive(b.job, keep(held.shard, 7))).complete
+    (copy,) = b.job.replicas.inventory("node-b")
     return copy
 
 
-def wanted(held: Held) -> FetchRequest:
+def wanted(held: StoredShard) -> FetchRequest:
     """What node-a asks that has lost its shard."""
     shard = held.shard
     return FetchRequest(
@@ -185,11 +191,11 @@ def test_a_copy_is_lent_no_longer_where_nobody_waits_for_the_answer(
         async with two_nodes(shm_path, make_slot(shm_path, step=9)) as (a, b, _):
             held, go_on = await with_copy(a, b), threading.Event()
 
-            def gone(copy: Copy) -> int:
+            def gone(copy: StoredReplica) -> int:
                 go_on.wait(10)
                 raise FileNotFoundError(2, "No such file")
 
-            monkeypatch.setattr(b.job.copies.files, "open", gone)
+            monkeypatch.setattr(b.job.replicas.files, "open", gone)
             asked = asyncio.ensure_future(offer_shard(b.context, b.job, wanted(held)))
             await asyncio.sleep(0)
             asked.cancel()
@@ -197,10 +203,12 @@ def test_a_copy_is_lent_no_longer_where_nobody_waits_for_the_answer(
             go_on.set()
             assert asked.cancelled()
             for step in (11, 12):  # into both places: the one that held the copy is written again
-                place, old = b.job.copies.begin(replace(held.shard, step=step))
+                place, old = b.job.replicas.reserve_buffer(replace(held.shard, step=step))
                 if place == held.source.place["copy"]:
                     assert old is not None
-                b.job.copies.end(0, place, Copy(replace(held.shard, step=step), (1,), ((0, 1),), place))
+                b.job.replicas.release_buffer(
+                    0, place, StoredReplica(replace(held.shard, step=step), (1,), ((0, 1),), place)
+                )
 
     asyncio.run(body())
 
@@ -212,14 +220,18 @@ def test_hundreds_of_nodes_that_ask_what_is_alike_cost_what_one_does(
 
     async def body() -> None:
         async with two_nodes(shm_path, make_slot(shm_path, step=9)) as (a, _, _):
-            (held,) = a.job.core.inventory().shards
+            (held,) = a.job.machine.inventory().shards
             chunks, read = list(digests_of(held.shard)), []
             monkeypatch.setattr(replica_store, "digests_of", lambda shard: read.append(shard) or digests_of(shard))
-            monkeypatch.setattr(a.job.core, "takes_part", lambda token: True)
+            monkeypatch.setattr(a.job.machine, "participates_in", lambda token: True)
             token = wire_token(held.shard.token)
             for number in range(512):
-                ask = KeeperRequest(node=f"node-{number}", job=JOB, token=token, step=9, chunks=[*chunks, bytes(16)])
-                assert Keeper(a.context).reply(a.job, ask) == KeeperReply(takes_part=True, alike=len(chunks))
+                ask = ReplicaProbeRequest(
+                    node=f"node-{number}", job=JOB, token=token, step=9, chunks=[*chunks, bytes(16)]
+                )
+                assert ReplicaReceiver(a.context).describe_participation(a.job, ask) == ReplicaProbeReply(
+                    takes_part=True, alike=len(chunks)
+                )
             assert len(read) == 1
 
     asyncio.run(body())
@@ -230,14 +242,14 @@ def test_only_the_newest_step_that_was_asked_for_is_fetched(shm_path: Path) -> N
 
     async def body() -> None:
         async with two_nodes(shm_path, make_slot(shm_path, step=9)) as (a, b, links):
-            (held,) = a.job.core.inventory().shards
+            (held,) = a.job.machine.inventory().shards
             keeper, shard = await taking(b, held.shard), held.shard
             asked, _ = hold(links, once=True)
-            given_up = asyncio.ensure_future(keeper.keep(b.job, keep(replace(shard, step=7), 5)))
+            given_up = asyncio.ensure_future(keeper.receive(b.job, keep(replace(shard, step=7), 5)))
             await asyncio.wait_for(asked.wait(), 10)
-            both = [asyncio.ensure_future(keeper.keep(b.job, keep(replace(shard, step=step), 5))) for step in (8, 9)]
+            both = [asyncio.ensure_future(keeper.receive(b.job, keep(replace(shard, step=step), 5))) for step in (8, 9)]
             results = await asyncio.wait_for(asyncio.gather(given_up, *both, return_exceptions=True), 10)
-            assert [type(one) for one in results] == [TryAgain, TryAgain, Kept], results
+            assert [type(one) for one in results] == [TryAgain, TryAgain, ReplicateReply], results
 
     asyncio.run(body())
 
@@ -247,12 +259,12 @@ def test_copies_of_other_ranks_are_not_those_that_were_asked_for(shm_path: Path)
 
     async def body() -> None:
         async with two_nodes(shm_path, make_slot(shm_path, step=9)) as (a, b, links):
-            (held,) = a.job.core.inventory().shards
+            (held,) = a.job.machine.inventory().shards
             keeper, shard = await taking(b, held.shard), held.shard
             asked, go_on = hold(links)
-            former = asyncio.ensure_future(keeper.keep(b.job, keep(shard, 7)))
+            former = asyncio.ensure_future(keeper.receive(b.job, keep(shard, 7)))
             await asyncio.wait_for(asked.wait(), 10)
-            now = asyncio.ensure_future(keeper.keep(b.job, keep(replace(shard, rank=1), 7)))
+            now = asyncio.ensure_future(keeper.receive(b.job, keep(replace(shard, rank=1), 7)))
             await asyncio.sleep(0)
             go_on.set()
             with pytest.raises(Degraded, match="no longer holds a verified shard of rank 1, step 9"):

@@ -10,13 +10,20 @@ from types import SimpleNamespace
 import pytest
 
 from baftd.checkpoint.model.ids import CheckpointId
-from baftd.checkpoint.model.membership import NodeFacts
-from baftd.checkpoint.model.metadata import Ready
-from baftd.checkpoint.node.commands import StartCopies
+from baftd.checkpoint.model.membership import NodeInfo
+from baftd.checkpoint.model.metadata import Effects
+from baftd.checkpoint.node.commands import StartReplication
 from baftd.checkpoint.node.slots import Slot
-from baftd.daemon.replication.replicator import ASK_AGAIN, ASK_WITHIN, LOOK_AGAIN, Protector
+from baftd.daemon.replication.replicator import MEMBERSHIP_TTL, REQUEST_TIMEOUT, UNRESPONSIVE_NODE_TIMEOUT, Replicator
 from baftd.errors import Unreachable
-from baftd.wire.messages.nodes import Keep, KeeperReply, KeeperRequest, Kept, NodeReply, NodeRequest
+from baftd.wire.messages.nodes import (
+    NodeReply,
+    NodeRequest,
+    ReplicaProbeReply,
+    ReplicaProbeRequest,
+    ReplicateReply,
+    ReplicateRequest,
+)
 from tests.support.bulk_nodes import two_nodes
 from tests.support.images import make_slot
 
@@ -30,28 +37,28 @@ def test_a_node_out_of_reach_does_not_hold_every_copy_up(shm_path: Path, monkeyp
         if node == "node-c":
             waited.append(timeout)
             raise Unreachable(f"node {node} does not answer.")
-        if isinstance(message, KeeperRequest):
-            return KeeperReply(takes_part=True, alike=1)
-        assert isinstance(message, Keep)
+        if isinstance(message, ReplicaProbeRequest):
+            return ReplicaProbeReply(takes_part=True, alike=1)
+        assert isinstance(message, ReplicateRequest)
         kept.put_nowait(node)
-        return Kept(complete=True)
+        return ReplicateReply(complete=True)
 
     async def nodes() -> list[SimpleNamespace]:
         names = ("node-a", "node-b", "node-c")
-        return [SimpleNamespace(alive=True, facts=NodeFacts(name, "0" * 32)) for name in names]
+        return [SimpleNamespace(alive=True, facts=NodeInfo(name, "0" * 32)) for name in names]
 
     async def body() -> None:
         async with two_nodes(shm_path, make_slot(shm_path, step=9)) as (a, _, links):
-            (held,) = a.job.core.inventory().shards
+            (held,) = a.job.machine.inventory().shards
             clock = [0.0]
             monkeypatch.setattr(links, "ask", ask)
             monkeypatch.setattr(a.context.coordinator, "nodes", nodes)
             monkeypatch.setattr(a.context, "clock", lambda: clock[0])
-            protector = Protector(a.context, a.job)
-            for clock[0] in (0.0, LOOK_AGAIN / 2, LOOK_AGAIN):
-                protector.start(StartCopies(held.shard.token, held.shard.checkpoint, (held.shard,)))
+            protector = Replicator(a.context, a.job)
+            for clock[0] in (0.0, MEMBERSHIP_TTL / 2, MEMBERSHIP_TTL):
+                protector.start(StartReplication(held.shard.token, held.shard.checkpoint, (held.shard,)))
                 assert await kept.get() == "node-b"
-            assert waited == [ASK_WITHIN, ASK_AGAIN]
+            assert waited == [REQUEST_TIMEOUT, UNRESPONSIVE_NODE_TIMEOUT]
 
     asyncio.run(asyncio.wait_for(body(), 20))
 
@@ -63,12 +70,12 @@ def test_a_step_that_cannot_be_copied_is_given_up_whatever_the_reason(
 
     async def body() -> None:
         async with two_nodes(shm_path, make_slot(shm_path, step=9)) as (a, _, _):
-            (held,) = a.job.core.inventory().shards
+            (held,) = a.job.machine.inventory().shards
             failed = asyncio.Event()
-            monkeypatch.setattr(a.job.core, "copy_failed", lambda *args: failed.set() or Ready())
+            monkeypatch.setattr(a.job.machine, "copy_failed", lambda *args: failed.set() or Effects())
             a.job.files.remove(0, 0)
             a.job.files.layouts.clear()
-            Protector(a.context, a.job).start(StartCopies(held.shard.token, held.shard.checkpoint, (held.shard,)))
+            Replicator(a.context, a.job).start(StartReplication(held.shard.token, held.shard.checkpoint, (held.shard,)))
             await asyncio.wait_for(failed.wait(), 5)
 
     asyncio.run(body())
@@ -79,16 +86,16 @@ def test_what_the_event_loop_changes_is_read_by_it(shm_path: Path, monkeypatch: 
 
     async def body() -> None:
         async with two_nodes(shm_path, make_slot(shm_path, step=9)) as (a, _, _):
-            (held,) = a.job.core.inventory().shards
-            truth, readers, failed = a.job.core.holding, set(), asyncio.Event()
+            (held,) = a.job.machine.inventory().shards
+            truth, readers, failed = a.job.machine.find_slot, set(), asyncio.Event()
 
             def holding(rank: int, checkpoint: CheckpointId) -> Slot | None:
                 readers.add(threading.current_thread())
                 return truth(rank, checkpoint)
 
-            monkeypatch.setattr(a.job.core, "holding", holding)
-            monkeypatch.setattr(a.job.core, "copy_failed", lambda *args: failed.set() or Ready())
-            Protector(a.context, a.job).start(StartCopies(held.shard.token, held.shard.checkpoint, (held.shard,)))
+            monkeypatch.setattr(a.job.machine, "find_slot", holding)
+            monkeypatch.setattr(a.job.machine, "copy_failed", lambda *args: failed.set() or Effects())
+            Replicator(a.context, a.job).start(StartReplication(held.shard.token, held.shard.checkpoint, (held.shard,)))
             await asyncio.wait_for(failed.wait(), 5)
             assert readers == {threading.main_thread()}
 

@@ -69,14 +69,14 @@ def test_a_death_is_seen_at_once_and_told_once() -> None:
         process = sleeper()
         known = clients.add(client(process))
         assert clients.add(client(process)) is known
-        assert clients.still_alive(known)
+        assert clients.check_alive(known)
         process.send_signal(signal.SIGKILL)
         await asyncio.wait_for(deaths.event.wait(), 5)
         process.communicate()
         assert deaths.seen == [known]
         assert known.state == "dead"
         assert not known.alive
-        clients.dead(known)
+        clients.mark_dead(known)
         assert len(deaths.seen) == 1
         clients.close()
 
@@ -134,7 +134,7 @@ def test_without_a_visible_pid_the_lock_tells(shm_path: Path) -> None:
         deaths = Deaths()
         clients = table(deaths)
         known = clients.add(client(process, visible=False, pid=process.pid, lock_path=str(lock)))
-        assert clients.still_alive(known)
+        assert clients.check_alive(known)
         process.kill()
         process.communicate()
         await asyncio.wait_for(deaths.event.wait(), 10)

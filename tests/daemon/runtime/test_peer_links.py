@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from baftd.checkpoint.model.membership import NodeFacts, NodeLease
-from baftd.daemon.runtime.peer_links import Registry, open_links, where_to_listen
+from baftd.checkpoint.model.membership import NodeInfo, NodeLease
+from baftd.daemon.runtime.peer_links import NodeRegistry, open_links, resolve_listen_address
 from baftd.errors import Unreachable, UsageError
 from baftd.settings import Settings
 from baftd.wire.keys import make_keys
@@ -44,15 +44,15 @@ def test_where_to_listen(outward: str) -> None:
             ("0.0.0.0:99", elsewhere, True, f"{outward}:99"),
             ("[::]:99", elsewhere, True, f"{outward}:99"),
         ):
-            assert await where_to_listen(setting, 7411, redis, keys=keys) == expected, (setting, redis, keys)
+            assert await resolve_listen_address(setting, 7411, redis, keys=keys) == expected, (setting, redis, keys)
         with pytest.raises(Unreachable, match="listen"):
-            await where_to_listen("auto", 7411, "redis://no.such.host.invalid", keys=True)
+            await resolve_listen_address("auto", 7411, "redis://no.such.host.invalid", keys=True)
 
     run(test)
 
 
 def test_nodes_are_found_while_the_coordinator_is_away() -> None:
-    facts = [NodeFacts("a", "0" * 32, control="tcp://10.0.0.1:7411")]
+    facts = [NodeInfo("a", "0" * 32, control="tcp://10.0.0.1:7411")]
     away = False
 
     async def nodes() -> list[NodeLease]:
@@ -62,14 +62,14 @@ def test_nodes_are_found_while_the_coordinator_is_away() -> None:
 
     async def test() -> None:
         nonlocal away
-        registry = Registry(nodes)
+        registry = NodeRegistry(nodes)
         assert await registry.find("a") == facts[0]
         assert "b is not registered" in (await refusal(registry.find("b"))).message
         away = True
         assert await registry.find("a") == facts[0]
         assert "Redis is away" in (await refusal(registry.find("b"))).message
         away = False
-        facts[0] = NodeFacts("a", "1" * 32, control="tcp://10.0.0.2:7411")
+        facts[0] = NodeInfo("a", "1" * 32, control="tcp://10.0.0.2:7411")
         assert await registry.find("a") == facts[0]
 
     run(test)
@@ -91,7 +91,7 @@ def test_links_as_the_settings_say(tmp_path: Path, outward: str) -> None:
         try:
             assert links.address.startswith(f"tcp://{outward}:")
             assert links.key == keys.public
-            assert (await links.ask("a", question("a"), timeout=5)).inventories == [b"a"]
+            assert (await links.request_async("a", question("a"), timeout=5)).inventories == [b"a"]
         finally:
             await links.close()
 

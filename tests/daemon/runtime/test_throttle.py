@@ -19,9 +19,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from baftd.daemon.runtime.priority import Priorities, make_way
-from baftd.daemon.runtime.throttle import MOST_SPREAD, PART, SPREAD, Spread, Work
-from baftd.daemon.runtime.workers import Workers
+from baftd.daemon.runtime.priority import ThreadPriorities, use_batch_scheduling
+from baftd.daemon.runtime.throttle import (
+    MAX_SPREAD_SECONDS,
+    SPREAD_FRACTION,
+    THROTTLE_QUANTUM,
+    RateSchedule,
+    ThrottledWork,
+)
+from baftd.daemon.runtime.workers import WorkerPools
 from baftd.storage.base.limiter import TokenBucket
 from scripts.harness.daemon import ROOT
 from tests.support.scheduling import slice_of
@@ -48,14 +54,14 @@ def carry_out(
     total: int, within: float | None, part: int, speed: Callable[[float], float]
 ) -> tuple[float, float, bool]:
     """Seconds that it took, seconds held back, and whether it was raised; at `speed(now)` bytes a second."""
-    spread = Spread(total, within, 0.0)
+    spread = RateSchedule(total, within, 0.0)
     now = held = 0.0
     raised = False
     left = total
     while left:
-        raised = raised or spread.late(now)
+        raised = raised or spread.is_at_risk(now)
         if not raised:
-            wait = spread.book(min(part, left), now)
+            wait = spread.reserve(min(part, left), now)
             now, held = now + wait, held + wait
         now += min(part, left) / speed(now)
         left -= min(part, left)
@@ -65,12 +71,12 @@ def carry_out(
 @given(st.integers(1, 1 << 34), st.floats(0.001, 10_000.0), st.integers(1, 400))
 def test_work_that_is_fast_enough_is_spread_evenly_and_never_raised(total: int, within: float, parts: int) -> None:
     part = -(-total // parts)
-    fast = 20 * total / min(SPREAD * within, MOST_SPREAD)
+    fast = 20 * total / min(SPREAD_FRACTION * within, MAX_SPREAD_SECONDS)
     took, _, raised = carry_out(total, within, part, lambda now: fast)
     assert not raised
-    last_due = min(SPREAD * within, MOST_SPREAD) * (1 - part / total)
+    last_due = min(SPREAD_FRACTION * within, MAX_SPREAD_SECONDS) * (1 - part / total)
     assert took >= last_due * 0.99 - 1e-9, "it is spread: no faster than the bucket fills"
-    assert took <= min(SPREAD * within, MOST_SPREAD) * 1.06 + 1e-9, "and done when the bucket is full"
+    assert took <= min(SPREAD_FRACTION * within, MAX_SPREAD_SECONDS) * 1.06 + 1e-9, "and done when the bucket is full"
 
 
 @given(st.integers(1, 1 << 34), st.floats(0.001, 10_000.0), st.integers(2, 200), st.floats(1.8, 50.0))
@@ -84,20 +90,20 @@ def test_what_can_be_done_in_time_is_done_in_time(total: int, within: float, par
 @given(st.integers(20, 200), st.floats(0.1, 0.3))
 def test_work_that_becomes_too_slow_is_raised_long_before_its_deadline(parts: int, when: float) -> None:
     total, within = parts * MiB, 10.0
-    spread = Spread(total, within, 0.0)
+    spread = RateSchedule(total, within, 0.0)
     now = 0.0
     for _ in range(parts):
-        if spread.late(now):
+        if spread.is_at_risk(now):
             break
-        now += spread.book(MiB, now)
+        now += spread.reserve(MiB, now)
         now += MiB / (100 * total / within if now < when * within else 0.5 * total / within)
     assert when * within - 0.1 <= now <= 0.8 * within
 
 
 def test_work_that_does_not_even_begin_is_raised_at_half_time() -> None:
-    spread = Spread(MiB, 10.0, now=100.0)
-    assert not spread.late(104.9)
-    assert spread.late(105.1)
+    spread = RateSchedule(MiB, 10.0, now=100.0)
+    assert not spread.is_at_risk(104.9)
+    assert spread.is_at_risk(105.1)
 
 
 def test_without_a_deadline_nothing_is_held_back_or_raised() -> None:
@@ -108,7 +114,7 @@ def test_the_daemons_loop_makes_way_for_threads_that_wake_up() -> None:
     found: list[tuple[int, int | None]] = []
 
     def look() -> None:
-        make_way()
+        use_batch_scheduling()
         found.append((os.sched_getscheduler(0), slice_of()))
 
     thread = threading.Thread(target=look)
@@ -126,13 +132,13 @@ def test_the_daemons_loop_makes_way_for_threads_that_wake_up() -> None:
 
 
 @pytest.fixture
-def workers() -> Iterator[Workers]:
-    made = Workers()
+def workers() -> Iterator[WorkerPools]:
+    made = WorkerPools()
     yield made
     made.close()
 
 
-def run(workers: Workers, pool: str, work: Callable[[], object]) -> object:
+def run(workers: WorkerPools, pool: str, work: Callable[[], object]) -> object:
     async def go() -> object:
         return await asyncio.wait_for(getattr(workers, pool)(work), 30)
 
@@ -157,12 +163,12 @@ def my_priority() -> tuple[int, int | None]:
 
 
 @pytest.mark.parametrize("pool", ["background", "durable", "touching"])
-def test_background_threads_have_the_lowest_priority_that_can_be_taken_back(workers: Workers, pool: str) -> None:
+def test_background_threads_have_the_lowest_priority_that_can_be_taken_back(workers: WorkerPools, pool: str) -> None:
     nice, io = run(workers, pool, my_priority)  # type: ignore[misc]
     own = os.getpriority(os.PRIO_PROCESS, 0)
     assert nice == workers.priorities.nice
-    assert nice == (19 if "raise" not in workers.priorities.refused else min(19, own + 10))
-    if "io" not in workers.priorities.refused:
+    assert nice == (19 if "raise" not in workers.priorities.denied else min(19, own + 10))
+    if "io" not in workers.priorities.denied:
         assert io == 3, "idle"
     assert run(workers, "urgent", my_priority)[0] == own  # type: ignore[index]
     assert my_priority()[0] == own, "nice values are of threads: this one keeps its own"
@@ -170,17 +176,17 @@ def test_background_threads_have_the_lowest_priority_that_can_be_taken_back(work
 
 def test_a_raised_thread_gets_the_daemon_s_priority_and_is_lowered_for_what_comes_next() -> None:
     def hurried() -> tuple[int, int | None]:
-        with lone.work("digest", 10 * PART, within=100.0) as work:
-            work.hurry()
-            work(PART)
+        with lone.create_work("digest", 10 * THROTTLE_QUANTUM, within=100.0) as work:
+            work.expedite()
+            work(THROTTLE_QUANTUM)
             return my_priority()
 
     own = os.getpriority(os.PRIO_PROCESS, 0)
-    lone = Workers(background=1)  # the same thread every time
+    lone = WorkerPools(background=1)  # the same thread every time
     try:
         nice, io = run(lone, "background", hurried)  # type: ignore[misc]
-        assert nice == (own if "raise" not in lone.priorities.refused else lone.priorities.nice)
-        if "io" not in lone.priorities.refused:
+        assert nice == (own if "raise" not in lone.priorities.denied else lone.priorities.nice)
+        if "io" not in lone.priorities.denied:
             assert io == 0, "none: as the nice value says"
         assert run(lone, "background", my_priority)[0] == lone.priorities.nice  # type: ignore[index]
     finally:
@@ -197,52 +203,52 @@ def test_where_priority_cannot_come_back_threads_are_lowered_less(monkeypatch: p
         real(which, who, value)
 
     monkeypatch.setattr(os, "setpriority", no_way_up)
-    workers = Workers(background=1)
+    workers = WorkerPools(background=1)
     try:
-        assert workers.priorities.refused >= {"raise"}
+        assert workers.priorities.denied >= {"raise"}
         assert workers.priorities.nice == min(19, own + 10)
         assert run(workers, "background", my_priority)[0] == min(19, own + 10)  # type: ignore[index]
     finally:
         workers.close()
 
 
-def test_hurry_lets_a_thread_go_that_is_held_back(workers: Workers) -> None:
+def test_hurry_lets_a_thread_go_that_is_held_back(workers: WorkerPools) -> None:
     held = threading.Event()
     done: list[float] = []
 
     def paced() -> None:
-        with workers.work("durable", 2 * PART, within=100.0) as work:
-            work(PART)
+        with workers.create_work("durable", 2 * THROTTLE_QUANTUM, within=100.0) as work:
+            work(THROTTLE_QUANTUM)
             held.set()
-            work(PART)  # due after 25 s
-            done.append(work.held_back)
+            work(THROTTLE_QUANTUM)  # due after 25 s
+            done.append(work.throttled_seconds)
 
     thread = threading.Thread(target=paced)
     thread.start()
     try:
         assert held.wait(10)
-        (work,) = workers.works
-        assert (work.what, work.raised) == ("durable", False)
-        work.hurry()
+        (work,) = workers.active_work
+        assert (work.kind, work.is_expedited) == ("durable", False)
+        work.expedite()
         thread.join(10)
         assert not thread.is_alive()
         assert done[0] < 20
-        assert workers.works == []
+        assert workers.active_work == []
     finally:
         workers.stop()
         thread.join(30)
 
 
-def test_the_end_of_the_daemon_lets_all_go(workers: Workers) -> None:
+def test_the_end_of_the_daemon_lets_all_go(workers: WorkerPools) -> None:
     begun = threading.Event()
 
     def paced() -> bool:
-        with workers.work("durable", 100 * PART, within=10_000.0) as work:
+        with workers.create_work("durable", 100 * THROTTLE_QUANTUM, within=10_000.0) as work:
             for _ in range(100):
                 if workers.cancel.is_set():
                     return True
                 begun.set()
-                work(PART)
+                work(THROTTLE_QUANTUM)
         return False
 
     async def story() -> bool:
@@ -252,25 +258,31 @@ def test_the_end_of_the_daemon_lets_all_go(workers: Workers) -> None:
         return await asyncio.wait_for(task, 20)
 
     assert asyncio.run(story())
-    assert workers.work("digest", 1, within=100.0).raised, "what begins then is not held back either"
+    assert workers.create_work("digest", 1, within=100.0).is_expedited, "what begins then is not held back either"
 
 
 def test_the_hard_limit_holds_for_raised_work_too() -> None:
     now = 0.0
     limit = TokenBucket(rate=1000.0, burst=0.0, clock=lambda: now)
-    work = Work("durable", 5000, within=None, priorities=Priorities(), clock=lambda: now, limit=limit)
-    work.hurry()
+    work = ThrottledWork("durable", 5000, within=None, priorities=ThreadPriorities(), clock=lambda: now, limit=limit)
+    work.expedite()
     assert in_a_thread(lambda: [work(1000), work(1000)]) == [1.0, 2.0]
 
 
 def test_small_pieces_are_held_back_together() -> None:
     now = 0.0
     asked = []
-    work = Work("digest", 8 * PART, within=8.0, priorities=Priorities(), clock=lambda: asked.append(now) or now)
+    work = ThrottledWork(
+        "digest",
+        8 * THROTTLE_QUANTUM,
+        within=8.0,
+        priorities=ThreadPriorities(),
+        clock=lambda: asked.append(now) or now,
+    )
     asked.clear()
-    in_a_thread(lambda: [work(PART // 16) for _ in range(15)])
+    in_a_thread(lambda: [work(THROTTLE_QUANTUM // 16) for _ in range(15)])
     assert asked == [], "no look at the clock for every 256 KiB"
-    in_a_thread(lambda: work(PART // 16))
+    in_a_thread(lambda: work(THROTTLE_QUANTUM // 16))
     assert asked
 
 
@@ -307,7 +319,7 @@ def test_a_lowered_thread_leaves_the_core_to_one_that_is_not() -> None:
     finally:
         background.kill()
         background.communicate(timeout=10)
-    least = 0.1 if Priorities().nice == 19 else 0.3
+    least = 0.1 if ThreadPriorities().nice == 19 else 0.3
     assert used / (used + 0.5) < least, f"beside 0.5 s of training the background thread took {used:.3f} s of the core"
 
 
@@ -340,7 +352,7 @@ def busy(core: int) -> Iterator[None]:
 
 def starved(pool: str, *, within: float | None, hurried: bool) -> float:
     """Seconds that half a second of CPU time takes on a core that others keep busy."""
-    workers = Workers()
+    workers = WorkerPools()
     begun = threading.Event()
 
     def work() -> None:
@@ -351,13 +363,13 @@ def starved(pool: str, *, within: float | None, hurried: bool) -> float:
 
     async def story() -> float:
         began = time.monotonic()
-        with workers.work("durable", 10 * PART, within=within) as paced:
+        with workers.create_work("durable", 10 * THROTTLE_QUANTUM, within=within) as paced:
             running = asyncio.ensure_future(getattr(workers, pool)(work, paced=paced))
             assert await asyncio.to_thread(begun.wait, 30)
             if hurried:
-                paced.hurry()
+                paced.expedite()
             await asyncio.wait_for(running, 60)
-        assert paced.raised
+        assert paced.is_expedited
         assert paced.late == (not hurried)
         return time.monotonic() - began
 
@@ -372,7 +384,7 @@ def starved(pool: str, *, within: float | None, hurried: bool) -> float:
 def test_a_thread_that_finds_no_core_is_raised_by_others(one_core: int, pool: str, hurried: bool) -> None:
     """When somebody waits for its work, and when that is late. Beside two busy processes it then gets a third of the
     core; a lowered thread gets a thousandth."""
-    if "raise" in Priorities().refused:
+    if "raise" in ThreadPriorities().denied:
         pytest.skip("a lowered thread cannot be raised here")
     with busy(one_core):
         assert starved(pool, within=None if hurried else 0.1, hurried=hurried) < 30

@@ -8,8 +8,8 @@ from collections.abc import Callable
 
 import pytest
 
-from baftd.daemon.runtime.priority import Priorities
-from baftd.daemon.runtime.throttle import AT_ONCE, LOOK_EVERY, STARVED, Yielding
+from baftd.daemon.runtime.priority import ThreadPriorities
+from baftd.daemon.runtime.throttle import MIN_TRANSFER_RATE, RATE_CHECK_INTERVAL, UNTHROTTLED_BYTES, TransferThrottle
 
 
 def in_a_thread(work: Callable[[], None]) -> None:
@@ -32,28 +32,28 @@ def in_a_thread(work: Callable[[], None]) -> None:
 
 def test_a_transfer_takes_only_cores_that_nobody_wants_until_it_starves() -> None:
     now = 0.0
-    priorities = Priorities()
-    if "raise" in priorities.refused:
+    priorities = ThreadPriorities()
+    if "raise" in priorities.denied:
         pytest.skip("this process may not take priority back: its threads keep a share of a core")
     own = os.sched_getscheduler(0)
-    pace = Yielding(priorities, lambda: now)
+    pace = TransferThrottle(priorities, lambda: now)
 
     def work() -> None:
         nonlocal now
-        pace(AT_ONCE)
+        pace(UNTHROTTLED_BYTES)
         assert os.sched_getscheduler(0) == own, "small state does not wait"
         for _ in range(10):
-            assert pace(int(STARVED * LOOK_EVERY)) == 0.0
+            assert pace(int(MIN_TRANSFER_RATE * RATE_CHECK_INTERVAL)) == 0.0
             assert os.sched_getscheduler(0) == os.SCHED_IDLE
-            now += LOOK_EVERY / 2
-        now += 2 * LOOK_EVERY
+            now += RATE_CHECK_INTERVAL / 2
+        now += 2 * RATE_CHECK_INTERVAL
         pace(1 << 20)
         assert pace.starved
         assert os.sched_getscheduler(0) == own
         assert os.getpriority(os.PRIO_PROCESS, threading.get_native_id()) == os.getpriority(os.PRIO_PROCESS, 0)
-        now += LOOK_EVERY / 10
-        pace(int(STARVED * 2 * LOOK_EVERY))
-        now += LOOK_EVERY
+        now += RATE_CHECK_INTERVAL / 10
+        pace(int(MIN_TRANSFER_RATE * 2 * RATE_CHECK_INTERVAL))
+        now += RATE_CHECK_INTERVAL
         pace(1 << 20)
         assert not pace.starved, "it moves again: it yields again"
         assert os.sched_getscheduler(0) == os.SCHED_IDLE
@@ -63,15 +63,15 @@ def test_a_transfer_takes_only_cores_that_nobody_wants_until_it_starves() -> Non
 
 def test_a_transfer_that_is_held_back_on_purpose_does_not_starve() -> None:
     now = 0.0
-    rate = STARVED / 10
-    pace = Yielding(Priorities(), lambda: now, lambda nbytes: nbytes / rate)
+    rate = MIN_TRANSFER_RATE / 10
+    pace = TransferThrottle(ThreadPriorities(), lambda: now, lambda nbytes: nbytes / rate)
 
     def work() -> None:
         nonlocal now
         for _ in range(20):
             now += pace(int(rate))
             now += 1e-3
-        assert now > 2 * LOOK_EVERY
+        assert now > 2 * RATE_CHECK_INTERVAL
         assert not pace.starved
 
     in_a_thread(work)

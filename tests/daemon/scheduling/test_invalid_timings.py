@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any, cast
 
 import pytest
 
-from baftd.checkpoint.model.ids import Token
-from baftd.daemon.scheduling.planner import JobPacing
+from baftd.checkpoint.model.ids import FencingToken
+from baftd.daemon.scheduling.planner import SnapshotPlanner
 from baftd.pipeline.events import Event, EventKind, pack_event, unpack_events
 from baftd.pipeline.governor import Decision
 from baftd.pipeline.pacing import NO_LIMIT, RankPlan
@@ -23,7 +23,7 @@ from tests.daemon.pacing_helpers import AUTO, job_of, paced
 from tests.support.fakes.paced_rank import Machine
 
 if TYPE_CHECKING:
-    from baftd.daemon.runtime.clients import Client
+    pass
 
 FAR = 900_000
 MOST = (1 << 64) - 1
@@ -137,7 +137,7 @@ def test_what_one_rank_says_of_itself_takes_nothing_from_the_others(dirs: RunDir
             assert time.monotonic() < until, f"{told}: {job_of(served, name)}"
         for plan in honest.plans + liar.plans:
             assert max((*plan.windows, plan.further, plan.outside)) <= NO_LIMIT
-        assert honest.ask(Ping(), Pong).id
+        assert honest.request_async(Ping(), Pong).id
         job: JobStatus = job_of(served, name)
         assert job.counters["timings"] >= step
         assert job.counters["plans_refused"] == 0
@@ -173,7 +173,7 @@ def test_a_plan_that_cannot_be_sent_keeps_no_other_rank_from_its_own(monkeypatch
     """Whatever the policy makes of a rank's data: it is said once, counted, and the rank keeps the plan it had."""
     sent: list[CopyPlan] = []
     said: list[tuple[str, Any]] = []
-    token = Token(1, "a" * 32)
+    token = FencingToken(1, "a" * 32)
     clients = [SimpleNamespace(rank=rank, alive=True, token=token, peer=rank) for rank in range(2)]
     log = SimpleNamespace(warning=lambda event, **fields: said.append((event, fields)), debug=lambda *_, **__: None)
     job: Any = SimpleNamespace(
@@ -184,10 +184,10 @@ def test_a_plan_that_cannot_be_sent_keeps_no_other_rank_from_its_own(monkeypatch
             server=SimpleNamespace(send=lambda peer, message: sent.append(copy(message))),
         ),
     )  # fmt: skip
-    pacing = JobPacing(job)
+    pacing = SnapshotPlanner(job)
     monkeypatch.setattr(pacing, "_decide_after", lambda seconds: None)
     for rank in range(2):
-        pacing.declared(rank, token, nbytes=1 << 20, most=1 << 20)
+        pacing.register_rank(rank, token, nbytes=1 << 20, max_bytes=1 << 20)
 
     def decide(first: RankPlan) -> None:
         decision = Decision("windows", 1, 0, {0: first, 1: RankPlan((7,))}, 0, 0.1, 0.0, "", (0, 1))
@@ -204,7 +204,7 @@ def test_a_plan_that_cannot_be_sent_keeps_no_other_rank_from_its_own(monkeypatch
     ((event, fields),) = said
     assert (event, fields["rank"]) == ("plan_refused", 0)
     assert fields["why"]
-    pacing.greeted(cast("Client", clients[0]))
+    pacing.on_reconnect(cast("RegisteredTrainer", clients[0]))
     assert sent[-1].windows == [1], "the one that it has"
     decide(RankPlan((2,)))
     assert [(plan.windows, plan.generation) for plan in sent if plan.rank == 0][-1] == ([2], 2)

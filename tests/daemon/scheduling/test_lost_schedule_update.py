@@ -7,9 +7,9 @@ from typing import Any, cast
 
 import pytest
 
-from baftd.checkpoint.model.ids import Token
-from baftd.checkpoint.model.metadata import Cadence
-from baftd.daemon.handlers.snapshot import TELL_AGAIN, Trainer
+from baftd.checkpoint.model.ids import FencingToken
+from baftd.checkpoint.model.metadata import SnapshotCadence
+from baftd.daemon.handlers.snapshot import SCHEDULE_RESEND_DELAY, SnapshotHandler
 from baftd.telemetry import get_logger
 from baftd.telemetry.counters import JOB_COUNTERS, Counters
 from baftd.wire import messages
@@ -47,19 +47,19 @@ def test_ranks_that_heard_everything_are_told_nothing_twice(run_dirs: RunDirs) -
 class Bench:
     """A daemon's trainer with one rank, and a job whose cadence the test sets."""
 
-    def __init__(self, cadence: Cadence) -> None:
+    def __init__(self, cadence: SnapshotCadence) -> None:
         self.now = 100.0
         self.sent: list[messages.Cadence] = []
         server = SimpleNamespace(send=lambda peer, message: self.sent.append(message))
         context = SimpleNamespace(server=server, clock=lambda: self.now)
-        self.token = Token(3, A)
+        self.token = FencingToken(3, A)
         self.counters = Counters(JOB_COUNTERS)
         self.job = SimpleNamespace(counters=self.counters, log=get_logger("test"))
         self.decided(cadence)
         self.client = SimpleNamespace(rank=1, peer="peer", outdated=None)
-        self._trainer = Trainer(cast(Any, context), cast(Any, None))
+        self._trainer = SnapshotHandler(cast(Any, context), cast(Any, None))
 
-    def decided(self, cadence: Cadence) -> None:
+    def decided(self, cadence: SnapshotCadence) -> None:
         self.job.view = SimpleNamespace(cadence=cadence, token=self.token)
 
     def tells(self, after: float, known: tuple[int, int, int]) -> int:
@@ -70,8 +70,8 @@ class Bench:
         return len(self.sent)
 
 
-JOBS = Cadence(40, 5, 8, (Cadence(0, 1),))
-SHORTLY, LONG = 0.4 * TELL_AGAIN, 1.1 * TELL_AGAIN
+JOBS = SnapshotCadence(40, 5, 8, (SnapshotCadence(0, 1),))
+SHORTLY, LONG = 0.4 * SCHEDULE_RESEND_DELAY, 1.1 * SCHEDULE_RESEND_DELAY
 
 
 @pytest.mark.parametrize("known", [(40, 1, 8), (40, 5, 0), (8, 5, 8), (0, 1, 0), (1 << 52, 1 << 52, 1 << 52)])
@@ -99,7 +99,7 @@ def test_a_rank_that_says_nothing_of_it_is_told_nothing() -> None:
 def test_a_newer_decision_begins_anew() -> None:
     bench = Bench(JOBS)
     bench.tells(0, (0, 1, 0))
-    bench.decided(Cadence(60, 7))
+    bench.decided(SnapshotCadence(60, 7))
     assert bench.tells(LONG, (40, 5, 8)) == 0
     assert bench.tells(LONG, (40, 5, 8)) == 1
     assert bench.sent[0].every == 7
@@ -107,5 +107,5 @@ def test_a_newer_decision_begins_anew() -> None:
 
 def test_what_another_start_agreed_is_told_to_nobody() -> None:
     bench = Bench(JOBS)
-    bench.token = Token(4, A)
+    bench.token = FencingToken(4, A)
     assert [bench.tells(LONG, (0, 1, 0)) for _ in range(3)] == [0] * 3

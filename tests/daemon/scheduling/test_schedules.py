@@ -7,18 +7,18 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from baftd.daemon.scheduling.schedules import schedule_record, schedule_said, schedules_of
+from baftd.daemon.scheduling.schedules import build_schedules, schedule_from_record, schedule_to_record
 from baftd.errors import FormatError
 from baftd.pipeline.events import pack_order
 from baftd.pipeline.schedules import build
-from baftd.wire.messages import ScheduleSaid
+from baftd.wire.messages import ScheduleInfo
 
 
-def said(name: str, ranks: int, micro: int, chunks: int = 1) -> dict[int, ScheduleSaid]:
+def said(name: str, ranks: int, micro: int, chunks: int = 1) -> dict[int, ScheduleInfo]:
     """What each rank of a pipeline says."""
     schedule = build(name, ranks, micro, chunks)
     return {
-        rank: ScheduleSaid(
+        rank: ScheduleInfo(
             name=name, ranks=ranks, place=rank, stages=schedule.stages, own=list(schedule.own(rank)), micro=micro,
             order=pack_order((op.kind, op.stage, op.micro) for op in schedule.order[rank]),
         )
@@ -31,7 +31,7 @@ def said(name: str, ranks: int, micro: int, chunks: int = 1) -> dict[int, Schedu
 )
 def test_all_ranks_orders_make_the_schedule_of_that_name(name: str, chunks: int) -> None:
     told = said(name, 3, 6, chunks)
-    found = schedules_of(told)
+    found = build_schedules(told)
     expected = build(name, 3, 6, chunks)
     for rank in range(3):
         schedule, problem = found[rank]
@@ -40,19 +40,19 @@ def test_all_ranks_orders_make_the_schedule_of_that_name(name: str, chunks: int)
         assert (schedule.order, schedule.stage_rank, schedule.sends) == (
             expected.order, expected.stage_rank, expected.sends,
         )  # fmt: skip
-    assert schedules_of({1: told[1]})[1][0] == expected  # of one rank's word: by its name
+    assert build_schedules({1: told[1]})[1][0] == expected  # of one rank's word: by its name
 
 
 def test_copies_of_a_pipeline_share_a_schedule_and_an_unknown_name_will_do_with_all_orders() -> None:
     told = said("Schedule1F1B", 2, 4)
     copies = {**told, **{rank + 2: one for rank, one in told.items()}}
-    found = schedules_of(copies)
+    found = build_schedules(copies)
     assert found[0][0] == found[3][0]
     strange = {rank: msgspec.structs.replace(one, name="MySchedule") for rank, one in told.items()}
-    schedule, _ = schedules_of(strange)[0]
+    schedule, _ = build_schedules(strange)[0]
     assert schedule is not None
     assert schedule.order == build("Schedule1F1B", 2, 4).order
-    schedule, problem = schedules_of({0: strange[0]})[0]
+    schedule, problem = build_schedules({0: strange[0]})[0]
     assert schedule is None
     assert "MySchedule" in problem
 
@@ -60,7 +60,7 @@ def test_copies_of_a_pipeline_share_a_schedule_and_an_unknown_name_will_do_with_
 @given(
     st.lists(
         st.builds(
-            ScheduleSaid,
+            ScheduleInfo,
             name=st.sampled_from(["Schedule1F1B", "GPipe", "SeqPipe", "SeqVPP", "", "x"]),
             ranks=st.integers(0, 4) | st.just(1 << 40),
             place=st.integers(0, 5),
@@ -74,28 +74,28 @@ def test_copies_of_a_pipeline_share_a_schedule_and_an_unknown_name_will_do_with_
         max_size=4,
     )
 )
-def test_nothing_that_ranks_say_raises(told: list[ScheduleSaid]) -> None:
-    found = schedules_of(dict(enumerate(told)))
+def test_nothing_that_ranks_say_raises(told: list[ScheduleInfo]) -> None:
+    found = build_schedules(dict(enumerate(told)))
     for schedule, problem in found.values():
         assert (schedule is None) == bool(problem)
 
 
 def test_pieces_of_sequences_make_another_schedule() -> None:
-    one = ScheduleSaid(name="SeqPipe", ranks=2, place=1, stages=2, own=[1], micro=4, pieces=3)
+    one = ScheduleInfo(name="SeqPipe", ranks=2, place=1, stages=2, own=[1], micro=4, pieces=3)
     other = msgspec.structs.replace(one, pieces=1)
-    found = schedules_of({0: one, 1: other})
+    found = build_schedules({0: one, 1: other})
     assert [found[rank][0] for rank in (0, 1)] == [build("SeqPipe", 2, 4, 1, 3), build("SeqPipe", 2, 4)]
 
 
 def test_what_the_journal_keeps_comes_back() -> None:
     one = msgspec.structs.replace(said("Schedule1F1B", 2, 4)[1], pieces=2, idle=0.25)
-    assert schedule_said(schedule_record(one)) == one
-    older = {key: value for key, value in (schedule_record(one) or {}).items() if key not in ("pieces", "idle")}
-    assert schedule_said(older) == msgspec.structs.replace(one, pieces=1, idle=0.0)
-    assert schedule_said(schedule_record(None)) is None
-    assert schedule_said({**(schedule_record(one) or {}), "more": 1}) == one
-    for damaged in ({"name": "x"}, [], "x", {**(schedule_record(one) or {}), "own": 3}):
+    assert schedule_from_record(schedule_to_record(one)) == one
+    older = {key: value for key, value in (schedule_to_record(one) or {}).items() if key not in ("pieces", "idle")}
+    assert schedule_from_record(older) == msgspec.structs.replace(one, pieces=1, idle=0.0)
+    assert schedule_from_record(schedule_to_record(None)) is None
+    assert schedule_from_record({**(schedule_to_record(one) or {}), "more": 1}) == one
+    for damaged in ({"name": "x"}, [], "x", {**(schedule_to_record(one) or {}), "own": 3}):
         with pytest.raises(FormatError):
-            schedule_said(damaged)
+            schedule_from_record(damaged)
     long = msgspec.structs.replace(one, order=bytes(1 << 19))
-    assert schedule_said(schedule_record(long)) == msgspec.structs.replace(one, order=b"")
+    assert schedule_from_record(schedule_to_record(long)) == msgspec.structs.replace(one, order=b"")

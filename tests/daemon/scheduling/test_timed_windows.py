@@ -10,11 +10,11 @@ import pytest
 
 from baftd.pipeline.foretell import clock_gaps
 from baftd.pipeline.schedules import build
-from baftd.wire.messages import ScheduleSaid
+from baftd.wire.messages import ScheduleInfo
 from scripts.harness.daemon import Daemon, RunDirs
 from tests.support.fakes.paced_rank import Machine, PacedRank
 
-SAID = ScheduleSaid(name="SeqPipe", ranks=4, place=2, stages=4, own=[2], micro=4, pieces=2)
+SAID = ScheduleInfo(name="SeqPipe", ranks=4, place=2, stages=4, own=[2], micro=4, pieces=2)
 STEP = Machine(busy=20.0, windows=(4.0, 4.0))
 SECONDS = 0.048
 

@@ -7,7 +7,7 @@ import threading
 import pytest
 
 from baftd.daemon.scheduling import trace_store
-from baftd.daemon.scheduling.trace_store import KEPT_BYTES, KEPT_STEPS, TraceStore
+from baftd.daemon.scheduling.trace_store import MAX_EVENT_BYTES, MAX_STEPS, TraceStore
 from baftd.pipeline.events import EVENT_BYTES, Event, EventKind, pack_event
 from baftd.telemetry.spans import Spans
 from baftd.wire.codec import decode_reply, encode
@@ -28,13 +28,13 @@ def ask(store: TraceStore, first: int = 0, last: int = 1 << 30, spans: Spans | N
 
 def test_the_newest_steps_of_each_rank_are_kept_and_asked_for_by_number() -> None:
     store = TraceStore()
-    for number in range(KEPT_STEPS + 10):
+    for number in range(MAX_STEPS + 10):
         for rank in (1, 0):
             store.add(step(rank, number))
-    assert store.kept() == (10, KEPT_STEPS + 9)
+    assert store.step_range() == (10, MAX_STEPS + 9)
     reply = ask(store, 12, 13)
     assert [(one.step, one.rank) for one in reply.steps] == [(12, 0), (12, 1), (13, 0), (13, 1)]
-    assert (reply.node, reply.epoch, reply.kept) == ("node-a", 3, (10, KEPT_STEPS + 9))
+    assert (reply.node, reply.epoch, reply.kept) == ("node-a", 3, (10, MAX_STEPS + 9))
     assert ask(store, 0, 9).steps == []
 
 
@@ -44,12 +44,12 @@ def test_bytes_are_bounded_whatever_ranks_send() -> None:
     for number in range(40):
         for rank in range(4):
             store.add(step(rank, number, large))
-    assert store.nbytes <= KEPT_BYTES
+    assert store.nbytes <= MAX_EVENT_BYTES
     assert {one.rank for one in ask(store).steps} == {0, 1, 2, 3}
     store.forget([0])
     assert {one.rank for one in ask(store).steps} == {1, 2, 3}
     store.forget()
-    assert store.kept() == (0, 0)
+    assert store.step_range() == (0, 0)
 
 
 def test_an_answer_keeps_the_newest_that_fit_into_a_message(monkeypatch: pytest.MonkeyPatch) -> None:

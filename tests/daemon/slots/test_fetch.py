@@ -12,23 +12,23 @@ from typing import Any
 import msgspec
 import pytest
 
-from baftd.checkpoint.model.metadata import Held
+from baftd.checkpoint.model.metadata import StoredShard
 from baftd.checkpoint.model.slot_state import SlotState
 from baftd.daemon.slots.fetch import fetch_shard
 from baftd.errors import BaftError, Degraded, ProtocolError, Unreachable, VerificationFailed
 from baftd.peers.server import BulkServer
 from baftd.wire.messages.nodes import FetchOffer, FetchRequest, NodeReply, NodeRequest
-from tests.support.bulk import HASTY
+from tests.support.bulk import SHORT_TIMEOUTS
 from tests.support.bulk_nodes import JOB, Node, two_nodes
 from tests.support.images import default_entries, make_slot
 
 
-def held_by(node: Node) -> Held:
-    (held,) = node.job.core.inventory().shards
+def held_by(node: Node) -> StoredShard:
+    (held,) = node.job.machine.inventory().shards
     return held
 
 
-def request_for(held: Held) -> FetchRequest:
+def request_for(held: StoredShard) -> FetchRequest:
     """What node-b asks."""
     shard = held.shard
     return FetchRequest(
@@ -50,12 +50,12 @@ def test_a_shard_comes_into_a_slot_of_this_node(shm_path: Path) -> None:
         slot = make_slot(shm_path, entries=default_entries(large=9 << 20))
         async with two_nodes(shm_path, slot) as (a, b, _):
             held, told = held_by(a), []
-            order = await b.wants(held)
+            order = await b.reserve_slot_for(held)
             shard = await fetch_shard(b.context, b.job, order, held, lambda rank, done: told.append((rank, done)))
             assert shard == held.shard
             assert max(told) == (0, slot.length)
-            b.job.apply(b.job.core.received(0, order.slot, order.generation, shard))
-            assert b.job.core.holding(0, shard.checkpoint) is not None
+            b.job.apply(b.job.machine.received(0, order.slot, order.generation, shard))
+            assert b.job.machine.find_slot(0, shard.checkpoint) is not None
             header = b.job.files.get(0, 0).read_header()
             assert header is not None
             assert (header.state, header.generation) == (SlotState.VERIFIED, order.generation)
@@ -71,7 +71,7 @@ def test_encryption_is_for_both_or_for_none(shm_path: Path, encrypts: tuple[bool
         slot = make_slot(shm_path, entries=default_entries(large=3 << 20))
         async with two_nodes(shm_path, slot, bulk_tls=encrypts) as (a, b, _):
             held = held_by(a)
-            order = await b.wants(held)
+            order = await b.reserve_slot_for(held)
             if all(encrypts):
                 assert await fetch_shard(b.context, b.job, order, held, lambda rank, done: None) == held.shard
                 assert b.job.files.get(0, 0).pread(0, slot.length) == slot.image
@@ -104,7 +104,7 @@ def test_a_node_that_lies_is_named_and_leaves_no_trace(shm_path: Path) -> None:
         slot = make_slot(shm_path, entries=default_entries(large=3 << 20))
         async with two_nodes(shm_path, slot) as (a, b, links):
             held = held_by(a)
-            order = await b.wants(held)
+            order = await b.reserve_slot_for(held)
             truth = links.ask
             honest = await truth("node-a", request_for(held), timeout=5)
             assert isinstance(honest, FetchOffer)
@@ -132,7 +132,7 @@ def test_a_transfer_that_breaks_goes_on_under_a_new_ticket(shm_path: Path) -> No
         slot = make_slot(shm_path, entries=default_entries(large=13 << 20))
         async with two_nodes(shm_path, slot) as (a, b, links):
             held, told = held_by(a), []
-            order = await b.wants(held)
+            order = await b.reserve_slot_for(held)
             first = a.context.bulk
             assert first is not None
 
@@ -157,10 +157,10 @@ def test_a_stuck_node_loses_the_slot_and_training_goes_on(shm_path: Path) -> Non
         async with two_nodes(shm_path, make_slot(shm_path)) as (a, b, _):
             held = held_by(a)
             assert a.context.bulk is not None
-            a.context.bulk.patience = HASTY
+            a.context.bulk.timeouts = SHORT_TIMEOUTS
             await b.context.ask("node-a", request_for(held), timeout=5)
             assert a.sending == 1
-            assert "pinned (send)" in a.job.core.describe(0)[0]
+            assert "pinned (send)" in a.job.machine.describe(0)[0]
             await unpinned(a)
 
     asyncio.run(body())
@@ -170,12 +170,12 @@ def test_what_is_not_there_any_more_is_said_and_not_pinned(shm_path: Path) -> No
     async def body() -> None:
         async with two_nodes(shm_path, make_slot(shm_path)) as (a, b, _):
             held = held_by(a)
-            order = await b.wants(held)
+            order = await b.reserve_slot_for(held)
             other = replace(held, shard=replace(held.shard, root_digest=bytes(16)))
             with pytest.raises(Degraded, match="node-a holds a different shard of rank 0, step 8, than node node-b"):
                 await fetch_shard(b.context, b.job, order, other, lambda rank, done: None)
             assert a.sending == 0
-            a.job.apply(a.job.core.damaged(0, held.shard.checkpoint, "a test says so"))
+            a.job.apply(a.job.machine.damaged(0, held.shard.checkpoint, "a test says so"))
             with pytest.raises(Degraded, match="node node-a no longer holds a verified shard of rank 0, step 8"):
                 await fetch_shard(b.context, b.job, order, held, lambda rank, done: None)
             gone = replace(held, source=replace(held.source, node="node-c"))
@@ -190,14 +190,14 @@ def test_nobody_writes_to_the_slot_after_a_fetch_was_given_up(shm_path: Path) ->
         slot = make_slot(shm_path, entries=default_entries(large=13 << 20))
         async with two_nodes(shm_path, slot) as (a, b, _):
             held = held_by(a)
-            order = await b.wants(held)
+            order = await b.reserve_slot_for(held)
             assert a.context.bulk is not None
             a.context.bulk.close()
             a.context.bulk = BulkServer("127.0.0.1:0", limiter=lambda nbytes: 0.05)
             a.context.bulk.start()
             begun = asyncio.Event()
             fetching = asyncio.create_task(
-                fetch_shard(b.context, b.job, order, held, lambda rank, done: b.context.loop_call(begun.set))
+                fetch_shard(b.context, b.job, order, held, lambda rank, done: b.context.call_in_loop(begun.set))
             )
             await begun.wait()
             fetching.cancel()
@@ -218,7 +218,7 @@ def test_a_node_that_fetches_with_all_its_threads_still_sends(shm_path: Path) ->
         async with two_nodes(shm_path, make_slot(shm_path)) as (a, b, _):
             held, done = held_by(a), threading.Event()
             fetching = [asyncio.ensure_future(a.context.workers.urgent(done.wait, 30)) for _ in range(8)]
-            order = await b.wants(held)
+            order = await b.reserve_slot_for(held)
             try:
                 await asyncio.wait_for(fetch_shard(b.context, b.job, order, held, lambda rank, done: None), 10)
                 assert not any(one.done() for one in fetching)

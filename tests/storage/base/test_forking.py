@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from baftd.checkpoint.model.ids import CheckpointId
-from baftd.checkpoint.serialization.header import parse_image_header, plan_image
+from baftd.checkpoint.serialization.header import parse_shard_header, plan_shard
 from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.errors import TryAgain
 from baftd.storage.base.forking import copy_shard
@@ -33,14 +33,14 @@ def fork(tier: Tier, job: str, new_job: str, scratch: Path, saved_as: str = "") 
 def test_header_grows_and_shrinks_with_the_job_name(any_tier: Tier, shm: Path) -> None:
     long_name = "x" * 64
     entries: list[TensorEntry] = []
-    while len({plan_image(entries, 0, job=job, rank=0, world=1).data_offset for job in ("gpt", long_name)}) == 1:
+    while len({plan_shard(entries, 0, job=job, rank=0, world=1).data_offset for job in ("gpt", long_name)}) == 1:
         entries.append(TensorEntry(name=f"t{len(entries)}", dtype="F32", shape=(16,), nbytes=64))
         assert len(entries) < 500
     slot = make_slot(shm, world=1, entries=entries)
     save(any_tier, [slot])
     grown = fork(any_tier, "gpt", long_name, shm)
     assert len(grown) == slot.length + 4096
-    assert parse_image_header(grown).job == long_name
+    assert parse_shard_header(grown).job == long_name
     any_tier.delete_job("gpt")
     assert any_tier.list("gpt") == []
     assert fork(any_tier, long_name, "gpt", shm) == slot.image
@@ -57,4 +57,4 @@ def test_copied_directory_is_explained_kept_and_can_be_forked(any_tier: Tier, sh
     any_tier.open_epoch("copy", token(3))  # As if the checkpoint had been copied into a running job's directory.
     with pytest.raises(TryAgain, match="saved by job gpt"):
         any_tier.delete("copy", CHECKPOINT, token=token(3))
-    assert parse_image_header(fork(any_tier, "copy", "new", shm, saved_as="gpt")).job == "new"
+    assert parse_shard_header(fork(any_tier, "copy", "new", shm, saved_as="gpt")).job == "new"

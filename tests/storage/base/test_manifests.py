@@ -18,8 +18,8 @@ from baftd.errors import FormatError, UsageError
 from baftd.storage.base.interface import BufferSink, ShardRecord
 from baftd.storage.base.manifests import (
     CheckpointManifest,
-    FencePost,
-    PartOfCheckpoint,
+    FenceRecord,
+    ShardEntry,
     ShardManifest,
     check_chunks,
     manifest_digest,
@@ -70,7 +70,7 @@ def test_a_shard_manifest_comes_back(manifest: ShardManifest) -> None:
 
 def checkpoint_manifest(world: int) -> CheckpointManifest:
     parts = [
-        PartOfCheckpoint(
+        ShardEntry(
             rank=rank,
             node=f"n{rank % 3}",
             nbytes=rank,
@@ -104,7 +104,7 @@ def test_a_checkpoint_manifest_comes_back(world: int) -> None:
 def test_every_flipped_bit_and_every_cut_is_seen() -> None:
     samples = [
         (checkpoint_manifest(2).encode(), CheckpointManifest.decode),
-        (FencePost(job="gpt", epoch=3, incarnation="b" * 32).encode(), FencePost.decode),
+        (FenceRecord(job="gpt", epoch=3, incarnation="b" * 32).encode(), FenceRecord.decode),
     ]
     for data, decode in samples:
         for position in range(len(data)):
@@ -121,7 +121,7 @@ def test_every_flipped_bit_and_every_cut_is_seen() -> None:
 @settings(max_examples=200, deadline=None)
 @given(data=st.binary(max_size=200))
 def test_garbage_is_an_error_of_ours(data: bytes) -> None:
-    for decode in (CheckpointManifest.decode, ShardManifest.decode, FencePost.decode):
+    for decode in (CheckpointManifest.decode, ShardManifest.decode, FenceRecord.decode):
         with pytest.raises(FormatError):
             decode(data, "x")
         with pytest.raises(FormatError):
@@ -178,8 +178,8 @@ def test_contradictions_are_errors() -> None:
 def test_other_versions_are_named() -> None:
     fields = {"format": "baftd.epoch", "version": 2, "job": "gpt", "epoch": 3, "incarnation": "b" * 32}
     with pytest.raises(FormatError, match=r"version 2 of the format baftd\.epoch; this baftd reads 1"):
-        FencePost.decode(encode_record(fields), "x")
-    assert FencePost.decode(encode_record({**fields, "version": 1, "later": 1}), "x").epoch == 3
+        FenceRecord.decode(encode_record(fields), "x")
+    assert FenceRecord.decode(encode_record({**fields, "version": 1, "later": 1}), "x").epoch == 3
     with pytest.raises(FormatError, match=r"not a baftd\.shard"):
         ShardManifest.decode(encode_record({**fields, "version": 1}), "x")
 

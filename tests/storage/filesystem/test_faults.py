@@ -76,7 +76,7 @@ def test_killed_at_every_operation(shm: Path, disk: Path) -> None:
         ops = FaultyFiles(at(number, Killed))
         with pytest.raises(Killed):
             work(tier_in(root, ops), new, old)
-        ops.bury()
+        ops.close_all()
         tier = tier_in(root)
         tier.sweep("gpt")
         complete = [one for one in tier.list("gpt") if one.state == "complete"]
@@ -115,7 +115,7 @@ def test_an_error_at_every_operation(shm: Path, disk: Path, code: int, kind: typ
         assert words in str(caught.value)
         assert "step-8.e1 of job gpt" in str(caught.value)
         assert caught.value.__cause__ is not None
-        ops.bury()
+        ops.close_all()
         assert leftovers(disk) == [], f"operation {number}"
         check_old_is_whole(disk, old)
     save(tier_in(disk), new)
@@ -154,7 +154,7 @@ def test_live_and_foreign_writers_are_left_alone(shm: Path, disk: Path) -> None:
     ops = FaultyFiles(lambda op, count: (_ for _ in ()).throw(Killed) if op.kind == "rename" else None)
     with pytest.raises(Killed):
         slot.write(tier_in(disk, ops), "gpt")
-    ops.bury()
+    ops.close_all()
     here = DirectoryTier(disk, node="n0")  # knows that this process lives
     elsewhere = DirectoryTier(disk, node="n1", alive=lambda pid, start: False)
     for tier in (here, elsewhere):

@@ -9,12 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from baftd.checkpoint.model.ids import Token
+from baftd.checkpoint.model.ids import FencingToken
 from baftd.errors import Fenced
 from baftd.procfs import start_time
 from baftd.storage.base.interface import ShardRecord
 from baftd.storage.base.paths import (
-    Writer,
+    WriterIdentity,
     checkpoint_of,
     fence_epoch,
     fence_name,
@@ -39,12 +39,12 @@ class NoLinks(OsFiles):
 
 @pytest.mark.parametrize("ops", [OsFiles, NoLinks])
 def test_of_many_who_claim_an_epoch_one_gets_it(disk: Path, ops: type[OsFiles]) -> None:
-    claims = [token(1, start=number) for number in range(1, 7)]
-    won: list[Token] = []
+    claims = [token(1, attempt=number) for number in range(1, 7)]
+    won: list[FencingToken] = []
     refused: list[Fenced] = []
     start = threading.Barrier(len(claims))
 
-    def claim(one: Token) -> None:
+    def claim(one: FencingToken) -> None:
         tier = DirectoryTier(disk, node=f"n{one.incarnation[-1]}", file_ops=ops())
         start.wait(10)
         try:
@@ -179,22 +179,22 @@ def test_names() -> None:
 
 
 def test_temporary_names_say_whose_they_are() -> None:
-    here = Writer.of_node("node/with~odd name")
+    here = WriterIdentity.for_node("node/with~odd name")
     name = here.temporary("MANIFEST")
-    assert here.is_ours(name)
+    assert here.is_from_this_node(name)
     assert here.is_live(name)
     assert name != here.temporary("MANIFEST")
     assert "/" not in name
-    similar = Writer.of_node("node_with_odd_name")
-    assert not similar.is_ours(name)
+    similar = WriterIdentity.for_node("node_with_odd_name")
+    assert not similar.is_from_this_node(name)
     assert similar.is_live(name)  # cannot know, so leaves it alone
     pid, start = os.getpid(), start_time(os.getpid()) or 0
     for other in (
-        Writer(here.owner, here.machine, here.alive, (pid, start + 1)),  # the PID was used again
-        Writer(here.owner, "00000000", here.alive, (pid, start)),  # before the reboot, or in another container
-        Writer(here.owner, here.machine, here.alive, (1 << 30, 1)),
+        WriterIdentity(here.owner, here.machine, here.alive, (pid, start + 1)),  # the PID was used again
+        WriterIdentity(here.owner, "00000000", here.alive, (pid, start)),  # before the reboot, or in another container
+        WriterIdentity(here.owner, here.machine, here.alive, (1 << 30, 1)),
     ):
-        assert here.is_ours(other.temporary("x"))
+        assert here.is_from_this_node(other.temporary("x"))
         assert not here.is_live(other.temporary("x"))
     assert not here.is_live(".tmp~garbage")
-    assert not here.is_ours(".tmp~garbage")
+    assert not here.is_from_this_node(".tmp~garbage")

@@ -10,17 +10,17 @@ from typing import Any, cast
 
 import pytest
 
-from baftd.checkpoint.commit.machine import Part, WriteManifest
+from baftd.checkpoint.commit.machine import ReportedShard, WriteManifest
 from baftd.checkpoint.model.history import History
-from baftd.checkpoint.model.metadata import EpochFacts
-from baftd.convert.shard_files import durable_images
-from baftd.daemon.durable.finalize import Naming, is_spread
+from baftd.checkpoint.model.metadata import EpochMetadata
+from baftd.convert.shard_files import durable_shards
+from baftd.daemon.durable.finalize import CheckpointFinalizer, spans_directories
 from baftd.daemon.durable.inventory import durable_inventory
-from baftd.daemon.runtime.context import Context
-from baftd.daemon.runtime.workers import Workers
+from baftd.daemon.runtime.context import DaemonContext
+from baftd.daemon.runtime.workers import WorkerPools
 from baftd.errors import Degraded, Unreachable, UsageError, VerificationFailed
 from baftd.storage.base.interface import BufferSink
-from baftd.storage.filesystem.store_id import STORE_CARD, store_identity
+from baftd.storage.filesystem.store_id import STORE_ID_FILE, store_identity
 from baftd.storage.filesystem.tier import DirectoryTier
 from baftd.wire.messages import Ack
 from tests.support.images import PLAN, Slot, make_slot
@@ -33,8 +33,8 @@ def tier_of(node: str, disk: Path) -> DirectoryTier:
 def name_everywhere(slots: list[Slot], tiers: dict[str, DirectoryTier], away: tuple[str, ...] = ()) -> list[str]:
     """Write the shard of rank i on the i-th node and have the first one carry out `WriteManifest`; who was asked."""
     asked: list[str] = []
-    workers = Workers()
-    names: dict[str, Naming] = {}
+    workers = WorkerPools()
+    names: dict[str, CheckpointFinalizer] = {}
 
     async def ask(node: str, message: Any, *, timeout: float) -> Ack:
         asked.append(node)
@@ -44,17 +44,19 @@ def name_everywhere(slots: list[Slot], tiers: dict[str, DirectoryTier], away: tu
         return Ack()
 
     for node, tier in tiers.items():
-        names[node] = Naming(cast(Context, SimpleNamespace(node=node, workers=workers, ask=ask)), tier)
+        names[node] = CheckpointFinalizer(
+            cast(DaemonContext, SimpleNamespace(node=node, workers=workers, ask=ask)), tier
+        )
     parts = tuple(
-        Part(cast(Any, None), node, "", slot.write(tier, "gpt").to_fields())
+        ReportedShard(cast(Any, None), node, "", slot.write(tier, "gpt").to_fields())
         for slot, (node, tier) in zip(slots, tiers.items(), strict=True)
     )
     one = slots[0]
-    origin = EpochFacts(one.token, one.world, None)
+    origin = EpochMetadata(one.token, one.world, None)
     order = WriteManifest("n0", one.checkpoint, one.token, origin, one.updates, PLAN, parts)
-    assert is_spread(order) == (len({tier.identity() for tier in tiers.values()}) > 1)
+    assert spans_directories(order) == (len({tier.identity() for tier in tiers.values()}) > 1)
     try:
-        asyncio.run(names["n0"].name("gpt", order, History()))
+        asyncio.run(names["n0"].finalize("gpt", order, History()))
     finally:
         workers.close()
     return asked
@@ -91,9 +93,9 @@ def test_each_directory_says_where_the_rest_lies(shm: Path, disk: Path) -> None:
         tiers["n0"].fetch("gpt", here.checkpoint, 1, memory)
     tiers["n2"].fetch("gpt", here.checkpoint, 1, memory)
     with pytest.raises(UsageError, match="has 1 of 3 shards: the shard of rank 1 is stored on node n1"):
-        durable_images(tiers["n0"], "gpt", here.checkpoint)
+        durable_shards(tiers["n0"], "gpt", here.checkpoint)
     shutil.copytree(disk / "b" / "gpt", disk / "a" / "gpt", dirs_exist_ok=True)
-    assert len(durable_images(tiers["n0"], "gpt", here.checkpoint)) == 3
+    assert len(durable_shards(tiers["n0"], "gpt", here.checkpoint)) == 3
 
 
 def test_a_node_that_is_away_leaves_it_incomplete_there(shm: Path, disk: Path) -> None:
@@ -116,5 +118,5 @@ def test_a_directory_that_is_not_mounted_any_more(shm: Path, disk: Path) -> None
     assert list((disk / "mount").iterdir()) == []
     (disk / "mount").rmdir()
     (disk / "away").rename(disk / "mount")
-    assert (disk / "mount" / STORE_CARD).exists()
+    assert (disk / "mount" / STORE_ID_FILE).exists()
     assert len(tier.list("gpt")) == 1

@@ -13,7 +13,7 @@ import xxhash
 from baftd.checkpoint.model.ids import CheckpointId
 from baftd.errors import FormatError, UsageError
 from baftd.storage.base.interface import ShardRecord
-from baftd.storage.base.manifests import CheckpointManifest, FencePost, ShardManifest
+from baftd.storage.base.manifests import CheckpointManifest, FenceRecord, ShardManifest
 from baftd.storage.filesystem.tier import DirectoryTier
 from tests.support.fakes.memory_files import Killed, MemoryFiles, Op
 from tests.support.images import PLAN, Slot, make_slot, save, token
@@ -51,7 +51,7 @@ def lies(files: MemoryFiles) -> list[str]:
                 if bad or len(shard) != said.nbytes:
                     found.append(f"{path}: {len(shard)} bytes, chunks {bad} are not there")
             elif name.startswith("EPOCH-"):
-                FencePost.decode(data, path)
+                FenceRecord.decode(data, path)
         except FormatError as error:
             found.append(str(error))
     return found

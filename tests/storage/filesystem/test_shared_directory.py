@@ -13,7 +13,7 @@ import pytest
 from baftd.errors import TryAgain, VerificationFailed
 from baftd.storage.base.interface import BufferSink, ShardRecord
 from baftd.storage.base.paths import trash_target
-from baftd.storage.filesystem.leases import QUIET, RENEW
+from baftd.storage.filesystem.leases import LEASE_TIMEOUT, RENEW_INTERVAL
 from baftd.storage.filesystem.tier import DirectoryTier
 from baftd.storage.io.file_ops import FileOps, OsFiles
 from tests.support.fakes.faulty_files import FaultyFiles
@@ -90,7 +90,7 @@ def test_two_writers_and_the_death_of_one(shm: Path, disk: Path) -> None:
         turns = Turns(seed)
         dying, living = in_turn(turns, "n0", kill_at), in_turn(turns, "n1")
         turns.run({"n0": lambda: work(0, root, dying), "n1": lambda: work(1, root, living)})
-        dying.bury()
+        dying.close_all()
         return turns, len(dying.log)
 
     turns, total = run(-1, None)
@@ -158,10 +158,10 @@ def test_a_reader_keeps_a_checkpoint_while_it_lives(shm: Path, disk: Path) -> No
             """Time passes: first less than a reader may be silent for, in the end more, but it has given a sign."""
             nonlocal now
             super().write(offset, data)
-            age(disk, QUIET - RENEW)
+            age(disk, LEASE_TIMEOUT - RENEW_INTERVAL)
             with pytest.raises(TryAgain, match=r"process .* of node n0 reads it"):
                 other.delete("gpt", saved.checkpoint)
-            now += QUIET - RENEW
+            now += LEASE_TIMEOUT - RENEW_INTERVAL
 
     def die(op: Op, count: int) -> None:
         if op.kind == "unlink":
@@ -171,10 +171,10 @@ def test_a_reader_keeps_a_checkpoint_while_it_lives(shm: Path, disk: Path) -> No
     reader = DirectoryTier(disk, node="n0", file_ops=files, threads=1, clock=lambda: now)
     with pytest.raises(Killed):
         reader.fetch("gpt", saved.checkpoint, 0, Slow(memoryview(bytearray(slot.length))))
-    files.bury()
+    files.close_all()
     with pytest.raises(TryAgain):
         other.delete("gpt", saved.checkpoint)
-    age(disk, QUIET + 1)
+    age(disk, LEASE_TIMEOUT + 1)
     assert other.delete("gpt", saved.checkpoint) > 0
     assert os.listdir(disk / "gpt") == ["EPOCH-1"]
 
@@ -189,14 +189,14 @@ def killed_write(slot: Slot, disk: Path, kind: str) -> None:
     ops = FaultyFiles(die)
     with pytest.raises(Killed):
         slot.write(tier_of("n0", disk, ops), "gpt")
-    ops.bury()
+    ops.close_all()
 
 
 def test_what_a_lost_node_was_writing_goes_when_nobody_can_be_writing_it(shm: Path, disk: Path) -> None:
     slot = make_slot(shm)
     other = tier_of("n1", disk)
     killed_write(slot, disk, "rename")
-    age(disk, QUIET - 10)
+    age(disk, LEASE_TIMEOUT - 10)
     assert other.sweep("gpt").lines == ()
     assert other.list("gpt")[0].in_use
     age(disk, 20)

@@ -21,7 +21,7 @@ from baftd.storage.base.limiter import TokenBucket
 from baftd.storage.filesystem.tier import DirectoryTier
 from baftd.storage.io.file_ops import OsFiles
 from baftd.storage.io.reader import BulkReader
-from baftd.storage.io.writer import PAGE, Bounds, BulkWriter
+from baftd.storage.io.writer import PAGE, BulkWriter, TransferControl
 from tests.support.images import Slot, default_entries, make_slot, save
 
 
@@ -269,7 +269,7 @@ def test_any_chunk_table(lengths: list[int], block: int, threads: int) -> None:
     with tempfile.TemporaryDirectory(prefix="baftd-test-") as base, open(f"{base}/source", "w+b") as source:
         source.write(bytes(PAGE) + image)
         source.flush()
-        bounds = Bounds(lambda: 0.0)
+        bounds = TransferControl(lambda: 0.0)
         writer = BulkWriter(ops, source.fileno(), PAGE, len(image), table, digests, bounds, "it", block, threads)
         os.close(writer.write(f"{base}/target"))
         with open(f"{base}/target", "rb") as file:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from baftd.storage.objectstore.credentials import Keys, find_keys, find_region
+from baftd.storage.objectstore.credentials import AccessKeys, find_keys, find_region
 from baftd.storage.objectstore.multipart_gc import sign
 from baftd.storage.objectstore.tier import ObjectTier
 from tests.support.images import make_slot, save, token
@@ -54,7 +54,7 @@ def test_signatures_are_those_of_the_provider_s_library(method: str, path: str, 
     request = AWSRequest(method=method, url=address)
     auth.S3SigV4Auth(Credentials("AKIA", "secret", session or None), "s3", "eu-west-1").add_auth(request)
     moment = request.headers["X-Amz-Date"] if "X-Amz-Date" in request.headers else request.context["timestamp"]
-    ours = sign(method, address, moment, "eu-west-1", Keys("AKIA", "secret", session))
+    ours = sign(method, address, moment, "eu-west-1", AccessKeys("AKIA", "secret", session))
     assert ours["authorization"] == request.headers["Authorization"]
 
 
@@ -65,11 +65,11 @@ def test_keys_come_from_where_the_tools_have_them(tmp_path: Path) -> None:
         "[default]\naws_access_key_id = A\naws_secret_access_key = s%cret\n[other]\naws_access_key_id = B\n"
     )
     home = {"HOME": str(tmp_path)}
-    assert find_keys(home) == Keys("A", "s%cret")
+    assert find_keys(home) == AccessKeys("A", "s%cret")
     assert find_keys({**home, "AWS_PROFILE": "other"}) is None
     assert find_keys({**home, "AWS_WEB_IDENTITY_TOKEN_FILE": "/token"}) is None
     environ = {**home, "AWS_ACCESS_KEY_ID": "C", "AWS_SECRET_ACCESS_KEY": "t", "AWS_SESSION_TOKEN": "u"}
-    assert find_keys(environ) == Keys("C", "t", "u")
+    assert find_keys(environ) == AccessKeys("C", "t", "u")
     assert "s%cret" not in repr(find_keys(home))
     assert find_keys({"HOME": "/nowhere"}) is None
     (file.parent / "config").write_text("[default]\nregion = eu-west-1\n[profile other]\nregion = eu-west-2\n")

@@ -29,9 +29,9 @@ LARGE = 12 << 20
 
 @pytest.fixture
 def small_parts(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(upload, "PART", 5 << 20)
-    monkeypatch.setattr(upload, "AT_ONCE", 1)
-    monkeypatch.setattr(download, "AT_ONCE", 1)
+    monkeypatch.setattr(upload, "PART_BYTES", 5 << 20)
+    monkeypatch.setattr(upload, "MAX_CONCURRENT_PARTS", 1)
+    monkeypatch.setattr(download, "MAX_CONCURRENT_RANGES", 1)
 
 
 @pytest.fixture
@@ -61,7 +61,7 @@ def test_a_connection_that_breaks_in_a_part_costs_nothing(
 def test_a_store_that_hangs_is_given_up(
     wire: BadWire, object_server: ObjectServer, shm: Path, small_parts: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(client, "PATIENCE", 1.0)
+    monkeypatch.setattr(client, "REQUEST_TIMEOUT", 1.0)
     tier = ObjectTier(object_server.fresh_url(), node="n0", endpoint=wire.endpoint, timeout=2.0)
     slot = large(shm)
 
@@ -183,7 +183,7 @@ def test_who_reads_what_is_deleted_finds_out(object_server: ObjectServer, shm: P
     saved = save(tier, [slot])
 
     class Sink:
-        room = slot.length
+        capacity = slot.length
 
         def write(self, offset: int, data: memoryview) -> None:
             tier_gone.submit(tier.delete, "gpt", saved.checkpoint).result()
@@ -257,12 +257,12 @@ def test_a_long_listing_may_take_as_long_as_it_goes_on(tmp_path: Path, monkeypat
             await asyncio.sleep(pause)
             yield [{"path": f"{prefix}{page}", "size": page, "e_tag": None}]
 
-    store = client.ObjectStoreAt(f"file://{tmp_path}", clock=time.monotonic, patience=1.0)
+    store = client.ObjectStoreClient(f"file://{tmp_path}", clock=time.monotonic, timeout=1.0)
     monkeypatch.setattr(obstore, "list", listing)
-    assert list(store.below("gpt/")) == [str(page) for page in range(pages)]
+    assert list(store.list_objects("gpt/")) == [str(page) for page in range(pages)]
     pause = 3.0
     with pytest.raises(Degraded, match="the store has not responded for 1 s"):
-        store.below("gpt/")
+        store.list_objects("gpt/")
 
 
 def test_only_a_rejected_range_counts_as_truncation(object_server: ObjectServer) -> None:

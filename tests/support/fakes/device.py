@@ -24,10 +24,10 @@ PIECE = 4096
 SIZES = (4, 4096, 40_000, 4, 12_288)
 """Sizes in bytes of the stable tensors, both smaller and larger than a piece."""
 TOTAL = sum(SIZES)
-FACES = ("ascend", "cuda")
+BACKENDS = ("ascend", "cuda")
 
 
-def built(folder: Path, *options: str) -> str:
+def build_library(folder: Path, *options: str) -> str:
     """Compile the fake runtime library and return its path. Skip the test if there is no compiler."""
     if shutil.which("gcc") is None:
         pytest.skip("no gcc")
@@ -69,7 +69,7 @@ class FakeDevice:
         """Return True if the call selected by `fail` has been made."""
         return bool(self.fake.fake_calls() > self._failing)
 
-    def place(self) -> int:
+    def current_context(self) -> int:
         """Return the calling thread's context and device as one number."""
         return int(self.fake.fake_place())
 
@@ -82,14 +82,14 @@ class Model:
     """Device tensors for a simulated training loop, and their copier. Also acts as the copier's `ComputeStream`."""
 
     def __init__(
-        self, library: str, seed: int, face: str, *, handle: bool = True, kernel: str = "6.1.0", **options: object
+        self, library: str, seed: int, backend: str, *, handle: bool = True, kernel: str = "6.1.0", **options: object
     ) -> None:
         """Create the tensors. `handle` tells whether the framework exposes its stream; `options` go to the copier."""
         self.device = FakeDevice(library, seed)
         rng = random.Random(seed)
         self.runtime = (
             AscendRuntime(0, library=library, kernel=kernel)
-            if face == "ascend"
+            if backend == "ascend"
             else CudaRuntime(0, libraries=[library])
         )
         self.computing = self.runtime.create_stream()
@@ -98,9 +98,9 @@ class Model:
         sizes = [-(-size // 4096) * 4096 for size in (*SIZES, 32)]
         self.memory = mmap.mmap(-1, sum(sizes))
         start = ctypes.addressof(ctypes.c_char.from_buffer(self.memory))
-        self.places = [start + sum(sizes[:i]) for i in range(len(sizes))]
-        self.slots = [(address, size) for address, size in zip(self.places, sizes, strict=True)]
-        self.jobs = [(source, address) for source, address in zip(self.sources(), self.places, strict=True)]
+        self.addresses = [start + sum(sizes[:i]) for i in range(len(sizes))]
+        self.slots = [(address, size) for address, size in zip(self.addresses, sizes, strict=True)]
+        self.jobs = [(source, address) for source, address in zip(self.sources(), self.addresses, strict=True)]
         self.copier = StreamCopier(self.runtime, self, piece=PIECE, pause=lambda seconds: None, **options)  # type: ignore[arg-type]
 
     def sources(self) -> Iterator[Source]:
@@ -127,9 +127,9 @@ class Model:
         self.device.drain()
         return [tensor.raw for tensor in self.tensors]
 
-    def launch(self, *places: int) -> None:
+    def launch(self, *indices: int) -> None:
         """Launch kernels that modify the tensors with these indices."""
-        for index in places:
+        for index in indices:
             tensor = self.tensors[index]
             self.device.fake.fake_launch(self.computing, ctypes.addressof(tensor), len(tensor))
 
@@ -149,13 +149,15 @@ class Model:
         self.forward()  # stands for the operation that waits for other ranks
         self.copier.passed(ordinal)
 
-    def found(self) -> list[bytes]:
+    def slot_contents(self) -> list[bytes]:
         """Return the slots' contents."""
-        return [ctypes.string_at(place, len(tensor)) for place, tensor in zip(self.places, self.tensors, strict=True)]
+        return [
+            ctypes.string_at(place, len(tensor)) for place, tensor in zip(self.addresses, self.tensors, strict=True)
+        ]
 
 
 @contextmanager
-def used_rightly(model: Model) -> Iterator[Model]:
+def check_runtime_usage(model: Model) -> Iterator[Model]:
     """Check on exit that all runtime resources were released and that no call was invalid."""
     yield model
     model.device.fake.fake_stop(0)

@@ -89,8 +89,8 @@ def slow_down(workers: Any, seconds: float) -> None:
 def main() -> None:
     """Run the faulty daemon."""
     from baftd import telemetry
-    from baftd.daemon.runtime.workers import Workers
-    from baftd.daemon.service import Seams, run_daemon
+    from baftd.daemon.runtime.workers import WorkerPools
+    from baftd.daemon.service import ServiceHooks, run_daemon
     from baftd.settings import load_settings
 
     telemetry.configure(level="debug")
@@ -103,8 +103,8 @@ def main() -> None:
         wrap(journal, JOURNAL_OPS, trigger)
     else:
         wrap(storage, STORAGE_OPS, trigger)
-    slow_down(Workers, float(os.environ.get("FAULT_SLOW_DIGESTS", "0")))
-    run_daemon(load_settings(files=()), Seams(journal_ops=journal, storage_ops=storage))
+    slow_down(WorkerPools, float(os.environ.get("FAULT_SLOW_DIGESTS", "0")))
+    run_daemon(load_settings(files=()), ServiceHooks(journal_ops=journal, storage_ops=storage))
 
 
 class FaultyDaemon(Daemon):

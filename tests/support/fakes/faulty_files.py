@@ -44,7 +44,7 @@ class FaultyFiles(OsFiles):
             self.log.append(op)
             yield
 
-    def bury(self) -> None:
+    def close_all(self) -> None:
         """Close the descriptors of a killed process."""
         for fd in list(self._paths):
             with contextlib.suppress(OSError):

@@ -15,31 +15,31 @@ from typing import Any
 
 import pytest
 
-from baftd.checkpoint.model.membership import NodeFacts
+from baftd.checkpoint.model.membership import NodeInfo
 from baftd.errors import BaftError, Unreachable
 from baftd.wire.keys import AllowList, load_keys, make_keys
-from baftd.wire.link import Pulse
+from baftd.wire.link import HeartbeatConfig
 from baftd.wire.links import Links
-from baftd.wire.messages.nodes import Holdings, HoldingsRequest, NodeReply, NodeRequest
+from baftd.wire.messages.nodes import InventoryReply, InventoryRequest, NodeReply, NodeRequest
 from scripts.harness.daemon import ROOT
 from scripts.harness.zygote import Forked, Zygote
 
-QUICK = Pulse(every=0.1, patience=0.5, connect=1.0)
+QUICK = HeartbeatConfig(interval=0.1, timeout=0.5, connect_timeout=1.0)
 """Short timeouts for tests with an unresponsive peer."""
 
 Answering = Callable[[str, NodeRequest], Awaitable[NodeReply]]
 
 
-def question(node: str, job: str = "gpt", *, to: str = "") -> HoldingsRequest:
+def question(node: str, job: str = "gpt", *, to: str = "") -> InventoryRequest:
     """Return an arbitrary request from `node`. `to` is for callers that do not use `Links`."""
-    return HoldingsRequest(node=node, job=job, to=to)
+    return InventoryRequest(node=node, job=job, to=to)
 
 
 async def say_who_asks(node: str, message: NodeRequest) -> NodeReply:
     """Reply with the sender's name. A request for the job "long" is never answered."""
-    if isinstance(message, HoldingsRequest) and message.job == "long":
+    if isinstance(message, InventoryRequest) and message.job == "long":
         await asyncio.Event().wait()
-    return Holdings(inventories=[node.encode()])
+    return InventoryReply(inventories=[node.encode()])
 
 
 class Mesh:
@@ -48,7 +48,7 @@ class Mesh:
     def __init__(self, keys: Path | None = None) -> None:
         """Create the mesh. `keys` is the directory for all nodes' keys, or None for no keys."""
         self.keys = keys
-        self.facts: dict[str, NodeFacts] = {}
+        self.facts: dict[str, NodeInfo] = {}
         self.found: list[str] = []
         """Nodes that were looked up, in order."""
         self._links: list[Links] = []
@@ -61,7 +61,7 @@ class Mesh:
         links = open_node(node, self.keys, self.find, answer, **options)
         self._links.append(links)
         await links.start()
-        self.facts[node] = NodeFacts(node, "0" * 32, control=links.address, key=links.key)
+        self.facts[node] = NodeInfo(node, "0" * 32, control=links.address, key=links.key)
         return links
 
     async def fork(self, node: str, zygote: Zygote) -> Forked:
@@ -73,7 +73,7 @@ class Mesh:
         self._processes.append(process)
         assert process.stdout is not None
         address, key = json.loads(await asyncio.to_thread(process.stdout.readline))
-        self.facts[node] = NodeFacts(node, "0" * 32, control=address, key=key)
+        self.facts[node] = NodeInfo(node, "0" * 32, control=address, key=key)
         return process
 
     def allow(self, node: str) -> None:
@@ -83,7 +83,7 @@ class Mesh:
         with (self.keys / "allowed").open("a") as file:
             file.write(f"{node} {keys.public}\n")
 
-    async def find(self, node: str) -> NodeFacts:
+    async def find(self, node: str) -> NodeInfo:
         """Look up a node."""
         self.found.append(node)
         if node not in self.facts:
@@ -106,7 +106,7 @@ class Mesh:
 
 
 def open_node(
-    node: str, keys: Path | None, find: Callable[[str], Awaitable[NodeFacts]], answer: Answering, **options: Any
+    node: str, keys: Path | None, find: Callable[[str], Awaitable[NodeInfo]], answer: Answering, **options: Any
 ) -> Links:
     """Create `Links` on a free loopback port, with the keys from `Mesh.allow`."""
     if keys is not None:

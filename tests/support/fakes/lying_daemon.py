@@ -6,38 +6,40 @@ import os
 import sys
 from collections.abc import Mapping
 
-from baftd.daemon.job.local_job import JobOnNode
-from baftd.daemon.replication.receiver import Keeper
-from baftd.daemon.slots.replica_store import ChunkPlace, KeptCopies
-from baftd.memory.copy_files import Copy
-from baftd.peers.part import Part
+from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.replication.receiver import ReplicaReceiver
+from baftd.daemon.slots.replica_store import ChunkLocation, ReplicaStore
+from baftd.memory.copy_files import StoredReplica
+from baftd.peers.part import FileRange
 from baftd.syscalls import memfd_create
-from baftd.wire.messages.nodes import Keep, Kept
+from baftd.wire.messages.nodes import ReplicateReply, ReplicateRequest
 
 
-def say_kept() -> None:
+def report_complete_without_fetching() -> None:
     """Report every replica as complete without fetching it."""
 
-    async def keep(self: Keeper, job: JobOnNode, message: Keep) -> Kept:
-        return Kept(complete=True)
+    async def keep(self: ReplicaReceiver, job: LocalJob, message: ReplicateRequest) -> ReplicateReply:
+        return ReplicateReply(complete=True)
 
-    Keeper.keep = keep  # type: ignore[method-assign]
+    ReplicaReceiver.receive = keep  # type: ignore[method-assign]
 
 
 def send_other_bytes() -> None:
     """Offer replicas with the correct digests, but send different data."""
-    real = KeptCopies.parts
+    real = ReplicaStore.parts
 
-    def parts(self: KeptCopies, copy: Copy, fd: int, known: Mapping[tuple[bytes, int], ChunkPlace]) -> list[Part]:
+    def parts(
+        self: ReplicaStore, copy: StoredReplica, fd: int, known: Mapping[tuple[bytes, int], ChunkLocation]
+    ) -> list[FileRange]:
         length = sum(part.length for part in real(self, copy, fd, known))
         other = memfd_create("other")  # one per offer, never closed
         os.truncate(other, length)
-        return [Part(other, 0, length)]
+        return [FileRange(other, 0, length)]
 
-    KeptCopies.parts = parts  # type: ignore[method-assign]
+    ReplicaStore.parts = parts  # type: ignore[method-assign]
 
 
-LIES = {"says kept": say_kept, "sends other bytes": send_other_bytes}
+LIES = {"says kept": report_complete_without_fetching, "sends other bytes": send_other_bytes}
 
 
 def main() -> None:

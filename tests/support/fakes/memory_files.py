@@ -340,8 +340,8 @@ class MemoryFiles:
 
     # ------------------------------------------------------------------------------------- helpers
 
-    def _op(self, kind: str, path: str, target: str = "", *, idle: bool = False) -> _Doing:
-        return _Doing(self, Op(kind, path, target, idle))
+    def _op(self, kind: str, path: str, target: str = "", *, idle: bool = False) -> _Operation:
+        return _Operation(self, Op(kind, path, target, idle))
 
     def _directory(self, path: str) -> _Directory:
         node: _Node = self.root
@@ -371,7 +371,7 @@ class MemoryFiles:
         return parent.entries[name]
 
 
-class _Doing:
+class _Operation:
     """Context of one operation: calls `before`, decides whether a sync is dropped, and calls `after` on success."""
 
     def __init__(self, files: MemoryFiles, op: Op) -> None:

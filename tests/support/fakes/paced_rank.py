@@ -13,7 +13,7 @@ from math import ceil
 from baft_client.snapshot.registration import wire_entry
 from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.pipeline.events import Event, EventKind, pack_event
-from baftd.wire.messages import Cadence, CopyPlan, Declare, Declared, Message, ScheduleSaid, Timings
+from baftd.wire.messages import Cadence, CopyPlan, Declare, Declared, Message, ScheduleInfo, Timings
 from tests.support.fakes.wire_rank import JOB, WireRank
 
 __all__ = ["Machine", "PacedRank", "held_by"]
@@ -80,7 +80,7 @@ class PacedRank(WireRank):
         while self._socket.poll(max(0, ceil((deadline - time.monotonic()) * 1000))):
             self._next(deadline + 1, "nothing")
 
-    def lay_out(self, schedule: ScheduleSaid | None = None) -> Declared:
+    def lay_out(self, schedule: ScheduleInfo | None = None) -> Declared:
         """Declare one tensor of `nbytes` and, where there is one, the pipeline's schedule."""
         assert self.token is not None
         self.entries = held_by(self.rank, self.nbytes)
@@ -88,17 +88,17 @@ class PacedRank(WireRank):
             token=self.token, rank=self.rank, entries=[wire_entry(entry) for entry in self.entries], small_bytes=100,
             schedule=schedule,
         )  # fmt: skip
-        self.declared = self.ask(message, Declared)
+        self.declared = self.request_async(message, Declared)
         self.grants += self.declared.grants
         return self.declared
 
     def due(self, step: int) -> bool:
         """Whether the cadence takes a step."""
-        from baftd.checkpoint.model.metadata import Cadence as Known
+        from baftd.checkpoint.model.metadata import SnapshotCadence as Known
 
         newest = self.cadences[-1]
         earlier = tuple(Known(*one) for one in newest.earlier)
-        return Known(newest.from_step, newest.every, newest.probe, earlier).due(step)
+        return Known(newest.from_step, newest.every, newest.probe, earlier).is_due(step)
 
     def _goes_by(self) -> tuple[int, int, int]:
         newest = self.cadences[-1]

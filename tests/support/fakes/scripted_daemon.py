@@ -12,8 +12,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TypeVar
 
-from baftd.checkpoint.serialization.header import ImageLayout, plan_image
-from baftd.checkpoint.serialization.shard import TensorEntry, root_digest, small_room_for
+from baftd.checkpoint.serialization.header import ShardLayout, plan_shard
+from baftd.checkpoint.serialization.shard import TensorEntry, aux_capacity_for, root_digest
 from baftd.errors import BaftError
 from baftd.memory.control import ControlPage
 from baftd.memory.slot_file import IMAGE_OFFSET, SlotFile
@@ -38,8 +38,8 @@ from baftd.wire.messages import (
     Saved,
     Seal,
     Skip,
-    SlotImage,
-    SlotPlace,
+    SlotInfo,
+    SlotShard,
     Welcome,
     WireToken,
 )
@@ -53,7 +53,7 @@ class Shard:
     """The daemon's state for one rank."""
 
     def __init__(self) -> None:
-        self.layout: ImageLayout | None = None
+        self.layout: ShardLayout | None = None
         self.files: list[SlotFile] = []
         self.generation = 0
         self.free: list[int] = []
@@ -224,8 +224,8 @@ class ScriptedDaemon:
             Path(file.path).unlink()
         shard = self.ranks[message.rank] = Shard()
         hello = next(m for m in self.received if isinstance(m, Hello) and m.rank == message.rank)
-        room = small_room_for(message.small_bytes)
-        shard.layout = plan_image(
+        room = aux_capacity_for(message.small_bytes)
+        shard.layout = plan_shard(
             [to_entry(entry) for entry in message.entries], room, job=hello.job, rank=message.rank, world=hello.world
         )
         base = f"rank-{message.rank:05d}"
@@ -241,7 +241,7 @@ class ScriptedDaemon:
                 token=message.token,
                 plan_generation=1,
                 control_path=str(control),
-                slots=[SlotPlace(i, file.path, file.size) for i, file in enumerate(shard.files)],
+                slots=[SlotInfo(i, file.path, file.size) for i, file in enumerate(shard.files)],
                 small_room=room,
                 grants=[grant for grant in self._grants(message.rank) if isinstance(grant, Grant)],
                 cadence=Cadence(token=message.token, from_step=0, every=self.every),
@@ -276,7 +276,7 @@ class ScriptedDaemon:
         assert self.token is not None
         return [Committed(token=self.token, step=seal.step, tier="memory"), *self._grants(seal.rank)]
 
-    def image(self, rank: int = 0) -> SlotImage:
+    def image(self, rank: int = 0) -> SlotShard:
         """Return the location of the newest committed shard. Waits for the first one, since `Seal` is asynchronous."""
         soon(lambda: self.ranks[rank].newest is not None, f"rank {rank} reports a sealed snapshot")
         slot, seal = self.ranks[rank].newest or (0, None)
@@ -284,7 +284,7 @@ class ScriptedDaemon:
         file, layout = self.ranks[rank].files[slot], self.ranks[rank].layout
         assert layout is not None
         digests = seal.digests or file.digest_chunks(layout.chunks(seal.small_length))
-        return SlotImage(
+        return SlotShard(
             path=file.path,
             offset=IMAGE_OFFSET,
             length=seal.image_length,

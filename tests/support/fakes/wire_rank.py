@@ -18,9 +18,9 @@ from typing import TypeVar
 import zmq
 
 from baft_client.snapshot.registration import wire_entry
-from baftd.checkpoint.model.ids import Token
+from baftd.checkpoint.model.ids import FencingToken
 from baftd.checkpoint.model.slot_state import SlotState
-from baftd.checkpoint.serialization.header import plan_image
+from baftd.checkpoint.serialization.header import plan_shard
 from baftd.checkpoint.serialization.shard import TensorEntry, digest_chunks, root_digest
 from baftd.memory.header import SlotHeader
 from baftd.memory.slot_file import SlotFile
@@ -43,7 +43,7 @@ from baftd.wire.messages import (
     ResumePlan,
     Saved,
     Seal,
-    SlotImage,
+    SlotShard,
     Welcome,
     WireToken,
 )
@@ -91,7 +91,7 @@ class WireRank:
         self._socket.linger = 0
         self._socket.connect(f"ipc://{dirs if isinstance(dirs, Path) else dirs.socket}")
 
-    def ask(self, message: Message, kind: type[T], timeout: float = 20.0) -> T:
+    def request_async(self, message: Message, kind: type[T], timeout: float = 20.0) -> T:
         """Send, and return the answer; an error is raised. What else comes is kept."""
         self._id += 1
         message.id = self._id
@@ -128,7 +128,7 @@ class WireRank:
 
     def hello(self) -> Welcome:
         """Say who this is."""
-        return self.ask(
+        return self.request_async(
             Hello(
                 job=self.job, rank=self.rank, world=self.world, incarnation=self.incarnation, pid=os.getpid(),
                 pid_start=start_time(os.getpid()) or 0, token=self.token,
@@ -138,7 +138,7 @@ class WireRank:
 
     def resume(self, **how: bool) -> ResumePlan:
         """Take part in the rendezvous; `hello` first."""
-        self.plan = self.ask(Resume(job=self.job, rank=self.rank, **how), ResumePlan)
+        self.plan = self.request_async(Resume(job=self.job, rank=self.rank, **how), ResumePlan)
         self.token = self.plan.token
         return self.plan
 
@@ -146,7 +146,7 @@ class WireRank:
         """Say that it has loaded; answered when all have."""
         assert self.token is not None
         assert self.plan is not None
-        self.ask(Restored(token=self.token, rank=self.rank, step=self.plan.step, ok=ok, reason=reason), Ack)
+        self.request_async(Restored(token=self.token, rank=self.rank, step=self.plan.step, ok=ok, reason=reason), Ack)
 
     def declare(
         self,
@@ -166,7 +166,7 @@ class WireRank:
             stages=list(stages),
             coordinates=dict(coordinates or {}),
         )
-        self.declared = self.ask(message, Declared)
+        self.declared = self.request_async(message, Declared)
         self.grants += self.declared.grants
         return self.declared
 
@@ -179,11 +179,11 @@ class WireRank:
             self._next(deadline, "no grant")
         grant = self.grants.pop(0)
         room = self.declared.small_room
-        layout = plan_image(self.entries, room, job=self.job, rank=self.rank, world=self.world)
+        layout = plan_shard(self.entries, room, job=self.job, rank=self.rank, world=self.world)
         small = b"small state of rank %d" % self.rank
-        token = Token(self.token.epoch, self.token.incarnation)
-        head = layout.render_header(token, step=step, updates=step, small_length=len(small))
-        length = layout.image_length(len(small))
+        token = FencingToken(self.token.epoch, self.token.incarnation)
+        head = layout.render_header(token, step=step, updates=step, aux_length=len(small))
+        length = layout.total_length(len(small))
         body = content_of(step, self.rank, length)[: length - len(head) - len(small)]
         image = head + body + small
         chunks = layout.chunks(len(small))
@@ -221,11 +221,11 @@ class WireRank:
     def finish(self, step: int) -> Saved:
         """Say that the rank is done; answered when all are."""
         assert self.token is not None
-        return self.ask(Finish(token=self.token, rank=self.rank, step=step), Saved)
+        return self.request_async(Finish(token=self.token, rank=self.rank, step=step), Saved)
 
     def leave(self) -> None:
         """End without finishing."""
-        self.ask(Leave(token=self.token, rank=self.rank, reason="the test says so"), Ack)
+        self.request_async(Leave(token=self.token, rank=self.rank, reason="the test says so"), Ack)
 
     def close(self) -> None:
         """Close the connection; says nothing."""
@@ -276,7 +276,7 @@ def main() -> None:
         sys.stdout.flush()
 
 
-def image_bytes(image: SlotImage) -> bytes:
+def image_bytes(image: SlotShard) -> bytes:
     """The image in a slot, without the slot's header."""
     with open(image.path, "rb") as file:
         file.seek(image.offset)

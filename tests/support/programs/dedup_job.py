@@ -16,7 +16,7 @@ import numpy as np
 import numpy.typing as npt
 
 from baft_client.arrays import ArrayCheckpointer, Part, _pointer, _source, attach_arrays
-from baftd.checkpoint.sharding.ranges import whole
+from baftd.checkpoint.sharding.ranges import full_box
 from baftd.errors import BaftError
 
 Array = npt.NDArray[Any]
@@ -32,7 +32,7 @@ def state_of(
     """What a rank has after `steps` steps, and which parts of wholes that is."""
     shapes = {**REPLICATED, **({"more": (50, 3)} if grown else {})}
     arrays = {name: np.array(np.arange(np.prod(shape)).reshape(shape) / 7) for name, shape in shapes.items()}
-    parts = {name: Part(shape, whole(shape)) for name, shape in shapes.items()}
+    parts = {name: Part(shape, full_box(shape)) for name, shape in shapes.items()}
     rows = (ROWS[0] * rank // world, ROWS[0] * (rank + 1) // world)
     arrays["moment"] = np.arange(np.prod(ROWS), dtype=np.float32).reshape(ROWS)[slice(*rows)].copy()
     parts["moment"] = Part(ROWS, (rows, (0, ROWS[1])))

@@ -112,7 +112,7 @@ def check_newer_optimizers_have_other_names_for_the_same() -> None:
             one.step(seed)
             ops.assign(one.optimizer.param_groups[0]["lr"], ms.Tensor(1e-2 / (seed + 1)))
             one.boundary()
-        beside = one.ckpt._session.clock_windows._beside
+        beside = one.ckpt._session.clock_windows._copy_overlaps
         assert beside == (make is not optim.SGD), "the copy is concurrent only if the optimizer counts its updates"
         one.ckpt.save(durable=False)
         saved = one.state()
@@ -164,7 +164,7 @@ def check_a_parameter_that_is_changed_before_the_update_costs_its_snapshot() -> 
     for seed in range(3):
         loop.step(seed)
         loop.boundary()
-    assert loop.ckpt._session.clock_windows._beside, "the copy is concurrent with the next step"
+    assert loop.ckpt._session.clock_windows._copy_overlaps, "the copy is concurrent with the next step"
     loop.net.first.weight.asnumpy()[...] += 1.0
     with Logged() as said:
         loop.step(3)

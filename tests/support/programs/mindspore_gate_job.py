@@ -93,7 +93,7 @@ def main() -> None:
         if args.kind == "none":
             clock.believed = True
         ckpt.step()
-        beside.append(clock._beside)
+        beside.append(clock._copy_overlaps)
     ckpt.save(durable=False)
     counters = ckpt.counters
     result = {"sealed": counters.sealed, "torn": counters.torn, "skipped": counters.skipped, "beside": beside}

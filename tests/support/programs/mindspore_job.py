@@ -66,7 +66,7 @@ class Losses(Callback):  # type: ignore[misc]
         """Record the step, before its boundary."""
         params = run_context.original_args()
         self.add(params.cur_step_num, params.net_outputs)
-        self.put_down(int(params.cur_step_num), params.optimizer)
+        self.write_digest(int(params.cur_step_num), params.optimizer)
         if self.baft is not None and self.baft.ckpt is not None:
             # A step may be skipped on a machine too busy to free a slot in time; the tests count steps.
             self.baft.ckpt._session.settle(SETTLE)
@@ -74,9 +74,9 @@ class Losses(Callback):  # type: ignore[misc]
     def on_train_begin(self, run_context: Any) -> None:
         """Record the restored state."""
         params = run_context.original_args()
-        self.put_down(int(params.cur_step_num), params.optimizer)
+        self.write_digest(int(params.cur_step_num), params.optimizer)
 
-    def put_down(self, step: int, optimizer: Any) -> None:
+    def write_digest(self, step: int, optimizer: Any) -> None:
         """Write a digest of the optimizer's parameters after `step` steps."""
         found = hashlib.sha256()
         for parameter in optimizer.get_parameters():

@@ -120,15 +120,15 @@ class Rank:
 def watch(ckpt: baft_torch.Checkpointer) -> list[Timings]:
     """Return a list that collects all timings sent to the daemon from now on."""
     told: list[Timings] = []
-    periods = ckpt._session._periods
-    tell = periods._tell
+    periods = ckpt._session._timings
+    tell = periods._send
 
     def both(make: Callable[[], Timings]) -> None:
         message = make()
         told.append(message)
         tell(lambda: message)
 
-    periods._tell = both
+    periods._send = both
     return told
 
 

@@ -244,7 +244,7 @@ def run(args: argparse.Namespace, rank: int, world: int) -> None:
         job.models, job.optimizers, job="layouts", schedule=job.schedule, dataloader=loader, extra=extra, audit=1
     )
     if rank == args.vanish:
-        ckpt._agreement.any = lambda _: os._exit(3)  # type: ignore[method-assign,assignment]
+        ckpt._reducer.any = lambda _: os._exit(3)  # type: ignore[method-assign,assignment]
     try:
         first = ckpt.resume(reshard=not args.no_reshard)
         print(f"rank {rank} begins at step {first}", flush=True)

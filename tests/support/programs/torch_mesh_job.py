@@ -28,7 +28,7 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 
 from baft_torch._models import ModelTree
 from baft_torch._state import TrainingState
-from baftd.checkpoint.planning.reshard import Wanted, plan_reads, runs
+from baftd.checkpoint.planning.reshard import ReadRequest, byte_runs, plan_reads
 from baftd.checkpoint.planning.tensor_index import SavedSet
 from baftd.checkpoint.sharding.layout import Layout
 from tests.support.fakes.torch_process_group import fill, holder, numbered, saved_of, state_of
@@ -107,15 +107,15 @@ def check_redistribute(rank: int, world: int) -> int:
         saved = SavedSet.of({each: [(str(entry.ranges), entry) for entry, _ in found] for each, found in held.items()})
         bytes_of = {(each, entry.ranges): data for each, found in held.items() for entry, data in found}
         made = torch.full_like(target.to_local(), float("nan"))
-        wanted = [Wanted("model.w", "F32", item.held.shape, part.box, 4) for part in item.held.parts]
-        for part, one in zip(item.held.parts, plan_reads(saved, wanted, rank=rank), strict=True):
-            buffer = bytearray(one.wanted.nbytes)
+        wanted = [ReadRequest("model.w", "F32", item.spec.shape, part.box, 4) for part in item.spec.chunks]
+        for part, one in zip(item.spec.chunks, plan_reads(saved, wanted, rank=rank), strict=True):
+            buffer = bytearray(one.request.nbytes)
             for read in one.reads:
                 source = bytes_of[(read.source.rank, read.source.entry.ranges)]
-                for run in runs(read, one.wanted):
+                for run in byte_runs(read, one.request):
                     buffer[run.target : run.target + run.nbytes] = source[run.source : run.source + run.nbytes]
             if buffer:
-                made[part.where] = torch.frombuffer(buffer, dtype=torch.float32).view(part.shape)
+                made[part.slices] = torch.frombuffer(buffer, dtype=torch.float32).view(part.shape)
         assert torch.equal(made, target.to_local()), (shape, before, after)
         done += 1
     return done

@@ -32,7 +32,7 @@ from torch.distributed.pipelining import PipelineStage, ScheduleGPipe, schedules
 from baft_client.windows.recorder import Recorder
 from baft_client.windows.tracker import NO_LIMIT, Windows
 from baft_torch._observe import PipelineObserver
-from baft_torch._pipeline import schedule_said
+from baft_torch._pipeline import describe_schedule
 from baftd.pipeline.events import OPERATIONS, WAITS, Event, EventKind, unpack_events, unpack_order
 
 DIM, MICRO, BATCH = 8, 8, 16
@@ -95,7 +95,7 @@ class Seen:
 
     def observe(self, schedule: Any) -> PipelineObserver:
         """Attach an observer to the schedule."""
-        return PipelineObserver(schedule, self.recorder, self.windows, say=self.said.append)
+        return PipelineObserver(schedule, self.recorder, self.windows, warn=self.said.append)
 
     def events(self) -> list[Event]:
         """Return the step's events so far, checking that none was lost and that no window is open."""
@@ -231,7 +231,7 @@ def check_schedule(name: str, rank: int, world: int) -> None:
     observer = seen.observe(job.schedule)
     assert seen.windows.sources == ("pipeline",)
     expected = job.expected()
-    said = schedule_said(job.schedule)
+    said = describe_schedule(job.schedule)
     assert said is not None
     assert list(unpack_order(said.order)) == expected
     assert (said.name, said.ranks, said.place, said.micro) == (name, world, rank, MICRO)
@@ -256,7 +256,7 @@ def check_schedule(name: str, rank: int, world: int) -> None:
     job.step(0)
     assert seen.events() == []
     job.check_gradients(0)
-    assert not observer.plain
+    assert not observer.infers_waits
     assert seen.said == []
     assert seen.windows.sources == ()
     print(f"rank {rank} of {name} saw {len(expected)} operations and {sum(waits.values())} waits: {dict(waits)}")
@@ -316,7 +316,7 @@ def check_hidden(rank: int, world: int) -> None:
         job = Job(name, rank, world, module=module)
         seen = Seen()
         observer = seen.observe(job.schedule)
-        assert observer.plain
+        assert observer.infers_waits
         assert "has no _batch_p2p and _wait_batch_p2p" in seen.said[0]
         for number in range(2):
             seen.begin()
@@ -368,7 +368,7 @@ def check_own_waits(rank: int, world: int) -> None:
     job = Job("ScheduleGPipe", rank, world, kind=OwnWaits)
     seen = Seen()
     observer = seen.observe(job.schedule)
-    assert not observer.plain
+    assert not observer.infers_waits
     for number in range(3):
         seen.begin()
         with waited() as works:
@@ -380,7 +380,7 @@ def check_own_waits(rank: int, world: int) -> None:
             for begin, end in works:
                 assert any(opened <= begin and end <= closed for opened, closed in seen.gate.opened)
         job.check_gradients(number)
-    assert observer.plain
+    assert observer.infers_waits
     assert len(seen.said) == 1
     assert "does not call _wait_batch_p2p" in seen.said[0]
     observer.detach()
@@ -525,7 +525,7 @@ def check_faults(rank: int, world: int) -> None:
     assert len(forwards) <= 1, "the failed operation is not recorded"
     if rank == 1:
         assert events[-2].kind in (EventKind.WAIT_RECV, EventKind.WAIT_MIXED), "the failed wait is recorded"
-    assert not observer.plain
+    assert not observer.infers_waits
     observer.detach()
     assert untouched(job)
     os._exit(0)  # the connections are broken, so skip the orderly shutdown

@@ -23,7 +23,7 @@ from torch import nn
 
 from baft_client.windows.recorder import Recorder
 from baft_client.windows.tracker import NO_LIMIT, Windows
-from baft_torch._waits import Waits
+from baft_torch._waits import WaitTracker
 from baftd.pipeline.events import EventKind, unpack_events
 
 LATE = 0.08
@@ -66,7 +66,7 @@ class Watch:
     def __init__(self, modules: list[nn.Module], params: list[torch.Tensor]) -> None:
         self.recorder = Recorder()
         self.windows = Windows(self.recorder)
-        self.waits = Waits(self.windows, self.recorder, modules=modules, params=params)
+        self.waits = WaitTracker(self.windows, self.recorder, modules=modules, params=params)
         self.steps: list[list[tuple[str, str, float, float]]] = []
         self.begun = time.monotonic_ns()
 
