@@ -13,8 +13,8 @@ from mindspore.train import Callback
 from baft_client.source import Counters
 from baft_mindspore import _seeds
 from baft_mindspore._attach import attach, scalers_of
+from baft_mindspore._callback_counters import CallbackCounters
 from baft_mindspore._checkpointer import Checkpointer
-from baft_mindspore._counting import CallbackCounters
 from baft_mindspore._framework import OPTIMIZERS
 from baft_mindspore._gate import insert_gates, remove_gates
 from baft_mindspore._hyperparameters import parse_keep

@@ -27,7 +27,7 @@ from baft_client.session import Session
 from baft_client.snapshot.controller import ScheduleInfo
 from baft_client.source import Outcome, Resumed, Source
 from baft_mindspore import _seeds
-from baft_mindspore._counting import CallbackCounters
+from baft_mindspore._callback_counters import CallbackCounters
 from baft_mindspore._data import DataPosition
 from baft_mindspore._device import StreamCopier
 from baft_mindspore._framework import wait_for_device

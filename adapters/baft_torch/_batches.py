@@ -16,6 +16,7 @@ import xxhash
 from torch.utils.data import DataLoader, IterableDataset
 
 from baft_torch import _rng
+from baft_torch._aux_state import from_tree, to_tree, walk_values
 from baft_torch._loader import (
     base_loader,
     components,
@@ -25,7 +26,6 @@ from baft_torch._loader import (
     stream_is_stateless,
     unsaved_sampler,
 )
-from baft_torch._small import from_tree, to_tree, walk_values
 from baftd.checkpoint.serialization.state_tree import encode
 from baftd.errors import FormatError, StateTreeError, UnsupportedTensor, UsageError
 

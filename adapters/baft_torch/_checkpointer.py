@@ -14,11 +14,10 @@ from baft_client.restore.checkpoint_reader import SavedShards
 from baft_client.session import Session
 from baft_client.source import Resumed, Source
 from baft_torch import _rng
-from baft_torch._agreement import FlagReducer
-from baft_torch._common import SharedState
 from baft_torch._custom_state import CustomState
 from baft_torch._data import DataState
 from baft_torch._extra import ExtraState
+from baft_torch._flag_reducer import FlagReducer
 from baft_torch._hooks import UpdateHooks
 from baft_torch._hyperparameters import Hyperparameters
 from baft_torch._observe import PipelineObserver
@@ -26,6 +25,7 @@ from baft_torch._reshard import plan_reshard
 from baft_torch._restart_checks import RestartChecks
 from baft_torch._restore import find_mismatches, load
 from baft_torch._schedulers import saved_schedulers
+from baft_torch._shared_state import SharedState
 from baft_torch._state import TrainingState
 from baft_torch._tensors import is_dtensor
 from baft_torch._unwrap import OptimizerSet, merges_states

@@ -13,8 +13,8 @@ from typing import Any
 
 import torch
 
+from baft_torch._aux_state import from_tree, to_tree, walk_values
 from baft_torch._restore import preserve_containers, undo_casts
-from baft_torch._small import from_tree, to_tree, walk_values
 from baft_torch._state import LARGE_BUFFER, TrainingState
 from baft_torch._tensors import is_dtensor, is_sparse
 from baft_torch._unwrap import OptimizerSet, is_zero

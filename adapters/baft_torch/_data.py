@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING, Any
 
 from torch.utils.data import DataLoader
 
+from baft_torch._aux_state import walk_values
 from baft_torch._batches import BatchCursor
 from baft_torch._loader import USE_BATCHES, LoaderState, base_loader, stream_is_stateless, unsaved_sampler, watch_loader
 from baft_torch._resume_step import ResumeStep
-from baft_torch._small import walk_values
 from baftd.errors import UsageError
 
 if TYPE_CHECKING:

@@ -8,7 +8,7 @@ from typing import Any
 import torch
 
 from baft_client.adapter.extra import ExtraState as PlainExtraState
-from baft_torch._small import from_tree, to_tree
+from baft_torch._aux_state import from_tree, to_tree
 from baftd.errors import UsageError
 
 __all__ = ["ExtraState"]

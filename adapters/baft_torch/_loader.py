@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch.utils.data import DataLoader, IterableDataset, RandomSampler, SubsetRandomSampler, WeightedRandomSampler
 
-from baft_torch._small import from_tree, to_tree, walk_values
+from baft_torch._aux_state import from_tree, to_tree, walk_values
 from baftd.errors import UsageError
 from baftd.pipeline.events import EventKind
 

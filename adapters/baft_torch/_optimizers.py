@@ -14,7 +14,7 @@ from typing import Any
 
 import torch
 
-from baft_torch._small import KIND, to_tree
+from baft_torch._aux_state import KIND, to_tree
 from baft_torch._tensors import is_dtensor, is_sparse, local_tensor
 from baft_torch._unwrap import inner_optimizers, is_zero
 from baftd.errors import UsageError

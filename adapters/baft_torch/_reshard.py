@@ -14,14 +14,14 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from baft_torch._agreement import FlagReducer
-from baft_torch._common import SharedState, select_shared_state
+from baft_torch._aux_state import from_tree
+from baft_torch._flag_reducer import FlagReducer
 from baft_torch._layout import base_name
 from baft_torch._layout import unsharded as unsharded_spec
 from baft_torch._reshard_optimizers import OptimizerPlan, plan_optimizer
 from baft_torch._restore import model_items
 from baft_torch._saved_state import SavedState, Shards, format_ranks
-from baft_torch._small import from_tree
+from baft_torch._shared_state import SharedState, select_shared_state
 from baft_torch._state import TensorItem, TrainingState
 from baft_torch._targets import Target
 from baft_torch._tensors import is_dtensor

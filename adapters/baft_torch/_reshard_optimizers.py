@@ -14,14 +14,14 @@ from typing import Any
 
 import torch
 
-from baft_torch._common import all_equal
+from baft_torch._aux_state import from_tree
 from baft_torch._dtypes import dtype_of
 from baft_torch._layout import unsharded
 from baft_torch._optimizers import OptimizerTree
 from baft_torch._placements import Chunk
 from baft_torch._restore import decode_placement, install, with_tensors
 from baft_torch._saved_state import SavedGroup, SavedParam, SavedState, format_ranks, param_base
-from baft_torch._small import from_tree
+from baft_torch._shared_state import all_equal
 from baft_torch._state import TrainingState
 from baft_torch._targets import Reader, Target
 from baft_torch._tensors import is_dtensor, local_tensor

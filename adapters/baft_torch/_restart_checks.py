@@ -12,9 +12,9 @@ from typing import Any
 import numpy as np
 import torch
 
+from baft_torch._aux_state import from_tree, to_tree, walk_values
 from baft_torch._restore import model_items
 from baft_torch._schedulers import live_schedulers, saved_schedulers
-from baft_torch._small import from_tree, to_tree, walk_values
 from baft_torch._state import LARGE_BUFFER, TrainingState
 from baft_torch._tensors import is_dtensor
 from baftd.checkpoint.serialization.state_tree import decode, encode

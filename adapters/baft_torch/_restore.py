@@ -17,10 +17,10 @@ import numpy.typing as npt
 import torch
 from torch.autograd.graph import increment_version
 
+from baft_torch._aux_state import KIND, from_tree
 from baft_torch._dtypes import dtype_of
 from baft_torch._layout import unregistered_chunks
 from baft_torch._optimizers import OptimizerTree
-from baft_torch._small import KIND, from_tree
 from baft_torch._state import TensorItem, TrainingState
 from baft_torch._tensors import collapse_expanded, is_dtensor, local_tensor
 from baftd.checkpoint.serialization.shard import TensorEntry

@@ -12,9 +12,9 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Protocol
 
+from baft_torch._aux_state import KIND
 from baft_torch._layout import base_name, unregistered_chunks
 from baft_torch._restore import owner_of
-from baft_torch._small import KIND
 from baft_torch._targets import Reader
 from baftd.checkpoint.planning.reshard import Problem, SavedSet, SavedTensor
 from baftd.checkpoint.serialization.shard import TensorEntry

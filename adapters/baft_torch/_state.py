@@ -17,11 +17,11 @@ from typing import Any
 import torch
 
 from baft_client.source import Source
+from baft_torch._aux_state import to_tree
+from baft_torch._items import TensorItem, items_of
 from baft_torch._layout import ShardSpec, base_name
 from baft_torch._models import ModelTree
 from baft_torch._optimizers import OptimizerTree
-from baft_torch._rows import TensorItem, items_of
-from baft_torch._small import to_tree
 from baft_torch._tensors import collapse_expanded, freeze_storage, is_dtensor, local_tensor
 from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.errors import UsageError

@@ -42,9 +42,9 @@ from baftd.checkpoint.recovery.planner import RestorePlan, plan_restore
 from baftd.coordination import redis_wire as wire
 from baftd.coordination.interface import Health, Listener
 from baftd.coordination.owner import Owner
+from baftd.coordination.redis_events import EventReader
 from baftd.coordination.redis_jobs import CommandReply, RedisJobs
 from baftd.coordination.redis_link import Address, RedisLink, parsing_reply
-from baftd.coordination.redis_news import EventReader
 from baftd.coordination.redis_nodes import HEARTBEATS_PER_LEASE, NodeRegistry
 from baftd.errors import BaftError, Fenced, TryAgain, Unreachable, UsageError
 from baftd.telemetry import get_logger

@@ -22,10 +22,10 @@ import xxhash
 
 from baftd.errors import Degraded, ProtocolError, Unreachable, VerificationFailed
 from baftd.peers import tls
+from baftd.peers.file_range import FileRange
 from baftd.peers.frames import ABORT, HAS_ALL, REQUEST, Answer, hello
 from baftd.peers.missing import MissingChunks, Run
-from baftd.peers.part import FileRange
-from baftd.peers.patience import ProgressMonitor, TransferTimeouts
+from baftd.peers.timeouts import ProgressMonitor, TransferTimeouts
 from baftd.settings.addresses import parse_address
 
 __all__ = ["ChunkSink", "Peer", "fetch"]

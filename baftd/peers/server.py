@@ -29,6 +29,7 @@ from itertools import accumulate
 
 from baftd.errors import Degraded, ProtocolError, TryAgain
 from baftd.peers import tls
+from baftd.peers.file_range import FileRange
 from baftd.peers.frames import (
     HAS_ALL,
     HELLO_BYTES,
@@ -39,8 +40,7 @@ from baftd.peers.frames import (
     Answer,
     parse_hello,
 )
-from baftd.peers.part import FileRange
-from baftd.peers.patience import ProgressMonitor, TransferTimeouts
+from baftd.peers.timeouts import ProgressMonitor, TransferTimeouts
 from baftd.settings.addresses import join_address, parse_address
 from baftd.telemetry import get_logger
 from baftd.telemetry.counters import DAEMON_COUNTERS, Counters

@@ -23,8 +23,8 @@ from _restores import CASES, SHARDS, Case, Restore, jobs
 from baftd.checkpoint.serialization.shard import CHUNK, digest
 from baftd.peers import tls
 from baftd.peers.fetch import Peer, fetch
+from baftd.peers.file_range import FileRange
 from baftd.peers.missing import MissingChunks
-from baftd.peers.part import FileRange
 from baftd.peers.server import BulkServer
 
 MIB = 1 << 20

@@ -27,7 +27,7 @@ from baftd.checkpoint.redundancy.parity import ChunkedShard, ChunkRun, ParityBlo
 from baftd.checkpoint.serialization.shard import CHUNK, digest
 from baftd.memory.slot_file import IMAGE_OFFSET, SlotFile
 from baftd.peers.fetch import CONNECTIONS
-from baftd.peers.folding import XorAccumulator
+from baftd.peers.xor import XorAccumulator
 
 MIB = 1 << 20
 NODES = ("a", "b", "c", "d")

@@ -21,7 +21,7 @@ from pathlib import Path
 import pytest
 
 from baftd.checkpoint.model.slot_state import SlotState
-from baftd.daemon.job.local_job import RESEND_AFTER
+from baftd.daemon.job.outbox import RESEND_AFTER
 from baftd.errors import TryAgain
 from baftd.memory.header import SlotHeader
 from baftd.memory.slot_file import IMAGE_OFFSET

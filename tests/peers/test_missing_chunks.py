@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from baftd.errors import ProtocolError, VerificationFailed
 from baftd.peers.missing import MAX_MISMATCHES, RUN_BYTES, MissingChunks, Run
-from baftd.peers.patience import ProgressMonitor, TransferTimeouts
+from baftd.peers.timeouts import ProgressMonitor, TransferTimeouts
 
 CHUNK = 4 << 20
 

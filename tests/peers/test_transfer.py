@@ -12,7 +12,7 @@ import pytest
 
 from baftd.errors import Degraded, Unreachable, VerificationFailed
 from baftd.peers.fetch import fetch
-from baftd.peers.patience import TransferTimeouts
+from baftd.peers.timeouts import TransferTimeouts
 from tests.support.bulk import SHORT_TIMEOUTS, FaultyProxy, offering, sender, shard
 from tests.support.images import IMAGE_OFFSET
 

@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from baftd.peers.fetch import fetch
-from baftd.peers.folding import XorAccumulator
+from baftd.peers.xor import XorAccumulator
 from tests.support.bulk import FaultyProxy, offering, shard
 
 MIB = 1 << 20

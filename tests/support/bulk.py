@@ -17,10 +17,10 @@ from pathlib import Path
 
 from baftd.peers import tls
 from baftd.peers.fetch import Peer
+from baftd.peers.file_range import FileRange
 from baftd.peers.missing import MissingChunks
-from baftd.peers.part import FileRange
-from baftd.peers.patience import TransferTimeouts
 from baftd.peers.server import BulkServer
+from baftd.peers.timeouts import TransferTimeouts
 from scripts.harness.daemon import ROOT
 from tests.support.images import IMAGE_OFFSET, Slot, default_entries, make_slot
 

@@ -14,7 +14,7 @@ from accelerate.optimizer import AcceleratedOptimizer
 from torch import nn
 from torch.optim import SGD, Adam, Optimizer, lr_scheduler
 
-from baft_torch._small import from_tree, to_tree
+from baft_torch._aux_state import from_tree, to_tree
 from baftd.checkpoint.serialization.state_tree import decode, encode
 from baftd.errors import UnsupportedTensor, UsageError
 from scripts.harness.daemon import Daemon

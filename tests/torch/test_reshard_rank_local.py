@@ -14,7 +14,7 @@ from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor import Shard, distribute_tensor
 
-from baft_torch._agreement import FlagReducer
+from baft_torch._flag_reducer import FlagReducer
 from baft_torch._layout import JobLayout
 from baft_torch._models import ModelTree
 from baft_torch._reshard import ReshardPlan, plan_reshard

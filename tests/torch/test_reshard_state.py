@@ -10,7 +10,7 @@ import pytest
 import torch
 from torch import nn
 
-from baft_torch._agreement import FlagReducer
+from baft_torch._flag_reducer import FlagReducer
 from baft_torch._layout import JobLayout
 from baft_torch._models import ModelTree
 from baft_torch._reshard import ReshardPlan, plan_reshard

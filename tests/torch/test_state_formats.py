@@ -11,10 +11,10 @@ import pytest
 import torch
 from torch.utils.data import DataLoader
 
+from baft_torch._aux_state import from_tree
 from baft_torch._batches import BatchCursor
 from baft_torch._custom_state import CustomState
 from baft_torch._hyperparameters import Hyperparameters
-from baft_torch._small import from_tree
 from baft_torch._unwrap import unwrap_optimizers
 from baftd.checkpoint.serialization.state_tree import decode
 from baftd.errors import FormatError

@@ -6,8 +6,8 @@ import argparse
 from typing import TYPE_CHECKING
 
 from baftd.cli.common.options import connect, find_only_job, print_json, reply_fields, request_reply, resolve_settings
-from baftd.cli.common.pacing_text import pacing_lines, percent, seconds
 from baftd.cli.common.render import print_line, print_table
+from baftd.cli.common.scheduling import pacing_lines, percent, seconds
 from baftd.display import format_bytes
 from baftd.errors import BaftError
 

@@ -15,7 +15,7 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from baftd.cli.common.node_loss_text import copies_line, node_loss_line
+from baftd.cli.common.node_loss import copies_line, node_loss_line
 from baftd.cli.common.options import (
     add_json,
     add_settings,
@@ -27,8 +27,8 @@ from baftd.cli.common.options import (
     request_reply,
     resolve_settings,
 )
-from baftd.cli.common.pacing_text import pacing_lines, pacing_summary
 from baftd.cli.common.render import format_age, pluralize, print_wrapped
+from baftd.cli.common.scheduling import pacing_lines, pacing_summary
 from baftd.display import format_bytes, join_limited
 from baftd.errors import BaftError, Degraded
 

@@ -11,9 +11,8 @@ from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.recovery.restore import Restorer
 from baftd.daemon.runtime.clients import ClientTable
 from baftd.daemon.runtime.context import DaemonContext
-from baftd.display import join_limited
+from baftd.display import format_bytes, join_limited
 from baftd.errors import BaftError
-from baftd.memory.preflight import format_bytes
 
 __all__ = ["MemoryReclaimer"]
 

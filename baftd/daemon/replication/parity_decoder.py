@@ -33,8 +33,8 @@ from baftd.daemon.slots.parity_store import DECODE_BATCH_BYTES, ScratchBuffer
 from baftd.errors import BaftError, Degraded, Unreachable, VerificationFailed
 from baftd.memory.slot_file import IMAGE_OFFSET
 from baftd.peers.fetch import Peer, fetch
+from baftd.peers.file_range import FileRange
 from baftd.peers.missing import MissingChunks
-from baftd.peers.part import FileRange
 from baftd.wire.messages.nodes import RebuildOffer, RebuildRequest, ReplicateReply
 
 __all__ = ["ParityDecoder", "PartUnavailable", "fetch_from_parity"]

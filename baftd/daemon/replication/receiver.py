@@ -20,7 +20,7 @@ from baftd.daemon.slots.replica_store import MAX_AUX_BYTES, ChunkLocation, Local
 from baftd.errors import BaftError, Degraded, Fenced, ProtocolError, TryAgain
 from baftd.memory import preflight
 from baftd.memory.copy_files import StoredReplica, consecutive_runs
-from baftd.peers.part import FileRange
+from baftd.peers.file_range import FileRange
 from baftd.peers.server import BulkServer
 from baftd.wire.messages.nodes import (
     EncodeParityRequest,

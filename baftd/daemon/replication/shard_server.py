@@ -16,7 +16,7 @@ from baftd.daemon.runtime.peer_links import resolve_listen_address
 from baftd.daemon.runtime.throttle import TransferThrottle
 from baftd.errors import Degraded, UsageError
 from baftd.memory.slot_file import IMAGE_OFFSET
-from baftd.peers.part import FileRange
+from baftd.peers.file_range import FileRange
 from baftd.peers.server import BulkServer
 from baftd.peers.tls import make_certificate
 from baftd.settings import Settings

@@ -17,8 +17,8 @@ from baftd.daemon.slots.files import SlotFiles
 from baftd.errors import Degraded, ProtocolError, Unreachable, VerificationFailed
 from baftd.memory.slot_file import IMAGE_OFFSET
 from baftd.peers.fetch import ChunkSink, Peer, fetch
+from baftd.peers.file_range import FileRange
 from baftd.peers.missing import MissingChunks
-from baftd.peers.part import FileRange
 from baftd.peers.tls import context as tls_context
 from baftd.telemetry.spans import Spans
 from baftd.wire.messages.nodes import FetchOffer, FetchRequest

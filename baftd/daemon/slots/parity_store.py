@@ -17,7 +17,7 @@ from baftd.errors import Degraded
 from baftd.memory import preflight
 from baftd.memory.arena import JobArena
 from baftd.memory.parity_files import ParityFiles
-from baftd.peers.folding import XorAccumulator
+from baftd.peers.xor import XorAccumulator
 from baftd.settings import Settings
 
 __all__ = ["DECODE_BATCH_BYTES", "ParityStore", "ScratchBuffer"]

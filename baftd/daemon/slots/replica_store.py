@@ -21,7 +21,7 @@ from baftd.errors import Degraded
 from baftd.memory.arena import JobArena
 from baftd.memory.copy_files import ReplicaFiles, StoredReplica
 from baftd.memory.slot_file import IMAGE_OFFSET
-from baftd.peers.part import FileRange
+from baftd.peers.file_range import FileRange
 
 __all__ = ["MAX_AUX_BYTES", "ChunkLocation", "LocalShard", "ReplicaStore", "digests_of"]
 

@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from baftd import __version__
-from baftd.cli.common.pacing_text import percent, seconds
+from baftd.cli.common.scheduling import percent, seconds
 from baftd.wire.messages import (
     ClientStatus,
     IncompleteStatus,

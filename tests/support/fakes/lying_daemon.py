@@ -10,7 +10,7 @@ from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.replication.receiver import ReplicaReceiver
 from baftd.daemon.slots.replica_store import ChunkLocation, ReplicaStore
 from baftd.memory.copy_files import StoredReplica
-from baftd.peers.part import FileRange
+from baftd.peers.file_range import FileRange
 from baftd.syscalls import memfd_create
 from baftd.wire.messages.nodes import ReplicateReply, ReplicateRequest
 
