@@ -376,7 +376,8 @@ class JobLayout:
 
     def _range_error(self, name: str, boxes: Sequence[Box], reason: str) -> LayoutError:
         return LayoutError(
-            f"invalid ranges {format_boxes(boxes)} in attach(layout=) for tensor {name!r} on rank {self.rank}: {reason}.",
+            f"invalid ranges {format_boxes(boxes)} in attach(layout=) for tensor "
+            f"{name!r} on rank {self.rank}: {reason}.",
             hint="Multiple ranges of one tensor are concatenated along dimension 0 and must be equal in all other "
             "dimensions.",
             tensor=name,

@@ -254,7 +254,8 @@ def _find_unclaimed(plan: ReshardPlan, reducer: FlagReducer | None, *, failed: b
         return []  # the failed rank's claims are incomplete
     claimed = {name for name, claim in zip(names, claims, strict=True) if claim}
     return [
-        f"{name} was saved by {format_ranks(holder.rank for holder in plan.saved.tensors.holders(name))} but no rank of "
+        f"{name} was saved by {format_ranks(holder.rank for holder in plan.saved.tensors.holders(name))} "
+        "but no rank of "
         "this layout has it"
         for name in names
         if name not in claimed and not claimed & plan.saved.other_names(name)

@@ -41,8 +41,9 @@ class Health:
 Listener: TypeAlias = Callable[[str, CoordinatorEvent], None]
 """A callback that receives (job, event) on the event loop thread, in decision order. It must not block or raise.
 
-A daemon receives every `PublishView`, `Committed`, `StepAborted`, `CommitWithdrawn`, `CheckpointQuarantined`, `TierAborted`, `ApplyRetention` and `JobFinished`
-for its jobs, and each `WriteManifest` addressed to its node. `Answer` and `NodeJoined` are returned to the caller instead.
+A daemon receives every `PublishView`, `Committed`, `StepAborted`, `CommitWithdrawn`, `CheckpointQuarantined`,
+`TierAborted`, `ApplyRetention` and `JobFinished` for its jobs, and each `WriteManifest` addressed to its node. `Answer`
+and `NodeJoined` are returned to the caller instead.
 """
 
 
@@ -169,7 +170,9 @@ class Coordinator(Protocol):
         ...
 
     async def finish(self, job: str, token: FencingToken, rank: int, step: int) -> None:
-        """Report that a rank has finished. `JobFinished` follows once all have. Raise `Fenced` for an outdated token."""
+        """Report that a rank has finished. `JobFinished` follows once all have. Raise `Fenced` for an outdated
+        token.
+        """
         ...
 
     # ------------------------------------------------------------------ restore

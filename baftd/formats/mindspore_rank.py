@@ -113,7 +113,8 @@ def _from_strategy(job: Job, strategy: File, parts: Mapping[str, Sequence[int]],
     unknown = sorted(cuts.keys() - parts.keys())
     if unknown:
         raise LayoutError(
-            f"{strategy.source}: the file is from another network: rank {rank} does not hold its {_format_names(unknown)}.",
+            f"{strategy.source}: the file is from another network: rank {rank} "
+            f"does not hold its {_format_names(unknown)}.",
             hint="Pass the strategy file that this job wrote, or none: a compiled network knows its layout.",
             tensor=unknown[0],
             rank=rank,

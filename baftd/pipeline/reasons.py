@@ -20,7 +20,8 @@ def rank_reason(option: Option, facts: RankStats) -> str:
     size = format_bytes(facts.bytes)
     windows = low_percentile(facts.usable)
     capacity = (
-        f"{_format_seconds(windows)} of windows in a {_format_seconds(facts.step)} step fit {format_bytes(windows * facts.inside)}"
+        f"{_format_seconds(windows)} of windows in a {_format_seconds(facts.step)} "
+        f"step fit {format_bytes(windows * facts.inside)}"
         if windows > 0
         else f"a {_format_seconds(facts.step)} step has no copy windows"
     )
@@ -60,7 +61,10 @@ def job_reason(
     if interval == 1:
         text += f"; a snapshot every step costs {_format_percent(expected)}"
     else:
-        text += f"; a snapshot costs {_format_percent(choice.overhead(1))} of a step, or {_format_percent(expected)} every {interval} steps"
+        text += (
+            f"; a snapshot costs {_format_percent(choice.overhead(1))} of a step, or "
+            f"{_format_percent(expected)} every {interval} steps"
+        )
     if fixed.auto and interval >= LONGEST:
         return f"{text}: no interval is long enough for the budget of {_format_percent(budget.part)}."
     suffix = "" if fixed.auto else " with the configured interval"

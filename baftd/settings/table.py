@@ -487,7 +487,8 @@ class Settings:
         kind="auto or address", show=lambda address: address or "auto",
     )  # fmt: skip
     durable_timeout: float = _setting(
-        _durable_timeout, "30 min", "time limit for uploading a shard to `durable_url`, after which its step is aborted",
+        _durable_timeout, "30 min", "time limit for uploading a shard to `durable_url`, "
+"after which its step is aborted",
         kind="duration", show=format_duration,
     )  # fmt: skip
     durable_every: Every = _setting(parse_every, "10 min", "steps or time between durable checkpoints", kind="interval")

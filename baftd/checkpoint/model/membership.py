@@ -62,7 +62,8 @@ def describe_settings_mismatch(node: str, nodes: Iterable[NodeLease]) -> str:
         return ""
     common = set(own.split(", ")).intersection(*(policy.split(", ") for policy in others))
     descriptions = [
-        f"{_differing_settings(policy, common)} on {', '.join(names[:4])}{f' and {len(names) - 4} more' if len(names) > 4 else ''}"
+        f"{_differing_settings(policy, common)} on "
+        f"{', '.join(names[:4])}{f' and {len(names) - 4} more' if len(names) > 4 else ''}"
         for policy, names in sorted(others.items(), key=lambda item: -len(item[1]))
     ]
     return f"{node} has {_differing_settings(own, common)}, but other nodes have {'; '.join(descriptions[:4])}."

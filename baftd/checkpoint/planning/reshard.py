@@ -186,7 +186,10 @@ def _plan_read(saved: SavedSet, request: ReadRequest, rank: int | None, load: di
     if isinstance(tensor, Problem):
         return Problem(request.name, rank, format_box(request.box), tensor.why, tensor.hint)
     if (tensor.dtype, tensor.shape) != (request.dtype, request.shape):
-        reason = f"it was saved as {tensor.dtype} {list(tensor.shape)} but is loaded as {request.dtype} {list(request.shape)}"
+        reason = (
+            f"it was saved as {tensor.dtype} {list(tensor.shape)} but is loaded "
+            f"as {request.dtype} {list(request.shape)}"
+        )
         return Problem(request.name, rank, format_box(request.box), reason)
     if tensor.itemsize != request.itemsize:
         reason = (

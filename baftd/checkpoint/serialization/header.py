@@ -47,6 +47,7 @@ from baftd.checkpoint.serialization.shard import (
     ShardChunk,
     ShardMap,
     TensorEntry,
+    TensorKind,
     TensorPlacement,
     check_entries,
     map_shard,

@@ -386,7 +386,8 @@ class _ShardedTensorEntries:
             boxes.extend(flat_boxes(self._shape, *ranges[0]))
         except (IndexError, ValueError) as error:
             raise LayoutError(
-                f"tensor {entry.name!r}: range {format_box(ranges)} of rank {rank} is out of bounds for shape {self._shape}.",
+                f"tensor {entry.name!r}: range {format_box(ranges)} of rank {rank} "
+                f"is out of bounds for shape {self._shape}.",
                 tensor=entry.name,
                 rank=rank,
                 ranges=format_box(ranges),

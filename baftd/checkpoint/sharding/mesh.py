@@ -181,7 +181,8 @@ class ParallelDescription:
         axes = self.order.split("-")
         if sorted(set(axes)) != sorted(axes) or not set(axes) <= set(_ORDER_AXES):
             raise UsageError(
-                f"parallel description: order {self.order!r} must consist of {', '.join(_ORDER_AXES)}, each at most once.",
+                f"parallel description: order {self.order!r} must consist of "
+                f"{', '.join(_ORDER_AXES)}, each at most once.",
                 hint=f"Megatron's default is {DEFAULT_ORDER!r}.",
             )
         for name in _ORDER_AXES:

@@ -131,7 +131,8 @@ def _print(reply: RestoreReply) -> None:
     print_line(f"steps lost: {reply.lost_steps}{reached}")
     if reply.dry_run:
         print_line(
-            f"estimate: {format_age(max(0.1, _estimate_seconds(reply)))} to load the state into the ranks; nothing was changed."
+            f"estimate: {format_age(max(0.1, _estimate_seconds(reply)))} to load "
+            "the state into the ranks; nothing was changed."
         )
         return
     print_line(f"fetched and verified in {reply.seconds:.1f} s; the checkpoint is held for the job's next resume().")

@@ -185,7 +185,8 @@ def check_swap(readings: preflight.MemoryLimits) -> Finding:
     if readings.swap_total:
         advice = "Train with swap off (`swapoff -a`) or with memory to spare."
         text = (
-            f"{format_bytes(readings.swap_total - readings.swap_free)} used of {format_bytes(readings.swap_total)}: slots can "
+            f"{format_bytes(readings.swap_total - readings.swap_free)} used of "
+            f"{format_bytes(readings.swap_total)}: slots can "
             "be swapped out"
         )
         return Finding("swap", "warn", text, advice)

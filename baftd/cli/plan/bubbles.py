@@ -200,11 +200,13 @@ def print_bubbles(bubbles: BubbleEstimate) -> None:
             slowest = one.stages[one.slowest]
             print_line(
                 f"{one.name}: stage {_format_stages(slowest.stages)} is the bottleneck: its bubbles fit "
-                f"{format_bytes(slowest.window_bytes)} of {format_bytes(slowest.bytes)}, and a snapshot is expected to add "
+                f"{format_bytes(slowest.window_bytes)} of {format_bytes(slowest.bytes)}, "
+                "and a snapshot is expected to add "
                 f"{_format_seconds(slowest.cost)} to a step (budget {bubbles.budget:.2%})"
             )
     print_line(
-        f"assumed cost of one second of copying: {bubbles.inside_cost:.3g} s in bubbles, {bubbles.outside_cost:.3g} s during "
+        f"assumed cost of one second of copying: {bubbles.inside_cost:.3g} s in "
+        f"bubbles, {bubbles.outside_cost:.3g} s during "
         "computation; the daemon measures both, and the usable share of a bubble, at run time"
     )
 
@@ -220,7 +222,8 @@ def _print_pacing(bubbles: BubbleEstimate) -> None:
         print_line(f"interval: {bubbles.interval}, fixed (use --interval auto for the shortest one within the budget)")
     if bubbles.stall_seconds:
         print_line(
-            f"stall: each snapshot also stalls training for {_format_seconds(bubbles.stall_seconds)}, as measured in this job"
+            "stall: each snapshot also stalls training for "
+            f"{_format_seconds(bubbles.stall_seconds)}, as measured in this job"
         )
 
 
@@ -251,7 +254,8 @@ def _print_one_stage(bubbles: BubbleEstimate, one: ScheduleBubbles, copying: str
     if not one.within_budget:
         _print_over_budget(bubbles, one)
     print_line(
-        f"assumed cost of one second of copying: {bubbles.outside_cost:.3g} s during computation; at run time, the daemon "
+        f"assumed cost of one second of copying: {bubbles.outside_cost:.3g} s "
+        "during computation; at run time, the daemon "
         "measures it and finds waits (for collectives or data) in which to copy part of the snapshot"
     )
 

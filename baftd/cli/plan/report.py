@@ -155,7 +155,10 @@ def _format_fill(fill: float) -> str:
 
 def _format_windows(plan: CapacityPlan, bubbles: bool) -> str:
     assignment = plan.offer.assignment
-    needed = f"{format_bytes(assignment.bytes_of(assignment.most_loaded_rank))} per step (rank {assignment.most_loaded_rank})"
+    needed = (
+        f"{format_bytes(assignment.bytes_of(assignment.most_loaded_rank))} "
+        f"per step (rank {assignment.most_loaded_rank})"
+    )
     if plan.window_bytes is None:
         if bubbles:
             return f"windows: a rank must copy up to {needed}; see below for how much fits into bubbles"
@@ -215,7 +218,8 @@ def survival_sentences(plan: CapacityPlan) -> list[str]:
         lines.append(
             f"{broken} of {total} failure domains: in-memory checkpoint lost; {fallback}"
             if broken
-            else f"any one of {total} failure domains: recoverable {_RECOVERY_SOURCE.get(plan.choice.mode, _DEFAULT_RECOVERY_SOURCE)}"
+            else f"any one of {total} failure domains: recoverable "
+            f"{_RECOVERY_SOURCE.get(plan.choice.mode, _DEFAULT_RECOVERY_SOURCE)}"
         )
     for number in sorted({len(one) for one in survival.fatal_sets if len(one) <= plan.max_lost_nodes}):
         sets = [one for one in survival.fatal_sets if len(one) == number]

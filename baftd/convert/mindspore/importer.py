@@ -253,7 +253,8 @@ def _add_deduplicated_parameters(
     if missing:
         more = f" and {len(missing) - _MAX_NAMES_IN_ERROR} more" if len(missing) > _MAX_NAMES_IN_ERROR else ""
         raise FormatError(
-            f"{files[rank].path} has no parameter {', '.join(missing[:_MAX_NAMES_IN_ERROR])}{more}, which the strategy of rank "
+            f"{files[rank].path} has no parameter {', '.join(missing[:_MAX_NAMES_IN_ERROR])}{more}, "
+            "which the strategy of rank "
             f"{rank} names: the file is truncated, or belongs to another network.",
             hint="If only weights were saved, pass a strategy file for the weights only (only_trainable_params=True).",
         )
@@ -267,7 +268,8 @@ def _tensor_entry(parameter: Parameter, rank: int, source: OpenCheckpoint, cut: 
     box = cut.box(device, tensor=parameter.name, rank=rank)
     if tuple(stop - start for start, stop in box) != parameter.shape:
         raise LayoutError(
-            f"{source.path}: parameter {parameter.name!r} has shape {parameter.shape}, but the strategy assigns {format_box(box)} to "
+            f"{source.path}: parameter {parameter.name!r} has shape {parameter.shape}, "
+            f"but the strategy assigns {format_box(box)} to "
             f"rank {rank}: the checkpoint and the strategy belong to different jobs.",
             tensor=parameter.name,
             rank=rank,

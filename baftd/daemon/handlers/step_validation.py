@@ -39,7 +39,8 @@ def check_step(job: LocalJob, client: Client, step: int, message_type: str) -> N
     job.counters.add("steps_refused")
     outcome = "it is accepted once a later step confirms it" if confirmable else "it is ignored"
     problem = (
-        f"rank {client.rank} reported step {step} ({message_type}), but the latest known step of job {job.name} is {known}: "
+        f"rank {client.rank} reported step {step} ({message_type}), but the "
+        f"latest known step of job {job.name} is {known}: "
         f"{outcome}."
     )
     log = job.log.debug if client.sent_implausible_step else job.log.warning

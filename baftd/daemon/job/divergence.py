@@ -88,7 +88,8 @@ class DivergenceMonitor:
         target = f"step {mark.last_finite.step}" if mark.last_finite is not None else "the newest finite checkpoint"
         return (
             f"training has diverged: {mark}. A restart resumes from {target}. If that diverges again, select an "
-            f"earlier step with `baftd restore --job {self._machine.job} --step N` or use a new job name. If these values "
+            f"earlier step with `baftd restore --job {self._machine.job} --step "
+            "N` or use a new job name. If these values "
             "are intended, restart the daemon with divergence_check = false."
         )
 

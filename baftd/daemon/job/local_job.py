@@ -44,7 +44,7 @@ from baftd.checkpoint.node.machine import NodeStateMachine
 from baftd.daemon.job.divergence import DivergenceMonitor
 from baftd.daemon.job.journal import JobJournal
 from baftd.daemon.job.notifier import ClientCommand, ClientNotifier, grant_message
-from baftd.daemon.job.outbox import RESEND_AFTER, CoordinatorCommand, CoordinatorOutbox
+from baftd.daemon.job.outbox import CoordinatorCommand, CoordinatorOutbox
 from baftd.daemon.job.rendezvous import Rendezvous
 from baftd.daemon.job.salvage import SnapshotSalvager
 from baftd.daemon.job.verifier import SlotVerifier
@@ -65,7 +65,7 @@ from baftd.telemetry.counters import JOB_COUNTERS, Counters
 from baftd.telemetry.spans import Spans
 from baftd.wire.messages import Grant
 
-__all__ = ["RESEND_AFTER", "LocalJob", "Persister", "ReplicationBackend"]
+__all__ = ["LocalJob", "Persister", "ReplicationBackend"]
 
 
 class Persister(Protocol):

@@ -23,7 +23,8 @@ __all__ = ["AuxStateReplicator", "replication_stride"]
 def replication_stride(snapshot_period: float) -> int:
     """Return n such that the auxiliary state of every n-th snapshot is replicated.
 
-    n is a power of two; see `set_aux_interval` of the node state machine. `snapshot_period` is in seconds, 0 if unknown.
+    n is a power of two; see `set_aux_interval` of the node state machine. `snapshot_period` is in seconds, 0 if
+    unknown.
     """
     return 1 << math.ceil(math.log2(MIN_AUX_SECONDS / snapshot_period)) if 0 < snapshot_period < MIN_AUX_SECONDS else 1
 

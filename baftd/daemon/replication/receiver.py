@@ -1,4 +1,6 @@
-"""The receiving side of peer replication: handles `ReplicaProbeRequest` and `ReplicateRequest`, and serves replicas for restores."""
+"""The receiving side of peer replication: handles `ReplicaProbeRequest` and `ReplicateRequest`, and serves replicas for
+restores.
+"""
 
 from __future__ import annotations
 

@@ -216,3 +216,9 @@ class Saved(Message, tag="saved"):
     tier: Tier
     path: Text = ""
     note: Text = ""
+
+
+# Names from release 0.1.0, kept for compatibility.
+SlotImage = SlotShard
+RankImage = RankShard
+SlotPlace = SlotInfo

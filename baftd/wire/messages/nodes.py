@@ -544,3 +544,24 @@ NodeReply: TypeAlias = (
 
 msgspec.msgpack.Decoder(NodeRequest)
 msgspec.msgpack.Decoder(NodeReply)
+
+
+# Names from release 0.1.0, kept for compatibility.
+Bring = LoadShardsRequest
+BringReply = LoadShardsReply
+StartNews = RendezvousRequest
+StartPhase = RendezvousReply
+RankHere = RankPresence
+Living = LiveTrainer
+KeeperRequest = ReplicaProbeRequest
+KeeperReply = ReplicaProbeReply
+Keep = ReplicateRequest
+Kept = ReplicateReply
+Encode = EncodeParityRequest
+Rebuild = RebuildRequest
+Portion = RebuildOffer
+RoomRequest = CapacityRequest
+Room = CapacityReply
+NameCheckpoint = FinalizeRequest
+Holdings = InventoryReply
+HoldingsRequest = InventoryRequest

@@ -377,3 +377,7 @@ class GcReply(Message, tag="gc_reply"):
     bytes: Count
     durable_problem: Text = ""
     """Why the durable tier could not be scanned in full."""
+
+
+# Names from release 0.1.0, kept for compatibility.
+ShardPlaces = ShardLocations

@@ -245,3 +245,7 @@ class TraceReply(Message, tag="trace_reply"):
     kept: tuple[Count, Count]
     steps: list[RankStep]
     spans: list[DaemonSpan]
+
+
+# Names from release 0.1.0, kept for compatibility.
+ScheduleSaid = ScheduleInfo

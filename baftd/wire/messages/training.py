@@ -241,3 +241,8 @@ class Pong(Message, tag="pong"):
     problems: list[Problem] = []
     aborted: tuple[Count, Text] | None = None
     """The newest step that can no longer be committed, and the reason."""
+
+
+# Names from release 0.1.0, kept for compatibility.
+Told = TerminationNotice
+Ending = TerminationRequest

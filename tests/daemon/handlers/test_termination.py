@@ -10,8 +10,11 @@ from typing import cast
 import pytest
 
 from baftd.checkpoint.model.membership import NodeInfo
+from baftd.daemon.handlers.snapshot import SnapshotHandler
 from baftd.daemon.handlers.termination import TerminationHandler
+from baftd.daemon.job.waiters import SaveWaiters
 from baftd.daemon.recovery.rank_failures import RankFailureNotifier
+from baftd.daemon.runtime.clients import RegisteredTrainer
 from baftd.wire.messages.nodes import InventoryReply, NodeReply, NodeRequest
 from tests.support.bulk_nodes import two_nodes
 from tests.support.images import make_slot

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, cast
 import pytest
 
 from baftd.checkpoint.model.ids import FencingToken
+from baftd.daemon.runtime.clients import RegisteredTrainer
 from baftd.daemon.scheduling.planner import SnapshotPlanner
 from baftd.pipeline.events import Event, EventKind, pack_event, unpack_events
 from baftd.pipeline.governor import Decision
