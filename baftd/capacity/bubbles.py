@@ -304,10 +304,18 @@ def _evaluate(
         usable = sum(max(0.0, one - WAKE) for one in windows)
         rank_infos.append(
             RankStats(
-                rank=pipeline_rank, bytes=nbytes, step=step, windows=windows, usable=(usable,), spend=inputs.usable_share,
-                rate=inputs.rate, rate_outside=inputs.rate, rate_fence=inputs.rate, held=stall_seconds,
+                rank=pipeline_rank,
+                bytes=nbytes,
+                step=step,
+                windows=windows,
+                usable=(usable,),
+                spend=inputs.usable_share,
+                rate=inputs.rate,
+                rate_outside=inputs.rate,
+                rate_fence=inputs.rate,
+                held=stall_seconds,
             )
-        )  # fmt: skip
+        )
     fixed = Interval() if inputs.interval is None else Interval(inputs.interval.steps, inputs.interval.seconds)
     choice = choose(rank_infos, Budget(inputs.budget), SecondCosts(inputs.inside_cost, inputs.outside_cost), fixed)
     estimates = []
@@ -327,6 +335,14 @@ def _evaluate(
         )
     overhead = choice.overhead(choice.interval)
     return ScheduleBubbles(
-        candidate.name, candidate.chunks, "", step, choice.interval, choice.rung, choice.slowest, overhead, tuple(estimates),
+        candidate.name,
+        candidate.chunks,
+        "",
+        step,
+        choice.interval,
+        choice.rung,
+        choice.slowest,
+        overhead,
+        tuple(estimates),
         within_budget=(fixed.auto and choice.interval < LONGEST) or overhead <= inputs.budget,
-    )  # fmt: skip
+    )

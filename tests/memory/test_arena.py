@@ -191,9 +191,12 @@ def test_a_removed_slot_stays_under_those_who_map_it(root: ArenaRoot) -> None:
 def test_sweep_removes_what_no_job_wants(root: ArenaRoot) -> None:
     now = 1e9
     claims = {
-        "live": JobLiveness.LIVE, "done": JobLiveness.FINISHED, "old": JobLiveness.UNFINISHED, "young": JobLiveness.UNFINISHED,
+        "live": JobLiveness.LIVE,
+        "done": JobLiveness.FINISHED,
+        "old": JobLiveness.UNFINISHED,
+        "young": JobLiveness.UNFINISHED,
         "lost": JobLiveness.UNKNOWN,
-    }  # fmt: skip
+    }
     for name, age in (("live", 1e6), ("done", 0), ("old", 25 * HOUR), ("young", 23 * HOUR), ("lost", 1)):
         filled(root, name, age=age)
     planned = sweep(root, get_liveness=claims.__getitem__, retention=24 * HOUR, now=now, dry_run=True)

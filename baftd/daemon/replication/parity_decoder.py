@@ -158,9 +158,16 @@ class ParityDecoder:
         )
 
     def _xor_out(
-        self, job: LocalJob, parity: ParityBlock, nodes: Mapping[int, str], part: ChunkRun, run: ChunkRun, scratch: ScratchBuffer,
-        stop: threading.Event, work: _DecodeTask,
-    ) -> None:  # fmt: skip
+        self,
+        job: LocalJob,
+        parity: ParityBlock,
+        nodes: Mapping[int, str],
+        part: ChunkRun,
+        run: ChunkRun,
+        scratch: ScratchBuffer,
+        stop: threading.Event,
+        work: _DecodeTask,
+    ) -> None:
         """Fetch chunks of another member's shard and XOR them out of the parity."""
         found = parity.find(run.rank)
         assert found is not None

@@ -207,7 +207,8 @@ __all__ = [
 ManagementRequest: TypeAlias = PinRequest | UnpinRequest | ForkRequest | RemoveRequest
 
 Request: TypeAlias = (
-    Hello | Resume | Restored | Declare | Begin | Seal | Skip | Save | Finish | TerminationNotice | TerminationRequest | Leave | Ping | Pong
+    Hello | Resume | Restored | Declare | Begin | Seal | Skip | Save | Finish
+    | TerminationNotice | TerminationRequest | Leave | Ping | Pong
     | Timings | StatusRequest | ListRequest | LayoutRequest | BubblesRequest | TraceRequest | VerifyRequest
     | RestoreRequest | GcRequest | StopRequest | ManagementRequest
 )  # fmt: skip

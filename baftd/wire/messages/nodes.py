@@ -537,7 +537,8 @@ NodeRequest: TypeAlias = (
 """Requests that a daemon accepts from other daemons."""
 
 NodeReply: TypeAlias = (
-    Ack | ErrorReply | RendezvousReply | InventoryReply | LoadShardsReply | FetchOffer | ReplicaProbeReply | ReplicateReply | RebuildOffer | CapacityReply
+    Ack | ErrorReply | RendezvousReply | InventoryReply | LoadShardsReply | FetchOffer
+    | ReplicaProbeReply | ReplicateReply | RebuildOffer | CapacityReply
     | NodeCatalog | ShardCopied | PinReply
 )  # fmt: skip
 """Replies to those requests."""

@@ -156,7 +156,7 @@ def _start_shutdown(process: _SignalState) -> None:
             return  # a shutdown is already in progress
         done = threading.Event()
         # In the main thread, another signal's handler can raise at any call, as a data loader's does for each
-        # terminated worker. That could interrupt `ManagedThread.start` and leave it unknown whether the thread is running.
+        # terminated worker. That could interrupt `Thread.start` and leave it unknown whether the thread is running.
         process.done = done
         start_new_thread(_run, (process, done))
 

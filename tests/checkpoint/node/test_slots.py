@@ -58,7 +58,7 @@ def history(*parents: tuple[int, int] | None) -> History:
 
 
 def view(line: History, committed: tuple[int, int] | None = None, **more: tuple[object, ...]) -> JobView:
-    lists = {"dead": (), "persist": (), "quarantined": (), **more}
+    lists = {"aborted": (), "persist": (), "quarantined": (), **more}
     chosen = CheckpointId(*committed) if committed else None
     return JobView("s", 1, line.lineage, chosen, None, cadence=SnapshotCadence(0, 1), **lists)  # type: ignore[arg-type]
 
@@ -80,8 +80,8 @@ BEGUN, IN_NEW = view(AFRESH, (1, 3)), view(BRANCHED, (2, 7))
         (verified(0, 1, 2), AFRESH, BEGUN, DispositionReason.SUPERSEDED),
         (verified(0, 1, 4), AFRESH, BEGUN, DispositionReason.WAITING),
         (verified(0, 1, 4, reported=False), AFRESH, BEGUN, DispositionReason.UNREPORTED),
-        (verified(0, 1, 4, dead=True), AFRESH, BEGUN, DispositionReason.DEAD),
-        (verified(0, 1, 4), AFRESH, view(AFRESH, (1, 3), dead=(4,)), DispositionReason.DEAD),
+        (verified(0, 1, 4, aborted=True), AFRESH, BEGUN, DispositionReason.DEAD),
+        (verified(0, 1, 4), AFRESH, view(AFRESH, (1, 3), aborted=(4,)), DispositionReason.DEAD),
         (
             verified(0, 1, 4),
             AFRESH,
@@ -165,7 +165,7 @@ def test_what_is_chosen_can_be_wanted_by_nobody(
     last = None
     if said is not None:
         step = said[0] if line is AFRESH else min(said[0], 5)
-        last = view(line, (1, step), dead=tuple(said[1]), persist=tuple(said[2]))
+        last = view(line, (1, step), aborted=tuple(said[1]), persist=tuple(said[2]))
     chosen = found.choose(line, last)
     free = [slot for slot in found if slot.state is FREE and not slot.retired]
     assert (chosen in free) == bool(free)

@@ -14,7 +14,7 @@ from baftd.daemon.handlers.snapshot import SnapshotHandler
 from baftd.daemon.handlers.termination import TerminationHandler
 from baftd.daemon.job.waiters import SaveWaiters
 from baftd.daemon.recovery.rank_failures import RankFailureNotifier
-from baftd.daemon.runtime.clients import RegisteredTrainer
+from baftd.daemon.runtime.clients import Client
 from baftd.wire.messages.nodes import InventoryReply, NodeReply, NodeRequest
 from tests.support.bulk_nodes import two_nodes
 from tests.support.images import make_slot
@@ -41,7 +41,7 @@ def test_all_ranks_of_a_node_have_the_others_asked_once(shm_path: Path, monkeypa
             endings = TerminationHandler(
                 a.context, cast("SaveWaiters", None), cast("SnapshotHandler", None), RankFailureNotifier(a.context)
             )
-            ranks = [cast("RegisteredTrainer", SimpleNamespace(incarnation="ab" * 16, token=None)) for _ in range(8)]
+            ranks = [cast("Client", SimpleNamespace(incarnation="ab" * 16, token=None)) for _ in range(8)]
             assert await asyncio.gather(*(endings._has_dead_rank(a.job, rank) for rank in ranks)) == [True] * 8
             assert len(asked) == 511
             assert await endings._has_dead_rank(a.job, ranks[0])

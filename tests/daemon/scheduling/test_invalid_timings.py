@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, cast
 import pytest
 
 from baftd.checkpoint.model.ids import FencingToken
-from baftd.daemon.runtime.clients import RegisteredTrainer
+from baftd.daemon.runtime.clients import Client
 from baftd.daemon.scheduling.planner import SnapshotPlanner
 from baftd.pipeline.events import Event, EventKind, pack_event, unpack_events
 from baftd.pipeline.governor import Decision
@@ -205,7 +205,7 @@ def test_a_plan_that_cannot_be_sent_keeps_no_other_rank_from_its_own(monkeypatch
     ((event, fields),) = said
     assert (event, fields["rank"]) == ("plan_refused", 0)
     assert fields["why"]
-    pacing.on_reconnect(cast("RegisteredTrainer", clients[0]))
+    pacing.on_reconnect(cast("Client", clients[0]))
     assert sent[-1].windows == [1], "the one that it has"
     decide(RankPlan((2,)))
     assert [(plan.windows, plan.generation) for plan in sent if plan.rank == 0][-1] == ([2], 2)
