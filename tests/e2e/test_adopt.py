@@ -30,10 +30,10 @@ def test_a_cluster_goes_on_with_a_job_of_one_daemon(node_zygote: Zygote, lost: b
         assert "`baftd adopt`" in refused.output
         taken = node.baftd("adopt")
         assert taken.code == 0, taken.output
-        assert "job job: Redis has it now" in taken.output
+        assert "job job: migrated to Redis" in taken.output
         owner = json.loads((node.dirs.state / "job" / "coordinator.json").read_text())
         assert owner["coordinator"] == "redis"
-        assert "Nothing to take over" in node.baftd("adopt").output
+        assert "Nothing to migrate" in node.baftd("adopt").output
         if lost:
             node.die()
         for one in cluster.nodes.values():

@@ -8,6 +8,7 @@ from pathlib import Path
 from scripts.harness.cluster import Cluster
 from scripts.harness.daemon import look_for, wait_until
 from scripts.harness.zygote import Zygote
+from tests.support.deployment import job_status
 
 
 def flip(path: Path, offset: int) -> None:
@@ -24,15 +25,16 @@ def test_what_commands_say_of_copies(node_zygote: Zygote) -> None:
         node = cluster["node-a"]
         start = cluster.launch(["node-a", "node-b", "node-c"], steps=1_000_000, pause=0.02, wait_at=20)
         wait_until(lambda: cluster.committed("node-a", tier="peer") == 19, "copies on other nodes")
-        status = node.baftd("status")
-        assert status.code == 0
+        assert node.baftd("status").code == 0
+        status = job_status(node, "--verbose")
         for said in (
-            r"losing one node now costs \d+ steps?( \(.*\))?: other nodes have copies of step \d+$",
-            r"copies of this node's ranks are on node-[bc]; copies of ranks? \S+ are here \(",
+            r"losing one node now costs \d+ steps?( \(.*\))?: other nodes have replicas of step \d+$",
+            r"replicas of this node's ranks are on node-[bc]; this node holds replicas of ranks? \S+ \(",
         ):
-            assert re.search(rf"^  {said}", status.output, re.M), status.output
+            assert re.search(rf"^  {said}", status, re.M), status
         doctor = node.baftd("doctor")
-        assert re.search(r"^ok +copies on other nodes +can lie on 2 other nodes, .* free on each$", doctor.output, re.M)
+        finding = r"^ok +copies on other nodes +can be stored on 2 other nodes, .* free on each$"
+        assert re.search(finding, doctor.output, re.M), doctor.output
         trace = cluster.base / "t.json"
         assert node.baftd("trace", "--job", "job", "-o", str(trace)).code == 0
         assert {"daemon: copy", "daemon: keep"} <= set(re.findall(r"daemon: \w+", trace.read_text()))
@@ -49,7 +51,7 @@ def test_what_commands_say_of_copies(node_zygote: Zygote) -> None:
         flip(Path(copy[2]), 100_000)
         bad = node.baftd("verify", step, "--job", "job")
         assert bad.code == 4
-        said = rf"^BAD .* rank {copy[1]} copy {copy[2]} chunk \d+ .*; made anew from node-[bc]$"
+        said = rf"^BAD .* rank {copy[1]} copy {copy[2]} chunk \d+ .*; fetched again from node-[bc]$"
         assert re.search(said, bad.output, re.M), bad.output
         again = node.baftd("verify", step, "--job", "job")
         assert f"rank {copy[1]} copy" in again.output
@@ -58,10 +60,10 @@ def test_what_commands_say_of_copies(node_zygote: Zygote) -> None:
         cluster["node-b"].die()
         wait_until(lambda: not all(one.alive for one in node.daemon.status().nodes), "the node is lost")
         assert re.search(rf"^job +{step} +1  committed +peer +3/3", node.baftd("list").output, re.M)
-        assert re.search(r"^  memory   rank 1 copies on node-[ac]$", node.baftd("show", step).output, re.M)
+        assert re.search(r"^  memory   rank 1 replicas on node-[ac]$", node.baftd("show", step).output, re.M)
         plan = node.baftd("restore", "--job", "job", "--dry-run")
         assert f"would restore job job: step {step} " in plan.output
-        assert re.search(r"^  1 +peer .*copy", plan.output, re.M)
+        assert re.search(r"^  1 +peer .*(\.copy-\d|peer replica)$", plan.output, re.M)
 
 
 def test_small_state_is_enough_where_other_nodes_have_the_tensors(node_zygote: Zygote) -> None:
@@ -69,8 +71,8 @@ def test_small_state_is_enough_where_other_nodes_have_the_tensors(node_zygote: Z
         node = cluster["node-a"]
         start = cluster.launch(["node-a", "node-b"], steps=1_000_000, pause=0.05, replicas=True)
         start.wait_committed(30)
-        output = node.baftd("status").output
-        said = r"^  losing one node now costs \d+ steps?.*: other nodes have copies of step (\d+)$"
+        output = job_status(node)
+        said = r"^  losing one node now costs \d+ steps?.*: other nodes have replicas of step (\d+)$"
         found = re.search(said, output, re.M)
         assert found, output
         assert int(found[1]) > 5
@@ -85,9 +87,9 @@ def test_where_they_have_not_nothing_is_said_and_no_slot_is_kept(node_zygote: Zy
         node = cluster["node-a"]
         cluster.launch(["node-a", "node-b"], steps=1_000_000, pause=0.02).wait_committed(30)
         wait_until(lambda: node.daemon.status().jobs[0].counters.get("not_copied", 0) > 0, "a look at other nodes")
-        output = node.baftd("status").output
-        assert 'no copies of tensors are made on other nodes (redundancy = "none")' in output
-        assert "being copied" not in output
+        output = job_status(node)
+        assert 'tensors are not replicated to other nodes (redundancy = "none")' in output
+        assert "replication is" not in output  # neither "in progress" nor "still running"
         assert "no_copies" not in node.daemon.log
 
 
@@ -100,10 +102,10 @@ def test_what_status_says_between_the_loss_of_a_node_and_the_next_start(node_zyg
         cluster["node-c"].die()  # the others live on, as ranks do that wait in a collective
         wait_until(lambda: not all(one.alive for one in node.daemon.status().nodes), "the node is lost")
         said = (
-            r"^  ranks are gone, or out of reach with node-c: the next start goes on from step (\d+), \d+ steps? back; "
-            r"losing another node first costs everything, \d+ steps"
+            r"^  ranks have exited or are unreachable on node-c: a restart resumes from step (\d+) and loses \d+ steps?"
+            r"; losing another node first costs all progress, \d+ steps"
         )
-        found = [re.search(said, cluster[name].baftd("status").output, re.M) for name in ("node-a", "node-b")]
+        found = [re.search(said, job_status(cluster[name]), re.M) for name in ("node-a", "node-b")]
         assert all(found), node.baftd("status").output
         start.kill()
         plan = node.baftd("restore", "--job", "job", "--dry-run")
@@ -114,8 +116,8 @@ def test_what_status_says_between_the_loss_of_a_node_and_the_next_start(node_zyg
         second.die()
         wait_until(lambda: sum(one.alive for one in node.daemon.status().nodes) == 1, "the second one is lost")
         assert node.baftd("restore", "--job", "job", "--dry-run").code == 3
-        said = r"^  ranks are gone, or out of reach with node-\w, node-\w, and no step is left from which "
-        assert re.search(said, node.baftd("status").output, re.M)
+        said = r"^  ranks have exited or are unreachable on node-\w, node-\w, and no checkpoint is left to resume from$"
+        assert re.search(said, job_status(node), re.M)
 
 
 def test_what_every_node_has_fetched_needs_no_copies(node_zygote: Zygote) -> None:
@@ -129,9 +131,9 @@ def test_what_every_node_has_fetched_needs_no_copies(node_zygote: Zygote) -> Non
         step = again.resumed()
         for rank in again.ranks:
             rank.wait_for("waiting")
-        said = f"  losing one node now costs 0 steps: other nodes have copies of step {step}\n"
+        said = f"  losing one node now costs 0 steps: other nodes have replicas of step {step}\n"
         for node in cluster.nodes.values():
-            wait_until(lambda node=node: said in node.baftd("status").output, "the truth")  # type: ignore[misc]
+            wait_until(lambda node=node: said in job_status(node), said)  # type: ignore[misc]
 
 
 def test_a_node_without_ranks_and_one_that_was_stopped(node_zygote: Zygote) -> None:
@@ -139,7 +141,7 @@ def test_a_node_without_ranks_and_one_that_was_stopped(node_zygote: Zygote) -> N
         idle, node = cluster["node-c"], cluster["node-a"]
         start = cluster.launch(["node-a", "node-b"], steps=1_000_000, pause=0.02)
         start.wait_committed(2)
-        assert "job job trains on node-a, node-b: " in idle.baftd("status").output
+        assert "job job runs on node-a, node-b: " in idle.baftd("status").output
         assert idle.baftd("stop").code == 0
         wait_until(lambda: any(one.silent > 2 for one in node.daemon.status().nodes), "its lease is over")
         assert re.search(r"^nodes: 2 alive: node-a, node-b; stopped: node-c$", node.baftd("status").output, re.M)
@@ -157,4 +159,4 @@ def test_a_job_that_cannot_go_on_says_which_nodes_are_missing(node_zygote: Zygot
         wait_until(lambda: not all(one.alive for one in node.daemon.status().nodes), "the node is lost")
         answer = node.baftd("restore", "--job", "job", "--dry-run")
         assert answer.code == 3
-        assert re.search(r"Missing nodes: node-b \(silent for \d+ s\)\.", answer.output), answer.output
+        assert re.search(r"Missing nodes: node-b \(unresponsive for \d+ s\)\.", answer.output), answer.output

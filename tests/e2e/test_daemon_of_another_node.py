@@ -8,6 +8,7 @@ import re
 from scripts.harness.cluster import Cluster
 from scripts.harness.daemon import wait_until
 from scripts.harness.zygote import Zygote
+from tests.support.deployment import job_status
 
 MISSING = r"node-b \(.*\)"
 
@@ -19,22 +20,22 @@ def test_a_daemon_that_is_gone_is_named_and_brings_back_what_it_holds(node_zygot
         start.wait_committed(3)
         other.daemon.kill()
         wait_until(lambda: not all(one.alive for one in node.daemon.status().nodes), "the node is lost")
-        status = node.baftd("status").output
-        assert "`baftd start` there brings back what its memory holds" in status
-        assert re.search(r"^  ranks are gone, or out of reach with node-b", status, re.M), status
+        status = job_status(node)
+        assert "run `baftd start` on it to recover its in-memory checkpoints" in status
+        assert re.search(r"^  ranks have exited or are unreachable on node-b", status, re.M), status
         for arguments in (("list",), ("verify", "--job", "job")):
             said = node.baftd(*arguments).output
-            assert re.search(rf"not known is what lies in the memory of {MISSING}\. `baftd start` there", said), said
+            assert re.search(rf"in-memory checkpoints on {MISSING} are unknown\. .* run `baftd start`", said), said
         plan = node.baftd("restore", "--job", "job", "--dry-run")
         assert (plan.code, bool(re.search(rf"Missing nodes: {MISSING}", plan.output))) == (3, True), plan.output
         doctor = node.baftd("doctor").output
-        assert re.search(r"^warn +nodes +silent: node-b ", doctor, re.M), doctor
-        assert "nodes: `baftd start` there" in doctor
+        assert re.search(r"^warn +nodes +no heartbeat: node-b ", doctor, re.M), doctor
+        assert "nodes: If these machines are still up, run `baftd start` on them" in doctor
 
         assert other.baftd("start").code == 0
         reached = start.committed
         start.wait_committed(reached + 3)
-        assert "not known" not in node.baftd("list").output
+        assert "are unknown" not in node.baftd("list").output
         assert node.baftd("restore", "--job", "job", "--dry-run").code == 0
         other.baftd("stop", "--force")
 
@@ -46,5 +47,6 @@ def test_a_job_that_begins_is_not_told_to_begin_again(node_zygote: Zygote) -> No
         for rank in start.ranks:
             rank.wait_for("waiting")
         plan = node.baftd("restore", "--job", "job", "--dry-run")
-        assert (plan.code, "fresh=True" in plan.output) == (75, False), plan.output
+        assert plan.code == 75, plan.output
+        assert not re.search("fresh=True|new job name", plan.output), plan.output
         start.kill()

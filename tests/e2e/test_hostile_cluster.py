@@ -148,7 +148,7 @@ def test_an_allowed_node_turns_hostile(cluster: Cluster, job: Attempt) -> None:
     async def tries(node: Hostile) -> int:
         refused = 0
         while isinstance(answer := await node.ask("keeper_request", "job"), BaftError):  # until the list was read
-            assert "its list" in str(answer), answer
+            assert "not in its allowlist" in str(answer), answer
         for tag in REQUESTS:
             for name in NAMES:
                 answer = await node.ask(tag, name)
@@ -189,7 +189,7 @@ def test_an_allowed_node_turns_hostile(cluster: Cluster, job: Attempt) -> None:
     async def is_out(node: Hostile) -> None:
         while not isinstance(answer := await node.ask("keeper_request", "job"), BaftError):
             pass  # until the list was read
-        assert "no longer allows the key of node node-x" in str(answer) or "not in its list" in str(answer)
+        assert "no longer allows the key of node node-x" in str(answer) or "not in its allowlist" in str(answer)
 
     hostile.run(is_out)
     goes_on(job)

@@ -26,7 +26,7 @@ def test_a_plan_of_a_job_on_several_nodes_says_what_to_do(node_zygote: Zygote) -
         cluster.launch(["node-a", "node-b"], steps=1_000_000, pause=0.02).wait_committed(2)
         answer = cluster.nodes["node-a"].baftd("plan", "--job", "job")
         assert answer.code == 1
-        assert "the daemon of node node-a knows its own ranks alone, and not rank 1 of 2. Plan" in answer.output
+        assert "the daemon of node node-a knows only its own ranks, not rank 1 of 2. Plan" in answer.output
         assert "--layout" in answer.output
 
 
@@ -41,7 +41,7 @@ def test_the_node_that_was_lost_last_is_named_first(node_zygote: Zygote) -> None
         wait_until(lambda: sum(one.alive for one in node.daemon.status().nodes) == 1, "both nodes are lost")
         answer = node.baftd("restore", "--job", "job", "--dry-run")
         assert answer.code == 3
-        assert f"Missing nodes: {new.name} (silent for " in answer.output, answer.output
+        assert f"Missing nodes: {new.name} (unresponsive for " in answer.output, answer.output
 
 
 def test_verified_shards_of_which_no_step_is_whole(node_zygote: Zygote) -> None:

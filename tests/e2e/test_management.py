@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import json
+import re
 import shutil
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -188,7 +189,7 @@ def test_bad_input_changes_nothing(site: Site) -> None:
         "pin 3 --job job": "no checkpoint at step 3",
         "pin 4 --job typo": "no job named typo",
         "pin 4 --job job --label a/b": "not a valid pin label",
-        "pin 4 --job job --epoch 0": "not an epoch",
+        "pin 4 --job job --epoch 0": "not a valid epoch",
         "unpin --job job": "no step",
         "unpin 4 --job job": "no pin at step 4",
         "fork --job job --step 4 --as job": "already exists",
@@ -234,7 +235,9 @@ def test_renamed_directory_is_refused_with_a_command_that_works(site: Site) -> N
             assert "renamed or copied" in message
             assert rank.wait() == 2
     site.run("gc")
-    assert "damaged" not in site.refuse("verify --job renamed", 4).lower()
+    output = site.refuse("verify --job renamed", 4)
+    assert "renamed or copied" in output
+    assert not re.search("damaged|corrupt", output, re.I), output
     site.run(message.split("`")[1].removeprefix("baftd "))
     assert site.train(6, job="NEW") == 4
     assert [contents(path) for path in renamed] == before

@@ -33,7 +33,9 @@ def test_ranks_change_places_after_all_memory_is_lost(node_zygote: Zygote) -> No
         durable = min(steps(cluster[node].dirs.durable)[-1] for node in PLACES)
         for node in PLACES:
             cluster[node].daemon.start()
-        assert "rank 1: not read: it lies on node node-b" in cluster["node-a"].baftd("verify", "--job", "job").output
+        assert (
+            "rank 1: not read: it is stored on node node-b" in cluster["node-a"].baftd("verify", "--job", "job").output
+        )
         assert "node node-b, /" in cluster["node-a"].baftd("restore", "--job", "job", "--dry-run").output
         second = cluster.launch(["node-b", "node-a"], steps=first.committed + 20)
         assert second.resumed() >= durable
@@ -53,7 +55,7 @@ def test_what_was_given_up_is_durable_after_the_next_start(node_zygote: Zygote) 
         first.kill()
         second = cluster.launch(PLACES, steps=FOREVER, elements=200_000, each=[{"wait_at": "resumed"}] * 2)
         resumed = {rank.wait_for("resumed")["step"] for rank in second.ranks}
-        assert "was cancelled" in cluster["node-b"].daemon.log
+        assert "was canceled" in cluster["node-b"].daemon.log
         for rank in second.ranks:
             rank.process.terminate()
         assert [rank.wait() for rank in second.ranks] == [-signal.SIGTERM] * 2

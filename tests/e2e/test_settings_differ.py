@@ -13,12 +13,14 @@ def test_a_node_with_another_interval_is_told(node_zygote: Zygote) -> None:
         cluster["node-c"].daemon.restart()
         log = cluster["node-c"].daemon.log
         assert log.count("settings_differ") >= 1
-        words = "node-c has interval 3 steps, but there is interval every step"
+        words = "node-c has interval 3 steps, but other nodes have interval every step"
         assert words in log
         for verb, code in (("status", 0), ("doctor", 5)):
             answer = cluster["node-c"].baftd(verb)
-            assert (answer.code, words in answer.output) == (code, True), answer.output
-        assert "but there is interval 3 steps on node-c." in cluster["node-a"].baftd("status").output
+            assert (answer.code, words in " ".join(answer.output.split())) == (code, True), answer.output
+        status = " ".join(cluster["node-a"].baftd("status").output.split())
+        assert "settings differ" in status
+        assert "but other nodes have interval 3 steps on node-c." in status
         cluster["node-c"].dirs.more["interval"] = "1 step"
         cluster["node-c"].daemon.restart()
         assert "settings differ" not in cluster["node-a"].baftd("status").output

@@ -19,7 +19,7 @@ def test_memory_is_read_and_other_nodes_are_named(node_zygote: Zygote) -> None:
         whole = cluster["node-a"].baftd("verify", "--job", "job")
         slot = re.search(r"^ok .* rank 0 memory (\S+) \d+ bytes$", whole.output, re.MULTILINE)
         assert (whole.code, slot is not None) == (0, True), whole.output
-        assert "Not read: what is in the memory of node-b." in whole.output
+        assert "Not verified: shards in the memory of node-b." in whole.output
         assert slot is not None
         path = Path(slot[1])
         path.chmod(0o600)

@@ -180,7 +180,7 @@ def test_the_node_that_leads_a_start_dies(node_zygote: Zygote) -> None:
         cluster.network.throttle(one, None)
         for number, rank_there in enumerate(second.ranks):
             if places[number] != leader:
-                assert "no node speaks for them any more" in rank_there.wait_for("failed", DEFAULT_TIMEOUT)["text"]
+                assert "no node reports them any more" in rank_there.wait_for("failed", DEFAULT_TIMEOUT)["text"]
         second.kill()
         third = cluster.launch([new if name == leader else name for name in places], steps=first.reached + 20)
         assert third.finish() >= copied

@@ -1,6 +1,7 @@
-"""One daemon, or two with Redis, seen as an operator sees them."""
+"""Operate a single daemon, or two with Redis, through the command line."""
 
 import json
+import re
 import shutil
 from contextlib import ExitStack, contextmanager
 
@@ -8,6 +9,11 @@ from scripts.harness.cluster import Cluster, Node
 from scripts.harness.daemon import RunDirs, wait_until
 from tests.support.programs.counter_job import run
 from tests.support.tmpfs import small_tmpfs
+
+
+def job_status(node: Node, *options: str) -> str:
+    """Return the output of `baftd status`, with the wrapped lines under each job joined again."""
+    return re.sub(r"\n {4}(?=\S)", " ", node.baftd("status", *options).output)
 
 
 class Deployment:
@@ -56,8 +62,11 @@ class Deployment:
 
 @contextmanager
 def deploy(kind, zygote, **settings):
-    """`kind`: "memory" (no durable tier), "single", "tight_memory" (shared memory for one running job), "cluster", or
-    "own_disks" (a cluster with a durable directory per node)."""
+    """Start the daemons and yield a `Deployment`.
+
+    `kind` is "memory" (no durable tier), "single", "tight_memory" (shared memory for one running job), "cluster", or
+    "own_disks" (a cluster with a durable directory per node).
+    """
     if kind in ("cluster", "own_disks"):
         with Cluster(2, zygote=zygote, shared=kind == "cluster", **settings) as cluster:
             yield Deployment(list(cluster.nodes.values()))
