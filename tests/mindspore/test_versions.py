@@ -28,8 +28,8 @@ def checked(mindspore: str, numpy: str) -> None:
 
 
 def test_a_distribution_may_be_called_otherwise_than_its_package() -> None:
-    assert versions().installed("_pytest") == versions().installed("pytest") == pytest.__version__
-    assert versions().installed("no_such_package") == ""
+    assert versions().installed_version("_pytest") == versions().installed_version("pytest") == pytest.__version__
+    assert versions().installed_version("no_such_package") == ""
 
 
 @pytest.mark.parametrize(

@@ -344,10 +344,10 @@ def test_waits_are_told_of_steps_and_stood_for_in_waits(schedule: Any, module: t
     class Around:
         covered = False
 
-        def schedule_entered(self) -> None:
+        def on_schedule_begin(self) -> None:
             calls.append("entered")
 
-        def schedule_returned(self) -> None:
+        def on_schedule_end(self) -> None:
             calls.append("returned")
 
     around = Around()

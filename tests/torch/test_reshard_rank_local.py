@@ -180,5 +180,5 @@ def test_a_rank_loads_nothing_when_another_one_cannot_be_given_what_it_needs() -
     images = {rank: take(with_statistics(rank, 2, 1.0)[1]) for rank in range(2)}
     live, state = with_statistics(0, 1, 9.0)
     with pytest.raises(ModelMismatch, match="resharding failed on another rank"):
-        load(images, state, agreement=AnotherFails())
+        load(images, state, reducer=AnotherFails())
     assert live.running_mean.tolist() == [9.0] * 3

@@ -114,7 +114,7 @@ def test_four_stages_become_two_with_two_chunks_and_one_optimizer_for_all() -> N
         both = torch.optim.AdamW([p for module in modules for p in module.parameters()], lr=1.0)
         schedule = schedule_of(modules, [rank, rank + 2], 4, rank, 2)
         state = state_of(modules, [both], rank=rank, world=2, schedule=schedule)
-        plan = load(images, state, rank=rank, agreement=None)
+        plan = load(images, state, rank=rank, reducer=None)
         found = moments([both], modules)
         assert found == {k: v for k, v in expected.items() if k in found}
         assert len(found) == 2 * 2 * 3
@@ -143,7 +143,7 @@ def test_replicas_of_stages_become_one_rank() -> None:
     live, reference = stage(0, 1, salt=2), stage(0, 1)
     expected = moments(trained([reference]), [reference])
     optimizers = trained([live], steps=0)
-    load(images, state_of(live, optimizers), agreement=FlagReducer())
+    load(images, state_of(live, optimizers), reducer=FlagReducer())
     assert moments(optimizers, [live]) == expected
 
 
@@ -204,7 +204,7 @@ def test_layers_counted_anew_in_each_stage_are_told_apart_by_the_stage_or_by_nam
         _, stage, layer, rest = name.split(".")
         return f"model.{2 * int(stage.removeprefix('stage')) + int(layer)}.{rest}"
 
-    load(images(names=names), state_of(whole, trained([whole], steps=0)), agreement=FlagReducer())
+    load(images(names=names), state_of(whole, trained([whole], steps=0)), reducer=FlagReducer())
     assert torch.equal(whole[2].weight, expected[1][0].weight)  # type: ignore[index]
     assert whole[3].running_mean.tolist() == [1.0, 1.0, 1.0]  # type: ignore[union-attr]
 
@@ -232,7 +232,7 @@ def test_tied_tensors_of_two_stages_become_one_if_they_are_equal_and_come_apart_
     alone = FlagReducer()
     tied = Ends("emb", "head", salt=5)
     optimizers = trained([tied], steps=0)
-    load(stages(), state_of(tied, optimizers), agreement=alone)
+    load(stages(), state_of(tied, optimizers), reducer=alone)
     expected = Ends("emb")
     trained([expected])
     assert torch.equal(tied.head.weight, expected.emb.weight)  # type: ignore[union-attr]
@@ -261,12 +261,12 @@ def test_without_resharding_another_layout_is_refused_with_what_to_do() -> None:
 def test_what_no_rank_of_the_new_layout_takes_is_named() -> None:
     images = pipeline([[[0]], [[1]]])
     live = [stage(1, salt=2)]
-    text = refused(images, state_of(live, trained(live, steps=0)), agreement=FlagReducer())
+    text = refused(images, state_of(live, trained(live, steps=0)), reducer=FlagReducer())
     assert "model.0.weight was saved by rank 0 but no rank of this layout has it" in text
     assert "optim.0.bias.exp_avg was saved by rank 0" in text
     assert "model.1" not in text
     with as_rank(0, 2):  # the other rank is asked, and (being nobody) has nothing either
-        text = refused(images, state_of(live, trained(live, steps=0), world=2), agreement=FlagReducer())
+        text = refused(images, state_of(live, trained(live, steps=0), world=2), reducer=FlagReducer())
     assert "model.0.weight" in text
 
 
@@ -343,7 +343,7 @@ def test_a_zero_redundancy_optimizer_and_the_one_within_it_give_each_other_their
     assert {**held[0], **held[1]} == expected
     live = stage(0, 1, 2, salt=2)
     optimizers = trained([live], [torch.optim.AdamW(live.parameters(), lr=1.0)], steps=0)
-    load(images, state_of(live, optimizers), agreement=FlagReducer())
+    load(images, state_of(live, optimizers), reducer=FlagReducer())
     assert moments(optimizers, [live]) == expected
     assert optimizers[0].param_groups[0]["lr"] == 0.0
 
@@ -390,7 +390,7 @@ def test_state_of_every_kind_is_cut_with_its_parameter() -> None:
             expected, reference = job(3, 1)
             reference.step()
             live, other = job(3, 2)
-            load(images, state_of(live, [other], rank=rank, world=3), rank=rank, agreement=FlagReducer())
+            load(images, state_of(live, [other], rank=rank, world=3), rank=rank, reducer=FlagReducer())
             want = take(state_of(expected, [reference], rank=rank, world=3))
             got = take(state_of(live, [other], rank=rank, world=3))
             assert got.data == want.data
