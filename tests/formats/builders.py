@@ -1,11 +1,24 @@
-"""Inputs shared by the format tests: an independent protobuf encoder and random MindSpore shardings."""
+"""Shared test inputs: a profiler step trace, an independent protobuf encoder and MindSpore shardings."""
 
 from __future__ import annotations
 
 from hypothesis import strategies as st
 
+from baftd.checkpoint.sharding.layout import Layout
 from baftd.formats.mindspore_cuts import Cut
 from baftd.formats.protobuf import BYTES
+
+# A `step_trace_time.csv` file in the format of the Ascend profiler.
+TRACE_HEADER = (
+    "Step,Computing,Communication(Not Overlapped),Overlapped,Communication,Free,Stage,Bubble,"
+    "Communication(Not Overlapped and Exclude Receive),Preparing"
+)
+TRACE_ROWS = (
+    "5,600000.500,300000.250,50000.000,350000.250,99999.250,750000.000,250000.000,50000.250,120.500",
+    "6,600000.000,350000.000,50000.000,400000.000,50000.000,700000.000,400000.000,-50000.000,110.000",
+    "7,600000.000,100000.000,50000.000,150000.000,300000.000,900000.000,100000.000,0.000,90.000",
+)
+TRACE_TEXT = "\r\n".join((TRACE_HEADER, *TRACE_ROWS, ""))
 
 
 def varint(value: int) -> bytes:
@@ -39,3 +52,12 @@ def cuts(draw: st.DrawFn) -> Cut:
     sizes = [parts * draw(st.integers(1, 3)) for parts in bare.parts]
     sizes[0] *= bare.shards
     return Cut(dev_matrix, bare.tensor_map, tuple(sizes), shard_size=shards)
+
+
+def local_shapes(layout: Layout, rank: int) -> dict[str, tuple[int, ...]]:
+    """Return the shape of each shard on `rank`, by tensor name."""
+    return {
+        tensor.name: tuple(stop - start for start, stop in tensor.held[rank][0])
+        for tensor in layout.tensors
+        if rank in tensor.held
+    }

@@ -13,6 +13,7 @@ from baftd.errors import LayoutError
 from baftd.formats.mindspore_cuts import Cut
 from baftd.formats.mindspore_layout import layout_from_parameter_layouts, layout_from_strategy_files
 from baftd.formats.mindspore_rank import File, check_redundancy, cuts_of_rank
+from tests.formats.builders import local_shapes
 from tests.support.mindspore_samples import FIRST, NAMES, Sample, first_sample, sample
 
 MADE = [sample(name) for name in NAMES]
@@ -28,15 +29,6 @@ def layout_of(name: str, made: bool) -> Layout:
 
 def whole_job(job: Sample) -> Layout:
     return layout_of(job.name, job in MADE)
-
-
-def parts(layout: Layout, rank: int) -> dict[str, tuple[int, ...]]:
-    """The shapes that a rank holds."""
-    return {
-        tensor.name: tuple(stop - start for start, stop in tensor.held[rank][0])
-        for tensor in layout.tensors
-        if rank in tensor.held
-    }
 
 
 def same(cuts: dict[str, Cut], layout: Layout, rank: int, devices: int) -> int:
@@ -57,7 +49,7 @@ def of_file(job: Sample, rank: int, held: dict[str, tuple[int, ...]], **more: An
 def test_a_rank_finds_by_its_own_file_what_the_files_of_all_ranks_say(job: Sample) -> None:
     layout = whole_job(job)
     for rank in range(job.world):
-        held = parts(layout, rank)
+        held = local_shapes(layout, rank)
         assert same(of_file(job, rank, held), layout, rank, job.world // job.stages) == len(held) > 0
 
 
@@ -66,7 +58,7 @@ def test_and_by_the_layouts_of_its_compiled_network(job: Sample) -> None:
     """An embedding cut by hand is the one thing that a rank cannot know by them; a tied one it knows on both stages."""
     layout = layout_from_parameter_layouts(job.layouts, None, job.world, job.stages)
     for rank in range(job.world):
-        held = parts(layout, rank)
+        held = local_shapes(layout, rank)
         by_hand = {name for name in held if "manual" in job.name and name.endswith("net.embedding")}
         alone = of_file(job, rank, held, strategy=None, layouts=job.layouts[rank])
         assert alone.keys() == held.keys() - by_hand
@@ -83,7 +75,7 @@ def test_the_merged_file_is_as_good(job: Sample) -> None:
     assert job.merged is not None
     layout = whole_job(job)
     for rank in range(job.world):
-        held = parts(layout, rank)
+        held = local_shapes(layout, rank)
         found = of_file(job, rank, held, strategy=File(job.merged, "merged"))
         assert same(found, layout, rank, job.world // job.stages) == len(held)
 
@@ -96,7 +88,7 @@ def refused(job: Sample, rank: int, held: dict[str, tuple[int, ...]], **more: An
 
 def test_a_file_of_another_network() -> None:
     job = sample("dp2mp2")
-    held = parts(whole_job(job), 1)
+    held = local_shapes(whole_job(job), 1)
     other = {name.replace("layers.0", "blocks.0"): shape for name, shape in held.items()}
     error = refused(job, 1, other)
     assert str(error).startswith(
@@ -104,7 +96,7 @@ def test_a_file_of_another_network() -> None:
     )
     assert " and 9 more" in str(error)
     json_job = sample("dp2mp2pp2_json")
-    held = parts(whole_job(json_job), 5)
+    held = local_shapes(whole_job(json_job), 5)
     wider = {name: (*shape[:-1], 2 * shape[-1]) for name, shape in held.items()}
     error = refused(json_job, 5, wider)
     assert (error.rank, error.tensor) == (5, min(held))
@@ -123,7 +115,7 @@ def test_a_network_that_is_not_compiled_yet() -> None:
 def test_a_file_of_another_job_of_the_same_network() -> None:
     """`dp2mp2_opt_shard2` holds other parts, which the compiled network tells, or the group file."""
     job, other = sample("dp2mp2"), sample("dp2mp2_opt_shard2")
-    held = parts(whole_job(job), 3)
+    held = local_shapes(whole_job(job), 3)
     stale = File(other.files[3], "old.ckpt")
     error = refused(job, 3, held, strategy=stale, layouts=job.layouts[3])
     assert (error.rank, error.tensor in held) == (3, True)
@@ -136,7 +128,7 @@ def test_a_file_of_another_job_of_the_same_network() -> None:
 
 def test_replicas_that_mindspore_counts_otherwise() -> None:
     job = sample("dp2mp2")
-    cuts = of_file(job, 0, parts(whole_job(job), 0))
+    cuts = of_file(job, 0, local_shapes(whole_job(job), 0))
     name = "net.layers.0.first.weight"
     check_redundancy(cuts, {name: ((0, 2), (1, 3))}, 0, 4, 1)
     with pytest.raises(

@@ -17,8 +17,7 @@ from baftd.checkpoint.sharding.layout import Layout
 from baftd.daemon.scheduling.schedules import build_schedules
 from baftd.errors import FormatError, LayoutError, UsageError
 from baftd.formats.mindspore_layout import layout_from_parameter_layouts, layout_from_strategy_files
-from tests.formats.test_mindspore_rank import parts
-from tests.formats.test_step_trace import TEXT
+from tests.formats.builders import TRACE_TEXT, local_shapes
 from tests.support.mindspore_samples import DATA, NAMES, Sample, sample
 
 SAMPLES = pytest.mark.parametrize("job", [sample(name) for name in NAMES], ids=lambda job: job.name)
@@ -26,7 +25,7 @@ SAMPLES = pytest.mark.parametrize("job", [sample(name) for name in NAMES], ids=l
 
 def declared(job: Sample, layout: Layout, rank: int, **given: Any) -> RankLayout:
     parallel = ParallelConfig("semi_auto_parallel", job.stages)
-    return rank_layout(parts(layout, rank), rank, job.world, parallel, updated=(), **given)
+    return rank_layout(local_shapes(layout, rank), rank, job.world, parallel, updated=(), **given)
 
 
 @SAMPLES
@@ -145,8 +144,8 @@ def test_the_profile_of_a_rank(tmp_path: Path) -> None:
         (tmp_path / name / f"profiler_info_{rank}.json").touch()
         return file
 
-    other = TEXT.replace("250000.000,5", "100000.000,5").replace("400000.000,-", "60000.000,-")
-    first, second = profile("a_ascend_ms", 0, TEXT), profile("b_ascend_ms", 1, other)
+    other = TRACE_TEXT.replace("250000.000,5", "100000.000,5").replace("400000.000,-", "60000.000,-")
+    first, second = profile("a_ascend_ms", 0, TRACE_TEXT), profile("b_ascend_ms", 1, other)
     assert profiled_idle_fraction(first, 7) == profiled_idle_fraction(tmp_path, 0) == pytest.approx(0.25)
     assert profiled_idle_fraction(tmp_path, 1) == profiled_idle_fraction(second.parents[1], 1) == pytest.approx(0.1)
     with pytest.raises(UsageError, match="has no profile of rank 2"):
