@@ -1,15 +1,18 @@
-"""Simulated ranks for tests of snapshot scheduling."""
+"""Simulated ranks and pipeline trainers for tests of snapshot scheduling."""
 
 from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
+from typing import Any
 
-from baftd.wire.messages import (
-    JobStatus,
-)
+from baftd.pipeline.operations import StageTimes, Times
+from baftd.pipeline.schedules import build
+from baftd.pipeline.simulate import simulate
+from baftd.wire.messages import JobStatus
 from scripts.harness.daemon import Daemon, RunDirs
+from scripts.harness.numpy_trainer import TrainerProcess
 from tests.support.fakes.paced_rank import Machine, PacedRank
 from tests.support.fakes.wire_rank import WireRank, together
 
@@ -78,3 +81,46 @@ def job_of(daemon: Daemon, name: str = "") -> JobStatus:
     """Return the status of the named job, or of the only one."""
     (job,) = (job for job in daemon.status().jobs if name in ("", job.job))
     return job
+
+
+def trained_past(daemon: Daemon, step: int) -> bool:
+    """Return True if the current attempt has reported timings and committed a step after `step`."""
+    job = job_of(daemon)
+    return job.pacing is not None and job.committed.get("memory", 0) > step
+
+
+def stages(ranks: int, micro: int, forward: float, backward: float) -> list[dict[str, Any]]:
+    """Return each rank's operations in a 1F1B pipeline, timed in seconds from the start of the step."""
+    schedule = build("Schedule1F1B", ranks, micro)
+    timeline = simulate(schedule, Times.uniform(ranks, StageTimes(forward=forward, backward=backward)))
+    return [
+        {
+            "said": {
+                "name": schedule.name, "ranks": ranks, "place": rank, "stages": ranks, "own": [rank], "micro": micro,
+                "order": [[int(op.kind), op.stage, op.micro] for op in schedule.order[rank]],
+            },
+            "operations": [
+                [int(timed.operation.kind), timed.operation.stage, timed.operation.micro, timed.begin, timed.end]
+                for timed in timeline.operations[rank]
+            ],
+            "period": timeline.period,
+        }
+        for rank in range(ranks)
+    ]  # fmt: skip
+
+
+@contextmanager
+def pipeline(dirs: RunDirs, specs: list[dict[str, Any]], **options: Any) -> Iterator[list[TrainerProcess]]:
+    """Yield one trainer process per pipeline stage."""
+    barrier = dirs.shm / "meeting"
+    barrier.write_bytes(bytes(8 * len(specs)))
+    specs = [{**stage, "meet": str(barrier)} for stage in specs]
+    with ExitStack() as stack:
+        yield [
+            stack.enter_context(
+                TrainerProcess(
+                    dirs, rank=rank, world=len(specs), incarnation=A, stage=stage, settle=False, job="pipe", **options
+                )
+            )
+            for rank, stage in enumerate(specs)
+        ]

@@ -8,7 +8,7 @@ from typing import Any
 
 from scripts.harness.daemon import Daemon, RunDirs, wait_until
 from scripts.harness.numpy_trainer import TrainerProcess
-from tests.daemon.test_pacing_life import pipeline, stages, trained_past
+from tests.daemon.pacing_helpers import pipeline, stages, trained_past
 from tests.support.cli import Cli
 
 

@@ -13,7 +13,7 @@ import pytest
 from baftd.wire.messages import LayoutReply, LayoutRequest
 from scripts.harness.daemon import Daemon, RunDirs, wait_until
 from tests.cli.samples import FOUR_STAGES, running
-from tests.daemon.test_pacing import job_of, paced
+from tests.daemon.pacing_helpers import job_of, paced
 from tests.support.cli import Cli, Serve
 
 ONE_STAGE = {"world": 2, "order": ["dp"], "axes": {"dp": 2}, "tensors": [{"name": "w", "shape": [1 << 20]}]}

@@ -1,4 +1,4 @@
-"""The planning loop, message by message: plans, intervals, bounds on what ranks say, and what status tells of it."""
+"""Test the planning loop with simulated ranks: copy plans, intervals, timing validation and status."""
 
 from __future__ import annotations
 

@@ -1,72 +1,18 @@
-"""The planning loop with real ranks: windows that are slept through, copies that are made, kills, restarts."""
+"""Test snapshot scheduling with trainer processes: pipeline bubbles, durable steps, failures and restarts."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
-from typing import Any
 
 import pytest
 
 from baftd.pipeline.events import EventKind, unpack_events
-from baftd.pipeline.operations import StageTimes, Times
-from baftd.pipeline.schedules import build
-from baftd.pipeline.simulate import simulate
-from baftd.wire.messages import BubblesReply, BubblesRequest, JobStatus, TraceReply, TraceRequest
+from baftd.wire.messages import BubblesReply, BubblesRequest, TraceReply, TraceRequest
 from scripts.harness.daemon import Daemon, RunDirs, look_for, wait_until
 from scripts.harness.numpy_trainer import TrainerProcess
+from tests.daemon.pacing_helpers import job_of, pipeline, stages, trained_past
 
-A = "a" * 32
 AUTO = {"interval": "auto", "overhead_probe": "off"}
-
-
-def job_of(daemon: Daemon) -> JobStatus:
-    (job,) = daemon.status().jobs
-    return job
-
-
-def trained_past(daemon: Daemon, step: int) -> bool:
-    """Whether the running start has told of steps, and has committed one of its own."""
-    job = job_of(daemon)
-    return job.pacing is not None and job.committed.get("memory", 0) > step
-
-
-def stages(ranks: int, micro: int, forward: float, backward: float) -> list[dict[str, Any]]:
-    """What each rank of a 1F1B pipeline does in a step, by the clock: seconds after its begin."""
-    schedule = build("Schedule1F1B", ranks, micro)
-    line = simulate(schedule, Times.uniform(ranks, StageTimes(forward=forward, backward=backward)))
-    return [
-        {
-            "said": {
-                "name": schedule.name, "ranks": ranks, "place": rank, "stages": ranks, "own": [rank], "micro": micro,
-                "order": [[int(op.kind), op.stage, op.micro] for op in schedule.order[rank]],
-            },
-            "operations": [
-                [int(timed.operation.kind), timed.operation.stage, timed.operation.micro, timed.begin, timed.end]
-                for timed in line.operations[rank]
-            ],
-            "period": line.period,
-        }
-        for rank in range(ranks)
-    ]  # fmt: skip
-
-
-@contextmanager
-def pipeline(dirs: RunDirs, told: list[dict[str, Any]], **options: Any) -> Iterator[list[TrainerProcess]]:
-    """A process for each stage."""
-    meeting = dirs.shm / "meeting"
-    meeting.write_bytes(bytes(8 * len(told)))
-    told = [{**stage, "meet": str(meeting)} for stage in told]
-    with ExitStack() as stack:
-        yield [
-            stack.enter_context(
-                TrainerProcess(
-                    dirs, rank=rank, world=len(told), incarnation=A, stage=stage, settle=False, job="pipe", **options
-                )
-            )
-            for rank, stage in enumerate(told)
-        ]
 
 
 def test_durable_steps_are_found_where_not_every_step_is_committed(run_dirs: RunDirs) -> None:
