@@ -503,10 +503,10 @@ def test_both_decide_the_same(policy: CommitPolicy, redis_server: RedisServer, m
 
         seen: Counter[str] = Counter()
         check()
-        expected = {"Committed memory", "StepAborted", "CommitWithdrawn", "quarantined", "fenced"}
+        expected = {"CheckpointCommitted memory", "StepAborted", "CommitWithdrawn", "quarantined", "fenced"}
         if policy.durable:
-            expected |= {"Committed durable", "GivenUp durable", "WriteManifest"}
+            expected |= {"CheckpointCommitted durable", "TierAborted durable", "WriteManifest"}
         if policy.copies:
-            expected |= {"Committed peer", "GivenUp peer"}
+            expected |= {"CheckpointCommitted peer", "TierAborted peer"}
         assert expected <= set(seen), "what does not happen is not tested"
         loop.run_until_complete(speaker.close())

@@ -55,7 +55,7 @@ def run_job(
         for step in range(first + 1, first + steps + 1):
             train([rank], step, step)
             if step in save:
-                rank.request_async(Save(token=rank.token, rank=0, step=step), Saved)
+                rank.request(Save(token=rank.token, rank=0, step=step), Saved)
         if finish:
             rank.finish(first + steps)
         return first

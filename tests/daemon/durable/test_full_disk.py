@@ -52,7 +52,7 @@ def test_a_write_that_finds_no_room_is_repeated_where_some_was_made_meanwhile(re
     async def body() -> None:
         await writer._write_with_retry(job, order, order)
 
-    coordinator = SimpleNamespace(several_nodes=False)
+    coordinator = SimpleNamespace(is_multi_node=False)
     context: Any = SimpleNamespace(workers=SimpleNamespace(durable=write), coordinator=coordinator)
     job: Any = SimpleNamespace(name="job", token=None)
     order: Any = SimpleNamespace(work=None)

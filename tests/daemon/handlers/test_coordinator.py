@@ -31,11 +31,17 @@ def test_what_a_start_began_from_is_soon_tried_again(before: bool) -> None:
     assert isinstance(news, PublishView)
     ticks: list[float] = []
     anything: Any = SimpleNamespace(
-        clock=lambda: 0.0, settings=SimpleNamespace(copies_every=1.0), coordinator=SimpleNamespace(several_nodes=True),
-        core=core, copy_watch=SimpleNamespace(look=lambda view, now: None), pacing=SimpleNamespace(look=lambda: None),
-        apply=lambda ready: None, settle=lambda job: None, view=None, name="job",
-    )  # fmt: skip
-    anything.machine = SimpleNamespace(take_view=lambda view: None)
+        clock=lambda: 0.0,
+        settings=SimpleNamespace(copies_every=1.0),
+        coordinator=SimpleNamespace(is_multi_node=True),
+        machine=SimpleNamespace(apply_view=lambda view: None),
+        copy_watch=SimpleNamespace(observe=lambda view, now: None),
+        planner=SimpleNamespace(sync_view=lambda: None),
+        apply=lambda ready: None,
+        on_view=lambda job: None,
+        view=None,
+        name="job",
+    )
     CoordinatorHandler(anything, {"job": anything}, anything, None, lambda job: None, ticks.append)._dispatch(
         anything, news
     )

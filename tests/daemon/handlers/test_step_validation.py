@@ -56,7 +56,7 @@ def wait_for_grant(rank: WireRank) -> None:
     for _ in range(100):
         if rank.grants:
             return
-        rank.request_async(Ping(), Pong)
+        rank.request(Ping(), Pong)
     raise AssertionError(f"rank {rank.rank} was granted no slot")
 
 
@@ -77,7 +77,7 @@ def job_of(daemon: Daemon) -> JobStatus:
 def sent_alone(rank: WireRank, message: Message) -> None:
     """Send what wants no answer; raises the error that comes all the same."""
     rank.say(message)
-    rank.request_async(Ping(), Pong)
+    rank.request(Ping(), Pong)
 
 
 @pytest.mark.parametrize("far", FAR)
@@ -100,7 +100,7 @@ def test_a_step_out_of_this_world_moves_nothing(run_dirs: RunDirs, name: str, fa
         assert daemon.status().counters["internal_errors"] == 0
         if counted:
             assert f"reported step {FAR[far] + 3} (" in said_once(daemon)
-        assert honest.request_async(Ping(), Pong).id
+        assert honest.request(Ping(), Pong).id
 
 
 def said_once(daemon: Daemon) -> str:
@@ -123,7 +123,7 @@ def test_a_job_that_begins_where_nothing_is_known_is_refused_one_message(run_dir
         )
         train(ranks, 50_002, 50_005)
         assert job_of(daemon).counters["steps_refused"] == 1
-        assert rank.request_async(Ping(), Pong).id
+        assert rank.request(Ping(), Pong).id
 
 
 def test_a_later_step_confirms_a_skip(run_dirs: RunDirs) -> None:

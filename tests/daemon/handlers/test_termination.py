@@ -31,17 +31,17 @@ def test_all_ranks_of_a_node_have_the_others_asked_once(shm_path: Path, monkeypa
 
     async def nodes() -> list[SimpleNamespace]:
         names = ["node-a", *(f"node-{number}" for number in range(1, 512))]
-        return [SimpleNamespace(alive=True, facts=NodeInfo(name, "0" * 32)) for name in names]
+        return [SimpleNamespace(alive=True, info=NodeInfo(name, "0" * 32)) for name in names]
 
     async def body() -> None:
         async with two_nodes(shm_path, make_slot(shm_path)) as (a, _, links):
-            monkeypatch.setattr(links, "ask", ask)
+            monkeypatch.setattr(links, "request_async", ask)
             monkeypatch.setattr(type(a.context.coordinator), "is_multi_node", True)
             monkeypatch.setattr(a.context.coordinator, "nodes", nodes)
             endings = TerminationHandler(
                 a.context, cast("SaveWaiters", None), cast("SnapshotHandler", None), RankFailureNotifier(a.context)
             )
-            ranks = [cast("Client", SimpleNamespace(incarnation="ab" * 16, token=None)) for _ in range(8)]
+            ranks = [cast("Client", SimpleNamespace(attempt_id="ab" * 16, token=None)) for _ in range(8)]
             assert await asyncio.gather(*(endings._has_dead_rank(a.job, rank) for rank in ranks)) == [True] * 8
             assert len(asked) == 511
             assert await endings._has_dead_rank(a.job, ranks[0])

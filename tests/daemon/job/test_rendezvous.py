@@ -50,7 +50,7 @@ def test_all_ranks_of_all_nodes_complete_it_once() -> None:
     assert rendezvous.phase(A, 2.0).kind == "waiting"
     rendezvous.retry(A)
     assert rendezvous.check(2.0, None) == (completed,)
-    rendezvous.ready(A, 3.0)
+    rendezvous.mark_ready(A, 3.0)
     assert rendezvous.phase(A, 3.0).kind == "ready"
 
 

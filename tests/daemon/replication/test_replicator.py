@@ -45,13 +45,13 @@ def test_a_node_out_of_reach_does_not_hold_every_copy_up(shm_path: Path, monkeyp
 
     async def nodes() -> list[SimpleNamespace]:
         names = ("node-a", "node-b", "node-c")
-        return [SimpleNamespace(alive=True, facts=NodeInfo(name, "0" * 32)) for name in names]
+        return [SimpleNamespace(alive=True, info=NodeInfo(name, "0" * 32)) for name in names]
 
     async def body() -> None:
         async with two_nodes(shm_path, make_slot(shm_path, step=9)) as (a, _, links):
             (held,) = a.job.machine.inventory().shards
             clock = [0.0]
-            monkeypatch.setattr(links, "ask", ask)
+            monkeypatch.setattr(links, "request_async", ask)
             monkeypatch.setattr(a.context.coordinator, "nodes", nodes)
             monkeypatch.setattr(a.context, "clock", lambda: clock[0])
             protector = Replicator(a.context, a.job)

@@ -138,7 +138,7 @@ def test_what_one_rank_says_of_itself_takes_nothing_from_the_others(dirs: RunDir
             assert time.monotonic() < until, f"{told}: {job_of(served, name)}"
         for plan in honest.plans + liar.plans:
             assert max((*plan.windows, plan.further, plan.outside)) <= NO_LIMIT
-        assert honest.request_async(Ping(), Pong).id
+        assert honest.request(Ping(), Pong).id
         job: JobStatus = job_of(served, name)
         assert job.counters["timings"] >= step
         assert job.counters["plans_refused"] == 0

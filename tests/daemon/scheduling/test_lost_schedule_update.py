@@ -56,7 +56,7 @@ class Bench:
         self.counters = Counters(JOB_COUNTERS)
         self.job = SimpleNamespace(counters=self.counters, log=get_logger("test"))
         self.decided(cadence)
-        self.client = SimpleNamespace(rank=1, peer="peer", outdated=None)
+        self.client = SimpleNamespace(rank=1, peer="peer", stale_schedule=None)
         self._trainer = SnapshotHandler(cast(Any, context), cast(Any, None))
 
     def decided(self, cadence: SnapshotCadence) -> None:

@@ -126,7 +126,7 @@ def test_what_cannot_be_is_answered_and_counted_and_changes_nothing(run_dirs: Ru
                 setattr(timings, name, value)
             timings.id = 77
             with pytest.raises((FormatError, ProtocolError), match=word):
-                rank.request_async(timings, Pong)
+                rank.request(timings, Pong)
             refused += 1
 
         refuse("expected a multiple", events=bytes(EVENT_BYTES + 1))
@@ -144,7 +144,7 @@ def test_what_cannot_be_is_answered_and_counted_and_changes_nothing(run_dirs: Ru
         late.held_ns = 10 * late.period  # its boundary laid out anew
         late.id = 78
         rank.say(late)
-        assert rank.request_async(Ping(), Pong).id
+        assert rank.request(Ping(), Pong).id
         job = job_of(daemon)
         assert job.counters["timings"] == 30
         assert job.counters["timings_refused"] == refused - 1
@@ -161,7 +161,7 @@ def test_garbage_in_events_hurts_nobody(run_dirs: RunDirs) -> None:
                 if rank.rank == 1:
                     timings.events = bytes((number * 37 + at * 11) % 256 for at in range(40 * EVENT_BYTES))
                 rank.say(timings)
-        assert ranks[0].request_async(Ping(), Pong).id
+        assert ranks[0].request(Ping(), Pong).id
         until(ranks, step + 200, lambda: job_of(daemon).pacing is not None, lambda: "no status", most=50)
         assert daemon.status().counters["internal_errors"] == 0
         reply = daemon.request(TraceRequest(job="gpt"))
@@ -176,12 +176,12 @@ def test_another_ranks_or_starts_timings_count_for_nothing(run_dirs: RunDirs) ->
         stolen = ranks[1].timings(6, copied=True)
         stolen.id = 5
         with pytest.raises(Exception, match="sent a message for rank 1"):
-            ranks[0].request_async(stolen, Pong)
+            ranks[0].request(stolen, Pong)
         with paced(run_dirs, 2, B) as newer:  # nothing was committed: it begins at step 0
             old = ranks[0].timings(7, copied=True)
             old.id = 6
             with pytest.raises(Exception, match="can no longer write"):
-                ranks[0].request_async(old, Pong)
+                ranks[0].request(old, Pong)
             train(newer, 1, 4)
             # They are not answered: those of the last step may still be on their way.
             wait_until(lambda: job_of(daemon).counters["timings"] >= 8 + 6, lambda: f"{job_of(daemon)}")
@@ -205,7 +205,7 @@ def test_said_twice_counts_once(run_dirs: RunDirs) -> None:
         rank.say(again)
         train(ranks, 4, 5)
         wait_until(lambda: job_of(daemon).counters["timings"] >= 4, lambda: f"{job_of(daemon)}")
-        assert rank.request_async(Ping(), Pong).id
+        assert rank.request(Ping(), Pong).id
         assert job_of(daemon).counters["timings"] == 4
 
 

@@ -87,7 +87,7 @@ def test_process_that_exits_during_allocation_gets_no_slot(run_dirs: RunDirs, no
         rank.say(Leave(token=rank.token, rank=0, reason="exit"))
         declare = Declare(token=rank.token, rank=0, entries=[wire_entry(one) for one in tensors(0)], small_bytes=1)
         with pytest.raises(Degraded, match="exited while its slots were being allocated"):
-            rank.request_async(declare, Declared)
+            rank.request(declare, Declared)
         assert not slot_files(run_dirs, "job")
 
 

@@ -88,7 +88,7 @@ class PacedRank(WireRank):
             token=self.token, rank=self.rank, entries=[wire_entry(entry) for entry in self.entries], small_bytes=100,
             schedule=schedule,
         )  # fmt: skip
-        self.declared = self.request_async(message, Declared)
+        self.declared = self.request(message, Declared)
         self.grants += self.declared.grants
         return self.declared
 

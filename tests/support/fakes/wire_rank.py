@@ -91,7 +91,7 @@ class WireRank:
         self._socket.linger = 0
         self._socket.connect(f"ipc://{dirs if isinstance(dirs, Path) else dirs.socket}")
 
-    def request_async(self, message: Message, kind: type[T], timeout: float = 20.0) -> T:
+    def request(self, message: Message, kind: type[T], timeout: float = 20.0) -> T:
         """Send, and return the answer; an error is raised. What else comes is kept."""
         self._id += 1
         message.id = self._id
@@ -128,7 +128,7 @@ class WireRank:
 
     def hello(self) -> Welcome:
         """Say who this is."""
-        return self.request_async(
+        return self.request(
             Hello(
                 job=self.job, rank=self.rank, world=self.world, incarnation=self.incarnation, pid=os.getpid(),
                 pid_start=start_time(os.getpid()) or 0, token=self.token,
@@ -138,7 +138,7 @@ class WireRank:
 
     def resume(self, **how: bool) -> ResumePlan:
         """Take part in the rendezvous; `hello` first."""
-        self.plan = self.request_async(Resume(job=self.job, rank=self.rank, **how), ResumePlan)
+        self.plan = self.request(Resume(job=self.job, rank=self.rank, **how), ResumePlan)
         self.token = self.plan.token
         return self.plan
 
@@ -146,7 +146,7 @@ class WireRank:
         """Say that it has loaded; answered when all have."""
         assert self.token is not None
         assert self.plan is not None
-        self.request_async(Restored(token=self.token, rank=self.rank, step=self.plan.step, ok=ok, reason=reason), Ack)
+        self.request(Restored(token=self.token, rank=self.rank, step=self.plan.step, ok=ok, reason=reason), Ack)
 
     def declare(
         self,
@@ -166,7 +166,7 @@ class WireRank:
             stages=list(stages),
             coordinates=dict(coordinates or {}),
         )
-        self.declared = self.request_async(message, Declared)
+        self.declared = self.request(message, Declared)
         self.grants += self.declared.grants
         return self.declared
 
@@ -221,11 +221,11 @@ class WireRank:
     def finish(self, step: int) -> Saved:
         """Say that the rank is done; answered when all are."""
         assert self.token is not None
-        return self.request_async(Finish(token=self.token, rank=self.rank, step=step), Saved)
+        return self.request(Finish(token=self.token, rank=self.rank, step=step), Saved)
 
     def leave(self) -> None:
         """End without finishing."""
-        self.request_async(Leave(token=self.token, rank=self.rank, reason="the test says so"), Ack)
+        self.request(Leave(token=self.token, rank=self.rank, reason="the test says so"), Ack)
 
     def close(self) -> None:
         """Close the connection; says nothing."""
