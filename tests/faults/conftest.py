@@ -1,4 +1,4 @@
-"""The table of faults: tests add rows, the end of the run prints them, `--write-table` keeps them in README.md."""
+"""Collect the rows of the fault table, print them after the run and, with `--write-table`, save them in README.md."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ ROWS = pytest.StashKey[list[Row]]()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--write-table", action="store_true", help="keep the table of faults in tests/faults/README.md")
+    parser.addoption("--write-table", action="store_true", help="update the fault table in tests/faults/README.md")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -20,12 +20,12 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.fixture
 def rows(request: pytest.FixtureRequest) -> list[Row]:
-    """Of the table, for the test to add to."""
+    """Return the list to which tests append their table rows."""
     return request.config.stash.setdefault(ROWS, [])
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, exitstatus: int, config: pytest.Config) -> None:
-    """Print the rows of this run. Those of a run that failed are not kept."""
+    """Print the rows of this run. Save them only if the run passed."""
     rows = config.stash.get(ROWS, [])
     if not rows:
         return

@@ -8,14 +8,13 @@ README.md.
 
 from __future__ import annotations
 
-import random
 import shutil
 import signal
 import subprocess
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 import pytest
@@ -25,69 +24,19 @@ from baftd.daemon.job.outbox import RESEND_AFTER
 from baftd.errors import TryAgain
 from baftd.memory.header import SlotHeader
 from baftd.memory.slot_file import IMAGE_OFFSET
-from scripts.harness.cluster import DEFAULT_TIMEOUT, Attempt, Cluster, Node
+from scripts.harness.cluster import DEFAULT_TIMEOUT, Attempt, Cluster
 from scripts.harness.daemon import look_for, wait_until
-from scripts.harness.numpy_trainer import ARRAYS, ELEMENTS, TrainerProcess
 from scripts.harness.zygote import Zygote
-from tests.faults.test_kill_matrix import SEED
-from tests.peers.test_transfer import test_a_flipped_bit_is_noticed_and_the_chunk_sent_again as flip_on_the_wire
+from tests.faults.injection import FAULT_STEPS, FOREVER, NODE_NAMES, fetch_during_fault, flip_bit
+from tests.faults.matrix import CLUSTER_FAULTS, FETCHING, SPARE, STANDALONE_ROWS, STARTING, TRAINING
+from tests.faults.sampling import SEED, shuffled
+from tests.support.corrupt_transfer import check_corrupt_chunk_is_resent
 from tests.support.fakes.wire_rank import WireRank
 from tests.support.fault_table import Row
 from tests.support.tmpfs import small_tmpfs
 
-FOREVER = 1_000_000
-HOLD = 80
-"""Steps that a fault lasts while ranks train: longer than the lease of a node."""
 LEASE = 1.0
 """Seconds of silence after which a node of `cluster` is taken for lost."""
-PLACES = ["node-a", "node-b"]
-SHARD = ARRAYS * ELEMENTS * 8
-"""Bytes of a rank's arrays."""
-TRAINING, STARTING, FETCHING = "ranks train", "ranks start", "shards are fetched"
-SPARE = "start with another node"
-
-Act = Callable[[Cluster], object]
-
-
-def fill_disk(node: Node) -> None:
-    """Until nothing more goes onto the file system of its state."""
-    with (node.dirs.state / "filler").open("wb", buffering=0) as filler, suppress(OSError):
-        while filler.write(bytes(1 << 16)):
-            pass
-    assert shutil.disk_usage(node.dirs.state).free == 0
-
-
-def free_disk(node: Node) -> None:
-    """Undo `fill_disk`."""
-    (node.dirs.state / "filler").unlink()
-
-
-FAULTS: dict[str, tuple[Act, Act]] = {
-    "a daemon is killed": (lambda c: c["node-b"].daemon.kill(), lambda c: c["node-b"].daemon.start()),
-    "a daemon freezes": (lambda c: c["node-b"].daemon.freeze(), lambda c: c["node-b"].daemon.thaw()),
-    "Redis is killed": (lambda c: c.redis.kill(), lambda c: c.redis.start()),
-    "Redis loses its data": (lambda c: c.redis.kill(), lambda c: c.redis.restart(empty=True)),
-    "Redis freezes": (lambda c: c.redis.freeze(), lambda c: c.redis.thaw()),
-    "Redis is slow": (lambda c: c.network.throttle("redis", 0.1), lambda c: c.network.throttle("redis", None)),
-    "a disk is full": (lambda c: fill_disk(c["node-b"]), lambda c: free_disk(c["node-b"])),
-    "a node is cut from Redis": (lambda c: c.network.cut("node-b", "redis"), lambda c: c.network.heal()),
-    "nodes are cut from each other": (lambda c: c.network.cut("node-a", "node-b"), lambda c: c.network.heal()),
-    "a node is cut from all": (lambda c: c.network.isolate("node-b"), lambda c: c.network.heal()),
-}
-"""How each comes and how it goes."""
-
-ALONE = {
-    ("Redis is gone for a minute", TRAINING),
-    ("clocks are an hour apart", STARTING),
-    ("a node that was given up comes back", TRAINING),
-    ("two restores at once", STARTING),
-    ("a node dies", STARTING),
-    ("a node dies", FETCHING),
-    ("a bit flips in a slot", FETCHING),
-    ("a bit flips on disk", STARTING),
-    ("a bit flips on the wire", FETCHING),
-}
-"""Faults that have a test of their own, and when they come."""
 
 
 @pytest.fixture
@@ -116,18 +65,12 @@ def start_again(
     cluster: Cluster, places: list[str], before: Attempt, fault: str, phase: str, survivors: str, *, since: float
 ) -> tuple[int, Row]:
     """All ranks of `before` were killed: train to the end on these nodes. The step that was restored, and its row."""
-    assert (fault, phase) in ALONE
+    assert (fault, phase) in STANDALONE_ROWS
     start = cluster.launch(places, steps=before.reached + 20)
     at = start.resumed()
     seconds = time.monotonic() - since
     start.finish()
     return at, Row(fault, phase, survivors, max(0, before.reached - at), start.source, seconds)
-
-
-def in_any_order(faults: Iterable[str] = FAULTS) -> list[str]:
-    """Their names."""
-    names = sorted(faults)
-    return random.Random(SEED).sample(names, len(names))
 
 
 @contextmanager
@@ -136,18 +79,18 @@ def named(fault: str) -> Iterator[None]:
     try:
         yield
     except AssertionError as error:
-        raise AssertionError(f"{fault} (seed {SEED}: {in_any_order()}): {error}") from error
+        raise AssertionError(f"{fault} (seed {SEED}: {shuffled(CLUSTER_FAULTS)}): {error}") from error
 
 
 def train_through(cluster: Cluster, start: Attempt, fault: str) -> Row:
     """Ranks train while it lasts; afterwards both nodes see commits again."""
-    begin, end = FAULTS[fault]
+    begin, end = CLUSTER_FAULTS[fault]
     begin(cluster)
     at = start.reached
-    wait_until(lambda: start.reached >= at + HOLD, f"{HOLD} steps after step {at}, without what is gone")
+    wait_until(lambda: start.reached >= at + FAULT_STEPS, f"{FAULT_STEPS} steps after step {at}, without what is gone")
     end(cluster)
     back, since = start.reached, time.monotonic()
-    wait_until(lambda: min(map(cluster.committed, PLACES)) > back, f"a commit after step {back} on both nodes")
+    wait_until(lambda: min(map(cluster.committed, NODE_NAMES)) > back, f"a commit after step {back} on both nodes")
     return Row(fault, TRAINING, "train on", seconds=time.monotonic() - since)
 
 
@@ -164,12 +107,12 @@ def end_all(cluster: Cluster, before: Attempt) -> tuple[int, int]:
 def start_through(cluster: Cluster, before: Attempt, fault: str) -> tuple[Attempt, Row]:
     """All ranks are killed and start again while it lasts. A node that is silent for longer than its lease may be taken
     for lost: then what was copied counts."""
-    begin, end = FAULTS[fault]
+    begin, end = CLUSTER_FAULTS[fault]
     committed, copied = end_all(cluster, before)
     begun = time.monotonic()
     begin(cluster)
-    start = cluster.launch(PLACES, steps=FOREVER, pause=0.01, tell=True)
-    ranks = list(zip(start.ranks, PLACES, strict=True))
+    start = cluster.launch(NODE_NAMES, steps=FOREVER, pause=0.01, tell=True)
+    ranks = list(zip(start.ranks, NODE_NAMES, strict=True))
     wait_until(lambda: any(rank.has_connected(cluster[node].dirs) for rank, node in ranks), "a daemon hears a rank")
     end(cluster)
     since = time.monotonic()
@@ -183,58 +126,18 @@ def start_through(cluster: Cluster, before: Attempt, fault: str) -> tuple[Attemp
 def fetch_through(cluster: Cluster, before: Attempt, places: list[str], fault: str) -> tuple[Attempt, Row]:
     """All ranks are killed and start on each other's nodes; it comes while shards are fetched. A node that is taken for
     lost meanwhile costs what was not copied."""
-    begin, end = FAULTS[fault]
+    begin, end = CLUSTER_FAULTS[fault]
     _, copied = end_all(cluster, before)
-    start, survivors, since = fetch_while(cluster, places, lambda: begin(cluster), lambda: end(cluster))
+    start, survivors, since = fetch_during_fault(cluster, places, lambda: begin(cluster), lambda: end(cluster))
     at = start.resumed()
     assert at >= copied, f"step {copied} was copied, {at} restored"
     lost = max(0, before.reached - at)
     return start, Row(fault, FETCHING, survivors, lost, start.source, time.monotonic() - since)
 
 
-def fetch_while(
-    cluster: Cluster, places: list[str], begin: Callable[[], object], end: Callable[[], object]
-) -> tuple[Attempt, str, float]:
-    """Start all ranks, which need a shard of node-b, by a slow network. A fault begins in the middle of that, and lasts
-    longer than a lease. Ranks that stop say that they should be started again, and are. The start that goes on, what
-    became of the first one, and when the fault ended."""
-    begun = sent(cluster["node-b"])
-    cluster.network.throttle("node-b", 0.5)
-    start = cluster.launch(places, steps=FOREVER, pause=0.01, tell=True)
-    wait_until(lambda: sent(cluster["node-b"]) > begun + SHARD // 2, "node-b has sent half of a shard")
-    begin()
-    assert not any(map(said, start.ranks)), "the shards were there before the fault came"
-    until = time.monotonic() + 1.5
-    wait_until(lambda: time.monotonic() > until or all(map(said, start.ranks)), "the fault has lasted long enough")
-    end()
-    cluster.network.throttle("node-b", None)
-    since = time.monotonic()
-    wait_until(lambda: all(map(said, start.ranks)), "all ranks resume or say why not", timeout=DEFAULT_TIMEOUT)
-    failed = [event for rank in start.ranks if (event := rank.last("failed"))]
-    if not failed:
-        return start, "wait, then train", since
-    assert {event["exit_code"] for event in failed} == {TryAgain.exit_code}, failed
-    start.kill()
-    start = cluster.launch(places, steps=FOREVER, pause=0.01, tell=True)
-    return start, "stop with a reason, start again", since
-
-
-def sent(node: Node) -> int:
-    """Bytes that have left that host, whose daemon runs."""
-    lines = Path(f"/proc/{node.daemon.pid}/net/dev").read_text().splitlines()
-    (counters,) = (line.split(":")[1].split() for line in lines if line.strip().startswith("eth0:"))
-    return int(counters[8])
-
-
-def said(rank: TrainerProcess) -> bool:
-    """Whether it has resumed, or said why not."""
-    rank.listen()
-    return (rank.last("resumed") or rank.last("failed")) is not None
-
-
 def test_a_fetch_bears_what_is_gone(cluster: Cluster, request: pytest.FixtureRequest, rows: list[Row]) -> None:
     """Without `--full` for two of the faults."""
-    places, faults = PLACES, in_any_order()
+    places, faults = NODE_NAMES, shuffled(CLUSTER_FAULTS)
     start = cluster.launch(places, steps=FOREVER, pause=0.01, tell=True)
     for fault in faults if request.config.getoption("--full") else faults[:2]:
         with named(fault):
@@ -244,24 +147,24 @@ def test_a_fetch_bears_what_is_gone(cluster: Cluster, request: pytest.FixtureReq
 
 
 def test_training_goes_on(cluster: Cluster, rows: list[Row]) -> None:
-    start = cluster.launch(PLACES, steps=FOREVER, pause=0.01, settle=False, tell=True)
+    start = cluster.launch(NODE_NAMES, steps=FOREVER, pause=0.01, settle=False, tell=True)
     wait_until(lambda: cluster.committed("node-a") >= 3, "step 3 is committed")
-    for fault in in_any_order():
+    for fault in shuffled(CLUSTER_FAULTS):
         with named(fault):
             rows.append(train_through(cluster, start, fault))
     back = start.reached
     wait_until(
-        lambda: min(cluster.committed(node, tier="durable") for node in PLACES) > back,
+        lambda: min(cluster.committed(node, tier="durable") for node in NODE_NAMES) > back,
         f"a durable step after step {back}", timeout=DEFAULT_TIMEOUT,
     )  # fmt: skip
     committed = cluster.committed("node-a")
     start.kill()
-    assert cluster.launch(PLACES, steps=committed + 100).finish() >= committed
+    assert cluster.launch(NODE_NAMES, steps=committed + 100).finish() >= committed
 
 
 def test_a_start_waits_for_what_is_gone(cluster: Cluster, rows: list[Row]) -> None:
-    start = cluster.launch(PLACES, steps=FOREVER, pause=0.01, tell=True)
-    for fault in in_any_order():
+    start = cluster.launch(NODE_NAMES, steps=FOREVER, pause=0.01, tell=True)
+    for fault in shuffled(CLUSTER_FAULTS):
         with named(fault):
             start, row = start_through(cluster, start, fault)
             rows.append(row)
@@ -270,7 +173,7 @@ def test_a_start_waits_for_what_is_gone(cluster: Cluster, rows: list[Row]) -> No
 def test_a_start_after_redis_lost_its_data(node_zygote: Zygote) -> None:
     """What the job needs lies on a node that has nothing to say to the new Redis before it renews its lease."""
     with Cluster(3, zygote=node_zygote, node_lease="6 s", durable_every="1000000 steps") as cluster:
-        first = cluster.launch(PLACES, steps=FOREVER, pause=0.01)
+        first = cluster.launch(NODE_NAMES, steps=FOREVER, pause=0.01)
         first.wait_committed(5)
         first.kill()
         cluster.redis.restart(empty=True)
@@ -282,7 +185,7 @@ def test_a_start_after_redis_lost_its_data(node_zygote: Zygote) -> None:
 def test_a_start_while_a_daemon_restarts_elsewhere(node_zygote: Zygote, how: signal.Signals) -> None:
     """What the job needs lies on a node without ranks, whose daemon is back in a moment."""
     with Cluster(3, zygote=node_zygote, durable_every="1000000 steps") as cluster:
-        first = cluster.launch(PLACES, steps=FOREVER, pause=0.01)
+        first = cluster.launch(NODE_NAMES, steps=FOREVER, pause=0.01)
         first.wait_committed(5)
         first.kill()
         daemon = cluster["node-b"].daemon
@@ -334,21 +237,21 @@ def test_redis_is_gone_for_a_minute(node_zygote: Zygote, request: pytest.Fixture
     """Without `--full` for two leases of a second."""
     away, lease = (60, "10 s") if request.config.getoption("--full") else (2, "1 s")
     with Cluster(2, zygote=node_zygote, node_lease=lease) as cluster:
-        first = cluster.launch(PLACES, steps=FOREVER, pause=0.01, settle=False, tell=True)
+        first = cluster.launch(NODE_NAMES, steps=FOREVER, pause=0.01, settle=False, tell=True)
         wait_until(lambda: cluster.committed("node-a") >= 3, "step 3 is committed")
         cluster.redis.kill()
         at, until = first.reached, time.monotonic() + away
         wait_until(
-            lambda: first.reached >= at + HOLD and time.monotonic() > until, "training without Redis",
+            lambda: first.reached >= at + FAULT_STEPS and time.monotonic() > until, "training without Redis",
             timeout=away + DEFAULT_TIMEOUT,
         )  # fmt: skip
         cluster.redis.start()
         back, since = first.reached, time.monotonic()
-        wait_until(lambda: min(map(cluster.committed, PLACES)) > back, f"a commit after step {back} on both nodes")
+        wait_until(lambda: min(map(cluster.committed, NODE_NAMES)) > back, f"a commit after step {back} on both nodes")
         rows.append(Row("Redis is gone for a minute", TRAINING, "train on", seconds=time.monotonic() - since))
         committed = cluster.committed("node-a")
         first.kill()
-        assert cluster.launch(PLACES, steps=committed + 100).finish() >= committed
+        assert cluster.launch(NODE_NAMES, steps=committed + 100).finish() >= committed
 
 
 def test_a_crash_while_redis_is_away_costs_a_step_or_two(node_zygote: Zygote) -> None:
@@ -368,11 +271,11 @@ def test_a_crash_while_redis_is_away_costs_a_step_or_two(node_zygote: Zygote) ->
 def test_clocks_an_hour_apart(node_zygote: Zygote, rows: list[Row]) -> None:
     with Cluster(1, zygote=node_zygote) as cluster:
         cluster.add(ahead=3600).daemon.start()
-        first = cluster.launch(PLACES, steps=FOREVER, pause=0.01, tell=True)
+        first = cluster.launch(NODE_NAMES, steps=FOREVER, pause=0.01, tell=True)
         first.wait_committed(5)
         first.kill()
         since = time.monotonic()
-        at, row = start_again(cluster, PLACES, first, "clocks are an hour apart", STARTING, "train", since=since)
+        at, row = start_again(cluster, NODE_NAMES, first, "clocks are an hour apart", STARTING, "train", since=since)
         assert at >= first.committed
         rows.append(row)
 
@@ -380,7 +283,7 @@ def test_clocks_an_hour_apart(node_zygote: Zygote, rows: list[Row]) -> None:
 def test_a_node_that_was_given_up_comes_back(node_zygote: Zygote, rows: list[Row]) -> None:
     """Its rank and its daemon believe that they are still wanted; the job has gone on elsewhere."""
     with Cluster(3, zygote=node_zygote, node_lease="1 s", durable_every="3 steps", restore_wait="1 s") as cluster:
-        first = cluster.launch(PLACES, steps=FOREVER, pause=0.01, settle=False, tell=True)
+        first = cluster.launch(NODE_NAMES, steps=FOREVER, pause=0.01, settle=False, tell=True)
         wait_until(lambda: cluster.committed("node-a", tier="peer") >= 3, "copies on other nodes")
         copied = cluster.committed("node-a", tier="peer")
         cluster["node-b"].freeze()
@@ -402,7 +305,7 @@ def test_a_node_that_was_given_up_comes_back(node_zygote: Zygote, rows: list[Row
 def test_a_restore_that_is_only_asked_about_costs_no_snapshot(node_zygote: Zygote) -> None:
     """Neither one that is refused because the job trains, nor one that is only shown."""
     with Cluster(2, zygote=node_zygote) as cluster:
-        start = cluster.launch(PLACES, steps=FOREVER, pause=0.01)
+        start = cluster.launch(NODE_NAMES, steps=FOREVER, pause=0.01)
         start.wait_committed(5)
         assert cluster["node-a"].baftd("restore", "--job", "job").code == 75
         assert cluster["node-a"].baftd("restore", "--job", "job", "--dry-run").code == 0
@@ -412,14 +315,14 @@ def test_a_restore_that_is_only_asked_about_costs_no_snapshot(node_zygote: Zygot
 def test_two_restores_at_once(node_zygote: Zygote, rows: list[Row]) -> None:
     """One does it, the other says who does; or both do, one after the other."""
     with Cluster(2, zygote=node_zygote) as cluster:
-        first = cluster.launch(PLACES, steps=FOREVER, pause=0.01, tell=True)
+        first = cluster.launch(NODE_NAMES, steps=FOREVER, pause=0.01, tell=True)
         first.wait_committed(5)
         first.kill()
         since = time.monotonic()
         with ThreadPoolExecutor() as pool:
-            answers = list(pool.map(lambda node: cluster[node].baftd("restore", "--job", "job"), PLACES))
+            answers = list(pool.map(lambda node: cluster[node].baftd("restore", "--job", "job"), NODE_NAMES))
         assert sorted(answer.code for answer in answers) in ([0, 0], [0, 75]), answers
-        at, row = start_again(cluster, PLACES, first, "two restores at once", STARTING, "one restores", since=since)
+        at, row = start_again(cluster, NODE_NAMES, first, "two restores at once", STARTING, "one restores", since=since)
         assert at >= first.committed
         rows.append(row)
 
@@ -428,7 +331,7 @@ def test_two_restores_at_once(node_zygote: Zygote, rows: list[Row]) -> None:
 def test_a_node_dies_at_a_start(node_zygote: Zygote, rows: list[Row], phase: str) -> None:
     """For good, with its rank and its memory: a third node takes its place. The other one has copies."""
     with Cluster(3, zygote=node_zygote, network=True, node_lease="1 s", durable_every="1 h") as cluster:
-        first = cluster.launch(PLACES, steps=FOREVER, pause=0.02, tell=True)
+        first = cluster.launch(NODE_NAMES, steps=FOREVER, pause=0.02, tell=True)
         first.wait_committed(6)
         wait_until(lambda: cluster.committed("node-a", tier="peer") >= 3, "copies on other nodes")
         copied = cluster.committed("node-a", tier="peer")
@@ -436,11 +339,11 @@ def test_a_node_dies_at_a_start(node_zygote: Zygote, rows: list[Row], phase: str
         gone = cluster["node-b"]
         if phase == FETCHING:
             cluster.network.throttle("node-b", 0.5)
-            second = cluster.launch(PLACES[::-1], steps=FOREVER)
+            second = cluster.launch(NODE_NAMES[::-1], steps=FOREVER)
             shm = cluster["node-a"].dirs.shm
             wait_until(lambda: bool(look_for(shm, "rank-00001.slot-*")), "node-a has a slot for what node-b sends")
         else:
-            second = cluster.launch(PLACES, steps=FOREVER)
+            second = cluster.launch(NODE_NAMES, steps=FOREVER)
             wait_until(lambda: second.ranks[1].has_connected(gone.dirs), "its daemon hears its rank")
         gone.die()
         second.kill()
@@ -459,15 +362,6 @@ def is_settled(slot: Path) -> bool:
     return header is None or header.state is SlotState.VERIFIED
 
 
-def flip_bit(path: Path, offset: int) -> None:
-    """One bit of the byte there."""
-    with path.open("r+b") as file:
-        file.seek(offset)
-        (byte,) = file.read(1)
-        file.seek(offset)
-        file.write(bytes([byte ^ 1]))
-
-
 @pytest.mark.parametrize(("redundancy", "left"), [("auto", "peer"), ("none", "durable")])
 def test_a_damaged_shard_is_not_taken_from_another_node(
     node_zygote: Zygote, rows: list[Row], redundancy: str, left: str
@@ -476,7 +370,7 @@ def test_a_damaged_shard_is_not_taken_from_another_node(
     step."""
     settings = {"durable_every": "5 steps", "durable_keep": "1000", "redundancy": redundancy}
     with Cluster(2, zygote=node_zygote, **settings) as cluster:
-        first = cluster.launch(PLACES, steps=FOREVER, pause=0.01, tell=True)
+        first = cluster.launch(NODE_NAMES, steps=FOREVER, pause=0.01, tell=True)
         first.wait_committed(12)
         wait_until(lambda: cluster.committed("node-a", tier=left) >= 3, f"a step in the tier {left}")
         first.kill()
@@ -485,7 +379,7 @@ def test_a_damaged_shard_is_not_taken_from_another_node(
         for path in slots:
             flip_bit(path, IMAGE_OFFSET + 100_000)
         since = time.monotonic()
-        _, row = start_again(cluster, PLACES[::-1], first, "a bit flips in a slot", FETCHING, "train", since=since)
+        _, row = start_again(cluster, NODE_NAMES[::-1], first, "a bit flips in a slot", FETCHING, "train", since=since)
         assert row.source == left
         if left == "peer":
             rows.append(row)
@@ -495,7 +389,7 @@ def test_a_damaged_durable_shard_is_passed_over(node_zygote: Zygote, rows: list[
     """All nodes lose their memory, and the newest durable step is damaged: the one before it is restored."""
     settings = {"node_lease": "1 s", "durable_every": "5 steps", "durable_keep": "1000"}
     with Cluster(2, zygote=node_zygote, **settings) as cluster:
-        first = cluster.launch(PLACES, steps=FOREVER, pause=0.02, tell=True)
+        first = cluster.launch(NODE_NAMES, steps=FOREVER, pause=0.02, tell=True)
         wait_until(lambda: len(durable_steps(cluster)) >= 2, "two durable steps")
         first.kill()
         for node in cluster.nodes.values():
@@ -507,7 +401,7 @@ def test_a_damaged_durable_shard_is_passed_over(node_zygote: Zygote, rows: list[
         since = time.monotonic()
         for node in cluster.nodes.values():
             node.daemon.start()
-        at, row = start_again(cluster, PLACES, first, "a bit flips on disk", STARTING, "train", since=since)
+        at, row = start_again(cluster, NODE_NAMES, first, "a bit flips on disk", STARTING, "train", since=since)
         assert at == older, f"step {newest} is damaged, {older} is not"
         rows.append(row)
 
@@ -515,6 +409,6 @@ def test_a_damaged_durable_shard_is_passed_over(node_zygote: Zygote, rows: list[
 def test_a_bit_flips_on_the_wire(shm_path: Path, rows: list[Row]) -> None:
     """Between two daemons' bulk channels, without a cluster around them."""
     since = time.monotonic()
-    flip_on_the_wire(shm_path)
+    check_corrupt_chunk_is_resent(shm_path)
     took = time.monotonic() - since
     rows.append(Row("a bit flips on the wire", FETCHING, "send the chunk again", seconds=took))

@@ -8,33 +8,15 @@ from __future__ import annotations
 
 import signal
 import time
-from collections.abc import Mapping, Sequence
 from functools import partial
 
 from baftd.memory.control import ControlPage
 from scripts.harness.cluster import Cluster
 from scripts.harness.daemon import look_for, wait_until
 from scripts.harness.zygote import Zygote
-from tests.faults.test_cluster_faults import PLACES
+from tests.faults.injection import NODE_NAMES
+from tests.faults.matrix import DEATHS, EXIT_PHASES, EXIT_ROWS, EXIT_STEP, STUCK, TERMINATION
 from tests.support.fault_table import Row
-
-STEP = 5
-"""All ranks have finished it, and none the next one."""
-STUCK = {"stuck_at": STEP}
-"""A rank that waits for the others, as in a collective."""
-
-PHASES: dict[str, Sequence[Mapping[str, object]]] = {
-    "a rank computes": (STUCK, {"kill": {"step": STEP, "chunk": 1}}),
-    "ranks wait for each other": (STUCK, STUCK),
-    "a rank updates": (STUCK, {"kill": {"update": STEP}}),
-}
-"""What the ranks do when one dies. Its snapshot is copied in part in the first, and wholly in the others."""
-
-DEATHS = {"a rank with replicas dies": True, "a rank without replicas dies": False}
-TOLD = ("all ranks are told to end", "ranks wait for each other")
-
-ALONE = {TOLD, *((fault, phase) for fault in DEATHS for phase in PHASES)}
-"""The rows of these tests."""
 
 
 def has_copied(cluster: Cluster, job: str) -> bool:
@@ -47,14 +29,14 @@ def has_copied(cluster: Cluster, job: str) -> bool:
 def test_ranks_end_within_a_step(node_zygote: Zygote, rows: list[Row]) -> None:
     """Each time a job of its own, whose surviving ranks are told to end, as launchers do."""
     with Cluster(2, zygote=node_zygote, durable_every="1 h") as cluster:
-        for number, (fault, phase) in enumerate(sorted(ALONE)):
+        for number, (fault, phase) in enumerate(sorted(EXIT_ROWS)):
             job, replicas = f"job-{number}", DEATHS.get(fault, False)
-            first = cluster.launch(PLACES, steps=8, job=job, replicas=replicas, each=PHASES[phase])
-            for rank, options in zip(first.ranks, PHASES[phase], strict=True):
+            first = cluster.launch(NODE_NAMES, steps=8, job=job, replicas=replicas, each=EXIT_PHASES[phase])
+            for rank, options in zip(first.ranks, EXIT_PHASES[phase], strict=True):
                 if options is STUCK:
                     rank.wait_for("stuck")
-            if fault != TOLD[0]:
-                if PHASES[phase][1] is STUCK:
+            if fault != TERMINATION[0]:
+                if EXIT_PHASES[phase][1] is STUCK:
                     wait_until(partial(has_copied, cluster, job), "its snapshot is copied")
                     first.ranks[1].process.kill()
                 assert first.ranks[1].wait() == -signal.SIGKILL
@@ -63,10 +45,10 @@ def test_ranks_end_within_a_step(node_zygote: Zygote, rows: list[Row]) -> None:
                 rank.process.terminate()
             assert {rank.wait() for rank in left} == {-signal.SIGTERM}
             since = time.monotonic()
-            again = cluster.launch(PLACES, steps=8, job=job, replicas=replicas)
+            again = cluster.launch(NODE_NAMES, steps=8, job=job, replicas=replicas)
             at = again.resumed()
             seconds = time.monotonic() - since
             again.finish()
-            rows.append(Row(fault, phase, "end", STEP - at, again.source, seconds))
+            rows.append(Row(fault, phase, "end", EXIT_STEP - at, again.source, seconds))
             lost = int((fault, phase) == ("a rank without replicas dies", "a rank computes"))
-            assert STEP - at == lost, f"{fault} while {phase}: went on from step {at}"
+            assert EXIT_STEP - at == lost, f"{fault} while {phase}: went on from step {at}"

@@ -9,9 +9,7 @@ matrix is sampled: it is cut into equal pieces, and one point is drawn of each, 
 
 from __future__ import annotations
 
-import itertools
 import os
-import random
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -23,6 +21,7 @@ import pytest
 from scripts.harness.daemon import Daemon, RunDirs, look_for, wait_until
 from scripts.harness.numpy_trainer import ARRAYS, TrainerProcess, state_digest
 from scripts.harness.zygote import Zygote
+from tests.faults.sampling import SEED, TIMEOUT, all_points, sample
 from tests.support.fakes.faulty_daemon import FaultyDaemon
 
 STEPS = 5
@@ -31,9 +30,6 @@ PAUSE = {"journal": 0.0, "storage": 0.15}
 """Seconds a step takes: durable writes of both steps shall fit into the run."""
 SAMPLED = {"journal": 14, "storage": 8}
 """Points of a matrix that run without `--full`."""
-PATIENCE = 120.0
-"""Seconds for what takes one on a quiet machine: a busy one shall not fail the matrix."""
-SEED = os.environ.get("FAULT_SEED", "0")
 SETTINGS = {"durable_every": "2 steps", "durable_keep": "2"}
 
 
@@ -62,37 +58,19 @@ def left_on_disk(dirs: RunDirs) -> list[str]:
 def nothing_is_left(dirs: RunDirs, point: str) -> None:
     """At once in shm; on the disk as soon as old checkpoints are removed, which `finish` does not wait for."""
     assert left_in_memory(dirs) == [], point
-    wait_until(lambda: not left_on_disk(dirs), lambda: f"{point}: still there: {left_on_disk(dirs)}", timeout=PATIENCE)
+    wait_until(lambda: not left_on_disk(dirs), lambda: f"{point}: still there: {left_on_disk(dirs)}", timeout=TIMEOUT)
 
 
 def restore_and_finish(dirs: RunDirs, committed: int, point: str, zygote: Zygote, *, steps: int = STEPS + 2) -> None:
     """Start the job again, compare what it restores, and let it finish."""
     with TrainerProcess(dirs, steps=steps, zygote=zygote) as trainer:
-        assert trainer.wait(PATIENCE) == 0, f"{point}: {trainer.events}"
+        assert trainer.wait(TIMEOUT) == 0, f"{point}: {trainer.events}"
         resumed, finished = trainer.last("resumed"), trainer.last("finished")
         assert resumed is not None, point
         assert finished is not None, point
         assert resumed["step"] >= committed, f"{point}: step {committed} was committed, {resumed['step']} restored"
         assert resumed["digest"] == state_digest(resumed["step"]), f"{point}: step {resumed['step']} is not what it was"
         assert finished["digest"] == state_digest(steps), point
-
-
-def every_point(kind: str, found: list[str]) -> list[str]:
-    """The whole matrix of what a run does: only a write can be torn."""
-    return [
-        f"{kind}:{number}:{mode}"
-        for number, operation in enumerate(found)
-        for mode in ("before", "torn", "after")
-        if mode != "torn" or operation.split(" ", 1)[0] in ("write", "pwrite")
-    ]
-
-
-def sample(points: list[str], wanted: int, seed: str) -> list[str]:
-    """One of each of `wanted` equal pieces."""
-    drawn = random.Random(seed)  # not hash(): it differs from process to process
-    wanted = min(wanted, len(points))
-    edges = [len(points) * number // wanted for number in range(wanted + 1)]
-    return [points[drawn.randrange(first, end)] for first, end in itertools.pairwise(edges)]
 
 
 @pytest.fixture(scope="module")
@@ -134,13 +112,13 @@ def test_trainer_dies_at_every_chunk(run_dirs: RunDirs, daemon: Daemon, zygote: 
         with TrainerProcess(
             run_dirs, job=job, steps=STEPS, kill={"step": 3, "chunk": chunk}, engine=engine, zygote=zygote
         ) as trainer:
-            assert trainer.wait(PATIENCE) == -9, trainer.events
+            assert trainer.wait(TIMEOUT) == -9, trainer.events
             dying = trainer.last("dying")
             assert dying is not None
             assert dying["chunks"] == chunk
             assert trainer.committed == 2
         with TrainerProcess(run_dirs, job=job, steps=STEPS, zygote=zygote) as again:
-            assert again.wait(PATIENCE) == 0, again.events
+            assert again.wait(TIMEOUT) == 0, again.events
             resumed = again.last("resumed")
             assert resumed is not None
             last = 3 if chunk == ARRAYS else 2  # all of it was there: nothing is lost
@@ -172,10 +150,10 @@ def test_a_start_waits_for_what_the_last_daemon_left_to_be_digested(run_dirs: Ru
     settings = {"durable_dir": str(run_dirs.durable), "durable_every": "1000000 steps"}
     with Daemon(run_dirs, **settings) as first:
         with TrainerProcess(run_dirs, steps=STEPS, settle=False, wait_at=1, kill={"step": 2}, zygote=zygote) as trainer:
-            trainer.wait_for("waiting", PATIENCE)
+            trainer.wait_for("waiting", TIMEOUT)
             first.process.send_signal(SIGSTOP)  # type: ignore[union-attr]
             trainer.proceed()
-            assert trainer.wait(PATIENCE) == -9, trainer.events
+            assert trainer.wait(TIMEOUT) == -9, trainer.events
         first.kill()
     second = FaultyDaemon(run_dirs, "journal:-1:before", zygote=zygote, **settings)
     second.spawn_faulty(slow_digests=1.0)
@@ -184,7 +162,7 @@ def test_a_start_waits_for_what_the_last_daemon_left_to_be_digested(run_dirs: Ru
 
 
 def test_sampled_points_are_spread_over_the_whole_matrix() -> None:
-    every = every_point("journal", ["write 1", "fsync 1"] * 50)
+    every = all_points("journal", ["write 1", "fsync 1"] * 50)
     assert len(every) == 250
     assert len(set(every)) == 250
     drawn = sample(every, 25, "0")
@@ -207,7 +185,7 @@ def first_run(dirs: RunDirs, kind: str, zygote: Zygote) -> int:
     daemon = FaultyDaemon(dirs, f"{kind}:-1:before", zygote=zygote)
     daemon.spawn_faulty()
     with TrainerProcess(dirs, steps=STEPS, wait_at="end", zygote=zygote) as trainer:
-        trainer.wait_for("waiting", PATIENCE)
+        trainer.wait_for("waiting", TIMEOUT)
         trainer.kill()
         daemon.stop_watching()
         daemon.kill()
@@ -223,8 +201,8 @@ def operations(made: list[RunDirs], kind: str, zygote: Zygote, *, again: bool) -
     daemon.spawn_faulty()
     steps = begin + STEPS if again else STEPS
     with TrainerProcess(dirs, steps=steps, wait_at="end", pause=PAUSE[kind], zygote=zygote) as trainer:
-        trainer.wait_for("waiting", PATIENCE)
-        wait_until(lambda: len(look_for(dirs.durable, "MANIFEST")) >= 2, "two durable checkpoints", timeout=PATIENCE)
+        trainer.wait_for("waiting", TIMEOUT)
+        wait_until(lambda: len(look_for(dirs.durable, "MANIFEST")) >= 2, "two durable checkpoints", timeout=TIMEOUT)
         trainer.kill()
     daemon.kill()
     found = daemon.operations.read_text().splitlines()
@@ -249,7 +227,7 @@ def kill_daemon_at(made: list[RunDirs], at: str, *, trainer_too: bool, zygote: Z
             if trainer_too
             else (lambda: trainer.finished_waiting)
         )
-        wait_until(over, lambda: f"{at}: neither died nor done: {trainer.events}", timeout=PATIENCE)
+        wait_until(over, lambda: f"{at}: neither died nor done: {trainer.events}", timeout=TIMEOUT)
         assert trainer.last("failed") is None, f"{at}: {trainer.events}"
         trainer.kill()
         committed = max(begin, trainer.committed)
@@ -271,7 +249,7 @@ def test_daemon_dies_at_every_file_operation(
     """Of the first start of a job, and of its second, which restores."""
     found = operations(fresh_dirs, kind, zygote, again=again)
     assert len(found) > 20, found
-    every = every_point(kind, found)
+    every = all_points(kind, found)
     points = every if full else sample(every, SAMPLED[kind], f"{SEED} {kind} {both} {again}")
     alone = os.environ.get("FAULT_POINT", "")
     if alone:

@@ -14,22 +14,12 @@ import pytest
 from scripts.harness.cluster import DEFAULT_TIMEOUT, Cluster
 from scripts.harness.daemon import wait_until
 from scripts.harness.zygote import Zygote
-from tests.faults.test_cluster_faults import FOREVER, HOLD, PLACES, TRAINING, in_any_order
+from tests.faults.injection import FAULT_STEPS, FOREVER, NODE_NAMES
+from tests.faults.matrix import ENDING, STORE_FAULTS, TRAINING
+from tests.faults.sampling import shuffled
 from tests.support.fakes.faulty_proxy import BadWire
 from tests.support.fault_table import Row
 from tests.support.object_server import ObjectServer
-
-ENDING = "the job ends"
-
-STORES: dict[str, tuple[str, object]] = {
-    "the object store refuses": ("refuses", True),
-    "the object store hangs": ("hangs", True),
-    "the object store is slow": ("rate", 20_000.0),
-}
-"""What `BadWire` does: the attribute, and its value meanwhile."""
-
-ALONE = {(fault, phase) for fault in STORES for phase in (TRAINING, ENDING)}
-"""The rows of these tests."""
 
 
 @pytest.fixture
@@ -46,25 +36,25 @@ def test_nobody_waits_for_an_object_store(
     with Cluster(2, zygote=node_zygote, durable_every="20 steps", **settings) as cluster:
 
         def durable() -> int:
-            return min(cluster.committed(name, tier="durable") for name in PLACES)
+            return min(cluster.committed(name, tier="durable") for name in NODE_NAMES)
 
-        start = cluster.launch(PLACES, steps=FOREVER, pause=0.01, settle=False, tell=True)
-        for fault in in_any_order(STORES):
+        start = cluster.launch(NODE_NAMES, steps=FOREVER, pause=0.01, settle=False, tell=True)
+        for fault in shuffled(STORE_FAULTS):
             wait_until(lambda: durable() > 0, "a durable step", timeout=DEFAULT_TIMEOUT)
-            name, value = STORES[fault]
+            name, value = STORE_FAULTS[fault]
             usual = getattr(wire, name)
             setattr(wire, name, value)
             at = start.reached
-            wait_until(lambda at=at: start.reached >= at + HOLD, f"{HOLD} steps after step {at}")
+            wait_until(lambda at=at: start.reached >= at + FAULT_STEPS, f"{FAULT_STEPS} steps after step {at}")
             job = f"ends-{name}"
-            ending = cluster.launch(PLACES, steps=30, job=job, pause=0.01)
+            ending = cluster.launch(NODE_NAMES, steps=30, job=job, pause=0.01)
             ending.finish()
             setattr(wire, name, usual)
             back, since = start.reached, time.monotonic()
             wait_until(lambda back=back: durable() > back, f"a durable step after step {back}", timeout=DEFAULT_TIMEOUT)
             rows.append(Row(fault, TRAINING, "train on", seconds=time.monotonic() - since))
             since = time.monotonic()
-            again = cluster.launch(PLACES, steps=35, job=job)
+            again = cluster.launch(NODE_NAMES, steps=35, job=job)
             at = again.resumed()
             rows.append(Row(fault, ENDING, "end", 30 - at, again.source, time.monotonic() - since))
             again.finish()

@@ -19,26 +19,26 @@ from baftd.checkpoint.model.metadata import ShardMetadata
 from scripts.harness.cluster import DEFAULT_TIMEOUT, Attempt, Cluster
 from scripts.harness.daemon import look_for, wait_until
 from scripts.harness.zygote import Zygote
-from tests.faults import test_cluster_faults, test_ending_faults, test_object_faults
-from tests.faults.test_cluster_faults import (
+from tests.faults.injection import FAULT_STEPS, FOREVER, fetch_during_fault, flip_bit
+from tests.faults.matrix import (
+    CLUSTER_FAULTS,
+    EXIT_ROWS,
     FETCHING,
-    FOREVER,
-    HOLD,
     SPARE,
+    STANDALONE_ROWS,
     STARTING,
+    STORE_ROWS,
     TRAINING,
-    fetch_while,
-    flip_bit,
-    in_any_order,
 )
+from tests.faults.sampling import shuffled
 from tests.support.fault_table import Row, listed
 from tests.support.tmpfs import small_tmpfs
 
 COPYING = "copies are made"
 
-Act = Callable[[Cluster, str, str], object]
+Action = Callable[[Cluster, str, str], object]
 
-KEEPERS: dict[str, tuple[Act, Act, bool]] = {
+KEEPERS: dict[str, tuple[Action, Action, bool]] = {
     "a keeper of copies is cut off": (
         lambda cluster, node, keeper: cluster.network.cut(node, keeper),
         lambda cluster, node, keeper: cluster.network.heal(),
@@ -77,7 +77,7 @@ NODES = {
 }
 """How many are gone for good at once."""
 
-ALONE = {
+PEER_ROWS = {
     *((fault, TRAINING) for fault in (*KEEPERS, *NODES)),
     *((fault, FETCHING) for fault in (*LIES, *KEEPERS) if "slow" not in fault),
     ("a node dies", COPYING),
@@ -189,7 +189,7 @@ def test_the_node_that_leads_a_start_dies(node_zygote: Zygote) -> None:
 def pace(start: Attempt) -> float:
     """Seconds that some steps take."""
     first, since = start.reached, time.monotonic()
-    wait_until(lambda: start.reached >= first + HOLD // 2, f"{HOLD // 2} steps after step {first}")
+    wait_until(lambda: start.reached >= first + FAULT_STEPS // 2, f"{FAULT_STEPS // 2} steps after step {first}")
     return time.monotonic() - since
 
 
@@ -197,7 +197,7 @@ def test_training_goes_on_whatever_keepers_do(
     node_zygote: Zygote, request: pytest.FixtureRequest, rows: list[Row]
 ) -> None:
     """At its own pace, and copies are made again. Afterwards a node is lost. Without `--full` for two of the faults."""
-    faults = in_any_order(KEEPERS)
+    faults = shuffled(KEEPERS)
     with Cluster(3, zygote=node_zygote, network=True, node_lease="2 s", durable_every="1 h") as cluster:
         places = list(cluster.nodes)
         start = cluster.launch(places, steps=FOREVER, pause=0.01, settle=False, tell=True)
@@ -220,7 +220,7 @@ def test_a_lost_node_is_restored_through_what_its_keeper_does(
     node_zygote: Zygote, request: pytest.FixtureRequest, rows: list[Row]
 ) -> None:
     """While its copies are fetched. Without `--full` for one of the faults."""
-    faults = [fault for fault in in_any_order(KEEPERS) if "slow" not in fault]  # that it is anyway
+    faults = [fault for fault in shuffled(KEEPERS) if "slow" not in fault]  # that it is anyway
     with Cluster(2, zygote=node_zygote, network=True, node_lease="1 s", durable_every="1 h") as cluster:
         lost = "node-a"
         start = cluster.launch([lost, "node-b"], steps=FOREVER, pause=0.01, tell=True)
@@ -229,7 +229,7 @@ def test_a_lost_node_is_restored_through_what_its_keeper_does(
             copied = wait_copied(cluster, "node-b", start.resumed() + 3)
             new = cluster.replace(lost).name
             start.kill()
-            again, survivors, since = fetch_while(
+            again, survivors, since = fetch_during_fault(
                 cluster, [new, "node-b"], partial(begin, cluster, new, "node-b"), partial(end, cluster, new, "node-b")
             )
             at = again.resumed()
@@ -286,6 +286,6 @@ def test_every_fault_has_a_row_in_the_table(request: pytest.FixtureRequest, rows
     """Of README.md, with those of this run where they are about to be written there (`--write-table`)."""
     writes = request.config.getoption("--write-table")
     found = listed() | {(row.fault, row.phase) for row in rows if writes}
-    always = {(fault, phase) for fault in test_cluster_faults.FAULTS for phase in (TRAINING, STARTING, FETCHING)}
-    others = test_cluster_faults.ALONE | test_ending_faults.ALONE | test_object_faults.ALONE
-    assert found == always | others | ALONE
+    always = {(fault, phase) for fault in CLUSTER_FAULTS for phase in (TRAINING, STARTING, FETCHING)}
+    others = STANDALONE_ROWS | EXIT_ROWS | STORE_ROWS
+    assert found == always | others | PEER_ROWS

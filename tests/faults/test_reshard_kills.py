@@ -19,7 +19,7 @@ import pytest
 
 from scripts.harness.daemon import ROOT, Daemon, RunDirs, look_for, wait_until
 from scripts.harness.zygote import Forked, Zygote
-from tests.faults.test_kill_matrix import PATIENCE, SEED, every_point, sample
+from tests.faults.sampling import SEED, TIMEOUT, all_points, sample
 from tests.support.fakes.faulty_daemon import FaultyDaemon
 
 SETTINGS = {"durable_every": "2 steps", "durable_keep": "2", "rendezvous_timeout": "3 s"}
@@ -58,7 +58,7 @@ class Ranks:
         for process in self.processes:
             assert process.stdout is not None
             lines = process.stdout.read().splitlines()
-            process.wait(PATIENCE)
+            process.wait(TIMEOUT)
             found.append(json.loads(lines[-1]) if lines else {})
         return found
 
@@ -76,7 +76,7 @@ class Ranks:
     ) -> None:
         self.kill()
         for process in self.processes:
-            process.wait(PATIENCE)
+            process.wait(TIMEOUT)
             if process.stdout is not None:
                 process.stdout.close()
         self._stack.close()
@@ -98,7 +98,7 @@ def saved(zygote: Zygote) -> Iterator[RunDirs]:
     daemon.start()
     with Ranks(dirs, zygote, SAVED, 1) as ranks:
         assert [(one.get("step"), one.get("committed")) for one in ranks.said()] == [(0, 2)] * SAVED
-    wait_until(lambda: len(look_for(dirs.durable, "MANIFEST")) == 1, "step 2 durable", timeout=PATIENCE)
+    wait_until(lambda: len(look_for(dirs.durable, "MANIFEST")) == 1, "step 2 durable", timeout=TIMEOUT)
     daemon.terminate()
     yield dirs
     dirs.close()
@@ -115,7 +115,7 @@ def copy_of(saved: RunDirs) -> RunDirs:
 
 def goes_on(dirs: RunDirs, daemon: Daemon, zygote: Zygote, committed: int, point: str) -> None:
     """The next start, of yet another world."""
-    daemon.wait_ready(timeout=PATIENCE)
+    daemon.wait_ready(timeout=TIMEOUT)
     with Ranks(dirs, zygote, NEXT, 3, resume={"reshard": True, "takeover": True}) as ranks:
         said = ranks.said()
     assert [one.get("wrong") for one in said] == [[]] * NEXT, f"{point}: {said}"
@@ -132,7 +132,7 @@ def shrinks(dirs: RunDirs, daemon: Daemon, zygote: Zygote, point: str) -> None:
     def left() -> list[str]:
         return [path.name for path in look_for(dirs.shm, "rank-*") if not path.name.startswith("rank-00000.")]
 
-    wait_until(lambda: not left(), lambda: f"{point}: still there: {left()}", timeout=PATIENCE)
+    wait_until(lambda: not left(), lambda: f"{point}: still there: {left()}", timeout=TIMEOUT)
 
 
 def dies_at(saved: RunDirs, zygote: Zygote, at: str, both: bool) -> tuple[bool, list[str]]:
@@ -148,7 +148,7 @@ def dies_at(saved: RunDirs, zygote: Zygote, at: str, both: bool) -> tuple[bool, 
                 wait_until(
                     lambda: daemon.died.is_set() or all(p.poll() is not None for p in ranks.processes),
                     f"{at}: neither died nor done",
-                    timeout=PATIENCE,
+                    timeout=TIMEOUT,
                 )
                 ranks.kill()
             said = ranks.said()
@@ -158,7 +158,7 @@ def dies_at(saved: RunDirs, zygote: Zygote, at: str, both: bool) -> tuple[bool, 
         if not reached:
             daemon.kill()
         daemon.may_start.set()
-        wait_until(lambda: daemon.starts == 2 and daemon.running, f"{at}: no daemon took its place", timeout=PATIENCE)
+        wait_until(lambda: daemon.starts == 2 and daemon.running, f"{at}: no daemon took its place", timeout=TIMEOUT)
         if at.split(":")[1] != "-1":
             goes_on(dirs, daemon, zygote, max(2, committed), at)
             shrinks(dirs, daemon, zygote, at)
@@ -173,7 +173,7 @@ def test_the_daemon_dies_in_a_start_of_another_world(
     saved: RunDirs, zygote: Zygote, kind: str, request: pytest.FixtureRequest
 ) -> None:
     _, found = dies_at(saved, zygote, f"{kind}:-1:before", both=False)
-    every = every_point(kind, found)
+    every = all_points(kind, found)
     full = request.config.getoption("--full")
     points = every if full else sample(every, SAMPLED[kind], f"{SEED} reshard {kind}")
     reached = [dies_at(saved, zygote, point, both=number % 2 == 1)[0] for number, point in enumerate(points)]
@@ -188,9 +188,9 @@ def test_a_rank_dies_in_a_start_of_another_world(saved: RunDirs, zygote: Zygote,
         daemon = FaultyDaemon(dirs, "journal:-1:before", zygote=zygote)
         daemon.start()
         with Ranks(dirs, zygote, OTHER, 2, steps=1000, resume={"reshard": True}) as ranks:
-            wait_until(lambda: moment in daemon.log, moment, timeout=PATIENCE)
+            wait_until(lambda: moment in daemon.log, moment, timeout=TIMEOUT)
             ranks.processes[1].kill()
-            wait_until(lambda: "event=rank_died" in daemon.log, "the death is seen", timeout=PATIENCE)
+            wait_until(lambda: "event=rank_died" in daemon.log, "the death is seen", timeout=TIMEOUT)
             ranks.kill()
         goes_on(dirs, daemon, zygote, 2, moment)
         shrinks(dirs, daemon, zygote, moment)

@@ -14,6 +14,7 @@ from baftd.errors import Degraded, Unreachable, VerificationFailed
 from baftd.peers.fetch import fetch
 from baftd.peers.timeouts import TransferTimeouts
 from tests.support.bulk import SHORT_TIMEOUTS, FaultyProxy, offering, sender, shard
+from tests.support.corrupt_transfer import check_corrupt_chunk_is_resent
 from tests.support.images import IMAGE_OFFSET
 
 MIB = 1 << 20
@@ -79,11 +80,7 @@ def test_a_second_call_goes_on_with_what_is_missing(shm_path: Path) -> None:
 
 
 def test_a_flipped_bit_is_noticed_and_the_chunk_sent_again(shm_path: Path) -> None:
-    with shard(shm_path, large=5 * MIB) as one, offering(one) as offer:
-        with FaultyProxy(offer.server.address, flip=2 * MIB) as wire:
-            fetch(offer.peer(wire=wire), one.missing(), one.part)
-        assert one.slot.length < wire.passed <= one.slot.length + 4 * MIB + 1
-        assert one.arrived
+    check_corrupt_chunk_is_resent(shm_path)
 
 
 def test_a_damaged_slot_is_an_error_that_names_the_chunk(shm_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""The table of faults in tests/faults/README.md: what a run of the matrix has found, a row for each fault and phase."""
+"""Read and update the fault table in tests/faults/README.md, which has one row per fault and phase."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _HEAD = "| Fault | While | Survivors | Steps lost | Restored from | Seconds |"
 
 @dataclass(frozen=True)
 class Row:
-    """What one fault did in one phase. README.md says what each column means."""
+    """The outcome of one fault in one phase. README.md describes the columns."""
 
     fault: str
     phase: str
@@ -27,7 +27,7 @@ class Row:
     seconds: float | None = None
 
     def line(self) -> str:
-        """As the table has it."""
+        """Format the row in Markdown."""
         lost = "–" if self.lost is None else str(self.lost)
         seconds = "–" if self.seconds is None else f"{self.seconds:.1f}"
         cells = (self.fault, self.phase, self.survivors, lost, self.source or "–", seconds)
@@ -35,7 +35,7 @@ class Row:
 
 
 def table(rows: Iterable[Row]) -> str:
-    """In Markdown, sorted by fault and phase."""
+    """Format a Markdown table, sorted by fault and phase."""
     return _table(row.line() for row in rows)
 
 
@@ -44,13 +44,13 @@ def _table(lines: Iterable[str]) -> str:
 
 
 def _name(line: str) -> tuple[str, str]:
-    """(fault, phase) of a line of the table."""
+    """Return the (fault, phase) of a table row."""
     fault, phase, *_ = line.removeprefix("| ").split(" | ")
     return fault, phase
 
 
 def write(rows: Iterable[Row], path: Path = README) -> None:
-    """Put these rows into the file's table, in the place of what it has for the same fault and phase."""
+    """Write `rows` to the file's table, replacing the rows with the same fault and phase."""
     before, kept = path.read_text().split(_HEAD)
     lines = {_name(line): line for line in kept.splitlines() if line.startswith("| ")}
     lines.update({(row.fault, row.phase): row.line() for row in rows})
@@ -58,6 +58,6 @@ def write(rows: Iterable[Row], path: Path = README) -> None:
 
 
 def listed(path: Path = README) -> set[tuple[str, str]]:
-    """(fault, phase) of every row of the file."""
+    """Return the (fault, phase) of every row in the file."""
     _, rows = path.read_text().split(_HEAD)
     return {_name(line) for line in rows.splitlines() if line.startswith("| ")}
