@@ -1,4 +1,4 @@
-"""What tests of whole programs share: torch, imported once for all of their processes."""
+"""Shared fixtures of the end-to-end tests: a fork server that imports torch once."""
 
 from __future__ import annotations
 

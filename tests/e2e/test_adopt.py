@@ -1,4 +1,4 @@
-"""A job that one daemon has coordinated by itself, taken into Redis: its ranks and then a cluster go on with it."""
+"""`baftd adopt` migrates a single-node job to Redis. Its live ranks continue, and a cluster can resume it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""scripts/bench/overhead.py --quick runs against real processes; its rules are tried on series with a known answer."""
+"""Run scripts/bench/overhead.py --quick, and test its analysis on series with a known overhead."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""scripts/bench/peers.py --quick copies and folds real shards, trains with copies, and prints a valid report."""
+"""scripts/bench/peers.py --quick measures replication, parity and their overhead, and prints a valid report."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The arithmetic of the benchmarks: what counts as met, what an error is, who takes turns."""
+"""Test the statistics and report formats that the benchmarks share."""
 
 from __future__ import annotations
 

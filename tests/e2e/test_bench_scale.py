@@ -1,4 +1,4 @@
-"""scripts/bench/scale.py --quick has some nodes report to a real Redis and prints what every benchmark prints."""
+"""scripts/bench/scale.py --quick commits steps in a real Redis and prints a valid report."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The PanGu example with MindSpore, as a user starts it: a stage of its pipeline is killed, and no loss differs."""
+"""Run the MindSpore PanGu example, kill a pipeline stage, and compare every loss."""
 
 from __future__ import annotations
 

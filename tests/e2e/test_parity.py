@@ -1,4 +1,4 @@
-"""A node that is lost with all it had in memory, and no copies of it: the others of its group hold parity."""
+"""Rebuild the shards of a lost node from the parity that the rest of its group holds."""
 
 from __future__ import annotations
 

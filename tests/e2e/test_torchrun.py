@@ -1,4 +1,4 @@
-"""Automatic restarts: torchrun on two nodes starts all ranks again, and they go on without an operator."""
+"""A job under torchrun resumes after automatic restarts, and saves its newest step on SIGTERM."""
 
 from __future__ import annotations
 

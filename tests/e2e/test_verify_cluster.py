@@ -1,4 +1,4 @@
-"""`baftd verify` where several nodes hold the shards of a step: it reads its own, and says what it did not read."""
+"""In a cluster, `baftd verify` reads the local shards and reports those that it did not verify."""
 
 from __future__ import annotations
 

@@ -1,9 +1,7 @@
-"""What can happen to a cluster while its ranks train, and while they start: training goes on without what is gone, and
-nothing that was committed is lost when all ranks are killed afterwards.
+"""Inject cluster faults while ranks train, start and fetch shards. Training continues and no committed step is lost.
 
-Nodes have networks of their own, whose links are cut. Faults come in an order drawn by the seed that the environment
-names (FAULT_SEED, else 0): each finds the cluster as the one before has left it. What each did is a row of the table in
-README.md.
+Each node has its own network, whose links can be cut. Faults run in an order that FAULT_SEED (default 0) determines, on
+the cluster that the previous fault left behind. Each adds a row to the table in README.md.
 """
 
 from __future__ import annotations

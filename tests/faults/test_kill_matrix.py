@@ -1,10 +1,11 @@
-"""SIGKILL at every point where it could hurt: the trainer at every chunk boundary of a snapshot, the daemon at every
-journal record and at every step of a durable write, both together, a trainer whose forked workers live on.
+"""Send SIGKILL at every crash point of the trainer, the daemon, or both.
 
-After each: what is restored is bit for bit what an uninterrupted run had at that step, no older than the last step that
-the trainer saw committed; nothing is left over; after `finish` /dev/shm is what it was before. Without `--full` every
-matrix is sampled: it is cut into equal pieces, and one point is drawn of each, by the seed that the environment names
-(FAULT_SEED, else 0). The failing point is named and can be run alone: FAULT_POINT=journal:17:torn.
+The trainer is killed at every chunk boundary of a snapshot, and while its forked workers are alive. The daemon is
+killed at every journal record and every operation of a durable write. Each time, the restored state must match an
+uninterrupted run bit for bit and be no older than the last commit that the trainer saw, and no file may leak.
+
+Without `--full`, each matrix is split into equal ranges and FAULT_SEED (default 0) selects one point from each. A
+failure names its point, which can be run alone: FAULT_POINT=journal:17:torn.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
-"""An object store that refuses, hangs, or is slow, while ranks train and when the job ends: neither waits for it for
-long, and nothing is lost.
+"""An object store that refuses, hangs or is slow blocks neither training nor job exit for long, and loses no step.
 
-What each did is a row of the table in README.md.
+Each case adds a row to the table in README.md.
 """
 
 from __future__ import annotations

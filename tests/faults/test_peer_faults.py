@@ -1,7 +1,6 @@
-"""What can happen to copies in the memory of other nodes: nodes are gone for good, and those that keep copies are cut
-off, slow, full, or lie. Training goes on, and what is restored is right to the bit.
+"""Inject peer replication faults: lost nodes, and replica holders that are partitioned, slow, full or dishonest.
 
-What each did is a row of the table in README.md.
+Training must continue, and every restore must be bit-exact. Each case adds a row to the table in README.md.
 """
 
 from __future__ import annotations

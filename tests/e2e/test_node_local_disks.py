@@ -1,4 +1,4 @@
-"""Nodes with a durable directory each: a checkpoint lies in all of them together, and is restored from there."""
+"""Write and restore checkpoints that are spread over one durable directory per node."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Nodes whose settings must be alike and are not: each that differs says so."""
+"""Nodes report a mismatch in the settings that must be the same across the cluster."""
 
 from __future__ import annotations
 

@@ -1,5 +1,4 @@
-"""What an operator hears on one node while the daemon of another one is gone and its ranks live; and that the advice
-works."""
+"""What commands report while another node's daemon is down and its ranks are alive, and that their advice works."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What commands say and do where a part of a job is on other nodes, or was on one that is gone for good."""
+"""How commands behave when some of a job's shards are on other nodes, or were lost with a node."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""SIGKILL in the middle of a start that has another number of ranks than the one that saved: of the daemon at a journal
-record, a durable file or a state file, of both, of one rank while the ranks load or after it has declared.
+"""Send SIGKILL to the daemon, a rank, or both while a job resumes with a different world size.
 
-After each the job goes on in yet another number of ranks: from a step no older than the last that was committed, every
-element right, and nothing is left of ranks that are no more.
+The daemon is killed at journal and storage operations, and a rank during loading or after registering its state. The
+job then resumes with a third world size. It must restore every element, from a step no older than the last commit, and
+leave no files of ranks that no longer exist.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Nodes of a job that are told to end, as a scheduler or a cloud provider does it, with real daemons and processes."""
+"""Preempt the nodes of a job with SIGTERM, as a scheduler or cloud provider does."""
 
 from __future__ import annotations
 

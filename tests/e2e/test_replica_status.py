@@ -1,4 +1,4 @@
-"""Copies on other nodes, as an operator sees them: while all is well, with a damaged one, and when a node is lost."""
+"""How commands report peer replicas: when healthy, when one is corrupt, and after a node is lost."""
 
 from __future__ import annotations
 

@@ -1,7 +1,6 @@
-"""Ranks on two nodes that die, or are told to end, at awkward moments of a step: what is lost of it, with replicas on
-the other node and without.
+"""Kill or terminate ranks on two nodes at each phase of a step, with and without data-parallel replicas.
 
-What each did is a row of the table in README.md.
+Each case adds a row to the table in README.md.
 """
 
 from __future__ import annotations

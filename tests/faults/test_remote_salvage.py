@@ -1,6 +1,7 @@
-"""A rank dies while it is copied, and the only replica of what is missing lies on another node.
+"""Complete a dead rank's partial snapshot from a data-parallel replica on another node.
 
-Nobody ends the rank that is left, or tells it anything, but the daemons."""
+Only the daemons notify the surviving rank; no launcher terminates it.
+"""
 
 from __future__ import annotations
 

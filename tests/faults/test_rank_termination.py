@@ -1,7 +1,7 @@
-"""Ranks that die or are told to end in the middle of a step: what all of them had finished is never lost.
+"""A step that all ranks completed survives when ranks are killed or terminated during the next one.
 
-Ranks hold the same arrays. One that is *stuck* waits in C for what never comes, as in a collective of which a rank is
-dead: there Python runs no signal handler.
+All ranks hold the same arrays. A *stuck* rank blocks in C code, as in a collective with a dead peer, where Python runs
+no signal handlers.
 """
 
 from __future__ import annotations

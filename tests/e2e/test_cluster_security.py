@@ -1,6 +1,4 @@
-"""A cluster that encrypts everything, in which one allowed node turns hostile, and somebody writes into Redis.
-
-The daemons are real, and the job trains all the time."""
+"""An encrypted cluster keeps training while an allowed node sends malicious requests or Redis holds corrupt data."""
 
 from __future__ import annotations
 

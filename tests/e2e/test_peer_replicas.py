@@ -1,4 +1,4 @@
-"""Nodes that are lost with all they had in memory, and no durable tier to fall back on: others hold copies."""
+"""Recover from the loss of nodes and their memory, using the replicas on other nodes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Nodes that share one object store: each writes its ranks' shards, all memory is lost, ranks change places."""
+"""Restore from a shared object store after all memory is lost and the ranks have moved to other nodes."""
 
 from __future__ import annotations
 
