@@ -398,7 +398,7 @@ def test_the_last_step_is_copied_though_none_follows(stage: Stage) -> None:
         assert 0 < wait <= 30
         stage.now = 31.0
         await coordinator.tick()
-        assert stage.view.copying == CheckpointId(1, 2)
+        assert stage.view.replicating == CheckpointId(1, 2)
         await coordinator.close()
 
     run(story())

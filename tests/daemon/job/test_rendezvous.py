@@ -131,7 +131,7 @@ def test_on_several_nodes_the_nodes_are_named() -> None:
     rendezvous.check(30.0, None)
     text = str(rendezvous.phase(A, 30.0).error)
     assert "rank 2 never connected on nodes m, n" in text
-    assert "in-process" not in text
+    assert "single-node mode" not in text
 
 
 def test_on_several_nodes_one_that_is_alone_does_not_seem_to_be_the_place() -> None:

@@ -364,7 +364,7 @@ def starved(pool: str, *, within: float | None, hurried: bool) -> float:
     async def story() -> float:
         began = time.monotonic()
         with workers.create_work("durable", 10 * THROTTLE_QUANTUM, within=within) as paced:
-            running = asyncio.ensure_future(getattr(workers, pool)(work, paced=paced))
+            running = asyncio.ensure_future(getattr(workers, pool)(work, throttle=paced))
             assert await asyncio.to_thread(begun.wait, 30)
             if hurried:
                 paced.expedite()
