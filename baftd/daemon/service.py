@@ -514,9 +514,7 @@ class Service:
         async with lock:
             job = self.jobs.get(name)
             if job is None:
-                job = await open_job(self.context, self.clients, name)
-                if self.durable is not None:
-                    job.set_persister(self.durable)
+                job = await open_job(self.context, self.clients, name, self.durable)
                 if self.context.links is not None:
                     replicator_class = ParityReplicator if self.settings.redundancy == "parity" else Replicator
                     self.replicators[name] = replicator = replicator_class(self.context, job)

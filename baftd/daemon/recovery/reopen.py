@@ -19,7 +19,7 @@ from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.node.machine import NodeStateMachine
 from baftd.checkpoint.node.slots import SlotHeaderInfo, rebuild_table
 from baftd.daemon.durable.inventory import read_durable
-from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.job.local_job import LocalJob, Persister
 from baftd.daemon.runtime.clients import ClientTable
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.slots.files import SlotFiles
@@ -31,8 +31,13 @@ from baftd.memory.processes import ProcessHandle, lock_holder
 __all__ = ["open_job"]
 
 
-async def open_job(context: DaemonContext, clients: ClientTable, name: str) -> LocalJob:
-    """Open a job on this node, recovering any state that it left. Raises `UsageError`, `OSError`."""
+async def open_job(
+    context: DaemonContext, clients: ClientTable, name: str, persister: Persister | None = None
+) -> LocalJob:
+    """Open a job on this node, recovering any state that it left. Raises `UsageError`, `OSError`.
+
+    `persister` is set before the job joins the coordinator, whose reply may request a durable write that was pending.
+    """
     arena = context.root.job(name)
     arena.create(context.settings.clients)
     if not context.root.instance_id():
@@ -68,6 +73,8 @@ async def open_job(context: DaemonContext, clients: ClientTable, name: str) -> L
         manifest=manifest,
         layouts=[record for record in records if record["k"] == "layout"],
     )
+    if persister is not None:
+        job.set_persister(persister)
     for (rank, slot), header in headers.items():
         if header is None:
             log.warning("slot_damaged", rank=rank, slot=slot, why="its header is unreadable; ignoring its contents")
