@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import argparse
 import re
-from dataclasses import asdict
+import shlex
+from dataclasses import asdict, replace
 from typing import TYPE_CHECKING
 
 from baftd import __version__
@@ -18,7 +19,9 @@ from baftd.errors import BaftError, Degraded, Unreachable
 if TYPE_CHECKING:
     from baftd.cli.doctor.host import Finding
     from baftd.settings import Settings
+    from baftd.wire.messages import StatusReply
 
+_TIER_SETTINGS = ("durable_dir", "durable_url", "durable_endpoint")
 _WARNING_COUNTERS = ("internal_errors", "journal_repairs")
 """Daemon counters that cause a warning when they are not zero."""
 _DOCTOR_SUGGESTION = re.compile(r"[.;:] (?:Run )?`baftd doctor` [^`.]*\.")
@@ -47,15 +50,19 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> int:
     """Run the checks and print the findings."""
-    from baftd.cli.doctor.host import check_machine, check_settings
+    from baftd.cli.doctor.host import Finding, check_durable_tier, check_machine, check_settings
 
     settings = resolve_settings(arguments)
-    findings = [check_settings(settings), *check_machine(settings)]
+    status = _query_daemon(settings)
+    effective = settings if isinstance(status, Finding) else _with_daemon_tier(settings, status)
+    findings = [check_settings(settings), *check_machine(effective)]
+    if settings.durable_place not in ("", effective.durable_place):
+        findings.append(check_durable_tier(settings))
     if settings.redis:
         from baftd.cli.doctor.redis_server import check_redis  # importing redis takes 0.1 s
 
         findings += check_redis(settings)
-    findings += _check_daemon(settings)
+    findings += [status] if isinstance(status, Finding) else _check_daemon(settings, status)
     failed = [finding for finding in findings if finding.state == "fail"]
     if arguments.json:
         print_json("doctor", {"ok": not failed, "findings": [asdict(finding) for finding in findings]})
@@ -70,36 +77,79 @@ def run(arguments: argparse.Namespace) -> int:
     return Degraded.exit_code if failed else 0
 
 
-def _check_daemon(settings: Settings) -> list[Finding]:
-    """Check that the daemon is running, has the same version and settings as this command, and reports no problems."""
+def _query_daemon(settings: Settings) -> StatusReply | Finding:
+    """Return the daemon's status, or a finding that says why there is none."""
     from baftd.cli.doctor.host import Finding
-    from baftd.cli.doctor.replication import check_replication
-    from baftd.settings import SETTINGS
     from baftd.wire.messages import StatusReply, StatusRequest
 
     if not settings.socket.exists():
-        return [Finding("daemon", "warn", "not running", "Run `baftd start`.")]
+        return Finding("daemon", "warn", "not running", "Run `baftd start`.")
     try:
         with connect(settings) as connection:
-            status = request_reply(connection, StatusRequest(look=True), StatusReply, timeout=20)
+            return request_reply(connection, StatusRequest(look=True), StatusReply, timeout=20)
     except Unreachable as error:
-        advice = f"{error.hint} Its log is {settings.run_dir / 'baftd.log'}."
-        return [Finding("daemon", "fail", error.message, advice)]
+        return Finding("daemon", "fail", error.message, f"{error.hint} Its log is {settings.run_dir / 'baftd.log'}.")
     except BaftError as error:
-        return [Finding("daemon", "fail", str(error), "Restart the daemon with this version of baftd.")]
+        return Finding("daemon", "fail", str(error), "Restart the daemon with this version of baftd.")
+
+
+def _with_daemon_tier(settings: Settings, status: StatusReply) -> Settings:
+    """Return `settings` with the durable tier that the daemon uses, if it has one."""
+    from baftd.settings import SETTINGS
+
+    values = {name: SETTINGS[name].parse(status.settings[name]) for name in _TIER_SETTINGS if name in status.settings}
+    return replace(settings, **values) if values.get("durable_dir") or values.get("durable_url") else settings
+
+
+def _compare_settings(settings: Settings, status: StatusReply) -> tuple[list[Finding], str]:
+    """Compare the daemon's settings with this command's.
+
+    Returns:
+        A finding if they differ, and a `baftd start` command that applies the values that are set here and keeps the
+        daemon's others. It never turns the durable tier off.
+    """
+    from baftd.cli.doctor.host import Finding
+    from baftd.settings import SETTINGS
+
+    differing = {
+        name: value
+        for name, value in status.settings.items()
+        if name in SETTINGS and SETTINGS[name].reader != "trainer" and value != settings.shown(name)
+    }
+    requested = {name for name in differing if settings.origin(name) != "default"}
+    locations = differing.keys() & {"durable_dir", "durable_url"}
+    # The two locations exclude each other, so both come from the same side.
+    requested = requested | locations if settings.durable_place else requested - locations
+    flags = {name: settings.shown(name) for name in settings.origins if settings.origin(name) == SETTINGS[name].flag}
+    flags.update({name: value for name, value in differing.items() if name not in requested})
+    start = shlex.join(["baftd", "start", *(word for name in flags for word in (SETTINGS[name].flag, flags[name]))])
+    if not differing:
+        return [], start
+    text = ", ".join(
+        f"{name} is {value or 'off'} in the daemon, {settings.shown(name) or 'off'} here"
+        for name, value in differing.items()
+    )
+    if not requested:
+        advice = f"To keep the daemon's values the next time you start it, put them in baftd.toml or use `{start}`."
+        return [Finding("daemon settings", "ok", text, advice)], start
+    advice = (
+        f"The daemon keeps the settings it started with. To apply {', '.join(sorted(requested))}, run `baftd stop`, "
+        f"then `{start}`."
+    )
+    return [Finding("daemon settings", "warn", text, advice)], start
+
+
+def _check_daemon(settings: Settings, status: StatusReply) -> list[Finding]:
+    """Check that the running daemon has the same version and settings as this command, and reports no problems."""
+    from baftd.cli.doctor.host import Finding
+    from baftd.cli.doctor.replication import check_replication
+
     findings = [Finding("daemon", "ok", f"running on {status.node}, pid {status.pid}, up {format_age(status.uptime)}")]
-    restart = "Restart it: `baftd stop`, then `baftd start`."
+    differences, start = _compare_settings(settings, status)
     if status.version != __version__:
         text = f"the daemon has version {status.version}, but this command has {__version__}"
-        findings.append(Finding("daemon version", "warn", text, restart))
-    differences = [
-        f"{name} is {daemon_value or 'off'} in the daemon, {settings.shown(name) or 'off'} here"
-        for name, daemon_value in status.settings.items()
-        if name in SETTINGS and SETTINGS[name].reader != "trainer" and daemon_value != settings.shown(name)
-    ]
-    if differences:
-        advice = "The daemon keeps the settings it started with. To apply these, run `baftd stop`, then `baftd start`."
-        findings.append(Finding("daemon settings", "warn", ", ".join(differences), advice))
+        findings.append(Finding("daemon version", "warn", text, f"Restart it: `baftd stop`, then `{start}`."))
+    findings += differences
     if status.disagreement:
         advice = "Use the same values on all nodes, and restart the daemons that differ."
         findings.append(Finding("cluster settings", "fail", status.disagreement, advice))

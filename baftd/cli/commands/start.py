@@ -132,9 +132,13 @@ def _report_already_running(settings: Settings, status: StatusReply) -> int:
         if requested != actual
     ]
     if differences:
+        hint = "Run `baftd stop`, then start it again to apply the new settings."
+        if status.durable_dir and not settings.durable_place:
+            flag = "--durable-url" if "://" in status.durable_dir else "--durable-dir"
+            hint += f" Pass {flag} {status.durable_dir} then, or the durable tier will be off."
         raise Degraded(
             f"baftd is already running on {status.node} (pid {status.pid}), but with {', '.join(differences)}.",
-            hint="Run `baftd stop`, then start it again to apply the new settings.",
+            hint=hint,
         )
     print_line(f"baftd is already running on {status.node} (pid {status.pid}).")
     return 0
