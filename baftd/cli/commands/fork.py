@@ -7,15 +7,18 @@ from __future__ import annotations
 
 import argparse
 
+from baftd.cli.common.labels import resolve_label
 from baftd.cli.common.management import add_common_arguments, send
-from baftd.cli.common.options import job_name, print_json, reply_fields, step_number
+from baftd.cli.common.options import job_name, print_json, reply_fields, resolve_settings, step_number
 from baftd.cli.common.render import print_line
 from baftd.display import format_bytes
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the command's arguments."""
-    parser.add_argument("--step", type=step_number, required=True, help="the step to copy")
+    which = parser.add_mutually_exclusive_group(required=True)
+    which.add_argument("--step", type=step_number, help="the step to copy")
+    which.add_argument("--label", help="copy the checkpoint that is pinned with this label")
     parser.add_argument("--as", dest="new_job", type=job_name, metavar="NEW", required=True, help="name of the new job")
     add_common_arguments(parser)
 
@@ -24,6 +27,7 @@ def run(arguments: argparse.Namespace) -> int:
     """Fork the job and print the result."""
     from baftd.wire.messages import ForkReply, ForkRequest
 
+    resolve_label(arguments, resolve_settings(arguments))
     reply = send(arguments, ForkRequest(arguments.job, arguments.step, arguments.new_job, arguments.epoch), ForkReply)
     if arguments.json:
         print_json("fork", reply_fields(reply))

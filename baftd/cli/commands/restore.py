@@ -18,6 +18,7 @@ import argparse
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from baftd.cli.common.labels import resolve_label
 from baftd.cli.common.options import (
     ProgressLine,
     add_json,
@@ -49,6 +50,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     which.add_argument(
         "--at-most", type=step_number, metavar="STEP", help="restore the newest restorable step up to STEP"
     )
+    which.add_argument("--label", help="restore the checkpoint that is pinned with this label")
     parser.add_argument("--epoch", type=step_number, help="the epoch that saved the step, if it exists in several")
     parser.add_argument("--dry-run", action="store_true", help="print the plan and change nothing")
     parser.add_argument("--force", action="store_true", help="also fence the job's trainers that are still running")
@@ -79,6 +81,7 @@ def run(arguments: argparse.Namespace) -> int:
     for flag in ("files", "onto"):
         if getattr(arguments, flag) is not None and (arguments.to is None or arguments.format != "mindspore"):
             raise UsageError(f"--{flag} requires --to DIR --format mindspore.")
+    resolve_label(arguments, settings, allow_offline=arguments.to is not None)
     if arguments.to is not None:
         from baftd.cli.commands._export import run_export
 
