@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 
 from baftd.checkpoint.model.divergence import DIVERGED, Divergence
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.model.metadata import EpochMetadata, ShardAddress, ShardInventory, ShardMetadata, StoredShard
+from baftd.daemon.durable.lineage import StoredLineage
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.slots.verify import NO_INSTANCE_ID
 from baftd.errors import BaftError, FormatError
@@ -52,9 +54,23 @@ async def read_durable(context: DaemonContext, job: str, problems: list[str] | N
             problems.append(str(error))
         return None
     forgotten = fence if fence is not None and history.find(fence.epoch) is None else None
-    inventory = durable_inventory(found, forgotten, context.node, store)
+    is_ancestor = _ancestor_filter(context, job, tags, forgotten) if forgotten is not None else None
+    inventory = durable_inventory(found, forgotten, context.node, store, is_ancestor)
     unknown = [tag for tag in tags if tag.kind == DIVERGED and not history.divergence(tag.checkpoint)]
     return replace(inventory, epochs=tuple(_with_marks(epoch, unknown) for epoch in inventory.epochs))
+
+
+def _ancestor_filter(
+    context: DaemonContext, job: str, tags: Iterable[Tag], fence: FencingToken
+) -> Callable[[CheckpointId], bool] | None:
+    """Return a test for the checkpoints that the epoch of `fence` can descend from, or None if all qualify."""
+    try:
+        lineage = StoredLineage.from_tags(tags)
+    except FormatError as error:
+        # Any checkpoint may have been abandoned, so an operator must select one.
+        context.log.warning("lineage_damaged", job=job, why=str(error))
+        return lambda checkpoint: False
+    return lineage.includes if lineage is not None and lineage.epoch <= fence.epoch else None
 
 
 async def private_store_id(context: DaemonContext) -> str:
@@ -76,7 +92,11 @@ def _newest_token(context: DaemonContext, job: str) -> FencingToken | None:
 
 
 def durable_inventory(
-    checkpoints: list[DurableCheckpoint], fence: FencingToken | None, node: str, store: str = ""
+    checkpoints: list[DurableCheckpoint],
+    fence: FencingToken | None,
+    node: str,
+    store: str = "",
+    is_ancestor: Callable[[CheckpointId], bool] | None = None,
 ) -> ShardInventory:
     """Build a recovery inventory from a list of durable checkpoints.
 
@@ -86,6 +106,7 @@ def durable_inventory(
             epoch is assumed to start from the newest complete checkpoint before it, and the next epoch is higher.
         node: Name of this node.
         store: ID of the directory if not every node can read it. Its shards are then attributed to `node`.
+        is_ancestor: Restricts the checkpoints that the epoch of `fence` is assumed to start from.
     """
     shards: list[StoredShard] = []
     epochs: dict[int, EpochMetadata] = {}
@@ -118,6 +139,8 @@ def durable_inventory(
         complete = [
             c for c in checkpoints if c.state == "complete" and c.token is not None and c.token.epoch < fence.epoch
         ]
+        if is_ancestor is not None:
+            complete = [c for c in complete if is_ancestor(c.checkpoint)]
         newest = max(complete, key=lambda c: c.checkpoint, default=None)
         parent = newest.checkpoint if newest is not None else None
         epochs[fence.epoch] = EpochMetadata(fence, newest.world if newest is not None else 1, parent, revision=-1)

@@ -15,7 +15,7 @@ from baftd.checkpoint.model.ids import FencingToken
 from baftd.checkpoint.model.metadata import StoredShard
 from baftd.checkpoint.recovery.parity_sources import ParityRebuild
 from baftd.daemon.job.local_job import LocalJob
-from baftd.daemon.recovery.restore import JobSurvey, Restorer
+from baftd.daemon.recovery.restore import JobSurvey, Restorer, format_searched_tier
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.errors import NothingRestorable, TryAgain
 from baftd.wire.messages import Progress, RestoreReply, RestoreRequest, RestoreSource
@@ -32,9 +32,13 @@ class ManualRestoreHandler:
         context: DaemonContext,
         restorer: Restorer,
         open_job: Callable[[str], Awaitable[LocalJob]],
-        known_jobs: Callable[[], Awaitable[set[str]]],
+        known_jobs: Callable[[list[str]], Awaitable[set[str]]],
     ) -> None:
-        """Create the handler. `known_jobs` returns the names of the jobs that have any stored state."""
+        """Create the handler.
+
+        `known_jobs` returns the names of the jobs that have any stored state, and appends errors in reading the durable
+        tier to its argument.
+        """
         self._context = context
         self._restorer = restorer
         self._open_job = open_job
@@ -43,10 +47,14 @@ class ManualRestoreHandler:
     async def restore(self, peer: Peer, message: RestoreRequest) -> None:
         """Select the checkpoint that the job resumes from next. With `dry_run`, only report the selection."""
         started = self._context.clock()
-        names = await self._known_jobs()
+        problems: list[str] = []
+        names = await self._known_jobs(problems)
         if message.job not in names:
+            tier = format_searched_tier(self._context.settings)
+            if problems:
+                tier = f"The durable tier could not be read: {problems[0]}"
             raise NothingRestorable(
-                f"job {message.job} is not known on node {self._context.node}.",
+                f"job {message.job} is not known on node {self._context.node}. {tier}",
                 hint=f"Known: {', '.join(sorted(names))}." if names else "This node knows no jobs.",
             )
         job = await self._open_job(message.job)

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import TypeVar
@@ -24,8 +25,10 @@ from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.model.metadata import ShardInventory
 from baftd.checkpoint.recovery.codec import plan_record
 from baftd.checkpoint.recovery.planner import RestorePlan, restorable
+from baftd.daemon.durable.lineage import StoredLineage
 from baftd.daemon.durable.persist import persist_newest
 from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.management.catalog import broadcast
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.wire_convert import wire_token
 from baftd.daemon.slots.verify import NO_INSTANCE_ID
@@ -40,10 +43,19 @@ from baftd.errors import (
     Unreachable,
     UsageError,
 )
-from baftd.wire.messages.nodes import BadShard, InventoryReply, InventoryRequest, LoadShardsReply, LoadShardsRequest
+from baftd.settings import Settings
+from baftd.wire.messages.nodes import (
+    BadShard,
+    InventoryReply,
+    InventoryRequest,
+    LoadShardsReply,
+    LoadShardsRequest,
+    UpdateTags,
+    WireTag,
+)
 from baftd.wire.records import read_inventory
 
-__all__ = ["JobSurvey", "Restorer"]
+__all__ = ["JobSurvey", "Restorer", "format_searched_tier"]
 
 SURVEY_TIMEOUT = 30.0
 """Seconds for a node to report its shards. It first digests the slots that were sealed last."""
@@ -53,6 +65,9 @@ QUICK_SURVEY_TIMEOUT = 3.0
 
 RETRY_DELAY = 0.5
 """Seconds before an unreachable daemon is asked again."""
+
+DURABLE_RETRY_TIMEOUT = 5.0
+"""Seconds for which a resume retries an unreadable durable tier when no other tier has a shard."""
 
 RESTORE_LEASE = 30.0
 """Duration in seconds of the exclusive restore lease. It is renewed during a restore, so that a dead daemon does not
@@ -65,6 +80,10 @@ LIVENESS_CHECK_INTERVAL = 1.0
 LOAD_TIMEOUT = 3600.0
 """Seconds for a node to load its part of a restore plan. A node that dies is detected sooner."""
 
+_MISSING_TIER_HINT = (
+    "If the job has durable checkpoints, check that the daemon runs with their durable_dir or durable_url, and that "
+    "the storage is mounted."
+)
 
 T = TypeVar("T")
 
@@ -78,6 +97,13 @@ class JobSurvey:
     """Node -> its reply."""
     unreachable: Mapping[str, str]
     """Live node that did not answer -> reason."""
+    stores: tuple[str, ...] = ()
+    """The nodes that reported a durable directory or object store, one for each."""
+
+    @property
+    def durable_problems(self) -> list[str]:
+        """Return the distinct reasons why the durable tier could not be read."""
+        return list(dict.fromkeys(one.durable_problem for one in self.holdings.values() if one.durable_problem))
 
     @property
     def highest_step(self) -> int:
@@ -197,7 +223,17 @@ class Restorer:
                 raise result
         if inventories:
             await self._context.coordinator.join(name, self._merged_history(inventories))
-        return JobSurvey(tuple(inventories), holdings, unreachable)
+        return JobSurvey(tuple(inventories), holdings, unreachable, tuple(sorted(reporters & holdings.keys())))
+
+    async def _survey_for_resume(self, name: str, fresh: bool) -> JobSurvey:
+        """Survey a job, and repeat that for a short time while only an unreadable durable tier could restore it."""
+        until = self._context.clock() + DURABLE_RETRY_TIMEOUT
+        while True:
+            survey = await self.survey(name)
+            has_shards = any(inventory.shards for inventory in survey.inventories)
+            if fresh or has_shards or not survey.durable_problems or self._context.clock() >= until:
+                return survey
+            await asyncio.sleep(2 * RETRY_DELAY)
 
     async def _gather_from_live_nodes(
         self, requests: Mapping[str, Coroutine[None, None, T]]
@@ -282,8 +318,7 @@ class Restorer:
             if holdings.relocated:
                 raise UsageError(holdings.relocated)
         saved = {held.shard.rank for inventory in survey.inventories for held in inventory.shards}
-        problems = dict.fromkeys(one.durable_problem for one in survey.holdings.values() if one.durable_problem)
-        durable_errors = [f"the durable tier could not be read: {problem}" for problem in problems]
+        durable_errors = [f"the durable tier could not be read: {problem}" for problem in survey.durable_problems]
         try:
             plan = await self._context.coordinator.plan(
                 job.name,
@@ -308,23 +343,25 @@ class Restorer:
                 return RestorePlan(None, None, 0, world or 0, {}, (warning,), history.highest_step)
             message = f"{error.message} Missing nodes: {missing}." if missing else error.message
             if durable_errors:  # the checkpoint may be intact there, so do not suggest starting over
-                hint = (
-                    "Restart the job when the tier is readable: resume(fresh=True) would abandon the checkpoints "
-                    "stored there."
-                )
-                raise NothingRestorable(
-                    f"{message} {durable_errors[0][0].upper()}{durable_errors[0][1:]}", hint=hint
-                ) from error
+                raise _unreadable_tier_error(message, survey.durable_problems[0]) from error
+            message = f"{message} {format_searched_tier(self._context.settings)}"
             if missing or step is not None or at_most is not None:
                 raise NothingRestorable(message, hint=error.hint) from error
             hint = "No node is missing. To train from step 0 and keep what is stored, use a new job name."
             if candidates := restorable(history, survey.inventories):
                 hint = f"To resume from one of these anyway, run `{_restore_command(job, candidates[-1])}`."
+            elif not any(held.source.tier == "durable" for one in survey.inventories for held in one.shards):
+                hint = f"{_MISSING_TIER_HINT} {hint}"
             raise NothingRestorable(message, hint=hint) from error
         if fresh:
             return plan
         if plan.checkpoint is None:
-            return replace(plan, passed_over=tuple(durable_errors))
+            # An empty history does not show that the job is new: it may have run with another state directory.
+            if durable_errors:
+                place = self._context.settings.durable_place
+                message = f"job {job.name} has no checkpoint in memory, and it is unknown whether {place} has one."
+                raise _unreadable_tier_error(message, survey.durable_problems[0])
+            return plan
         notes = [f"node {node} could not be queried for its shards: {why}" for node, why in survey.unreachable.items()]
         if plan.passed_over and (lost := await self.unreachable_nodes(replace(survey, unreachable={}))):
             notes.append(
@@ -373,7 +410,7 @@ class Restorer:
         """
         # Hold local slots until the epoch retains the chosen checkpoint. Other nodes hold theirs for a few seconds.
         with job.hold_slots():
-            survey, plan = chosen or (await self.survey(job.name), None)
+            survey, plan = chosen or (await self._survey_for_resume(job.name, fresh), None)
             token, plan = await self._open_epoch(
                 job, attempt_id, world, fresh, reshard, rank_nodes, survey, plan, partially_loaded
             )
@@ -430,7 +467,7 @@ class Restorer:
             return []
         shards = [held for one in survey.inventories for held in one.shards]
         durable = any(held.shard.checkpoint == newest and held.source.tier == "durable" for held in shards)
-        if not durable and not any(one.durable_problem for one in survey.holdings.values()):
+        if not durable and not survey.durable_problems:
             try:
                 timeout = self._context.settings.rendezvous_timeout
                 persisted = await persist_newest(self._context, job, timeout=timeout, hold=True)
@@ -457,22 +494,46 @@ class Restorer:
             )
         await self._context.coordinator.reparent(job.name, token, plan)
 
-    async def _fence_durable(self, job: LocalJob, token: FencingToken, survey: JobSurvey) -> None:
-        """Fence older tokens in the durable tier, and remove the leftovers of killed writers."""
+    async def _fence_durable(self, job: LocalJob, token: FencingToken, survey: JobSurvey, *, manual: bool) -> str:
+        """Fence older tokens in the durable tier, record the lineage there, and remove the leftovers of killed writers.
+
+        Return why that failed, or "". `manual` means that an operator selected the checkpoint.
+        """
         tier, workers = self._context.tier, self._context.workers
         own = survey.holdings.get(self._context.node)
         if tier is None:
-            return
+            return ""
         if own is not None and own.durable_problem:  # do not make the ranks wait for it a second time
             job.log.warning("durable_not_fenced", why=own.durable_problem)
-            return
+            return own.durable_problem
         try:
             await workers.query_storage(tier.open_epoch, job.name, token)
+            await self._record_lineage(job, token, survey, manual=manual)
             await workers.query_storage(tier.sweep, job.name)
         except Fenced:
             raise
         except (BaftError, OSError) as error:  # every durable write also fences before it writes
             job.log.warning("durable_not_fenced", why=str(error))
+            return str(error)
+        return ""
+
+    async def _record_lineage(self, job: LocalJob, token: FencingToken, survey: JobSurvey, *, manual: bool) -> None:
+        """Write the lineage tag to every store, unless the newest checkpoint is the right one to resume from anyway.
+
+        A manual restore always writes it, because it may undo the rollback that the present tag records.
+        """
+        if not survey.inventories:
+            return
+        context = self._context
+        history = await context.coordinator.history(job.name)
+        if history.token != token:
+            return
+        if not manual and not any(map(history.is_abandoned, restorable(history, survey.inventories))):
+            return
+        saved_epochs = {held.shard.token.epoch for one in survey.inventories for held in one.shards}
+        tag = StoredLineage.from_history(history, saved_epochs).to_tag(time.time())
+        wire_tag = WireTag(tag.kind, tag.name, (tag.checkpoint.epoch, tag.checkpoint.step), tag.detail)
+        await broadcast(context, survey.stores, UpdateTags(node=context.node, job=job.name, put=[wire_tag]))
 
     # ------------------------------------------------------------------ loading
 
@@ -505,13 +566,21 @@ class Restorer:
             Fenced: The durable tier has a newer token than `token`.
         """
         # Fence concurrently, so that a directory that is slow to sync does not delay the load.
-        fencing = asyncio.ensure_future(self._fence_durable(job, token, survey))
+        manual = rank_nodes is None
+        fencing = asyncio.ensure_future(self._fence_durable(job, token, survey, manual=manual))
         try:
-            return await self._load_with_fallback(
+            plan = await self._load_with_fallback(
                 job, token, plan, survey, world, rank_nodes, reshard, on_progress, partially_loaded
             )
         finally:
-            await fencing
+            problem = await fencing
+        if manual and problem:
+            note = (
+                "recording this selection in the durable tier, so it is lost if the job's history is; repeat the "
+                f"command when the tier is writable: {problem}"
+            )
+            plan = replace(plan, passed_over=(*plan.passed_over, note))
+        return plan
 
     async def _load_with_fallback(
         self,
@@ -603,6 +672,17 @@ class Restorer:
             raise ProtocolError(f"unexpected reply to a load request from node {node}: {type(reply).__name__}.")
         on_progress(plan.nbytes)
         return reply
+
+
+def format_searched_tier(settings: Settings) -> str:
+    """Return a sentence that says which durable tier a failed restore has searched."""
+    place = settings.durable_place
+    return f"The durable tier that was searched is {place}." if place else "No durable tier is configured."
+
+
+def _unreadable_tier_error(message: str, problem: str) -> NothingRestorable:
+    hint = "Restart the job when the tier is readable: resume(fresh=True) would abandon the checkpoints stored there."
+    return NothingRestorable(f"{message} The durable tier could not be read: {problem}", hint=hint)
 
 
 def _restore_command(job: LocalJob, checkpoint: CheckpointId) -> str:
