@@ -206,7 +206,7 @@ class ArrayCheckpointer:
         self._sources = sources
         self._extra = extra
         self._load_extra = load_extra
-        self._step = 0
+        self._step = self._resumed_step = 0
         self._updates = 0
         self._changed = True  # since the last boundary
 
@@ -270,7 +270,8 @@ class ArrayCheckpointer:
             self.session.restored(ok=False, reason=f"{type(error).__name__}: {error}")
             raise
         self.session.restored()
-        self._step, self._updates = resumed.step, resumed.updates
+        self._step = self._resumed_step = resumed.step
+        self._updates, self._changed = resumed.updates, False
         return resumed.step
 
     def _load(self, image: ShardReader | DedupShardReader) -> None:
@@ -405,6 +406,8 @@ class ArrayCheckpointer:
         step, session = self._step, self.session
         if not step or session.taken(step) or session.gone(step):
             return
+        if step == self._resumed_step and not self._changed:
+            return  # the checkpoint that was loaded already holds this step
         session.reach(timeout)
         if self._changed:
             session.skip(step, "the arrays have changed since the step boundary", force=True)
