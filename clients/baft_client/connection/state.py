@@ -106,6 +106,7 @@ class SessionState(ConnectionHandler):
         self._on_fenced = on_fenced
         self._on_lost = on_lost
         self._grants: OrderedDict[int, Grant] = OrderedDict()
+        self._slot_count = 0
         self._used: dict[int, int] = {}
         self._cadence: model.SnapshotCadence | None = None
         self._stale_plan: CopyPlan | None = None
@@ -180,6 +181,11 @@ class SessionState(ConnectionHandler):
         """Number of slots that may be filled."""
         return len(self._grants)
 
+    @property
+    def has_used_all_slots(self) -> bool:
+        """Whether every slot of the layout has been filled once, which shows that all of them are allocated."""
+        return len(self._used) >= self._slot_count
+
     def begin_registration(self) -> None:
         """Mark the current copy plan as stale before a layout is registered.
 
@@ -195,6 +201,7 @@ class SessionState(ConnectionHandler):
         with self.changed:
             self._grants.clear()
             self._used.clear()
+            self._slot_count = len(reply.slots)
             self.no_grant_reason = ""
             self.must_register = False
             if self.plan is self._stale_plan:

@@ -34,6 +34,8 @@ __all__ = ["RankDescription", "ScheduleInfo", "SnapshotController"]
 
 FLUSH_TIMEOUT = 60.0
 """Seconds that the staging barrier waits for the rest of a copy, plus one second per 200 MB."""
+STARTUP_SNAPSHOTS = 8
+"""Number of snapshots at the start of a run during which a late slot is expected and causes no warning."""
 REGISTER_RETRY_DELAY = 30.0
 """Seconds before a layout registration that the daemon rejected is retried."""
 FORCE_WAIT = 5.0
@@ -195,12 +197,13 @@ class SnapshotController:
                 f"slot grants are slower than steps; taking one snapshot every {self._backoff.every} steps until "
                 "they catch up"
             )
-            return skip(step, "no_slot", why, Degraded, notify=False)  # avoid overloading the daemon
+            # Sending no message avoids overloading the daemon.
+            return skip(step, "no_slot", why, Degraded, notify=False, warn=not self._is_awaiting_first_slots())
         grant = self._grant = self._state.take_grant(FORCE_WAIT if force else 0.0)
         if grant is None:
             self._backoff.record_miss()
             why = self._state.no_grant_reason or "the daemon has granted no slot yet"
-            return skip(step, "no_slot", why, Degraded, final=False)
+            return skip(step, "no_slot", why, Degraded, final=False, warn=not self._is_awaiting_first_slots())
         if not writer.owns(grant.slot):
             return skip(
                 step,
@@ -245,6 +248,14 @@ class SnapshotController:
             token=token, rank=self._identity.rank, step=step, slot=grant.slot, generation=grant.generation
         )
         return Outcome(OutcomeKind.BEGAN, step)
+
+    def _is_awaiting_first_slots(self) -> bool:
+        """Return whether the run has just started and the daemon is still allocating or granting its slots.
+
+        If that lasts, the `unprotected` warning reports it.
+        """
+        exhausted = self._state.no_grant_reason and self._state.has_used_all_slots
+        return self._counters.began < STARTUP_SNAPSHOTS and not exhausted
 
     @property
     def needs_registration(self) -> bool:

@@ -49,6 +49,7 @@ class SkipReporter:
         final: bool = True,
         notify: bool = True,
         expected: bool = False,
+        warn: bool = True,
     ) -> Outcome:
         """Record that `step` has no snapshot, which aborts it for the whole job.
 
@@ -63,6 +64,7 @@ class SkipReporter:
                 daemon.
             notify: If False, the daemon infers the skip from this rank's next message.
             expected: The skip is part of normal training and does not count toward a stall.
+            warn: If False, log at debug level only. A later skip of this kind still warns.
         """
         self.last_skip = (step, reason)
         if not expected:
@@ -73,7 +75,7 @@ class SkipReporter:
         if self._outages != self._state.outages:
             self._outages = self._state.outages
             self._warned.discard("no_daemon")  # warn once per outage
-        if kind in self._warned:
+        if kind in self._warned or not warn:
             self._log.debug("skipped", step=step, kind=kind, why=reason)
         else:
             self._warned.add(kind)
