@@ -23,12 +23,13 @@ import os
 import secrets
 import threading
 import time
+import zlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Literal, cast
 
 from baft_client.connection.handshake import Handshake, request_reply
-from baft_client.connection.health import ProblemReporter
+from baft_client.connection.health import MAX_REPEAT, ProblemReporter
 from baft_client.connection.io_thread import IoThread, LinkState
 from baft_client.connection.state import Identity, SessionState
 from baft_client.engine.base import EngineHooks
@@ -66,6 +67,8 @@ __all__ = ["Session", "check_pin"]
 SAVE_TIMEOUT = 600.0
 """Seconds without a message from the daemon after which `save` and `finish` time out."""
 LEAVE_TIMEOUT = 2.0
+SAVE_WARN_AFTER = 10.0
+"""Seconds after which `save` warns that it is waiting for other ranks. The delay doubles after each warning."""
 
 
 def check_pin(pin: str | None, *, durable: bool) -> None:
@@ -74,6 +77,13 @@ def check_pin(pin: str | None, *, durable: bool) -> None:
         check_pin_label(pin)
         if not durable:
             raise UsageError("only a durable checkpoint can be pinned.", hint="Remove durable=False from save().")
+
+
+def _backup_label(pin: str, epoch: int) -> str:
+    """Return a label that follows `pin` but that only the attempt with this fencing epoch moves."""
+    if len(pin) > 48:  # labels are limited to 64 characters
+        pin = f"{pin[:40]}{zlib.crc32(pin.encode()):08x}"
+    return f"{pin}-run{epoch}"
 
 
 def log_finished(log: Logger, saved: Saved, step: int) -> None:
@@ -145,6 +155,10 @@ class Session:
         self._lost_at = -1
         """The latest step when another rank was reported dead, or -1."""
         self._pause_depth = 0
+        self._stale_step = -1
+        """The latest step whose snapshot `update_small` could not update, or -1."""
+        self._backed_up_pins: set[str] = set()
+        """Labels that this run has put on a checkpoint with stale auxiliary state."""
         self._reach_timed_out = False
         """Whether `reach` just timed out waiting for the daemon."""
 
@@ -657,34 +671,84 @@ class Session:
         self._timings.atypical = True
         limit = SAVE_TIMEOUT if timeout is None else timeout
         if not durable:
-            self._wait_for_commit(limit)
+            with self._warn_while_uncommitted():
+                self._wait_for_commit(limit)
             return Saved(step=self._step, tier="memory")
-        message = Save(token=self._require_token(timeout), rank=self.rank, step=self._step)
-        saved = request_reply(self._link, message, limit, Saved, log=self._log)
+        token = self._require_token(timeout)
+        with self._warn_while_uncommitted():
+            message = Save(token=token, rank=self.rank, step=self._step)
+            saved = request_reply(self._link, message, limit, Saved, log=self._log)
         if pin is not None:
-            request = PinRequest(job=self.job, step=saved.step, label=pin)  # resolved in this trainer's lineage
-            try:
-                request_reply(self._link, request, limit, PinReply, log=self._log)
-            except BaftError as error:
-                error.message = f"step {saved.step} was saved, but pinning it as {pin!r} failed: {error.message}"
-                raise
+            self._move_pin(pin, saved.step, token.epoch, limit)
         return saved
 
-    def update_small(self, small: object) -> None:
-        """Replace the auxiliary state in this step's snapshot, for values that were set between the step and `save`."""
-        if not self._snapshots.update_aux_state(small):
+    def _move_pin(self, pin: str, step: int, epoch: int, timeout: float) -> None:
+        """Move the label `pin` to `step`, with a backup pin if the checkpoint's auxiliary state is stale.
+
+        A run that resumes from a stale checkpoint compares against an older metric, so it may move the label to a worse
+        step. The backup label belongs to this run, which knows the true metric, so later runs leave it in place.
+        """
+        backup = _backup_label(pin, epoch)
+        stale = self._stale_step == self._step
+        if stale:
+            self._backed_up_pins.add(pin)
+        for label in (backup, pin) if pin in self._backed_up_pins else (pin,):
+            request = PinRequest(job=self.job, step=step, label=label)  # resolved in this trainer's lineage
+            try:
+                request_reply(self._link, request, timeout, PinReply, log=self._log)
+            except BaftError as error:
+                error.message = f"step {step} was saved, but pinning it as {label!r} failed: {error.message}"
+                raise
+        if stale:
             self._log.warning(
-                "stale_state", step=self._step,
-                why="`extra` or the RNG state changed after ckpt.step(), and the snapshot can no longer be updated",
-                hint="Evaluate and update the best metric before ckpt.step(), then call ckpt.save() after it.",
+                "stale_state", step=step,
+                why="`extra`, the RNG state or the data position changed after this step's snapshot was completed. A "
+                f"run that resumes from it gets the older values and may move {pin!r} to a worse step, so the "
+                f"checkpoint is also pinned as {backup!r}",
+                hint="Update the metric and call ckpt.save(pin=...) before any other ckpt.save() of the same step. If "
+                "the evaluation uses ckpt.paused() or ckpt.fence(), evaluate and update the metric before ckpt.step().",
             )  # fmt: skip
+
+    def update_small(self, small: object) -> None:
+        """Replace the auxiliary state in this step's snapshot, for values that were set between the step and `save`.
+
+        If the snapshot can no longer be updated, a pinned `save` of this step warns and adds a backup pin.
+        """
+        self._stale_step = -1 if self._snapshots.update_aux_state(small) else self._step
+
+    @contextmanager
+    def _warn_while_uncommitted(self) -> Iterator[None]:
+        """Warn, with exponential backoff, while the block waits for other ranks to snapshot the current step."""
+        if self.world == 1:
+            yield
+            return
+        step, began, done = self._step, self._clock(), threading.Event()
+
+        def warn() -> None:
+            delay = SAVE_WARN_AFTER
+            while not done.wait(delay) and not self._is_committed(step):
+                self._log.warning(
+                    "save_waiting", step=step, waited=round(self._clock() - began, 1),
+                    why=f"the step is not committed yet, which requires a snapshot from all {self.world} ranks",
+                    hint="ckpt.save() must be called on every rank at the same step. If a metric decides whether to "
+                    "save, all-reduce it first.",
+                )  # fmt: skip
+                delay = min(MAX_REPEAT, 2 * delay)
+
+        thread = threading.Thread(target=warn, name="baft-save-wait", daemon=True)
+        thread.start()
+        try:
+            yield
+        finally:
+            done.set()
+            thread.join()
+
+    def _is_committed(self, step: int) -> bool:
+        return max(self._resumed_step, self._state.committed.get("memory", 0)) >= step
 
     def _wait_for_commit(self, timeout: float) -> None:
         """Wait until the current step is committed in memory. Raise as soon as that has become impossible."""
         state, step, deadline = self._state, self._step, self._clock() + timeout
-
-        def committed() -> bool:
-            return max(self._resumed_step, state.committed.get("memory", 0)) >= step
 
         def failure() -> str:
             if self._snapshots.last_sealed != step:
@@ -693,10 +757,10 @@ class Session:
             return state.aborted[1] if state.aborted is not None and state.aborted[0] == step else ""
 
         with state.changed:
-            state.changed.wait_for(lambda: committed() or self.fenced or failure(), timeout)
+            state.changed.wait_for(lambda: self._is_committed(step) or self.fenced or failure(), timeout)
             if self.fenced:
                 raise Fenced(f"job {self.job}, rank {self.rank}: step {step} was not saved: {state.fenced}.")
-            if not committed():
+            if not self._is_committed(step):
                 reason = failure() or f"it was not committed within {timeout:g} s"
                 raise Degraded(f"job {self.job}, rank {self.rank}: step {step} was not saved: {reason.rstrip('.')}.")
         self.settle(min(FORCE_WAIT, deadline - self._clock()))  # so that the next step finds a slot
