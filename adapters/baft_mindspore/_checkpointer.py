@@ -11,6 +11,7 @@ from typing import Any
 
 import numpy as np
 
+from baft_client.adapter.epoch_loop import EpochLoopChecks
 from baft_client.adapter.extra import ExtraState
 from baft_client.adapter.loading import (
     Put,
@@ -122,6 +123,14 @@ class Checkpointer(LoopCheckpointer):
         """Identities of the stable sources when the step was launched."""
         self._count = 1
         self.data = DataPosition(self._log)
+        self._epoch_checks = EpochLoopChecks(
+            self._warn_once,
+            lambda: self.steps,
+            self._end_of_epoch_state,
+            start_hint="Keep progress = {'epoch': 0} in `extra`, start the loop at progress['epoch'], and increment it "
+            "after the end-of-epoch work",
+            limit_hint="shorten the dataset with dataset.take(n)",
+        )
         self.callbacks = CallbackCounters()
         """Counters of MindSpore's own callbacks. Saved with each snapshot and restored by `resume()`."""
         for name, nbytes in self._parameters.large_volatile:
@@ -265,7 +274,20 @@ class Checkpointer(LoopCheckpointer):
                 each step is one batch. By default this is inferred from the first two steps.
         """
         _seeds.fix_data_seed(self.incarnation)
-        yield from self.data.batches(dataset, epochs, prefetch)
+        batches = self.data.batches(dataset, epochs, prefetch)
+        finished = not self._since_resume and self.data.is_past(dataset, epochs)
+        yield from self._epoch_checks.watch(batches, epochs, already_trained=finished)
+
+    def _after_save(self) -> None:
+        self._epoch_checks.record_save()
+
+    def _end_of_epoch_state(self) -> dict[str, object]:
+        """Return the state that code between two `batches()` calls may change, by name."""
+        state = {f"extra.{name}": value for name, value in self._extra.state().items()}
+        wait_for_device()
+        # A scheduler keeps its position in a parameter.
+        counters = [one for one in self._parameters.named if one.name.endswith("last_epoch")]
+        return state | {one.name: one.parameter.get_bytes() for one in counters}
 
     def launch(self) -> None:
         """Mark the start of the next step. Needed only with `attach(launches=False)`. Never raises."""

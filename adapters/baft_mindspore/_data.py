@@ -125,6 +125,10 @@ class DataPosition:
                 "data again from its beginning",
             )  # fmt: skip
 
+    def is_past(self, dataset: Any, epochs: int) -> bool:
+        """Return True if the job has trained a batch beyond the first `epochs` epochs."""
+        return self.origin.get("init_step", 0) + self.trained > epochs * int(dataset.get_dataset_size())
+
     def batches(self, dataset: Any, epochs: int, prefetch: bool | None) -> Iterator[Any]:
         """Yield the untrained batches of the first `epochs` epochs. See `Checkpointer.batches`."""
         size = int(dataset.get_dataset_size())

@@ -85,6 +85,11 @@ class BatchCursor:
         """Return the epoch in progress, counted from 0."""
         return self._position.epoch
 
+    @property
+    def at_epoch_start(self) -> bool:
+        """Return True if no batch of the current epoch has been yielded."""
+        return not self._position.index
+
     def step(self) -> None:
         """Mark all yielded batches as trained."""
         self._rewind = None

@@ -9,6 +9,7 @@ from typing import Any
 
 import torch
 
+from baft_client.adapter.epoch_loop import EpochLoopChecks
 from baft_client.loop import LoopCheckpointer
 from baft_client.restore.checkpoint_reader import SavedShards
 from baft_client.session import Session
@@ -91,6 +92,13 @@ class Checkpointer(LoopCheckpointer):
         self._check_extras = False
         self._saved_hyperparameters: bytes | None = None
         self._resume_step = 0
+        self._epoch_checks = EpochLoopChecks(
+            self._warn_once,
+            lambda: self.steps,
+            self._end_of_epoch_state,
+            start_hint="Write the loop as `for epoch in range(ckpt.epoch, epochs)`",
+            limit_hint="shorten the loader, for example with RandomSampler(dataset, num_samples=n)",
+        )
         self._reducer = FlagReducer(group, world=session.world, timeout=session.settings.rendezvous_timeout)
         self.waits = WaitTracker(
             session.windows,
@@ -166,7 +174,7 @@ class Checkpointer(LoopCheckpointer):
         """Iterate over the batches that the job has not trained yet. Call it after `resume()`.
 
         Each `step()` marks all batches yielded so far as trained, so a step may consume several. Samplers and datasets
-        with `set_epoch()` receive the current epoch.
+        with `set_epoch()` receive the current epoch. `break` does not end an epoch: the next call continues it.
 
         Args:
             loader: A DataLoader, a StatefulDataLoader, one prepared by Accelerate, or another re-iterable object.
@@ -180,11 +188,14 @@ class Checkpointer(LoopCheckpointer):
         """
         if self._step is None:
             raise UsageError("batches() was called before resume().", hint="Call ckpt.resume() once, before the loop.")
-        return self._data.batches(loader, epochs, self.waits)
+        batches = self._data.batches(loader, epochs, self.waits)
+        finished = not self._since_resume and 0 < epochs <= self._data.cursor.epoch
+        return self._epoch_checks.watch(batches, epochs, already_trained=finished)
 
     @property
     def epoch(self) -> int:
         """Return the current epoch of `batches()`, counted from 0. After the loop, this is the number of epochs."""
+        self._epoch_checks.epoch_was_read = True
         return self._data.cursor.epoch
 
     @property
@@ -195,6 +206,18 @@ class Checkpointer(LoopCheckpointer):
     def _report(self, findings: Iterable[tuple[str, str]]) -> None:
         for event, message in findings:
             self._warn_once(event, message)
+
+    def _after_save(self) -> None:
+        self._epoch_checks.record_save()
+
+    def _end_of_epoch_state(self) -> dict[str, object]:
+        """Return the state that code between two `batches()` calls may change, by name."""
+        with _rng.preserved(self._generators):
+            state = {f"extra.{name}": value for name, value in self._extra.state().items()}
+        # A resume in the middle of an epoch restores the RNG at the first batch, which undoes earlier draws.
+        if not self._since_resume and self._data.cursor.at_epoch_start:
+            state["the RNG state"] = _rng.capture_cpu()
+        return state
 
     def _detach(self) -> None:
         if self._observer is not None:

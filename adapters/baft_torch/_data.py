@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from torch.utils.data import DataLoader
 
+from baft_client.adapter.epoch_loop import is_epoch_name
 from baft_torch._aux_state import walk_values
 from baft_torch._batches import BatchCursor
 from baft_torch._loader import USE_BATCHES, LoaderState, base_loader, stream_is_stateless, unsaved_sampler, watch_loader
@@ -145,7 +146,7 @@ class DataState:
         finished = {step // n - 1 for n in attached.steps_per_epoch() if n}
         # A script that saved the number of the finished epoch re-enters it, whatever else it does with the step.
         saves_epoch = any(
-            type(value) is int and value in finished and _is_epoch_name(path)
+            type(value) is int and value in finished and is_epoch_name(path)
             for path, value in walk_values(self._loaded.get("extra", {}))
         )
 
@@ -163,7 +164,3 @@ class DataState:
 
         attached.skip_empty_pass = skip_empty_pass
         return result
-
-
-def _is_epoch_name(path: str) -> bool:
-    return "epoch" in path.lower() and not path.endswith(("last_epoch", "best_epoch", "num_bad_epochs"))

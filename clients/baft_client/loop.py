@@ -130,6 +130,9 @@ class LoopCheckpointer(ABC):
     def _passing(self) -> None:  # noqa: B027  optional hook
         """Run adapter-specific work at every step boundary."""
 
+    def _after_save(self) -> None:  # noqa: B027  optional hook
+        """Run adapter-specific work after a successful `save()`."""
+
     def _end_copy(self) -> Outcome:
         """Complete the snapshot in progress and close this step's windows."""
         return self._session.fence(self._hooks.updates)
@@ -246,7 +249,8 @@ class LoopCheckpointer(ABC):
             timeout: Seconds to wait for a reply or progress report from the daemon. Defaults to 600.
             pin: A label, such as "best", that moves to this checkpoint and exempts it from retention. With `pin`,
                 `extra` and the RNG state are saved as they are at this call, so that the checkpoint includes the metric
-                that earned it the label.
+                that earned it the label. If an earlier `save()`, `paused()` or `fence()` has already completed this
+                step's snapshot, a `stale_state` warning is logged, and a second pin protects the checkpoint.
 
         Returns:
             The checkpoint's directory, or an empty string if `durable` is False.
@@ -261,7 +265,9 @@ class LoopCheckpointer(ABC):
         if pin is not None and self._session.taken(self.steps):
             self._session.update_small(self._small_in_between())
         self._force_snapshot(timeout)
-        return self._session.save(durable=durable, timeout=timeout, pin=pin).path
+        saved = self._session.save(durable=durable, timeout=timeout, pin=pin)
+        self._after_save()
+        return saved.path
 
     def finish(self, timeout: float | None = None) -> None:
         """Finish the job: write the last step to the durable tier, if there is one, and free the slots.

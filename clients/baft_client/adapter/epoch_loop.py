@@ -1,0 +1,135 @@
+"""Warnings about loops that call `ckpt.batches()` once per epoch and would not resume exactly.
+
+A checkpoint records the data position, but not which statements between two calls have run. The script must therefore
+start at the saved epoch, exhaust each call, and finish its end-of-epoch work before it saves. These checks run between
+calls, never per batch.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+
+import xxhash
+
+from baftd.checkpoint.serialization.state_tree import encode
+
+__all__ = ["EpochLoopChecks", "is_epoch_name"]
+
+
+def is_epoch_name(name: str) -> bool:
+    """Return True if `name` looks like a script's own epoch counter."""
+    return "epoch" in name.lower() and not name.endswith(("last_epoch", "best_epoch", "num_bad_epochs"))
+
+
+class EpochLoopChecks:
+    """Detects end-of-epoch work that a restart would repeat or omit, and epochs that are cut short."""
+
+    def __init__(
+        self,
+        warn: Callable[[str, str], None],
+        steps: Callable[[], int],
+        read_state: Callable[[], Mapping[str, object]],
+        *,
+        start_hint: str,
+        limit_hint: str,
+    ) -> None:
+        """Initialize the checks.
+
+        Args:
+            warn: Called with an event name and a message.
+            steps: Returns the number of completed steps.
+            read_state: Returns the state that end-of-epoch work may change, as plain data by name.
+            start_hint: How to start the epoch loop at the saved epoch.
+            limit_hint: How to shorten an epoch without `break`.
+        """
+        self.epoch_was_read = False
+        """Whether the script asked for the current epoch, presumably to start its loop there."""
+        self._warn = warn
+        self._steps = steps
+        self._read_state = read_state
+        self._start_hint = start_hint
+        self._limit_hint = limit_hint
+        self._epochs: int | None = None
+        """The `epochs` argument of the latest call."""
+        self._exhausted = False
+        self._has_own_counter = False
+        self._baselines: dict[str, tuple[int, dict[str, int], str]] = {}
+        """By event: the step, digests of the state at that step, and the message to log if the state changes."""
+
+    def watch(self, batches: Iterator[Any], epochs: int, *, already_trained: bool) -> Iterator[Any]:
+        """Yield from `batches`, after checking what the script did since the previous call.
+
+        Args:
+            batches: The iterator of this call.
+            epochs: The `epochs` argument of this call.
+            already_trained: The job is past these epochs, including their end-of-epoch work.
+        """
+        check_start = self._epochs is None and not self.epoch_was_read
+        if self._epochs is not None and not self._exhausted and epochs > self._epochs:
+            self._warn(
+                "epoch_not_finished",
+                f"the loop left ckpt.batches(loader, {self._epochs}) early and then requested {epochs} epochs. `break` "
+                "does not end an epoch: the remaining batches come next, and a restarted run trains different "
+                f"batches than this one. To shorten an epoch, {self._limit_hint}",
+            )
+        self._report_changes()
+        self._epochs, self._exhausted = epochs, False
+        yield from batches
+        self._exhausted = True
+        if already_trained:
+            self._record_baseline(
+                "epoch_work_repeated",
+                "changed after a ckpt.batches() call for an epoch that was already finished, so this run has repeated "
+                f"end-of-epoch work and differs from an uninterrupted run. {self._start_hint}",
+            )
+        elif check_start:
+            self._record_baseline(
+                "epoch_loop_not_resumable",
+                "changed between two ckpt.batches() calls, and the loop does not appear to start at the saved epoch, "
+                f"so a restart would repeat that change for every finished epoch. {self._start_hint}",
+            )
+
+    def record_save(self) -> None:
+        """Remember the state at a `save()` between two calls, to detect end-of-epoch work that follows it."""
+        if self._exhausted:
+            self._record_baseline(
+                "changed_after_save",
+                "changed between ckpt.save() and the next ckpt.batches() call. A run that resumes from this "
+                "checkpoint may omit that change. Call ckpt.save() last, after scheduler.step() and all other "
+                "end-of-epoch work",
+            )
+
+    def _record_baseline(self, event: str, message: str) -> None:
+        step = self._steps()
+        if event not in self._baselines or self._baselines[event][0] != step:
+            self._baselines[event] = (step, self._digests(), message)
+
+    def _report_changes(self) -> None:
+        baselines, self._baselines = self._baselines, {}
+        # A step since the baseline means that the script trained on other data, which is not end-of-epoch work.
+        baselines = {event: each for event, each in baselines.items() if each[0] == self._steps()}
+        now = self._digests() if baselines else {}
+        if self._has_own_counter:
+            baselines.pop("epoch_loop_not_resumable", None)
+        for event, (_, before, message) in baselines.items():
+            if changed := [name for name in before if name in now and before[name] != now[name]]:
+                self._warn(event, f"{', '.join(changed)} {message}")
+
+    def _digests(self) -> dict[str, int]:
+        """Hash each item of the state. Epoch counters are left out, because a loop may set them at its top."""
+        digests = {}
+        try:
+            for name, value in self._read_state().items():
+                kept = value
+                if isinstance(value, dict):
+                    kept = {key: item for key, item in value.items() if not _is_counter(key, item)}
+                    self._has_own_counter |= len(kept) < len(value)
+                digests[name] = xxhash.xxh3_64_intdigest(encode(kept))
+        except Exception:  # noqa: BLE001  raised by a user's state_dict(); the next snapshot reports it
+            return {}
+        return digests
+
+
+def _is_counter(key: object, value: object) -> bool:
+    return isinstance(value, int) and is_epoch_name(str(key))

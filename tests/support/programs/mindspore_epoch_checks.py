@@ -1,0 +1,60 @@
+"""Check the warnings about MindSpore loops that call `ckpt.batches()` once per epoch."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+
+import numpy as np
+from mindspore import dataset, nn, ops
+from mindspore.experimental import optim
+
+from baft_mindspore import attach
+from tests.support.programs.mindspore_checks import Logged, run
+
+EVENTS = "epoch_not_finished|epoch_loop_not_resumable|epoch_work_repeated|changed_after_save"
+
+
+def train(style: str, stop: int = -1) -> tuple[set[str], float]:
+    """Train three epochs of four batches, or save at step `stop`. Return the warnings and the learning rate."""
+    os.environ["BAFTD_INCARNATION"] = os.urandom(16).hex()
+    data = dataset.NumpySlicesDataset(np.zeros((4, 1), np.float32), ["x"], shuffle=False).batch(1)
+    net, progress = nn.Dense(1, 1), {"epoch": 0}
+    optimizer = optim.SGD(net.trainable_params(), lr=1.0)
+    scheduler = optim.lr_scheduler.StepLR(optimizer, 1, 0.5)
+    extra = {"scheduler": scheduler, **({} if style == "from_zero" else {"progress": progress})}
+    with Logged() as log, contextlib.closing(attach(net, optimizer, job=style, extra=extra)) as ckpt:
+        ckpt.resume(takeover=True)
+        for epoch in range(progress["epoch"], 3):
+            for _ in ckpt.batches(data, epoch + 1):
+                optimizer(tuple(ops.ones_like(one) for one in optimizer.parameters))
+                ckpt.step()
+                if ckpt.steps == stop or (style == "break" and ckpt.steps % 3 == 0):
+                    break
+            if ckpt.steps == stop:
+                ckpt.save(durable=False)
+                break
+            if style == "save_first":
+                ckpt.save(durable=False)
+            scheduler.step()
+            progress["epoch"] = epoch + 1
+    return set(re.findall(EVENTS, log.text)), float(optimizer.param_groups[0]["lr"].asnumpy())
+
+
+def check_epoch_loops_warn_or_resume_exactly() -> None:
+    assert train("break")[0] == {"epoch_not_finished"}
+    assert train("save_first")[0] == {"changed_after_save"}
+    assert train("from_zero", 6)[0] == {"epoch_loop_not_resumable"}
+    assert train("from_zero")[0] == {"epoch_work_repeated"}
+    assert not train("correct", 4)[0] | train("correct", 6)[0]
+    assert train("correct") == (set(), 0.125)
+
+
+def main() -> None:
+    """Run the check named on the command line."""
+    run(globals())
+
+
+if __name__ == "__main__":
+    main()
