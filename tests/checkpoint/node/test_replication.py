@@ -86,7 +86,7 @@ def test_what_a_start_begins_from_is_tried_again() -> None:
         wait = core.next_tick(now)
         assert wait == max(RESUME_RETRY_SECONDS, pause)
         core.tick(now + wait - 0.1)
-        assert core.view.copying is None
+        assert core.view.replicating is None
         core.tick(now + wait)
     assert core.view.replicating == first
 

@@ -69,8 +69,10 @@ def test_new_job_is_denied_without_a_durable_tier(
             daemon.restart()
         with pytest.raises(NoRoom) as denied:
             run_job(run_dirs, "second")
-        assert re.search(r"= 7\.\d MiB, .* [56]\.\d MiB available", denied.value.message)
-        assert re.search(r"job first holds 2\.\d MiB \(step 2 of epoch 1 exists only in memory\)", denied.value.message)
+        assert re.search(r"= 7\.\d\d MiB, .* [56]\.\d\d MiB available", denied.value.message)
+        assert re.search(
+            r"job first holds 2\.\d\d MiB \(step 2 of epoch 1 exists only in memory\)", denied.value.message
+        )
         assert "set durable_dir" in str(denied.value)
         assert "--force" not in str(denied.value)
         assert resumed_step(run_dirs, "first") == 2
@@ -100,7 +102,7 @@ def test_unreadable_durable_tier_prevents_eviction(run_dirs: RunDirs, node_zygot
 def test_running_job_keeps_its_slots(run_dirs: RunDirs, node_zygote: Zygote) -> None:
     with small_tmpfs(run_dirs.shm, "10m"), start_daemon(run_dirs, node_zygote):
         run_job(run_dirs, "first")
-        with attempt(run_dirs, "first"), pytest.raises(NoRoom, match=r"job first holds 6\.\d MiB \(running\)"):
+        with attempt(run_dirs, "first"), pytest.raises(NoRoom, match=r"job first holds 6\.\d\d MiB \(running\)"):
             run_job(run_dirs, "second")
 
 

@@ -300,7 +300,7 @@ def test_both_generations_are_counted_before_anything_is_made(run_dirs: RunDirs,
         together(ranks, WireRank.restored)
         with pytest.raises(NoRoom) as refused:
             ranks[1].declare(tensors(1, elements=1 << 38))
-        said = r"own slots 1024\.0 GiB \+ slots of the restored step, until the first commit, 3\.0 MiB \+ reserve"
+        said = r"own slots 1\.01 TiB \+ slots of the restored step, until the first commit, 3\.0\d MiB \+ reserve"
         assert re.search(said, str(refused.value))
         train(ranks, 3, 3)
         together(ranks, WireRank.leave)
@@ -342,7 +342,7 @@ def test_what_must_be_fetched_is_counted_before_the_first_byte(run_dirs: RunDirs
     for path in sorted(look_for(run_dirs.shm, "*"), reverse=True):
         path.unlink() if path.is_file() else path.rmdir()
     daemon = started(memory_reserve="1 TiB")
-    said = r"slots of the restored step, until the first commit, 3\.0 MiB \+ reserve 1024\.0 GiB"
+    said = r"slots of the restored step, until the first commit, 3\.0\d MiB \+ reserve 1\.00 TiB"
     with pytest.raises(NoRoom, match=said), start_of(run_dirs, 1, B, reshard=True):
         pytest.fail("it does not fit")
     assert look_for(run_dirs.shm, "*.slot-*") == []

@@ -162,7 +162,7 @@ def my_priority() -> tuple[int, int | None]:
     return os.getpriority(os.PRIO_PROCESS, threading.get_native_id()), io_class()
 
 
-@pytest.mark.parametrize("pool", ["background", "durable", "touching"])
+@pytest.mark.parametrize("pool", ["background", "durable", "prefault"])
 def test_background_threads_have_the_lowest_priority_that_can_be_taken_back(workers: WorkerPools, pool: str) -> None:
     nice, io = run(workers, pool, my_priority)  # type: ignore[misc]
     own = os.getpriority(os.PRIO_PROCESS, 0)
@@ -288,9 +288,9 @@ def test_small_pieces_are_held_back_together() -> None:
 
 _BACKGROUND = """
 import os, sys
-from baftd.daemon.runtime.priority import Priorities
+from baftd.daemon.runtime.priority import ThreadPriorities
 os.sched_setaffinity(0, {int(sys.argv[1])})
-Priorities().lower()
+ThreadPriorities().lower()
 print("ready", flush=True)
 while True:
     sum(range(10_000))
@@ -379,7 +379,7 @@ def starved(pool: str, *, within: float | None, hurried: bool) -> float:
         workers.close()
 
 
-@pytest.mark.parametrize("pool", ["background", "durable", "touching"])
+@pytest.mark.parametrize("pool", ["background", "durable", "prefault"])
 @pytest.mark.parametrize("hurried", [True, False])
 def test_a_thread_that_finds_no_core_is_raised_by_others(one_core: int, pool: str, hurried: bool) -> None:
     """When somebody waits for its work, and when that is late. Beside two busy processes it then gets a third of the
