@@ -28,7 +28,6 @@ from baftd.checkpoint.recovery.planner import RestorePlan, restorable
 from baftd.daemon.durable.lineage import StoredLineage
 from baftd.daemon.durable.persist import persist_newest
 from baftd.daemon.job.local_job import LocalJob
-from baftd.daemon.management.catalog import broadcast
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.wire_convert import wire_token
 from baftd.daemon.slots.verify import NO_INSTANCE_ID
@@ -533,7 +532,11 @@ class Restorer:
         saved_epochs = {held.shard.token.epoch for one in survey.inventories for held in one.shards}
         tag = StoredLineage.from_history(history, saved_epochs).to_tag(time.time())
         wire_tag = WireTag(tag.kind, tag.name, (tag.checkpoint.epoch, tag.checkpoint.step), tag.detail)
-        await broadcast(context, survey.stores, UpdateTags(node=context.node, job=job.name, put=[wire_tag]))
+        request = UpdateTags(node=context.node, job=job.name, put=[wire_tag])
+        writes = {node: context.ask(node, request, timeout=SURVEY_TIMEOUT) for node in survey.stores}
+        for result in (await self._gather_from_live_nodes(writes)).values():
+            if isinstance(result, BaseException):
+                raise result
 
     # ------------------------------------------------------------------ loading
 
