@@ -259,7 +259,7 @@ def test_nothing_restorable_says_how_far_it_was(run_dirs: RunDirs) -> None:
             failed = trainer.last("failed")
             assert failed is not None
             assert failed["error"] == "NothingRestorable"
-            assert re.search("at step [56]", failed["text"])
+            assert re.search("had reached step [56]", failed["text"])
         run_to_end(run_dirs, steps=3, fresh=True)
 
 

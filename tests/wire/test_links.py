@@ -214,7 +214,7 @@ def test_a_node_does_not_answer_for_one_that_had_its_address_before() -> None:
 def test_a_frozen_peer(zygote: Zygote) -> None:
     async def test() -> None:
         async with Mesh() as mesh:
-            asking = await mesh.add("a", pulse=QUICK)
+            asking = await mesh.add("a", heartbeat=QUICK)
             peer = await mesh.fork("b", zygote)
             await asking.request_async("b", question("a"), timeout=10)
             peer.send_signal(signal.SIGSTOP)
@@ -231,7 +231,7 @@ def test_a_frozen_peer(zygote: Zygote) -> None:
 def test_nodes_that_cannot_be_reached() -> None:
     async def test() -> None:
         async with Mesh() as mesh:
-            asking = await mesh.add("a", pulse=QUICK)
+            asking = await mesh.add("a", heartbeat=QUICK)
             assert (
                 await refusal(asking.request_async("nobody", question("a"), timeout=5))
             ).message == "there is no node nobody."
@@ -311,7 +311,7 @@ def test_nonsense_is_answered_and_counted(monkeypatch: pytest.MonkeyPatch) -> No
 def test_strangers_that_do_not_speak_zeromq() -> None:
     async def test() -> None:
         async with Mesh() as mesh:
-            asking, asked = await mesh.add("a"), await mesh.add("b", pulse=QUICK)
+            asking, asked = await mesh.add("a"), await mesh.add("b", heartbeat=QUICK)
             host, _, port = asked.address.removeprefix("tcp://").rpartition(":")
             for said in (b"GET / HTTP/1.1\r\n\r\n", bytes(range(256)) * 64, b""):
                 reader, writer = await asyncio.open_connection(host, int(port))

@@ -57,7 +57,7 @@ def test_half_open_connections_by_the_hundred(tmp_path: Path, caplog: pytest.Log
 
     async def test() -> None:
         async with Mesh(tmp_path) as mesh:
-            a, b = await mesh.add("a"), await mesh.add("b", pulse=QUICK)
+            a, b = await mesh.add("a"), await mesh.add("b", heartbeat=QUICK)
             await a.request_async("b", question("a"), timeout=5)
             threads, before = threading.active_count(), len(os.listdir("/proc/self/fd"))
             lines = [socket.create_connection(address_of(b), source_address=("127.0.0.9", 0)) for _ in range(300)]
@@ -82,7 +82,7 @@ def test_who_gets_no_further_than_the_greeting_is_named(tmp_path: Path, caplog: 
 
     async def test() -> None:
         async with Mesh(tmp_path) as mesh:
-            b = await mesh.add("b", pulse=QUICK)
+            b = await mesh.add("b", heartbeat=QUICK)
             stranger = make_keys(tmp_path / "stranger")
             for key, field in ((b.key, "key"), (stranger.public, "greeting")):
                 mesh.facts["b"] = NodeInfo("b", "0" * 32, control=b.address, key=key)

@@ -80,7 +80,7 @@ BEGUN, IN_NEW = view(AFRESH, (1, 3)), view(BRANCHED, (2, 7))
         (verified(0, 1, 2), AFRESH, BEGUN, DispositionReason.SUPERSEDED),
         (verified(0, 1, 4), AFRESH, BEGUN, DispositionReason.WAITING),
         (verified(0, 1, 4, reported=False), AFRESH, BEGUN, DispositionReason.UNREPORTED),
-        (verified(0, 1, 4, aborted=True), AFRESH, BEGUN, DispositionReason.DEAD),
+        (verified(0, 1, 4, obsolete=True), AFRESH, BEGUN, DispositionReason.DEAD),
         (verified(0, 1, 4), AFRESH, view(AFRESH, (1, 3), aborted=(4,)), DispositionReason.DEAD),
         (
             verified(0, 1, 4),
@@ -146,7 +146,7 @@ def test_nothing_is_chosen_that_is_kept_retired_or_too_small() -> None:
     assert table(*kept, Slot(4)).choose(AFRESH, None) is not None
 
 
-flags = st.fixed_dictionaries({name: st.booleans() for name in ("reported", "dead", "persisting", "retired")})
+flags = st.fixed_dictionaries({name: st.booleans() for name in ("reported", "obsolete", "persisting", "retired")})
 steps = st.integers(1, 6)
 contents = st.builds(lambda at, more: verified(0, *at, **more), st.tuples(st.integers(1, 2), steps), flags)
 anything = st.one_of(contents, st.builds(Slot, st.just(0), st.integers(0, 3)), st.just(filling(0)))

@@ -37,7 +37,7 @@ def holder(lock: Path) -> subprocess.Popen[bytes]:
 def client(process: subprocess.Popen[bytes], rank: int = 0, **changes: object) -> Client:
     fields: dict[str, object] = {
         "job": "gpt",
-        "incarnation": "a" * 32,
+        "attempt_id": "a" * 32,
         "rank": rank,
         "world": 2,
         "pid": process.pid,
@@ -133,7 +133,7 @@ def test_without_a_visible_pid_the_lock_tells(shm_path: Path) -> None:
         assert process.stdout.readline() == b"held\n"
         deaths = Deaths()
         clients = table(deaths)
-        known = clients.add(client(process, visible=False, pid=process.pid, lock_path=str(lock)))
+        known = clients.add(client(process, pid_visible=False, pid=process.pid, lock_path=str(lock)))
         assert clients.check_alive(known)
         process.kill()
         process.communicate()
