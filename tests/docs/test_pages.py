@@ -32,7 +32,7 @@ def test_links_and_paths_exist(page):
     for target, anchor in links(page):
         assert target.exists()
         assert not anchor or anchor in anchors(target), target
-    for path in re.findall(r"(?<![\w/])(?:scripts|tests|docs)/[\w./]+\w", page.read_text()):
+    for path in re.findall(r"(?<![\w/])(?:scripts|tests|docs)/[\w./-]+\w", page.read_text()):
         assert (ROOT / path).exists()
 
 
