@@ -23,4 +23,6 @@ if [ "${1:-}" = "--prepare" ]; then
 fi
 # Tests spend much of their time waiting for other processes, so one more worker than cores pays off.
 workers=$(($(nproc) < 8 ? $(nproc) + 1 : 8))
+# Idle OpenMP threads would spin on the cores that the other workers need.
+export OMP_NUM_THREADS=${OMP_NUM_THREADS:-1}
 exec .venv/bin/python -m pytest --numprocesses "$workers" --dist loadfile --max-worker-restart 0 "$@"
