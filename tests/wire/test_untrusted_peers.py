@@ -144,7 +144,7 @@ def test_errors_of_the_asking_side_are_counted_and_name_it(caplog: pytest.LogCap
             assert b.counters.refused == {"fenced": 1}
 
     run(test)
-    assert "node a was refused HoldingsRequest: epoch 1 of job gpt is over." in logged(caplog)
+    assert "node a was refused InventoryRequest: epoch 1 of job gpt is over." in logged(caplog)
 
 
 # ---------------------------------------------------------------- other users of this host, where there are no keys

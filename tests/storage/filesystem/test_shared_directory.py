@@ -233,7 +233,7 @@ def test_a_commit_waits_for_what_another_node_has_written(shm: Path, disk: Path)
         return looks > 3
 
     with pytest.raises(VerificationFailed, match=r"rank 1: .* is missing.*share"):
-        commit(tier_of("n0", disk, Late(lambda: False), late=0.1), slots, records)
+        commit(tier_of("n0", disk, Late(lambda: False), visibility_timeout=0.1), slots, records)
     begin = time.monotonic()
     with pytest.raises(VerificationFailed, match="rank 1"):  # its own are there at once, or not at all
         commit(tier_of("n1", disk, Late(lambda: False)), slots, records)
