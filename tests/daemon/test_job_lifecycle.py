@@ -267,7 +267,7 @@ def test_full_durable_directory_costs_a_warning_and_a_counter(run_dirs: RunDirs)
     run_dirs.durable.rmdir()
     run_dirs.durable.write_text("a file is in the way")
     with Daemon(run_dirs, durable_dir=str(run_dirs.durable), durable_every="1 steps") as daemon:
-        with TrainerProcess(run_dirs, steps=6, wait_at="end") as trainer:
+        with TrainerProcess(run_dirs, steps=6, wait_at="end", fresh=True) as trainer:
             trainer.wait_for("waiting")
             wait_until(lambda: daemon.status().jobs[0].counters["durable_failed"] > 0, "a durable write has failed")
             (job,) = daemon.status().jobs

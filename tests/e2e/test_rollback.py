@@ -59,7 +59,7 @@ def test_save_directly_after_resume(node_zygote, kind):
 def test_failed_final_write_is_reported_at_once(node_zygote):
     with deploy("single", node_zygote) as site:
         (site.nodes[0].dirs.durable / "job").write_text("not a directory")
-        site.train(until=2, end="finish")
+        assert site.train(until=2, end="finish", fresh=True).start == 0
         assert "unprotected" in site.cli("status", code=5)
 
 

@@ -46,7 +46,7 @@ def test_nobody_waits_for_an_object_store(
             at = start.reached
             wait_until(lambda at=at: start.reached >= at + FAULT_STEPS, f"{FAULT_STEPS} steps after step {at}")
             job = f"ends-{name}"
-            ending = cluster.launch(NODE_NAMES, steps=30, job=job, pause=0.01)
+            ending = cluster.launch(NODE_NAMES, steps=30, job=job, pause=0.01, fresh=True)
             ending.finish()
             setattr(wire, name, usual)
             back, since = start.reached, time.monotonic()

@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from scripts.harness.daemon import ROOT, Daemon, RunDirs, look_for, wait_until
+from scripts.harness.numpy_trainer import TrainerProcess
 from tests.support.cli import Cli
 
 JOB = "numpy-job"
@@ -142,11 +143,8 @@ def test_a_mistyped_job_stays_unknown_whatever_is_asked_about_it(job_daemon: Dae
 def test_a_durable_directory_that_fails_is_told_by_status(job_daemon: Daemon, cli: Cli) -> None:
     cli.dirs.durable.rmdir()
     cli.dirs.durable.write_text("in the way")
-    run = Run(job_daemon, 50, 1)
-    try:
-        assert run.end() == 0, run.text
-    finally:
-        run.kill()
+    with TrainerProcess(cli.dirs, job=JOB, steps=50, fresh=True) as trainer:
+        assert trainer.wait() == 0, trainer.events
     assert re.search(f"not durable: .*{cli.dirs.durable}", " ".join(cli("status")[1].split()))
     assert str(cli.dirs.durable) in cli.json("status")[1]["jobs"][0]["durable_failure"]
     assert cli.json("restore", "--job", JOB, "--dry-run")[1]["step"] == 50

@@ -11,6 +11,7 @@ from baftd.cli.doctor import host
 from baftd.storage.objectstore import multipart_gc
 from baftd.storage.objectstore.tier import ObjectTier
 from scripts.harness.daemon import ROOT, Daemon
+from scripts.harness.numpy_trainer import TrainerProcess
 from scripts.harness.redis_server import free_port
 from scripts.harness.zygote import Zygote
 from tests.support.cli import Cli
@@ -121,8 +122,8 @@ def test_a_store_that_refuses_hides_nothing_in_memory(
 ) -> None:
     cli.dirs.more.update(durable_url="s3://no-such-bucket/ckpt", durable_endpoint=object_server.endpoint)
     with Daemon(cli.dirs, zygote=node_zygote) as daemon:
-        job = [sys.executable, str(ROOT / "scripts/examples/numpy_job.py"), "3"]
-        subprocess.run(job, env=daemon.environ(), cwd=cli.dirs.base, capture_output=True, check=True, timeout=60)
+        with TrainerProcess(daemon.dirs, job="numpy-job", steps=3, fresh=True) as trainer:
+            assert trainer.wait() == 0, trainer.events
         code, out, err = cli("list")
         assert (code, "memory" in out) == (5, True)
         assert "only in-memory checkpoints are listed: " in err
@@ -165,7 +166,10 @@ def test_a_store_that_hangs_holds_up_no_start(cli: Cli, url: str, object_server:
         assert f"the durable tier in {url} cannot be used (the store " in done.stderr
         assert "). Until this is fixed, checkpoints stay in memory, and a job whose only checkpoint is" in done.stderr
         job = [sys.executable, str(ROOT / "scripts/examples/numpy_job.py"), "3"]
-        subprocess.run(job, env=environ, cwd=cli.dirs.base, capture_output=True, check=True, timeout=60)
+        done = subprocess.run(job, env=environ, cwd=cli.dirs.base, capture_output=True, text=True, timeout=60)
+        assert (done.returncode, "The durable tier could not be read: " in done.stderr) == (1, True)
+        with TrainerProcess(cli.dirs, job="numpy-job", steps=3, fresh=True) as trainer:
+            assert trainer.wait() == 0, trainer.events
         code, out, err = cli("verify", "--job", "numpy-job")
         assert (code, "All in-memory shards verified." in out) == (5, True)
         assert "the durable tier could not be read, so its checkpoints were not verified: " in err
