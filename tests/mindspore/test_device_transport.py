@@ -56,14 +56,14 @@ ASKED = """
 import mindspore as ms
 from mindspore import nn
 from mindspore.train import TrainFaultTolerance
-from baft_mindspore._transport import Launched, has_snapshot_operation
+from baft_mindspore._transport import MindSporeComputeStream, has_snapshot_operation
 
 parameters = nn.Dense(2, 2).trainable_params()
 plain = nn.Momentum(parameters, 0.1, 0.9)
 wrapped = TrainFaultTolerance.get_optimizer_wrapper(nn.Momentum)(parameters, 0.1, 0.9)
 on = {"MS_ENABLE_CKPT_D2H_ASYNC": "1"}
 print(*(has_snapshot_operation(*asked) for asked in ((plain, on), (wrapped, {}), (wrapped, on))))
-computing = Launched(graph=False)
+computing = MindSporeComputeStream(graph=False)
 for _ in range(2):
     computing.synchronize()
 print(computing.stream())

@@ -283,7 +283,7 @@ assert not rig.engine.digests
 rig.start(rig.table([noise(5_000_000), noise(9)]))
 assert rig.engine.flush(20.0)
 rig.check()
-assert rig.engine.digests_of() == b""
+assert rig.engine.chunk_digests() == b""
 a = rig.arrays[0]
 assert rig.engine.digest(a.ctypes.data, a.nbytes) == expected_digests([a])
 assert rig.engine.copy_digest(a.ctypes.data, rig.image.ctypes.data, a.nbytes) == expected_digests([a])
