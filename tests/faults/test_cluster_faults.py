@@ -374,6 +374,11 @@ def test_a_damaged_shard_is_not_taken_from_another_node(
         first.kill()
         slots = look_for(cluster["node-a"].dirs.shm, "rank-00000.slot-*")
         wait_until(lambda: all(map(is_settled, slots)), "the daemon has taken in what the dead rank had copied")
+        if left == "peer":  # a durable step that is newer than every replica would rightly be preferred
+            wait_until(
+                lambda: cluster.committed("node-a", tier="peer") == cluster.committed("node-a"),
+                "the newest step is replicated",
+            )
         for path in slots:
             flip_bit(path, IMAGE_OFFSET + 100_000)
         since = time.monotonic()
