@@ -163,7 +163,7 @@ class RedisCoordinator:
 
     async def jobs(self) -> Sequence[str]:
         """See `Coordinator.jobs`."""
-        names = (name.decode(errors="replace") for name in await self._link.request_async("SMEMBERS", _JOBS))
+        names = (name.decode(errors="replace") for name in await self._link.request("SMEMBERS", _JOBS))
         return sorted(name for name in names if is_job_name(name))  # Job names become directory names.
 
     async def history(self, job: str) -> History:
@@ -387,7 +387,7 @@ class RedisCoordinator:
         self._joined.discard(job)
         self._owned.discard(job)
         await self._jobs.execute(job, "forget", {})
-        await self._link.request_async("SREM", _JOBS, job)
+        await self._link.request("SREM", _JOBS, job)
         self._jobs.forget(job)
         if self._owner is not None:
             await asyncio.to_thread(self._owner.remove, job)
@@ -452,7 +452,7 @@ class RedisCoordinator:
             records = change(history)
             if not (records or unbegun):
                 return True
-            await self._link.request_async("SADD", _JOBS, job)
+            await self._link.request("SADD", _JOBS, job)
             result = await self._call(
                 job,
                 "write",

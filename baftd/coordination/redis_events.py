@@ -93,9 +93,7 @@ class EventReader:
         streams = [f"baft:{{{job}}}:news" for job in jobs]
         since = [f"{milliseconds}-{count}" for milliseconds, count in map(self._positions.__getitem__, jobs)]
         return (
-            await self._link.request_async(
-                "XREAD", "COUNT", 100, "BLOCK", int(_BLOCK * 1000), "STREAMS", *streams, *since
-            )
+            await self._link.request("XREAD", "COUNT", 100, "BLOCK", int(_BLOCK * 1000), "STREAMS", *streams, *since)
             or []
         )
 

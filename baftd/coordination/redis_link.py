@@ -178,7 +178,7 @@ class RedisLink:
 
         return await self._serialized(run)
 
-    async def request_async(self, *command: Text) -> Any:
+    async def request(self, *command: Text) -> Any:
         """Run a command. Raises the same errors as `evaluate`."""
         return await self._serialized(lambda: self._execute(*command))
 

@@ -118,7 +118,7 @@ class Link:
         """Whether no request is pending."""
         return not self._waiting
 
-    async def request_async(self, message: NodeRequest, timeout: float, deadline: float) -> NodeReply:
+    async def request(self, message: NodeRequest, timeout: float, deadline: float) -> NodeReply:
         """Send `message` and return the reply, which may be an `ErrorReply`.
 
         Args:

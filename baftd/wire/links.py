@@ -176,7 +176,7 @@ class Links:
 
     # ------------------------------------------------------------------ client side
 
-    async def request_async(self, node: str, message: NodeRequest, *, timeout: float) -> NodeReply:
+    async def request(self, node: str, message: NodeRequest, *, timeout: float) -> NodeReply:
         """Send a request to a node's daemon and return the reply. Requests to this node bypass the network.
 
         Args:
@@ -211,7 +211,7 @@ class Links:
         if link is not None and not link.broken:
             link.last_used = self._clock()
             try:
-                return await link.request_async(message, timeout, deadline)
+                return await link.request(message, timeout, deadline)
             except Unreachable:
                 if not link.broken:
                     raise
@@ -220,7 +220,7 @@ class Links:
             link = await asyncio.wait_for(self._connect(node), deadline - loop.time())
         except asyncio.TimeoutError as error:
             raise Unreachable(f"the address of node {node} was not found within {timeout:g} s.") from error
-        return await link.request_async(message, timeout, deadline)
+        return await link.request(message, timeout, deadline)
 
     async def _connect(self, node: str) -> Link:
         peer = await self._find(node)

@@ -173,7 +173,7 @@ def hang() -> None:
 
 def wait_for_durable(session: Any, every: int) -> None:
     """Wait until the durable tier has caught up with the memory tier, to a multiple of `every` steps."""
-    state = session._standing
+    state = session._state
 
     def written() -> bool:
         committed = state.committed
@@ -246,7 +246,7 @@ def hold_then_die(checkpointer: Any, chunk: int) -> None:
     page = checkpointer.session._layout._control
     page.set("hold_at", chunk)
     # a newly received plan could defer the copy to the staging barrier
-    checkpointer.session._snapshots._pace = lambda: None
+    checkpointer.session._snapshots._outside_rate = lambda: None
     copies = page.get("copies")
     checkpointer.step()
     deadline = time.monotonic() + 60

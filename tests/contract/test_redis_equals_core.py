@@ -79,7 +79,7 @@ class Speaker(RedisCoordinator):
 
     async def join(self, job: str, inventory: ShardInventory | None) -> HasJoined:
         """No node is registered: else another life of one would wait until its lease ends."""
-        await self._link.request_async("DEL", "baft:nodes", "baft:nodes:seen")
+        await self._link.request("DEL", "baft:nodes", "baft:nodes:seen")
         return await super().join(job, inventory)
 
     async def lose(self, job: str, node: str, incarnation: str) -> None:

@@ -132,7 +132,7 @@ class Hostile:
         """The answer, be it an error."""
         message = REQUESTS[tag](node="node-x", job=job, **{**FIELDS[tag], **fields})
         try:
-            return await self._links.request_async("node-a", message, timeout=SOON)
+            return await self._links.request("node-a", message, timeout=SOON)
         except BaftError as error:
             return error
 

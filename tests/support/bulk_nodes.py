@@ -39,7 +39,7 @@ class FakeControlChannel:
         self.asked = 0
         self.before: Callable[[], Awaitable[None]] | None = None
 
-    async def request_async(self, node: str, message: NodeRequest, *, timeout: float) -> NodeReply:
+    async def request(self, node: str, message: NodeRequest, *, timeout: float) -> NodeReply:
         self.asked += 1
         if self.before is not None:
             await self.before()

@@ -39,19 +39,19 @@ class Group(FakeControlChannel):
         node = Node()
         (self.directory / name).mkdir()
         await node.start(name, self.directory / name, self, slot)
-        node.context.handle_peer_request = lambda asking, message: self.request_async(name, message, timeout=5)
+        node.context.handle_peer_request = lambda asking, message: self.request(name, message, timeout=5)
         self._encoders[name], self.rebuilders[name] = ParityEncoder(node.context), ParityDecoder(node.context)
         if slot is not None:
             self.slots[name] = slot
         return node
 
-    async def request_async(self, node: str, message: NodeRequest, *, timeout: float) -> NodeReply:
+    async def request(self, node: str, message: NodeRequest, *, timeout: float) -> NodeReply:
         """Answer a request as the daemon of `node` would."""
         if node in self.nodes and isinstance(message, EncodeParityRequest):
             return await self._encoders[node].encode(self.nodes[node].job, message)
         if node in self.nodes and isinstance(message, RebuildRequest):
             return await self.rebuilders[node].decode(self.nodes[node].job, message)
-        return await super().request_async(node, message, timeout=timeout)
+        return await super().request(node, message, timeout=timeout)
 
     def says(self, node: str, group: Sequence[str]) -> EncodeParityRequest:
         """Return the `Encode` request that `node` sends to all members of `group`."""
@@ -80,7 +80,7 @@ class Group(FakeControlChannel):
         async def until_complete(node: str, other: str) -> object:
             message = self.says(node, group)
             while True:
-                reply = await self.request_async(other, message, timeout=5)
+                reply = await self.request(other, message, timeout=5)
                 assert isinstance(reply, ReplicateReply)
                 if reply.complete:
                     return None

@@ -95,10 +95,8 @@ def test_nodes_with_keys(tmp_path: Path) -> None:
         async with Mesh(tmp_path) as mesh:
             nodes = [await mesh.add(name) for name in "ab"]
             for one, other in (nodes, nodes[::-1]):
-                assert (await one.request_async(other.node, question(one.node), timeout=5)).inventories == [
-                    one.node.encode()
-                ]
-            error = await refusal(nodes[0].request_async("b", question("b"), timeout=5), ProtocolError)
+                assert (await one.request(other.node, question(one.node), timeout=5)).inventories == [one.node.encode()]
+            error = await refusal(nodes[0].request("b", question("b"), timeout=5), ProtocolError)
             assert "the key belongs to node a" in error.message
             assert nodes[1].counters.refused == {"node": 1}
 
@@ -112,21 +110,21 @@ def test_a_key_that_is_taken_from_the_list(tmp_path: Path) -> None:
         clock = Clock()
         async with Mesh(tmp_path) as mesh:
             a, b, c = [await mesh.add(name, allowed=AllowList(tmp_path / "allowed", clock=clock)) for name in "abc"]
-            await a.request_async("b", question("a"), timeout=5)
-            await b.request_async("a", question("b"), timeout=5)
+            await a.request("b", question("a"), timeout=5)
+            await b.request("a", question("b"), timeout=5)
             lines = (tmp_path / "allowed").read_text().splitlines(keepends=True)
             (tmp_path / "allowed").write_text("".join(line for line in lines if not line.startswith("a ")))
             clock.now += 1
-            error = await refusal(a.request_async("b", question("a"), timeout=5), ProtocolError)
+            error = await refusal(a.request("b", question("a"), timeout=5), ProtocolError)
             assert "no longer allows the key of node a" in error.message
-            error = await refusal(a.request_async("c", question("a"), timeout=5))
+            error = await refusal(a.request("c", question("a"), timeout=5))
             assert "this node's key is not in its allowlist" in error.message
             assert c.counters.refused == {"key": 1}
-            assert "its key is not in" in (await refusal(b.request_async("a", question("b"), timeout=5))).message
-            assert (await c.request_async("b", question("c"), timeout=5)).inventories == [b"c"]
+            assert "its key is not in" in (await refusal(b.request("a", question("b"), timeout=5))).message
+            assert (await c.request("b", question("c"), timeout=5)).inventories == [b"c"]
             (tmp_path / "allowed").write_text("".join(lines))
             clock.now += 1
-            assert (await a.request_async("c", question("a"), timeout=5)).inventories == [b"a"]
+            assert (await a.request("c", question("a"), timeout=5)).inventories == [b"a"]
 
     run(test)
 
@@ -138,10 +136,10 @@ def test_another_daemon_than_the_one_that_is_registered(tmp_path: Path) -> None:
             await mesh.add("b")
             await mesh.add("c")
             mesh.facts["b"] = replace(mesh.facts["b"], control=mesh.facts["c"].control)
-            error = await refusal(a.request_async("b", question("a"), timeout=5))
+            error = await refusal(a.request("b", question("a"), timeout=5))
             assert "does not have its registered key" in error.message
             mesh.facts["b"] = replace(mesh.facts["c"], name="b")
-            assert "its key is not in" in (await refusal(a.request_async("b", question("a"), timeout=5))).message
+            assert "its key is not in" in (await refusal(a.request("b", question("a"), timeout=5))).message
 
     run(test)
 
@@ -151,17 +149,16 @@ def test_with_and_without_keys(tmp_path: Path) -> None:
         async with Mesh(tmp_path) as keyed, Mesh() as bare:
             a, b = await keyed.add("a"), await bare.add("b")
             bare.facts["a"], keyed.facts["b"] = keyed.facts["a"], bare.facts["b"]
-            assert "its daemon has no keys" in (await refusal(a.request_async("b", question("a"), timeout=5))).message
-            error = await refusal(b.request_async("a", question("b"), timeout=5))
+            assert "its daemon has no keys" in (await refusal(a.request("b", question("a"), timeout=5))).message
+            error = await refusal(b.request("a", question("b"), timeout=5))
             assert "this daemon has no keys" in error.message
             assert "baftd keygen" in error.hint
             bare.facts["a"] = replace(bare.facts["a"], key="")  # as somebody may have written it into the registry
             assert (
-                "does not have its registered key"
-                in (await refusal(b.request_async("a", question("b"), timeout=5))).message
+                "does not have its registered key" in (await refusal(b.request("a", question("b"), timeout=5))).message
             )
             bare.facts["a"] = replace(bare.facts["a"], control="tcp://192.0.2.1:7411")
-            assert "this daemon has no keys" in (await refusal(b.request_async("a", question("b"), timeout=5))).message
+            assert "this daemon has no keys" in (await refusal(b.request("a", question("b"), timeout=5))).message
 
     run(test)
 
@@ -202,7 +199,7 @@ def test_ipv6(tmp_path: Path) -> None:
             a = await mesh.add("a", listen="[::1]:0")
             b = await mesh.add("b")
             assert a.address.startswith("tcp://[::1]:")
-            assert (await a.request_async("b", question("a"), timeout=5)).inventories == [b"a"]
-            assert (await b.request_async("a", question("b"), timeout=5)).inventories == [b"b"]
+            assert (await a.request("b", question("a"), timeout=5)).inventories == [b"a"]
+            assert (await b.request("a", question("b"), timeout=5)).inventories == [b"b"]
 
     run(test)

@@ -37,14 +37,12 @@ def test_three_nodes_ask_one_another_and_themselves() -> None:
         async with Mesh() as mesh:
             nodes = [await mesh.add(name) for name in "abc"]
             pairs = [(asking, other) for asking in nodes for other in "abc" for _ in range(20)]
-            replies = await asyncio.gather(
-                *(one.request_async(other, question(one.node), timeout=5) for one, other in pairs)
-            )
+            replies = await asyncio.gather(*(one.request(other, question(one.node), timeout=5) for one, other in pairs))
             assert [reply.inventories for reply in replies] == [[one.node.encode()] for one, _ in pairs]
             assert mesh.found.count("c") <= 40, "a node is looked up for a connection, not for a request"
             before = len(mesh.found)
-            await nodes[0].request_async("a", question("a"), timeout=5)
-            await nodes[0].request_async("b", question("a"), timeout=5)
+            await nodes[0].request("a", question("a"), timeout=5)
+            await nodes[0].request("b", question("a"), timeout=5)
             assert len(mesh.found) == before
 
     run(test)
@@ -61,9 +59,9 @@ def test_errors_are_the_same_from_here_and_from_elsewhere(asked: str) -> None:
         async with Mesh() as mesh:
             asking = await mesh.add("a", answer)
             await mesh.add("b", answer)
-            error = await refusal(asking.request_async(asked, question("a", "full"), timeout=5), NoRoom)
+            error = await refusal(asking.request(asked, question("a", "full"), timeout=5), NoRoom)
             assert (error.message, error.hint) == ("no room for rank 3.", "Free some.")
-            error = await refusal(asking.request_async(asked, question("a"), timeout=5), BaftError)
+            error = await refusal(asking.request(asked, question("a"), timeout=5), BaftError)
             assert "ZeroDivisionError: by nought" in error.message
             assert f"node {asked}" in error.message
 
@@ -86,9 +84,9 @@ def test_answers_come_when_they_are_ready(asked: str) -> None:
             await mesh.add("b", answer)
             jobs = [f"job-{number}" for number in range(4)]
             running = {
-                job: asyncio.ensure_future(asking.request_async(asked, question("a", job), timeout=20)) for job in jobs
+                job: asyncio.ensure_future(asking.request(asked, question("a", job), timeout=20)) for job in jobs
             }
-            error = await refusal(asking.request_async(asked, question("a", "late"), timeout=0.05))
+            error = await refusal(asking.request(asked, question("a", "late"), timeout=0.05))
             assert f"node {asked}" in error.message
             assert "more than 0.05 s" in error.message
             await until(lambda: len(gates) == 5, "all requests are worked on")
@@ -108,13 +106,11 @@ def test_a_node_may_have_so_many_requests_worked_on(monkeypatch: pytest.MonkeyPa
         async with Mesh() as mesh:
             asking, other = await mesh.add("a"), await mesh.add("c")
             asked = await mesh.add("b")
-            long = [
-                asyncio.ensure_future(asking.request_async("b", question("a", "long"), timeout=20)) for _ in range(2)
-            ]
+            long = [asyncio.ensure_future(asking.request("b", question("a", "long"), timeout=20)) for _ in range(2)]
             await until(lambda: asked.counters.received == 2, "both arrived")
-            error = await refusal(asking.request_async("b", question("a"), timeout=5), TryAgain)
+            error = await refusal(asking.request("b", question("a"), timeout=5), TryAgain)
             assert "2 requests from node a" in error.message
-            assert (await other.request_async("b", question("c"), timeout=5)).inventories == [b"c"]
+            assert (await other.request("b", question("c"), timeout=5)).inventories == [b"c"]
             await asked.close()
             for one in long:
                 assert "node b" in (await refusal(one)).message
@@ -127,15 +123,13 @@ def test_end_of_the_own_daemon() -> None:
         async with Mesh() as mesh:
             asking = await mesh.add("a")
             await mesh.add("b")
-            running = [
-                asyncio.ensure_future(asking.request_async(node, question("a", "long"), timeout=20)) for node in "ab"
-            ]
+            running = [asyncio.ensure_future(asking.request(node, question("a", "long"), timeout=20)) for node in "ab"]
             await until(lambda: len(asking._tasks) == 3, "its own request is worked on")
             await until(lambda: mesh._links[1].counters.received, "the other one too")
             await asking.close()
             for one in running:
                 assert "is shutting down" in (await refusal(one)).message
-            assert "is shutting down" in (await refusal(asking.request_async("b", question("a"), timeout=5))).message
+            assert "is shutting down" in (await refusal(asking.request("b", question("a"), timeout=5))).message
 
     run(test)
 
@@ -148,7 +142,7 @@ def test_idle_connections_are_closed(monkeypatch: pytest.MonkeyPatch) -> None:
             asking = await mesh.add("a")
             await mesh.add("b")
             for _ in range(2):
-                await asking.request_async("b", question("a"), timeout=5)
+                await asking.request("b", question("a"), timeout=5)
                 await until(lambda: not asking._links, "the connection is closed")
             assert mesh.found == ["b", "b"]
 
@@ -163,17 +157,17 @@ def test_a_peer_is_killed_and_comes_back_elsewhere(zygote: Zygote) -> None:
         async with Mesh() as mesh:
             asking = await mesh.add("a")
             peer = await mesh.fork("b", zygote)
-            assert (await asking.request_async("b", question("a"), timeout=10)).inventories == [b"a"]
-            long = asyncio.ensure_future(asking.request_async("b", question("a", "long"), timeout=20))
-            await asking.request_async("b", question("a"), timeout=10)
+            assert (await asking.request("b", question("a"), timeout=10)).inventories == [b"a"]
+            long = asyncio.ensure_future(asking.request("b", question("a", "long"), timeout=20))
+            await asking.request("b", question("a"), timeout=10)
             address = mesh.facts["b"].control
             peer.kill()
             error = await asyncio.wait_for(refusal(long), 2)
             assert f"node b at {address}" in error.message
-            assert address in (await refusal(asking.request_async("b", question("a"), timeout=5))).message
+            assert address in (await refusal(asking.request("b", question("a"), timeout=5))).message
             await mesh.fork("b", zygote)
             assert mesh.facts["b"].control != address
-            assert (await asking.request_async("b", question("a"), timeout=10)).inventories == [b"a"]
+            assert (await asking.request("b", question("a"), timeout=10)).inventories == [b"a"]
 
     run(test)
 
@@ -185,13 +179,13 @@ def test_a_peer_that_came_back_between_two_requests_is_found(zygote: Zygote) -> 
         async with Mesh() as mesh:
             asking = await mesh.add("a")
             peer = await mesh.fork("b", zygote)
-            long = asyncio.ensure_future(asking.request_async("b", question("a", "long"), timeout=20))
-            await asking.request_async("b", question("a"), timeout=10)
+            long = asyncio.ensure_future(asking.request("b", question("a", "long"), timeout=20))
+            await asking.request("b", question("a"), timeout=10)
             await mesh.fork("b", zygote)
             peer.kill()
             await until(lambda: len(mesh.found) == 2, "it was looked up again")
             assert not long.done(), "asked again: every request can be"
-            assert (await asking.request_async("b", question("a"), timeout=10)).inventories == [b"a"]
+            assert (await asking.request("b", question("a"), timeout=10)).inventories == [b"a"]
             long.cancel()
 
     run(test)
@@ -202,11 +196,11 @@ def test_a_node_does_not_answer_for_one_that_had_its_address_before() -> None:
         async with Mesh() as mesh:
             asking, other = await mesh.add("a"), await mesh.add("c")
             mesh.facts["b"] = NodeInfo("b", "0" * 32, control=other.address)
-            error = await refusal(asking.request_async("b", question("a"), timeout=5))
+            error = await refusal(asking.request("b", question("a"), timeout=5))
             assert "another node has that address. This is node c, not b" in error.message
             assert other.counters.received == 0
             await mesh.add("b")
-            assert (await asking.request_async("b", question("a"), timeout=5)).inventories == [b"a"]
+            assert (await asking.request("b", question("a"), timeout=5)).inventories == [b"a"]
 
     run(test)
 
@@ -216,14 +210,14 @@ def test_a_frozen_peer(zygote: Zygote) -> None:
         async with Mesh() as mesh:
             asking = await mesh.add("a", heartbeat=QUICK)
             peer = await mesh.fork("b", zygote)
-            await asking.request_async("b", question("a"), timeout=10)
+            await asking.request("b", question("a"), timeout=10)
             peer.send_signal(signal.SIGSTOP)
             begin = time.monotonic()
-            error = await refusal(asking.request_async("b", question("a"), timeout=20))
+            error = await refusal(asking.request("b", question("a"), timeout=20))
             assert time.monotonic() - begin < 5
             assert mesh.facts["b"].control in error.message
             peer.send_signal(signal.SIGCONT)
-            assert (await asking.request_async("b", question("a"), timeout=10)).inventories == [b"a"]
+            assert (await asking.request("b", question("a"), timeout=10)).inventories == [b"a"]
 
     run(test)
 
@@ -233,21 +227,21 @@ def test_nodes_that_cannot_be_reached() -> None:
         async with Mesh() as mesh:
             asking = await mesh.add("a", heartbeat=QUICK)
             assert (
-                await refusal(asking.request_async("nobody", question("a"), timeout=5))
+                await refusal(asking.request("nobody", question("a"), timeout=5))
             ).message == "there is no node nobody."
             with socket.create_server(("127.0.0.1", 0)) as silent:  # the kernel takes connections, nobody speaks
                 address = f"tcp://127.0.0.1:{silent.getsockname()[1]}"
                 mesh.facts["b"] = NodeInfo("b", "0" * 32, control=address)
                 begin = time.monotonic()
-                error = await refusal(asking.request_async("b", question("a"), timeout=20))
+                error = await refusal(asking.request("b", question("a"), timeout=20))
                 assert time.monotonic() - begin < 5
                 assert f"node b at {address}" in error.message
-            error = await refusal(asking.request_async("b", question("a"), timeout=20))
+            error = await refusal(asking.request("b", question("a"), timeout=20))
             assert f"node b at {address}" in error.message
             assert "baftd keygen" in error.hint, "without keys it may be registered by another host"
             for nonsense in ("", "tcp://", "tcp://here", "tcp://127.0.0.1:99999", "ipc:///tmp/x"):
                 mesh.facts["b"] = NodeInfo("b", "0" * 32, control=nonsense)
-                assert "node b" in (await refusal(asking.request_async("b", question("a"), timeout=5))).message
+                assert "node b" in (await refusal(asking.request("b", question("a"), timeout=5))).message
 
     run(test)
 
@@ -303,7 +297,7 @@ def test_nonsense_is_answered_and_counted(monkeypatch: pytest.MonkeyPatch) -> No
                 assert (await stranger.ask(b"", b"", b"")).field == "frames"
                 assert asked.counters.refused == {field.partition(".")[0]: 1 for field in (*bad, "frames")}
                 await stranger.socket.send(bytes(5000))  # so large that ZeroMQ hangs up
-                assert (await asking.request_async("b", question("a"), timeout=5)).inventories == [b"a"]
+                assert (await asking.request("b", question("a"), timeout=5)).inventories == [b"a"]
 
     run(test)
 
@@ -316,7 +310,7 @@ def test_strangers_that_do_not_speak_zeromq() -> None:
             for said in (b"GET / HTTP/1.1\r\n\r\n", bytes(range(256)) * 64, b""):
                 reader, writer = await asyncio.open_connection(host, int(port))
                 writer.write(said)
-                assert (await asking.request_async("b", question("a"), timeout=5)).inventories == [b"a"]
+                assert (await asking.request("b", question("a"), timeout=5)).inventories == [b"a"]
                 if not said:  # half open: the daemon hangs up
                     await asyncio.wait_for(reader.read(), 10)
                 writer.close()
@@ -339,7 +333,7 @@ def test_a_peer_that_never_reads(monkeypatch: pytest.MonkeyPatch) -> None:
             with Stranger(asked.address, rcvhwm=1) as stranger:
                 while not asked.counters.dropped:
                     await stranger.socket.send(codec.encode(question("deaf", to="b")))
-                    assert (await asking.request_async("b", question("a"), timeout=5)).inventories == [b"a"]
+                    assert (await asking.request("b", question("a"), timeout=5)).inventories == [b"a"]
                     assert asked.counters.sent < 500
 
     run(test)
@@ -354,7 +348,7 @@ def test_an_answer_that_is_none() -> None:
             try:
                 port = router.bind_to_random_port("tcp://127.0.0.1")
                 mesh.facts["b"] = NodeInfo("b", "0" * 32, control=f"tcp://127.0.0.1:{port}")
-                running = asyncio.ensure_future(asking.request_async("b", question("a"), timeout=5))
+                running = asyncio.ensure_future(asking.request("b", question("a"), timeout=5))
                 identity, data = await router.recv_multipart()
                 id = codec.message_id([data])
                 await router.send_multipart([identity, b"\xc1"])
@@ -378,7 +372,7 @@ def test_what_a_peer_said_before_it_hung_up_counts() -> None:
                     router = context.socket(zmq.ROUTER)
                     port = router.bind_to_random_port("tcp://127.0.0.1")
                     mesh.facts["b"] = NodeInfo("b", "0" * 32, control=f"tcp://127.0.0.1:{port}")
-                    running = asyncio.ensure_future(asking.request_async("b", question("a"), timeout=5))
+                    running = asyncio.ensure_future(asking.request("b", question("a"), timeout=5))
                     await until(lambda router=router: router.poll(0), "the question came")
                     identity, data = router.recv_multipart()
                     answer = {"type": "holdings", "id": codec.message_id([data]), "inventories": [b"last words"]}

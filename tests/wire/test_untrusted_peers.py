@@ -58,13 +58,13 @@ def test_half_open_connections_by_the_hundred(tmp_path: Path, caplog: pytest.Log
     async def test() -> None:
         async with Mesh(tmp_path) as mesh:
             a, b = await mesh.add("a"), await mesh.add("b", heartbeat=QUICK)
-            await a.request_async("b", question("a"), timeout=5)
+            await a.request("b", question("a"), timeout=5)
             threads, before = threading.active_count(), len(os.listdir("/proc/self/fd"))
             lines = [socket.create_connection(address_of(b), source_address=("127.0.0.9", 0)) for _ in range(300)]
             try:
                 for number, line in enumerate(lines):
                     line.sendall((b"", b"\xff", b"GET / HTTP/1.1\r\n\r\n")[number % 3])
-                assert (await a.request_async("b", question("a"), timeout=5)).inventories == [b"a"]
+                assert (await a.request("b", question("a"), timeout=5)).inventories == [b"a"]
                 assert threading.active_count() == threads
                 # This process has both ends of each.
                 await until(lambda: len(os.listdir("/proc/self/fd")) <= before + len(lines) + 8, "they are hung up on")
@@ -95,7 +95,7 @@ def test_who_gets_no_further_than_the_greeting_is_named(tmp_path: Path, caplog: 
                     allowed=Everybody(tmp_path),
                 )
                 await links.start()
-                await refusal(links.request_async("b", question("x"), timeout=5))
+                await refusal(links.request("b", question("x"), timeout=5))
                 await links.close()
                 await until(lambda field=field: b.counters.refused.get(field), f"{field} is counted")
 
@@ -118,7 +118,7 @@ def test_a_key_that_was_taken_off_the_list_has_nothing_read(
     async def test() -> None:
         async with Mesh(tmp_path) as mesh:
             a, b = await mesh.add("a"), await mesh.add("b")
-            await a.request_async("b", question("a"), timeout=5)
+            await a.request("b", question("a"), timeout=5)
             assert b.allows("a")
             assert b._allowed is not None
             monkeypatch.setattr(b._allowed, "_checked_at", float("-inf"))
@@ -126,7 +126,7 @@ def test_a_key_that_was_taken_off_the_list_has_nothing_read(
             (tmp_path / "allowed").write_text("".join(line for line in text.splitlines(True) if line[0] != "a"))
             assert not b.allows("a")
             monkeypatch.setattr("baftd.wire.codec.decode_node_request", lambda frames: pytest.fail("it was read"))
-            error = await refusal(a.request_async("b", question("a"), timeout=5), ProtocolError)
+            error = await refusal(a.request("b", question("a"), timeout=5), ProtocolError)
             assert "node b no longer allows the key of node a" in error.message
 
     run(test)
@@ -140,7 +140,7 @@ def test_errors_of_the_asking_side_are_counted_and_name_it(caplog: pytest.LogCap
     async def test() -> None:
         async with Mesh() as mesh:
             a, b = await mesh.add("a"), await mesh.add("b", answer)
-            await refusal(a.request_async("b", question("a"), timeout=5), Fenced)
+            await refusal(a.request("b", question("a"), timeout=5), Fenced)
             assert b.counters.refused == {"fenced": 1}
 
     run(test)
@@ -185,12 +185,12 @@ def test_another_user_of_this_host_is_not_answered_and_not_asked(caplog: pytest.
                 assert isinstance(reply, ErrorReply)
                 assert f"user {NOBODY} is not allowed to connect to the daemon of user 0" in reply.message
                 mesh.facts["x"] = NodeInfo("x", "0" * 32, control=f"tcp://127.0.0.1:{int(port)}")
-                error = await refusal(a.request_async("x", question("a"), timeout=5))
+                error = await refusal(a.request("x", question("a"), timeout=5))
                 assert f"is in use by user {NOBODY}" in error.message
             finally:
                 other.communicate()
             assert b.counters.refused == {"uid": 1}
-            assert (await a.request_async("b", question("a"), timeout=5)).inventories == [b"a"]
+            assert (await a.request("b", question("a"), timeout=5)).inventories == [b"a"]
 
     run(test)
     assert f"user {NOBODY} is not allowed to connect" in logged(caplog)

@@ -63,7 +63,7 @@ def _confirm(arguments: argparse.Namespace) -> None:
     sys.stdout.flush()
     print("This cannot be undone. Remove? [y/N] ", end="", file=sys.stderr, flush=True)
     if sys.stdin.readline().strip().lower() not in ("y", "yes"):
-        raise BaftError("cancelled; nothing was removed.")
+        raise BaftError("canceled; nothing was removed.")
     confirmed = {(row.epoch, row.step) for row in preview.checkpoints}
     if any((row.epoch, row.step) not in confirmed for row in _remove(arguments, dry_run=True).checkpoints):
         raise BaftError(f"nothing was removed because job {preview.job} has saved new checkpoints since the prompt.")

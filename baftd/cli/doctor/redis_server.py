@@ -127,7 +127,7 @@ async def take_readings(link: RedisLink) -> Readings:
     """Query the server's state and test each command. Raise `Unreachable` or `BaftError` if the server is unusable."""
     info: dict[str, str] = {}
     for section in ("server", "persistence", "memory", "replication"):
-        info |= info_fields(await link.request_async("INFO", section))
+        info |= info_fields(await link.request("INFO", section))
     pings = []
     for _ in range(_PINGS):
         begin = time.perf_counter()
@@ -136,7 +136,7 @@ async def take_readings(link: RedisLink) -> Readings:
     config: dict[str, str] = {}
     for name in ("appendfsync", "save"):
         with contextlib.suppress(BaftError):
-            reply = await link.request_async("CONFIG", "GET", name)
+            reply = await link.request("CONFIG", "GET", name)
             config |= {name: reply[1].decode()} if reply else {}
     temporary_key = f"baft:{{doctor-{secrets.token_hex(8)}}}:state"
     refused: dict[str, str] = {}
@@ -156,7 +156,7 @@ async def take_readings(link: RedisLink) -> Readings:
 async def _try_command(link: RedisLink, *command: str) -> str:
     """Run a command. Return the server's error text, or "" on success."""
     try:
-        await link.request_async(*command)
+        await link.request(*command)
     except Unreachable:
         raise
     except BaftError as error:

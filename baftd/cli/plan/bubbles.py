@@ -176,7 +176,7 @@ def print_bubbles(bubbles: BubbleEstimate) -> None:
     groups: dict[tuple[object, ...], list[tuple[StageBubbles, ...]]] = {}
     number = 0
     for row in zip(*(one.stages for one in shown), strict=True):
-        key = (format_bytes(row[0].bytes), *((_format_seconds(one.idle), one.rung) for one in row))
+        key = (format_bytes(row[0].bytes), *((_format_seconds(one.idle), one.strategy) for one in row))
         number += key != (next(reversed(groups))[1:] if groups else None)
         groups.setdefault((number, *key), []).append(row)
     columns, rows = ["stages", "to copy"], []

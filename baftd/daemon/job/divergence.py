@@ -290,7 +290,7 @@ class DivergenceMonitor:
 
         def pace(nbytes: int) -> None:
             if self._context.workers.cancel.is_set():
-                raise Degraded("the scan for non-finite values was cancelled because the daemon is stopping.")
+                raise Degraded("the scan for non-finite values was canceled because the daemon is stopping.")
             if work is not None:
                 work(nbytes)
 

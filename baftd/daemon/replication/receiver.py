@@ -232,7 +232,7 @@ async def offer_replica(
 
     def release(why: str) -> None:
         nonlocal is_held
-        if not is_held:  # the request was cancelled, and this is the expiry of a ticket that nobody received
+        if not is_held:  # the request was canceled, and this is the expiry of a ticket that nobody received
             return
         is_held = False
         if why:
@@ -257,7 +257,7 @@ async def offer_replica(
     try:
         ticket = await asyncio.to_thread(offer)  # not `urgent`: see `baftd.daemon.replication.shard_server`
     except BaseException as error:
-        release(f"no reply was sent: {str(error) or 'the request was cancelled'}")
+        release(f"no reply was sent: {str(error) or 'the request was canceled'}")
         if isinstance(error, OSError):
             what = f"the replica of rank {request.rank}"
             raise Degraded(f"node {context.node} cannot send {what}: {error.strerror}.") from error

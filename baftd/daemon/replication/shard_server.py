@@ -91,7 +91,7 @@ async def offer_shard(context: DaemonContext, job: LocalJob, request: FetchReque
             pace=TransferThrottle(context.workers.priorities, context.clock) if request.yields else lambda nbytes: None,
         )
     except BaseException as error:
-        release(f"got no reply: {str(error) or 'the request was cancelled'}")
+        release(f"got no reply: {str(error) or 'the request was canceled'}")
         if isinstance(error, OSError):
             raise Degraded(f"node {context.node} cannot send the shard of rank {rank}: {error.strerror}.") from error
         raise

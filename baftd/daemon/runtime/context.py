@@ -31,7 +31,7 @@ T = TypeVar("T")
 class ControlChannel(Protocol):
     """The control channel to other daemons (`baftd.wire.links.Links`)."""
 
-    async def request_async(self, node: str, message: NodeRequest, *, timeout: float) -> NodeReply:
+    async def request(self, node: str, message: NodeRequest, *, timeout: float) -> NodeReply:
         """Send a request to a node's daemon and return the reply. Raises `Unreachable` or the remote error."""
         ...
 
@@ -141,7 +141,7 @@ class DaemonContext:
     async def ask(self, node: str, message: NodeRequest, *, timeout: float) -> NodeReply:
         """Send a request to any node's daemon, including this one. Raises as `ControlChannel.ask`."""
         if self.links is not None and node != self.node:
-            return await self.links.request_async(node, message, timeout=timeout)
+            return await self.links.request(node, message, timeout=timeout)
         if node != self.node:
             raise Unreachable(f"cannot reach node {node}: this daemon runs in single-node mode.")
         return await self.handle_peer_request(node, message)

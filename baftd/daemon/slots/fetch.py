@@ -158,7 +158,7 @@ class ShardTransfer:
             if self._is_stopped():  # the event loop may be waiting for this thread
                 future.cancel()
                 raise Degraded(
-                    f"the request to node {node} for the shard of rank {shard.rank}, step {shard.step}, was cancelled."
+                    f"the request to node {node} for the shard of rank {shard.rank}, step {shard.step}, was canceled."
                 )
         offer = future.result()
         if not isinstance(offer, FetchOffer):

@@ -109,7 +109,7 @@ def verify_slot(
     if not digests:
         digests = slot.digest_chunks(chunks, None if cancel is None else cancel.is_set, pace)
         if len(digests) != DIGEST_BYTES * len(chunks):
-            raise Degraded(f"{slot.path}: verification was cancelled because the daemon is shutting down.")
+            raise Degraded(f"{slot.path}: verification was canceled because the daemon is shutting down.")
     elif len(digests) != DIGEST_BYTES * len(chunks):
         raise VerificationFailed(
             f"{slot.path}: expected {DIGEST_BYTES} bytes of digest for each of {len(chunks)} chunks, got "

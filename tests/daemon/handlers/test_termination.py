@@ -35,7 +35,7 @@ def test_all_ranks_of_a_node_have_the_others_asked_once(shm_path: Path, monkeypa
 
     async def body() -> None:
         async with two_nodes(shm_path, make_slot(shm_path)) as (a, _, links):
-            monkeypatch.setattr(links, "request_async", ask)
+            monkeypatch.setattr(links, "request", ask)
             monkeypatch.setattr(type(a.context.coordinator), "is_multi_node", True)
             monkeypatch.setattr(a.context.coordinator, "nodes", nodes)
             endings = TerminationHandler(

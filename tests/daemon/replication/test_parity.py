@@ -53,10 +53,10 @@ def test_each_member_comes_back(shm_path: Path, sizes: dict[str, int]) -> None:
 def test_members_that_name_different_groups_make_no_parity(shm_path: Path) -> None:
     async def body() -> None:
         async with parity_group(shm_path, dict.fromkeys("abc", 1000)) as group:
-            wrong = asyncio.ensure_future(group.request_async("b", group.says("a", "ab"), timeout=5))
+            wrong = asyncio.ensure_future(group.request("b", group.says("a", "ab"), timeout=5))
             await asyncio.sleep(0)
             with pytest.raises(TryAgain, match="at step 8: node b proposes a, b, c, node a proposes a, b"):
-                await group.request_async("b", group.says("b", "abc"), timeout=5)
+                await group.request("b", group.says("b", "abc"), timeout=5)
             await wrong
             assert not any(node.job.parity.inventory() for node in group.nodes.values())
             assert await group.encode("abc") == [None] * 9  # once they agree
@@ -70,7 +70,7 @@ def test_who_waits_for_a_member_that_agrees_with_others_is_told(shm_path: Path) 
 
     async def body() -> None:
         async with parity_group(shm_path, dict.fromkeys("abc", 1000)) as group:
-            waits = asyncio.ensure_future(group.request_async("b", group.says("a", "ab"), timeout=5))
+            waits = asyncio.ensure_future(group.request("b", group.says("a", "ab"), timeout=5))
             await asyncio.sleep(0)
             assert await group.encode("bc") == [None] * 4
             with pytest.raises(TryAgain, match="at step 8: node a proposes a, b, node b proposes b, c"):
@@ -103,9 +103,9 @@ def test_a_node_is_in_one_group_for_each_step(shm_path: Path) -> None:
             assert await group.encode("ab") == [None] * 4
             for node in "ab":
                 with pytest.raises(Degraded, match=f"node {node} has already encoded parity of step 8 for a, b"):
-                    await group.request_async(node, group.says("c", f"{node}c"), timeout=5)
+                    await group.request(node, group.says("c", f"{node}c"), timeout=5)
             with pytest.raises(Degraded, match=r"already encoded parity .* for a, b"):  # another order is another group
-                await group.request_async("a", group.says("b", "ba"), timeout=5)
+                await group.request("a", group.says("b", "ba"), timeout=5)
             assert group.source("a") is not None
 
     asyncio.run(body())
@@ -123,7 +123,7 @@ def test_what_a_start_begins_from_is_protected_anew(shm_path: Path) -> None:
                 group.start_again()
                 assert await group.encode(names) == [None] * 9
                 with pytest.raises(Degraded, match=f"has already encoded parity of step 8 for {', '.join(names)}"):
-                    await group.request_async("b", group.says("c", "bc"), timeout=5)
+                    await group.request("b", group.says("c", "bc"), timeout=5)
                 assert group.source("b") is not None
                 parity, core = group.nodes["b"].job.parity, group.nodes["b"].job.machine
                 for counts in (start - 1, start):
@@ -290,7 +290,7 @@ def test_a_member_that_lies_about_where_its_part_lies_is_found_out(
     async def body() -> None:
         async with parity_group(shm_path, dict.fromkeys("abc", 9 * MIB)) as group:
             await _lose(group, "a")
-            held, new, truth = group.source("a"), await group.add("new", None), group.request_async
+            held, new, truth = group.source("a"), await group.add("new", None), group.request
             assert held is not None
 
             async def ask(node: str, message: NodeRequest, *, timeout: float) -> NodeReply:
@@ -299,7 +299,7 @@ def test_a_member_that_lies_about_where_its_part_lies_is_found_out(
                     return msgspec.structs.replace(reply, start=reply.start - 4096)
                 return reply
 
-            monkeypatch.setattr(group, "request_async", ask)
+            monkeypatch.setattr(group, "request", ask)
             with pytest.raises(VerificationFailed, match="b, c decodes to a different shard"):
                 await group.restore("a", held, new)
 
@@ -316,7 +316,7 @@ def test_a_second_attempt_does_not_wait_for_what_the_first_one_lacked(shm_path: 
                 group.source("a"),
                 await group.add("new", None),
                 asyncio.Event(),
-                group.request_async,
+                group.request,
             )
             assert held is not None
 
@@ -327,7 +327,7 @@ def test_a_second_attempt_does_not_wait_for_what_the_first_one_lacked(shm_path: 
                     raise Unreachable("node silent does not answer.")
                 return await truth(node, message, timeout=timeout)
 
-            group.request_async = ask  # type: ignore[method-assign]
+            group.request = ask  # type: ignore[method-assign]
             elsewhere = [[rank, "silent"] for rank, _ in held.source.place["others"]]
             before = replace(held, source=replace(held.source, place={**held.source.place, "others": elsewhere}))
             first = asyncio.ensure_future(group.restore("a", before, new, slot=0))
@@ -347,12 +347,12 @@ def test_what_a_member_has_said_in_an_older_start_does_not_count(
     async def body() -> None:
         async with parity_group(shm_path, dict.fromkeys("ab", 1000)) as group:
             assert group.says("a", "ab").token == group.says("b", "ab").token
-            reply = await group.request_async("b", group.says("a", "ab"), timeout=5)
+            reply = await group.request("b", group.says("a", "ab"), timeout=5)
             assert reply == ReplicateReply()
             token = FencingToken(1, "cd" * 16)
             monkeypatch.setattr(LocalJob, "token", token)
             again = msgspec.structs.replace(group.says("b", "ab"), token=wire_token(token))
-            assert await group.request_async("b", again, timeout=5) == ReplicateReply()
+            assert await group.request("b", again, timeout=5) == ReplicateReply()
             assert not group.nodes["b"].job.parity.inventory()
 
     asyncio.run(body())

@@ -51,7 +51,7 @@ def test_a_node_out_of_reach_does_not_hold_every_copy_up(shm_path: Path, monkeyp
         async with two_nodes(shm_path, make_slot(shm_path, step=9)) as (a, _, links):
             (held,) = a.job.machine.inventory().shards
             clock = [0.0]
-            monkeypatch.setattr(links, "request_async", ask)
+            monkeypatch.setattr(links, "request", ask)
             monkeypatch.setattr(a.context.coordinator, "nodes", nodes)
             monkeypatch.setattr(a.context, "clock", lambda: clock[0])
             protector = Replicator(a.context, a.job)

@@ -91,7 +91,7 @@ def test_links_as_the_settings_say(tmp_path: Path, outward: str) -> None:
         try:
             assert links.address.startswith(f"tcp://{outward}:")
             assert links.key == keys.public
-            assert (await links.request_async("a", question("a"), timeout=5)).inventories == [b"a"]
+            assert (await links.request("a", question("a"), timeout=5)).inventories == [b"a"]
         finally:
             await links.close()
 

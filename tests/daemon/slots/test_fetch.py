@@ -105,7 +105,7 @@ def test_a_node_that_lies_is_named_and_leaves_no_trace(shm_path: Path) -> None:
         async with two_nodes(shm_path, slot) as (a, b, links):
             held = held_by(a)
             order = await b.reserve_slot_for(held)
-            truth = links.request_async
+            truth = links.request
             honest = await truth("node-a", request_for(held), timeout=5)
             assert isinstance(honest, FetchOffer)
             for lie, changed in _lies(honest).items():
@@ -113,7 +113,7 @@ def test_a_node_that_lies_is_named_and_leaves_no_trace(shm_path: Path) -> None:
                 async def ask(node: str, message: NodeRequest, *, timeout: float, changed: Any = changed) -> NodeReply:
                     return msgspec.structs.replace(await truth(node, message, timeout=timeout), **changed)
 
-                b.context.links = SimpleNamespace(request_async=ask, close=None)
+                b.context.links = SimpleNamespace(request=ask, close=None)
                 with pytest.raises(BaftError) as caught:
                     await fetch_shard(b.context, b.job, order, held, lambda rank, done: None)
                 assert type(caught.value) in (VerificationFailed, ProtocolError, Unreachable), lie
