@@ -15,7 +15,7 @@ def identify(rank: int | None = None, world: int | None = None) -> GroupIdentity
     """Read the rank and world size, and broadcast a random 128-bit attempt ID from rank 0.
 
     Every rank must call this. Without initialized communication, it returns the arguments unchanged. It raises the same
-    errors as `agree`.
+    errors as `agree_on_identity`.
     """
     from mindspore.communication import GlobalComm, get_group_size, get_rank
 

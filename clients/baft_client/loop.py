@@ -1,6 +1,6 @@
 """Framework-independent base class for the checkpointer that a training loop calls.
 
-An adapter subclasses `LoopCheckpointer`. It collects the state (`_collect`, `_aux_state`), loads it (`_load`), and
+An adapter subclasses `LoopCheckpointer`. It collects the state (`_collect`, `_small`), loads it (`_load`), and
 reports optimizer updates through an `Updates` object and by calling `_before_update` from its hooks. Snapshot errors
 never reach the training loop, except in strict mode, where the next call raises them.
 """

@@ -21,7 +21,7 @@ async def allocate(
 ) -> T:
     """Call `attempt` until it succeeds or no more memory can be reclaimed.
 
-    Do not hold `context.provisioning` around this call: reclaiming can wait for a durable write.
+    Do not hold `context.allocation_lock` around this call: reclaiming can wait for a durable write.
 
     Args:
         attempt: Allocates memory for `job`, or raises `NoRoom`.

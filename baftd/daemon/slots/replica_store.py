@@ -97,7 +97,7 @@ class ReplicaStore:
     # ------------------------------------------------------------------ receiving
 
     def reserve_buffer(self, shard: ShardMetadata, *, aux: bool = False) -> tuple[int, StoredReplica | None]:
-        """Reserve a buffer for the next replica of this rank (see `place_for`), invalidating its contents.
+        """Reserve a buffer for the next replica of this rank (see `choose_buffer`), invalidating its contents.
 
         Return the buffer's index, and the replica that it held if that has no readers. `aux` selects the
         auxiliary-state buffers. Raises `Degraded` if no buffer is available.
