@@ -56,10 +56,11 @@ def run(arguments: argparse.Namespace) -> int:
     settings = resolve_settings(arguments)
     if arguments.foreground:
         return _serve(settings, detached=arguments.detached)
+    flags = _settings_flags(arguments)
     status = _query_daemon(settings, raise_if_hung=True)
     if status is not None:
-        return _report_already_running(settings, status)
-    return _spawn(settings, _settings_flags(arguments), arguments.wait)
+        return _report_already_running(settings, status, flags)
+    return _spawn(settings, flags, arguments.wait)
 
 
 # ---------------------------------------------------------------- running the daemon
@@ -114,7 +115,10 @@ def _query_daemon(
             return None  # a stale socket, or a daemon that is still starting
 
 
-def _report_already_running(settings: Settings, status: StatusReply) -> int:
+def _report_already_running(settings: Settings, status: StatusReply, flags: list[str]) -> int:
+    """Report that a daemon is already running, and warn about the settings `flags` that were not applied."""
+    from baftd.settings import SETTINGS
+
     if status.ending:
         raise TryAgain(
             f"the daemon (pid {status.pid}) is stopping, and exits when {status.ending} is durable.",
@@ -141,6 +145,13 @@ def _report_already_running(settings: Settings, status: StatusReply) -> int:
             hint=hint,
         )
     print_line(f"baftd is already running on {status.node} (pid {status.pid}).")
+    in_effect = {SETTINGS[name].flag for name in ("run_dir", *compared)}
+    names = [flag.partition("=")[0] for flag in flags]
+    if ignored := [name for name in names if name not in in_effect]:
+        print_stderr(
+            f"ignored {', '.join(ignored)}: a running daemon keeps its settings. To change them, run `baftd stop`, "
+            "then start it again."
+        )
     return 0
 
 
@@ -197,7 +208,7 @@ def _spawn(settings: Settings, flags: list[str], wait: float) -> int:
             return 0
         if process.poll() is not None:
             if status is not None:
-                return _report_already_running(settings, status)  # a concurrent `baftd start` won the race
+                return _report_already_running(settings, status, flags)  # a concurrent `baftd start` won the race
             last_line = _last_log_line(log, begin)
             print_stderr(f"the daemon exited during startup (exit code {process.returncode}): {last_line}")
             print_stderr(f"its log is {log}.")

@@ -277,6 +277,10 @@ def test_start_of_a_running_daemon(cli: Cli, serve: Serve, monkeypatch: pytest.M
     monkeypatch.setenv("BAFTD_DURABLE_DIR", "/ckpt")
     serve({StatusRequest: STATUS})
     assert cli("start")[:2] == (0, "baftd is already running on node-a (pid 4321).\n")
+    assert cli("start", "--durable-dir", "/ckpt")[::2] == (0, "")
+    code, _, err = cli("start", "--durable-dir", "/ckpt", "--listen", "127.0.0.1:7411")
+    assert code == 0
+    assert "ignored --listen: a running daemon keeps its settings" in err
     code, _, err = cli("start", "--durable-dir", "/other")
     assert code == 5
     assert "durable_dir=/ckpt (requested: /other)" in err
