@@ -153,7 +153,8 @@ class SlotHeader:
             raise FormatError(f"slot header: unsupported version {version}, expected {VERSION}.")
         if generation != state_generation:
             raise FormatError(
-                f"slot header: torn: the state has generation {state_generation}, but the fields have {generation}."
+                f"slot header: partially written: its state word is from slot generation {state_generation}, but its "
+                f"other fields are from generation {generation}."
             )
         try:
             token = FencingToken(epoch, incarnation.hex())

@@ -403,12 +403,14 @@ class Settings:
     )  # fmt: skip
     listen: str = _setting(
         _listen, "auto",
-        "address on which other nodes' daemons connect; auto: with keys, port 7411 on the interface that reaches "
-        "`redis`; without keys, this host only",
+        "address on which other nodes' daemons connect; auto: port 7411 on the interface that reaches `redis`, or a "
+        "random loopback port if there are no keys or Redis is on loopback or a Unix socket",
         kind="auto or address",
     )  # fmt: skip
     bulk_listen: str = _setting(
-        _listen, "auto", "address for shard transfers between nodes; auto: like `listen`, with port 7412",
+        _listen, "auto",
+        "address for shard transfers between nodes, independent of `listen`; auto: port 7412 on the interface that "
+        "reaches `redis`, or a random loopback port if there are no keys or Redis is on loopback or a Unix socket",
         kind="auto or address",
     )  # fmt: skip
     bulk_tls: bool = _setting(

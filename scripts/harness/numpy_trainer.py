@@ -225,7 +225,7 @@ def barrier(path: str, rank: int, step: int) -> None:
     deadline = time.monotonic() + 60
     while counters.min() < step:
         if time.monotonic() > deadline:
-            raise AssertionError(f"rank {rank}: ranks {counters.tolist()} did not reach step {step}")
+            raise AssertionError(f"rank {rank}: barrier timed out at step {step}; steps by rank: {counters.tolist()}")
         time.sleep(1e-4)
 
 

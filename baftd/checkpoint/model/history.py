@@ -202,7 +202,10 @@ class History:
         if head.parent == parent:
             return ()
         if head.parent is None or parent is None or parent.step >= head.parent.step or self.is_abandoned(parent):
-            raise UsageError(f"epoch {token.epoch} cannot resume from {parent}: it is not older than {head.parent}.")
+            raise UsageError(
+                f"epoch {token.epoch} cannot fall back from {head.parent or 'a fresh start'} to "
+                f"{parent or 'a fresh start'}: the fallback must be an older checkpoint in the job's lineage."
+            )
         return self._add(replace(head, parent=parent, revision=head.revision + 1))
 
     def observe_step(self, step: int) -> tuple[Record, ...]:

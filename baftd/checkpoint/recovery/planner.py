@@ -294,7 +294,8 @@ def _select_sources(
         else:
             missing.append(rank)
     if missing:
-        details = [f"rank {rank}: {text}" for rank, text in bad if rank in missing]
+        # Reasons that come from the storage layer already name the rank.
+        details = [f"rank {rank}: " + text.removeprefix(f"rank {rank}: ") for rank, text in bad if rank in missing]
         return f"no verified shard of {format_ranks(missing)}" + (f" ({'; '.join(details[:4])})" if details else "")
     mismatched = next((rank for rank, stored in chosen.items() if stored.shard.plan != chosen[0].shard.plan), None)
     if mismatched is not None:
@@ -365,4 +366,7 @@ def _nothing_restorable_message(highest: int, step: int | None, at_most: int | N
 def _nothing_restorable_hint(step: int | None, at_most: int | None) -> str:
     if step is not None or at_most is not None:
         return "Run `baftd list` to see the available checkpoints."
-    return "Start the daemons of the missing nodes, or train from step 0 under a new job name."
+    return (
+        "Start the daemons of the missing nodes, and run `baftd doctor` to check that the nodes accept each other's "
+        "keys (the `allowed` file). Otherwise, train from step 0 under a new job name."
+    )

@@ -62,7 +62,8 @@ def run(arguments: argparse.Namespace) -> int:
         print_line(summary if reply.lines else "Nothing was verified: this node has no complete shard.")
     if reply.none_whole and not reply.durable_problem:
         print_line(
-            "None of these steps can be restored: shards are missing. `baftd restore --dry-run` says where they were."
+            "None of these steps can be restored: shards are missing or damaged. "
+            "Run `baftd restore --dry-run` for details."
         )
     if reply.elsewhere:
         print_line(f"Not verified: shards in {' and in '.join(reply.elsewhere)}. Run `baftd verify` on those nodes.")

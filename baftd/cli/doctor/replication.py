@@ -34,12 +34,13 @@ def check_replication(status: StatusReply, *, enabled: bool) -> list[Finding]:
         advice = "Run `baftd start` on other nodes, with the same `redis` setting."
         return [Finding(_FINDING_NAME, "warn", "no other node is available", advice)]
     advice = (
-        "Check that its daemon is running (`baftd status` on that node). If it is, open TCP ports 7411 and 7412 "
-        "between all nodes; see `listen` and `bulk_listen`."
+        "Run `baftd status` on each node that failed this check. If its daemon is running, check that the `allowed` "
+        "file on every node lists the keys of all nodes, and that TCP ports 7411 and 7412 are open between them; see "
+        "`keys_dir`, `listen` and `bulk_listen`."
     )
-    findings = [
-        Finding(_FINDING_NAME, "fail", f"{node.name}: {node.problem}", advice) for node in others if node.problem
-    ]
+    problems = [f"{node.name}: {node.problem}" for node in others if node.problem]
+    # The advice covers all failed nodes, so only the first finding carries it.
+    findings = [Finding(_FINDING_NAME, "fail", text, "" if index else advice) for index, text in enumerate(problems)]
     domains = {node.domain for node in alive}
     if len(domains) == 1 and domains != {""}:
         text = f"all nodes are in failure domain {domains.pop()}: if it fails, the replicas are lost too"

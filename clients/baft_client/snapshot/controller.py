@@ -202,7 +202,7 @@ class SnapshotController:
         grant = self._grant = self._state.take_grant(FORCE_WAIT if force else 0.0)
         if grant is None:
             self._backoff.record_miss()
-            why = self._state.no_grant_reason or "the daemon has granted no slot yet"
+            why = self._state.no_grant_reason or "no snapshot buffer was free for this step; training continues"
             return skip(step, "no_slot", why, Degraded, final=False, warn=not self._is_awaiting_first_slots())
         if not writer.owns(grant.slot):
             return skip(

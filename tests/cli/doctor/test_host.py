@@ -187,6 +187,10 @@ def test_copies_on_other_nodes() -> None:
     shut = [healthy.nodes[0], msgspec.structs.replace(healthy.nodes[1], problem="10.0.0.2:7412 cannot be connected to")]
     (closed,) = check_replication(cluster(nodes=shut), enabled=True)
     assert (closed.state, closed.text) == ("fail", "b: 10.0.0.2:7412 cannot be connected to")
+    two_failed = [*shut, msgspec.structs.replace(shut[1], name="c", domain="other")]
+    first, second = check_replication(cluster(nodes=two_failed), enabled=True)
+    assert "`allowed`" in first.advice
+    assert (second.state, second.advice) == ("fail", "")
 
     loss = NodeLossStatus(steps=900, step=0, waited=999.0, why="node c: no room", late=True)
     late = msgspec.structs.replace(healthy.jobs[0], node_loss=loss, copies_on=[])
